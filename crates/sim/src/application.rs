@@ -1,4 +1,6 @@
-//! The replicated state machine of a simulation. [`tally`] is the smallest example.
+//! The replicated state machine of a simulation. [`tally`] is the smallest example, and
+//! [`Simulation`](crate::Simulation) takes any state machine. The server's store is in the package
+//! `jangada-sim-etcd`.
 
 pub mod comparison;
 pub mod exactly_once;
@@ -27,20 +29,22 @@ pub trait Application {
     /// The state machine.
     type StateMachine: StateMachine<Reply: Debug>;
 
-    /// Background work, such as storage commits; `()` if none.
+    /// Background work of the state machine, such as commits to its storage engine; `()` if none.
     type Worker;
 
-    /// Opens the state machine when a member starts.
+    /// Opens the state machine when a member starts. A persistent one reads its state from the
+    /// member's simulated disk. An in-memory one starts empty.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// If the disk fails, for example because the process crashes during the call.
     fn open(
         &self,
         disk: &DiskHandle,
         member: NodeId,
     ) -> io::Result<(Self::StateMachine, Self::Worker)>;
 
-    /// Like [`Application::open`], with a new `seed` for each start.
+    /// Like [`Application::open`], for a state machine that draws its settings from `seed`. Each
+    /// start has another seed.
     ///
     /// # Errors
     /// As [`Application::open`].
@@ -53,41 +57,43 @@ pub trait Application {
         self.open(disk, member)
     }
 
-    /// Does some background work. Returns the microseconds until the next call, or `None` to wait
-    /// for a command.
+    /// Does one piece of background work. Returns the delay until the next call, in microseconds,
+    /// or `None` to wait until a command has been applied.
     ///
     /// # Errors
     /// If the disk fails. The process then exits.
     fn work(&self, worker: &mut Self::Worker, now_us: u64) -> io::Result<Option<u64>>;
 
-    /// The state machine's buffers and their limits.
+    /// The buffers of the state machine and their limits. The world checks them periodically.
     fn bounds(&self, _: &Self::StateMachine) -> Vec<Bound> {
         Vec::new()
     }
 
-    /// A command with other effects but the same reply type, for a faulty state machine to apply
-    /// instead.
+    /// The command that a faulty state machine applies instead of `command`. Its effects differ,
+    /// but its reply has the same type. `None` if there is no such command.
     fn mistaken(_command: &[u8]) -> Option<Bytes> {
         None
     }
 
-    /// Formats a command for the timeline.
+    /// Formats a command for the timeline of a failed run.
     fn describe(&self, command: &[u8]) -> String {
         format!("\"{}\"", command.escape_ascii())
     }
 
-    /// Compares the members' replies and states.
+    /// Compares the members' replies and whole states, as a [`Simulation`](crate::Simulation) does.
     #[doc(hidden)]
     fn comparison(&self) -> Option<&Comparison> {
         None
     }
 }
 
+/// The observations of a [`Witness`] that the world has not processed yet.
 pub(crate) type Seen = Arc<Mutex<Sight>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sight {
     pub(crate) commands: Vec<AppliedCommand>,
+    /// Whether to replace the next command that [`Application::mistaken`] can replace.
     pub(crate) errs: bool,
     pub(crate) erred: bool,
 }
@@ -96,6 +102,7 @@ fn lock(seen: &Seen) -> MutexGuard<'_, Sight> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Takes the observations and keeps the pending fault.
 pub(crate) fn take(seen: &Seen) -> Sight {
     let mut sight = lock(seen);
     let errs = sight.errs;
@@ -106,7 +113,8 @@ pub(crate) fn let_err(seen: &Seen, errs: bool) {
     lock(seen).errs = errs;
 }
 
-/// Wraps a state machine to record its commands and inject faults.
+/// Wraps a state machine. Records the commands that it applies, and replaces one when a fault is
+/// pending.
 #[derive(Debug)]
 pub struct Witness<M> {
     machine: M,
@@ -132,6 +140,7 @@ impl<M: StateMachine> Witness<M> {
         &self.machine
     }
 
+    /// `None` if no fault is pending or no command can be replaced.
     fn as_taken(&self, commands: &[Entry]) -> Option<Vec<Entry>> {
         let mut sight = lock(&self.seen);
         if !sight.errs {

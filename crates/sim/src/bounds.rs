@@ -1,4 +1,5 @@
-//! Checks the members' queues against their production limits.
+//! Checks the members' queues, windows and buffers against their production limits, and records the
+//! highest size of each.
 
 use jangada::{Bound, Event, Overshoot};
 use jangada_entry::HEADER_BYTES;
@@ -12,11 +13,11 @@ const CONFIGURATION_BYTES: u64 = 2 << 10;
 /// The highest size that a queue reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Highest {
-    /// The queue's name.
+    /// Names the queue.
     pub name: &'static str,
     /// The highest size.
     pub held: u64,
-    /// The limit at that time, if any.
+    /// The limit when the queue reached that size; `None` if it has no limit and is only reported.
     pub max: Option<u64>,
 }
 
@@ -25,23 +26,26 @@ pub struct Highest {
 pub struct Bounds {
     highest: Vec<Highest>,
     frame_bytes: u64,
+    /// The most bytes of proposals that one member received in one step.
     step_bytes: u64,
+    /// How many bytes of proposals a member may hold back and add to those of a later step.
     held_bytes_max: u64,
 }
 
 impl Bounds {
-    /// Members may hold back `held_bytes_max` bytes of proposals.
+    /// No observations yet. Members hold back at most this many bytes of proposals.
     #[must_use]
     pub fn new(held_bytes_max: u64) -> Bounds {
         Bounds { held_bytes_max, ..Bounds::default() }
     }
 
+    /// As [`Bounds::new`], for members that also change their configuration.
     #[must_use]
     pub(crate) fn of_members(held_bytes_max: u64) -> Bounds {
         Bounds { frame_bytes: CONFIGURATION_BYTES, ..Bounds::new(held_bytes_max) }
     }
 
-    /// Measures the input of the next step.
+    /// Measures the input of the next step. Proposals that arrive in one step count as one piece.
     pub fn arrives(&mut self, inbox: &[Event]) {
         let mut step_bytes = 0;
         for event in inbox {
@@ -92,7 +96,7 @@ impl Bounds {
         highest.held = highest.held.max(held);
     }
 
-    /// Merges in another run.
+    /// Merges the observations of another run.
     pub fn add(&mut self, other: &Bounds) {
         for Highest { name, held, max } in &other.highest {
             let highest = self.of(name);
@@ -102,13 +106,14 @@ impl Bounds {
         }
     }
 
-    /// The sizes, in order of first observation.
+    /// The highest size of every queue, in the order of first observation.
     #[must_use]
     pub fn highest(&self) -> &[Highest] {
         &self.highest
     }
 
     fn of(&mut self, name: &'static str) -> &mut Highest {
+        // Equal names usually share one address, so the text comparison is rare.
         let known = |highest: &Highest| std::ptr::eq(highest.name, name) || highest.name == name;
         let place = self.highest.iter().position(known).unwrap_or(self.highest.len());
         if place == self.highest.len() {

@@ -1,7 +1,9 @@
 //! The source of every decision in a simulated run.
 //!
-//! 1. A seed gives the same decisions on every host and with every dependency version.
-//! 2. The seed's bytes are used first, so that changing one byte changes one decision.
+//! 1. The same seed gives the same decisions on every host and with every version of every
+//!    dependency, so a recorded seed keeps its meaning.
+//! 2. A run uses the seed's bytes first, so a fuzzer or shrinker that changes one byte changes one
+//!    decision. After the last byte a generator takes over.
 
 /// Rates are in parts per million.
 pub const MILLION: u32 = 1_000_000;
@@ -29,7 +31,7 @@ impl Choices {
         Choices { bytes: Vec::new(), used: 0, state: mix(seed.wrapping_add(1)) }
     }
 
-    /// Decisions from bytes, then from a generator.
+    /// Decisions from a byte string, then from a generator that the string seeds.
     #[must_use]
     pub fn of_bytes(bytes: &[u8]) -> Choices {
         let state = bytes.iter().fold(bytes.len() as u64, |state, byte| {
@@ -38,13 +40,13 @@ impl Choices {
         Choices { bytes: bytes.to_vec(), used: 0, state }
     }
 
-    /// An independent generator for each `label`. Consumes no decisions.
+    /// An independent generator for each `label`. It consumes no decisions of this one.
     #[must_use]
     pub fn apart(&self, label: u64) -> Choices {
         Choices { bytes: Vec::new(), used: 0, state: mix(self.state ^ mix(label.wrapping_add(1))) }
     }
 
-    /// Whether bytes are left.
+    /// Whether the byte string has bytes left.
     #[must_use]
     pub fn has_bytes(&self) -> bool {
         self.used < self.bytes.len()
@@ -73,7 +75,7 @@ impl Choices {
         self.draw(width) % bound
     }
 
-    /// A number in `low..=high`.
+    /// A number from `low` to `high`, both included.
     ///
     /// # Panics
     /// If `high` is below `low`.
@@ -82,8 +84,8 @@ impl Choices {
         low + self.below((high - low).saturating_add(1))
     }
 
-    /// True in `parts` of a [`MILLION`] cases. A certain result consumes no decision, so disabled
-    /// faults do not change a run.
+    /// Returns true in `parts` of a [`MILLION`] cases. A certain result consumes no decision, so
+    /// disabled faults do not change a run.
     pub fn chance(&mut self, parts: u32) -> bool {
         if parts == 0 {
             return false;
@@ -152,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_generator_never_changes() {
-        // Regression files depend on these values.
+        // The generator must not change: recorded seeds in regression files depend on it.
         let mut choices = Choices::of_seed(42);
         let first: Vec<u64> = (0..3).map(|_| choices.below(1000)).collect();
         assert_eq!(first, [326, 149, 119]);

@@ -1,6 +1,12 @@
-//! Simulates the consensus module alone, fast enough to find what only long runs reach.
+//! Simulates the consensus module alone, at thousands of simulated seconds per second, to find what
+//! only long runs reach.
 //!
-//! The [`specification`](crate::specification) must allow each step.
+//! Members have timers, a minimal disk and an unreliable network. The
+//! [`specification`](crate::specification) must allow each step. [`World`](crate::World) tests the
+//! real log, node and server.
+//!
+//! [`run`] injects faults, then stops them. The members must then elect a leader within
+//! [`LEADER_US`] and finish all work within [`FINISH_US`].
 
 mod changes;
 mod chaos;
@@ -36,26 +42,29 @@ pub use chaos::CORE_FAULTS;
 /// The minimum election timeout. The maximum is twice that.
 pub const ELECTION_US: u64 = 1_000_000;
 
-/// The heartbeat interval.
+/// The heartbeat interval, in microseconds.
 pub const HEARTBEAT_US: u64 = 100_000;
 
-/// Once faults stop, a leader must be elected within this time.
+/// Once faults stop, all members must follow a leader within this time.
 pub const LEADER_US: u64 = 10 * ELECTION_US;
 
-/// Once faults stop, all logs must be committed within this time.
+/// Once faults stop, all logs must be equal and committed within this time.
 pub const FINISH_US: u64 = 2 * LEADER_US;
 
 const SYNC_US: (u64, u64) = (50, 500);
 
+/// Up to two election timeouts.
 const SYNC_SLOW_US: (u64, u64) = (10_000, 2_000_000);
 
+/// The delay of a fast election.
 const SOON_US: (u64, u64) = (1_000, 10_000);
 
 const ENTRY_BYTES: u64 = 100;
 
+/// The interval between log purges.
 const PURGE_US: u64 = 2_000_000;
 
-/// Comparing whole logs costs more than a step.
+/// The cluster invariants compare whole logs, which costs more than a step.
 const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 
 /// The settings of a simulation.
@@ -63,42 +72,42 @@ const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 pub struct CoreOptions {
     /// The number of initial voters, raised to 1.
     pub members: u64,
-    /// How many more members may join.
+    /// The number of further members that may be added.
     pub joiners: u64,
-    /// Membership changes per simulated minute.
+    /// How many membership changes are requested in each simulated minute.
     pub changes_per_minute: u64,
-    /// Transfers and step-downs per simulated minute.
+    /// How many leadership transfers and step-downs are requested in each simulated minute.
     pub transfers_per_minute: u64,
     /// The rate of each fault.
     pub rates: FaultRates,
     /// Occurrences of faults to suppress.
     pub suppressed: Suppressed,
-    /// Commands per simulated second.
+    /// How many commands are proposed in each simulated second, each in its own step.
     pub proposals_per_second: u64,
-    /// Reads per simulated second.
+    /// How many reads start in each simulated second.
     pub reads_per_second: u64,
-    /// Trace lines to keep for a failure. 0 is much faster.
+    /// How many of the newest trace lines to keep for a failed run. With 0 a run is much faster.
     pub lines_max: usize,
 }
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoreReport {
-    /// The hash of all events.
+    /// The hash over all events of the run.
     pub trace_hash: u64,
-    /// Events that reached a member.
+    /// How many events reached a member.
     pub events: u64,
-    /// The simulated time.
+    /// The simulated time, in microseconds.
     pub simulated_us: u64,
-    /// Commands committed under the leader that accepted them.
+    /// Commands that were committed under the leader that accepted them.
     pub acknowledged: u64,
     /// Reads that succeeded.
     pub reads: u64,
-    /// Elections won.
+    /// How many times a member became leader.
     pub elections: u64,
-    /// The faults that happened.
+    /// How many times each fault happened.
     pub faults: FaultCounts,
-    /// The coverage marks reached. Empty without debug assertions.
+    /// The module's coverage marks that the run reached. Empty without debug assertions.
     pub marks: BTreeSet<&'static str>,
 }
 
@@ -120,6 +129,7 @@ enum CoreEvent {
     Heal,
 }
 
+/// What a member learns about a peer other than by messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Hint {
     Down,
@@ -127,7 +137,7 @@ enum Hint {
     Lost,
 }
 
-/// A cluster of consensus modules.
+/// A cluster of consensus modules with its disks, network and clients.
 #[derive(Clone, Debug)]
 pub struct CoreWorld {
     options: CoreOptions,
@@ -140,8 +150,10 @@ pub struct CoreWorld {
     network: Network,
     nodes: Vec<CoreNode>,
     specification: Specification,
+    /// Every configuration that a leader has created, by the term and index of its entry.
     configured: BTreeMap<Name, Configuration>,
     trace: Trace,
+    /// The member that clients take for the leader.
     believed: NodeId,
     is_calm: bool,
     acknowledged: u64,
@@ -174,10 +186,10 @@ impl Default for CoreOptions {
     }
 }
 
-/// Runs with faults, then without until all work is finished.
+/// Runs a cluster with faults for a while, then without faults until all work is finished.
 ///
 /// # Errors
-/// The first violation or panic.
+/// The first violation. A panic of the module counts as one.
 pub fn run(
     options: CoreOptions,
     choices: Choices,
@@ -215,6 +227,7 @@ impl CoreWorld {
         let injector =
             FaultInjector::new(options.rates.clone(), options.suppressed.clone(), &choices);
         let limits = match choices.below(4) {
+            // Tight limits, so that the windows fill.
             0 => Limits {
                 append_bytes_max: 3 * ENTRY_BYTES,
                 inflight_messages_max: 3,
@@ -318,6 +331,7 @@ impl CoreWorld {
         }
     }
 
+    /// Whether all members of the newest configuration follow its leader.
     fn is_led(&self) -> bool {
         let Some((leader, members)) = self.newest() else { return false };
         let follows = |raft: &Raft| raft.leader() == Some(leader.id());
@@ -473,6 +487,7 @@ impl CoreWorld {
         self.takes(member, input)
     }
 
+    /// Sends a client's request to the presumed leader and schedules the next one.
     fn asks(&mut self, next: CoreEvent, per_second: u64, input: Input) -> Result<(), Violation> {
         if self.is_calm || per_second == 0 {
             return Ok(());
@@ -584,6 +599,7 @@ impl CoreWorld {
                 }
             }
             Output::SoftStateChanged(soft_state) => {
+                // Requests to the former leader have an unknown outcome.
                 self.elections += u64::from(soft_state.role == RoleKind::Leader);
                 let node = self.node(id);
                 node.proposals.clear();
@@ -604,6 +620,7 @@ impl CoreWorld {
             Output::ConfigurationAppended { log_id, configuration } => {
                 self.keeps(log_id, *configuration)
             }
+            // The entries are in the write that follows. A client repeats a rejected request.
             Output::NoOp { .. }
             | Output::MembersChanged
             | Output::ChangeRejected(_)
@@ -657,6 +674,8 @@ impl CoreWorld {
         self.takes(member, Input::Flush)
     }
 
+    /// Purges logs up to the last index that every member holds, or up to the member's own applied
+    /// index. In the second case a lagging follower needs a snapshot.
     fn purges(&mut self) {
         let held = |node: &CoreNode| node.applied().min(node.durable());
         let least = self.nodes.iter().map(held).min().unwrap_or_default();
@@ -669,6 +688,7 @@ impl CoreWorld {
         }
     }
 
+    /// Checks the module's own cluster invariants (figure 3).
     fn check_cluster(&self) {
         let running: Vec<&Raft> = self.nodes.iter().filter_map(|node| node.raft.as_ref()).collect();
         invariants::check_cluster(&running);

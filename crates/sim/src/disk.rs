@@ -1,13 +1,16 @@
-//! One member's simulated disk.
+//! A simulated disk: the directory in which one member keeps its files.
 //!
 //! The world holds the [`SimDisk`] and injects faults. The process under test holds a
-//! [`DiskHandle`].
+//! [`DiskHandle`], which fails once the process has ended. `sectors.rs` simulates the contents of
+//! files, and this module their names:
 //!
-//! 1. A power failure keeps or loses each name change since the last directory sync independently.
-//! 2. An ended process changes nothing. The operation in which it crashed may be partial.
-//! 3. A full disk writes what fits. Allocated space can be overwritten.
+//! 1. After a power failure each file creation, renaming and removal since the last directory sync
+//!    has either happened or not, independently of the others.
+//! 2. An operation of an ended process has no effect. The operation in which it crashed may have
+//!    happened in part.
+//! 3. A full disk writes what fits and rejects the rest. Allocated space can be overwritten.
 //! 4. A failed sync makes nothing durable, and reports the error once.
-//! 5. A fault is counted when it takes effect.
+//! 5. The disk counts a fault when it takes effect.
 
 pub mod ledger;
 
@@ -26,6 +29,7 @@ use crate::faults::Fault;
 
 type Shared = Arc<Mutex<Contents>>;
 
+/// A change of a file name that is not durable yet.
 #[derive(Clone, Debug)]
 enum NameChange {
     Put { name: String, file: Shared },
@@ -33,12 +37,12 @@ enum NameChange {
     Remove { name: String },
 }
 
-/// Counts a disk's operations.
+/// The operations of a disk so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskCounts {
-    /// All operations that change the disk, including syncs.
+    /// Operations that change the disk: creations, renamings, removals, writes and syncs.
     pub operations: u64,
-    /// File and directory syncs.
+    /// Syncs of files and of the directory.
     pub syncs: u64,
     /// Writes.
     pub writes: u64,
@@ -48,15 +52,16 @@ pub struct DiskCounts {
     pub bytes: u64,
 }
 
-/// An operation after which a crash is especially dangerous.
+/// An operation after which a crash is especially dangerous, because data is not durable yet or has
+/// just become so.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Moment {
-    /// A file was renamed.
+    /// A file was renamed: a segment starts or is recycled.
     Renamed,
     /// The directory was synced.
     FolderSynced,
-    /// A log segment was synced.
+    /// A segment of the log, or a preallocated one, was synced.
     LogSynced,
     /// The storage engine's file was synced.
     EngineSynced,
@@ -72,7 +77,8 @@ pub(crate) const MOMENTS: [Moment; 5] = [
     Moment::Resized,
 ];
 
-/// The paths and bytes of real files; `None` for a directory.
+/// The files of a real directory, which stands for a part of a simulated disk. Each has its
+/// relative path and its bytes; `None` for a directory.
 pub(crate) type DirectoryImage = Arc<[(std::path::PathBuf, Option<Vec<u8>>)]>;
 
 #[derive(Debug, Default)]
@@ -82,18 +88,24 @@ struct State {
     durable_names: BTreeMap<String, Shared>,
     pending: Vec<NameChange>,
     counts: DiskCounts,
+    /// Counts the ended processes. Handles of an earlier process fail.
     life: u64,
+    /// The fault that ended the process during an operation.
     dead: Option<Fault>,
     die_at: Option<(u64, Fault)>,
+    /// How many operations after a moment the process crashes.
     die_after: Option<(Moment, u64)>,
     sync_fails_at: Option<u64>,
     write_fails_at: Option<(u64, Fault)>,
     read_fails_at: Option<u64>,
     misdirected: Option<Misdirection>,
+    /// Corruption that the world has not processed yet.
     corrupted: Vec<CorruptedRange>,
+    /// The first disk error of the current process.
     failed: Option<Fault>,
-    /// A failed read that the process has handled.
+    /// A failed read of the current process that no longer counts as a failure.
     forgiven: Option<Fault>,
+    /// Faults that the world has not counted yet.
     struck: Vec<Fault>,
     capacity: Option<u64>,
 }
@@ -101,10 +113,11 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 struct Misdirection {
     at: u64,
-    /// In millionths of the file; nowhere if `None`.
+    /// Where the data lands, in millionths of the file; nowhere if `None`.
     lands: Option<u64>,
 }
 
+/// A place that no longer holds what was written there.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CorruptedRange {
     pub(crate) fault: Fault,
@@ -113,22 +126,22 @@ pub(crate) struct CorruptedRange {
     pub(crate) bytes: u64,
 }
 
-/// A disk, as the world sees it.
+/// One member's disk, as the world sees it.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
 }
 
-/// A disk, as one process sees it.
+/// The same disk, as one process of the member sees it.
 #[derive(Clone, Debug)]
 pub struct DiskHandle {
     state: Arc<Mutex<State>>,
     life: u64,
-    /// The simulator's own reads never fail and consume no fault.
+    /// Whether this is the simulator's handle, whose reads never fail and consume no fault.
     observes: bool,
 }
 
-/// An open file.
+/// An open file of one process.
 #[derive(Clone, Debug)]
 pub struct SimFile {
     state: Arc<Mutex<State>>,
@@ -140,7 +153,7 @@ pub struct SimFile {
 
 enum Fate {
     Done,
-    /// Crashes after this many millionths of the operation.
+    /// The process crashes during it, after this many millionths of it.
     DiesAt(u64),
 }
 
@@ -213,6 +226,7 @@ impl State {
         self.misdirected = None;
     }
 
+    /// As [`State::begin`], for an operation that happens completely or not at all.
     fn begin_whole(&mut self, life: u64) -> io::Result<()> {
         match self.begin(life)? {
             Fate::Done => Ok(()),
@@ -229,6 +243,7 @@ impl State {
         self.names.values().map(|file| lock(file).length() as u64).sum()
     }
 
+    /// Every file that has a name, or had one at the last directory sync.
     fn files(&self) -> Vec<Shared> {
         let mut files: Vec<Shared> = Vec::new();
         for file in self.names.values().chain(self.durable_names.values()) {
@@ -269,6 +284,7 @@ impl SimDisk {
         DiskHandle { state: Arc::clone(&self.state), life: lock(&self.state).life, observes: false }
     }
 
+    /// A handle that faults do not affect.
     pub(crate) fn observer(&self) -> DiskHandle {
         DiskHandle { observes: true, ..self.handle() }
     }
@@ -279,35 +295,40 @@ impl SimDisk {
         lock(&self.state).counts
     }
 
-    /// Whether a planned crash has happened.
+    /// Whether the process crashed during an operation, as [`SimDisk::die_in_operation`] or
+    /// [`SimDisk::die_after`] planned.
     #[must_use]
     pub fn is_dead(&self) -> bool {
         lock(&self.state).dead.is_some()
     }
 
-    /// Plans a crash in the `number`-th changing operation from now, counted from 1.
+    /// Plans a crash in the `number`-th changing operation from now, counted from 1. If that is a
+    /// write, a prefix of whole sectors reaches the disk.
     pub fn die_in_operation(&self, number: u64) {
         let mut state = lock(&self.state);
         state.die_at = Some((state.counts.operations + number, Fault::CrashInOperation));
     }
 
-    /// Plans a crash `number` operations after the next such moment; 0 means during it.
+    /// Plans a crash at the next such moment: in that operation if `number` is 0, otherwise in the
+    /// `number`-th one after it.
     pub fn die_after(&self, moment: Moment, number: u64) {
         lock(&self.state).die_after = Some((moment, number));
     }
 
-    /// The current process's first disk error.
+    /// The first disk error of the current process: a failed sync, write or read.
     #[must_use]
     pub fn failure(&self) -> Option<Fault> {
         lock(&self.state).failed
     }
 
+    /// Forgets a failed read that the process has handled. Its results count again.
     pub(crate) fn forgive_read(&self) {
         let mut state = lock(&self.state);
         state.forgiven =
             state.failed.take_if(|fault| *fault == Fault::ReadFailed).or(state.forgiven);
     }
 
+    /// Like [`SimDisk::failure`], but a forgiven read counts again.
     pub(crate) fn recall_failure(&self) -> Option<Fault> {
         let mut state = lock(&self.state);
         state.failed = state.failed.or(state.forgiven);
@@ -323,26 +344,26 @@ impl SimDisk {
         lock(&self.state).disarm();
     }
 
-    /// Fails the `number`-th sync from now, counted from 1.
+    /// Lets the `number`-th sync from now fail, counted from 1.
     pub fn fail_sync(&self, number: u64) {
         let mut state = lock(&self.state);
         state.sync_fails_at = Some(state.counts.syncs + number);
     }
 
-    /// Fails the `number`-th write from now part-way, counted from 1. `fault` is
-    /// [`Fault::WriteFailed`] or [`Fault::WriteShort`].
+    /// Lets the `number`-th write from now fail after a part of it, counted from 1. `fault` is
+    /// [`Fault::WriteFailed`] for an I/O error, or [`Fault::WriteShort`] for lack of space.
     pub fn fail_write(&self, number: u64, fault: Fault) {
         let mut state = lock(&self.state);
         state.write_fails_at = Some((state.counts.writes + number, fault));
     }
 
-    /// Fails the `number`-th read from now once, counted from 1.
+    /// Lets the `number`-th read from now fail, counted from 1. A repeated read succeeds.
     pub fn fail_read(&self, number: u64) {
         let mut state = lock(&self.state);
         state.read_fails_at = Some(state.counts.reads + number);
     }
 
-    /// Limits the total length of all files.
+    /// Limits the total length of all files; `None` for no limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         lock(&self.state).capacity = bytes;
     }
@@ -353,13 +374,14 @@ impl SimDisk {
         lock(&self.state).capacity.is_some()
     }
 
-    /// The total length of all files.
+    /// The total length of all files in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         lock(&self.state).used_bytes()
     }
 
-    /// Ends the process and invalidates its handles. The page cache survives.
+    /// Ends the process. The page cache survives. Every existing handle fails from now on; the next
+    /// process uses a new one from [`SimDisk::handle`].
     pub fn kill_process(&self) {
         let mut state = lock(&self.state);
         state.life += 1;
@@ -368,8 +390,9 @@ impl SimDisk {
         state.disarm();
     }
 
-    /// Ends the process and loses some unsynced data. `strikes` decides on each [`Fault::NameLost`]
-    /// and [`Fault::SectorUnreadable`].
+    /// Simulates a power failure: the process ends, and some unsynced data is lost. `strikes`
+    /// decides for each unsynced name change whether it is lost ([`Fault::NameLost`]), and for each
+    /// sector in flight whether it becomes unreadable ([`Fault::SectorUnreadable`]).
     pub fn lose_power(
         &self,
         choices: &mut Choices,
@@ -411,15 +434,15 @@ impl SimDisk {
         state.names = names;
     }
 
-    /// Makes some unsynced data durable, as an operating system may.
+    /// Writes some of the unsynced data to the disk, as an operating system may at any time.
     pub fn write_back(&self, choices: &mut Choices) {
         for file in lock(&self.state).files() {
             lock(&file).write_back(choices);
         }
     }
 
-    /// Misdirects the storage engine's `number`-th write from now, counted from 1. It lands at
-    /// `lands` millionths of the file, or nowhere.
+    /// Misdirects the `number`-th write of the storage engine from now, counted from 1. Its place
+    /// keeps the old data. The new data lands at this many millionths of the file, or nowhere.
     pub fn misdirect_write(&self, number: u64, lands: Option<u64>) {
         let mut state = lock(&self.state);
         state.misdirected = Some(Misdirection { at: state.counts.writes + number, lands });
@@ -429,7 +452,7 @@ impl SimDisk {
         std::mem::take(&mut lock(&self.state).corrupted)
     }
 
-    /// Flips a bit at rest, if it is within the file.
+    /// Flips a bit of a file at rest. Has no effect beyond the end of the file.
     ///
     /// # Errors
     /// If the file does not exist.
@@ -437,7 +460,7 @@ impl SimDisk {
         self.with_contents(name, |contents| contents.flip(offset as usize, bit))
     }
 
-    /// Makes a sector unreadable, if it is within the file.
+    /// Makes a sector of a file unreadable. Has no effect beyond the end of the file.
     ///
     /// # Errors
     /// If the file does not exist.
@@ -445,7 +468,7 @@ impl SimDisk {
         self.with_contents(name, |contents| contents.spoil(offset as usize))
     }
 
-    /// Replaces bytes at rest, within the file.
+    /// Replaces bytes of a file at rest. Has no effect beyond the end of the file.
     ///
     /// # Errors
     /// If the file does not exist.
@@ -453,7 +476,8 @@ impl SimDisk {
         self.with_contents(name, |contents| contents.overwrite(offset as usize, bytes))
     }
 
-    /// The offset of a non-zero sector, searching from `part` millionths of the file.
+    /// Searches the file for a sector that is not all zeros, starting at this many millionths of
+    /// it. Returns the sector's offset, or `None` if the whole file is zeros.
     ///
     /// # Errors
     /// If the file does not exist.
@@ -465,6 +489,7 @@ impl SimDisk {
         })
     }
 
+    /// Includes unreadable bytes.
     pub(crate) fn content(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let held =
             self.with_contents(name, |contents| contents.held(offset as usize, bytes as usize))?;
@@ -477,7 +502,8 @@ impl SimDisk {
         Ok(act(&mut lock(file)))
     }
 
-    /// A copy with only the durable data: the worst case of a power failure.
+    /// A second disk with every sector, length and name as it last became durable: the worst case
+    /// of a power failure now.
     #[must_use]
     pub fn durable_copy(&self) -> SimDisk {
         let state = lock(&self.state);
@@ -490,7 +516,7 @@ impl SimDisk {
         SimDisk { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// File names and lengths, sorted by name.
+    /// The files' names and lengths in bytes, sorted by name.
     #[must_use]
     pub fn listing(&self) -> Vec<(String, u64)> {
         let state = lock(&self.state);
@@ -500,7 +526,7 @@ impl SimDisk {
 }
 
 impl DiskHandle {
-    /// Opens or creates a file.
+    /// Opens a file. Creates it if it does not exist.
     ///
     /// # Errors
     /// If the process has ended.
@@ -515,6 +541,7 @@ impl DiskHandle {
         lock(&self.state).directory_image.clone()
     }
 
+    /// Does nothing if the process has ended.
     pub(crate) fn keep_directory_image(&self, image: DirectoryImage) {
         let mut state = lock(&self.state);
         if state.check_alive(self.life).is_ok() {
@@ -593,6 +620,7 @@ impl Disk for DiskHandle {
     }
 }
 
+/// Spare segments count, too.
 pub(crate) fn is_of_log(name: &str) -> bool {
     name.starts_with("segment-") || name.starts_with("spare-")
 }
@@ -650,10 +678,11 @@ impl SimFile {
         let fails = state.write_fails_at.take_if(|(at, _)| *at <= writes);
         if let (Some((_, fault)), true) = (fails, result.is_ok()) {
             match fault {
-                // Not a disk failure: the caller may retry.
+                // Lack of space is no disk failure: the caller may retry.
                 Fault::WriteShort => state.struck.push(fault),
                 _ => state.fails(fault),
             }
+            // The page cache accepts whole pages, so a partial write ends at a sector boundary.
             done =
                 (mix(state.counts.bytes ^ state.counts.writes << 24) % (done as u64 + 1)) as usize;
             done = done.saturating_sub((offset + done) % SECTOR_BYTES);
@@ -689,7 +718,7 @@ impl SimFile {
 }
 
 impl State {
-    /// Whether to misdirect this write, and where to.
+    /// Whether to misdirect the current write, and where to.
     fn misdirects(&mut self, name: &str) -> Option<Option<u64>> {
         let writes = self.counts.writes;
         if is_of_log(name) {
@@ -698,6 +727,7 @@ impl State {
         self.misdirected.take_if(|wanted| wanted.at <= writes).map(|wanted| wanted.lands)
     }
 
+    /// Writes to another place of the file, or nowhere. The file still gets its new length.
     fn misdirect(
         &mut self,
         file: &SimFile,
@@ -710,7 +740,7 @@ impl State {
         contents.set_length(length.max(offset + bytes.len()));
         let mut places = vec![offset];
         if let Some(part) = lands {
-            // A disk misdirects whole commands, so the place is aligned.
+            // Aligned to the size of the write, because a disk misdirects whole commands.
             let room = (contents.length() - bytes.len()) as u64;
             let block = (bytes.len().next_power_of_two().max(SECTOR_BYTES)) as u64;
             let place = (room * part / 1_000_000 / block * block) as usize;

@@ -1,4 +1,5 @@
-//! Why a simulated process exits.
+//! Why a simulated process exits. The world reacts to it, and the ledger of corruptions decides
+//! whether a fault explains it.
 
 use std::{fmt, io};
 
@@ -13,7 +14,9 @@ pub(crate) enum ExitReason {
     Wal(WalError),
     Start(String),
     Removed(NodeId),
+    /// The program is too old for the cluster version.
     TooOld,
+    /// A peer has recognised the disk as a copy.
     Copy(NodeId),
 }
 

@@ -1,26 +1,26 @@
-//! The report of a failed run.
+//! The report of a failed run, in the full world and in the core world.
 
 use crate::faults::FaultCounts;
 use crate::world::timeline::Line;
 
-/// A run's violation.
+/// The result of a run with a violation.
 #[derive(Clone, Debug, Default)]
 pub struct Failure {
-    /// The invariant, or a panic's source location.
+    /// The violated invariant. For a panic, its source location.
     pub invariant: String,
-    /// The observed values, or the panic message.
+    /// The observed values, or the message of the panic.
     pub reason: String,
-    /// The simulated time.
+    /// When it happened, in simulated microseconds.
     pub simulated_us: u64,
-    /// The members' state.
+    /// The state of the members.
     pub members: String,
-    /// Empty unless the options keep lines.
+    /// The events in words. Empty unless the options keep lines.
     pub timeline: Vec<Line>,
-    /// The newest trace lines.
+    /// The newest lines of the trace.
     pub lines: Vec<String>,
-    /// The faults that happened.
+    /// How many times each fault had happened.
     pub faults: FaultCounts,
-    /// The faults drawn, including suppressed ones.
+    /// How many occurrences of each fault were drawn, including suppressed ones.
     pub struck: FaultCounts,
 }
 

@@ -1,7 +1,7 @@
-//! Faults, with their rates and counts.
+//! The faults of a run, with their rates and counts.
 //!
-//! Each seed enables only a few faults (swarm testing), because some bugs need a long quiet phase
-//! first.
+//! Each seed draws its own rates, and most of them are zero. If everything failed all the time, no
+//! run would reach the bugs that need a long quiet phase first (swarm testing).
 
 use crate::choices::Choices;
 
@@ -9,23 +9,23 @@ use crate::choices::Choices;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A message is lost, and its connection breaks.
+    /// A message is lost, and its connection breaks because the stream has a gap.
     MessageLost,
     /// A message arrives twice.
     MessageDuplicated,
-    /// A message overtakes earlier ones.
+    /// A message overtakes earlier ones on its connection.
     MessageReordered,
-    /// A message is very slow.
+    /// A message takes much longer than usual.
     MessageDelayed,
-    /// A connection breaks.
+    /// A connection breaks and loses its messages in flight.
     ConnectionReset,
     /// Two sets of members cannot reach each other.
     Partition,
-    /// Messages pass only one way between two members.
+    /// A member receives nothing from another, which still receives its messages.
     PartitionOneWay,
-    /// A process crashes. The page cache survives.
+    /// A process crashes. Its writes stay in the page cache.
     ProcessKilled,
-    /// A host loses power.
+    /// A host loses power, and some unsynced writes are lost.
     PowerLost,
     /// A process crashes during a disk operation.
     CrashInOperation,
@@ -33,77 +33,81 @@ pub enum Fault {
     ClusterKilled,
     /// A sync fails.
     SyncFailed,
-    /// A disk is temporarily full.
+    /// A disk has no free space for a while.
     DiskFull,
-    /// A bit of the log flips at rest.
+    /// A bit of a member's log flips at rest. The member may reject such a log permanently.
     BitFlipped,
-    /// A process pauses.
+    /// A process is paused for a while.
     Paused,
-    /// A sync is very slow.
+    /// A sync takes much longer than usual.
     SyncSlow,
-    /// A wall clock jumps.
+    /// A member's wall clock jumps.
     ClockJumped,
-    /// Only two members cannot reach each other.
+    /// Two members cannot reach each other. All others reach both.
     PairCut,
-    /// A partition, but one member reaches both sides.
+    /// Two sets of members cannot reach each other. One further member reaches both.
     PartitionBridge,
-    /// Each member reaches only its neighbours.
+    /// The members form a chain in which each reaches only its neighbours.
     PartitionChain,
-    /// A link is temporarily slow.
+    /// Messages between two members are slow for a while, in one direction or both.
     LinkSlow,
-    /// Syncs hang for a long time, or until a supervisor kills the process.
+    /// A disk completes no sync for a long time, or until a supervisor kills the process.
     SyncHung,
-    /// A monotonic clock drifts.
+    /// A member's monotonic clock runs faster or slower than the others'.
     ClockDrifted,
-    /// A process crashes during or right after a rename or sync.
+    /// A process crashes during or right after a renaming, or a sync of the directory, the log or
+    /// the storage engine.
     CrashAtWorst,
-    /// A power failure loses an unsynced file name.
+    /// A power failure takes back a file's new name that was not synced.
     NameLost,
-    /// A write fails part-way.
+    /// A write fails after a part of it.
     WriteFailed,
-    /// A write runs out of space even where allocated, as on copy-on-write file systems.
+    /// A write stops early for lack of space, even where space is allocated already. File systems
+    /// that never write in place do that.
     WriteShort,
     /// A read fails once.
     ReadFailed,
-    /// A power failure leaves an unsynced sector unreadable.
+    /// A sector that was being written during a power failure becomes unreadable.
     SectorUnreadable,
-    /// A sector becomes unreadable at rest.
+    /// A sector of the log or the storage engine becomes unreadable at rest.
     SectorSpoiled,
-    /// A write lands at a wrong place or nowhere.
+    /// A write lands at a wrong place or nowhere. The right place keeps the old data.
     WriteMisdirected,
     /// A bit of the storage engine's file flips at rest.
     EngineBitFlipped,
-    /// The operator changes the membership.
+    /// The operator requests a membership change: more members, fewer, or others.
     MembersChanged,
-    /// The operator transfers leadership.
+    /// The operator requests a leadership transfer.
     LeadershipMoved,
-    /// Syncs hang, possibly until the process aborts itself.
+    /// A disk completes no sync until its process aborts, or for longer. No supervisor ends the
+    /// process.
     DiskStalled,
-    /// A state machine applies a wrong command.
+    /// A state machine applies another command than the log contains.
     MachineErred,
-    /// A member restarts with other flags.
+    /// The operator restarts a member with other flags.
     MemberRestarted,
-    /// Members get new addresses.
+    /// The operator gives one, several or all members new addresses.
     AddressChanged,
-    /// Other files fill a disk until the operator frees it.
+    /// Other files fill a member's disk until the operator frees it.
     DiskFilled,
-    /// A member is stopped for a long time.
+    /// The operator stops a member for a long time, as for repairs.
     MemberStopped,
-    /// The membership is changed through the API.
+    /// The operator adds, removes, promotes or moves a member through the API.
     MembershipRequested,
-    /// A disk is restored from an older image.
+    /// The operator restores a disk from an older image.
     DiskRolledBack,
-    /// A host is cloned, and both copies run.
+    /// A member's host is cloned, and both copies run.
     MemberCloned,
-    /// A new cluster is forced from the only surviving member.
+    /// All members but one are lost permanently, and the operator forces a new cluster from the
+    /// remaining one.
     ClusterForced,
-    /// All members are replaced from a backup.
+    /// The operator replaces all members by a restored backup.
     BackupRestored,
-    /// A state machine on a worker takes seconds.
+    /// A state machine on a worker takes seconds for a batch, a query or a snapshot.
     MachineSlow,
-    /// The alarm CORRUPT is raised, and later disarmed.
+    /// The operator freezes the cluster with the alarm CORRUPT, and disarms it later.
     AlarmRaised,
-    /// Many large values are written at once.
+    /// The operator writes many large values at once.
     BulkLoaded,
 }
 
@@ -174,7 +178,7 @@ pub const OPERATIONS: [Fault; 11] = [
     Fault::BulkLoaded,
 ];
 
-/// The first fault of a pair enables the second.
+/// Choosing the first fault of a pair enables the second.
 const NEEDS: [(Fault, Fault); 4] = [
     (Fault::NameLost, Fault::PowerLost),
     (Fault::NameLost, Fault::CrashAtWorst),
@@ -186,10 +190,10 @@ const NEEDS: [(Fault, Fault); 4] = [
 ///
 /// - message faults: per message
 /// - slow syncs: per sync
-/// - slow state machines: per batch or query
-/// - bit flips in the log: per process start
-/// - lost names and unreadable sectors: per unsynced item at a power failure
-/// - all others: per fault period, and per member where that applies
+/// - slow state machines: per batch or query; work on snapshots is slow more often
+/// - bit flips in the log: per start of a process
+/// - lost names and unreadable sectors: per name or sector that is not durable at a power failure
+/// - all others: per fault period, and per member if the fault affects a single one
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultRates {
     parts: [u32; FAULTS.len()],
@@ -208,7 +212,7 @@ impl Default for FaultCounts {
 }
 
 impl Fault {
-    /// The name in reports and flags.
+    /// The fault's name in reports and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -269,7 +273,7 @@ impl Fault {
         FAULTS.into_iter().find(|fault| fault.name() == name)
     }
 
-    /// A one-line description.
+    /// Describes the fault in a sentence.
     #[must_use]
     pub fn sentence(self) -> &'static str {
         match self {
@@ -324,7 +328,8 @@ impl Fault {
         }
     }
 
-    /// Whether the fault corrupts a disk. Such faults affect at most a minority.
+    /// Whether the fault corrupts more on a disk than a power failure may, so that the member may
+    /// have to stop permanently. Such faults affect at most a minority.
     #[must_use]
     pub fn corrupts(self) -> bool {
         matches!(
@@ -337,7 +342,7 @@ impl Fault {
         )
     }
 
-    /// Whether the fault needs the API.
+    /// Whether the fault needs an operator who uses the API.
     #[must_use]
     pub fn needs_api(self) -> bool {
         matches!(
@@ -350,19 +355,21 @@ impl Fault {
         )
     }
 
-    /// Whether the fault needs a storage engine.
+    /// Whether the fault needs a state machine with its own file.
     #[must_use]
     pub fn needs_engine(self) -> bool {
         self == Fault::EngineBitFlipped
     }
 
-    /// Whether the fault needs a state machine on a worker.
+    /// Whether the fault needs a state machine that runs on a worker. An inline one that takes
+    /// seconds is [`Fault::Paused`].
     #[must_use]
     pub fn needs_worker(self) -> bool {
         self == Fault::MachineSlow
     }
 
-    /// The highest rate that a seed draws, in parts per million. It still allows progress.
+    /// The highest rate that a seed draws, in parts per million. With this fault alone at this rate
+    /// a cluster still makes progress.
     #[must_use]
     pub fn rate_max(self) -> u32 {
         match self {
@@ -404,14 +411,15 @@ impl FaultRates {
         FaultRates { parts: [0; FAULTS.len()] }
     }
 
-    /// Draws one seed's rates. Each allowed fault is off in three seeds of four.
+    /// Draws the rates of one seed. Each allowed fault is off in three seeds of four, and otherwise
+    /// has any rate up to its maximum.
     #[must_use]
     pub fn swarm(choices: &mut Choices, allowed: &[Fault]) -> FaultRates {
         let mut rates = FaultRates::none();
-        // Separate, so that runs without a worker are unaffected.
+        // Runs without a worker do not depend on the faults of one.
         let mut of_workers = choices.apart(Fault::MachineSlow as u64);
         for fault in FAULTS {
-            // Newer faults share that sequence, so that seeds keep their meaning.
+            // Later faults use the same sequence, so that seeds keep their meaning.
             let is_later = Fault::MachineSlow <= fault;
             let choices = if is_later { &mut of_workers } else { &mut *choices };
             let on = choices.below(4) == 0;
@@ -428,7 +436,7 @@ impl FaultRates {
         rates
     }
 
-    /// The higher rate for each fault.
+    /// The higher of two rates for each fault.
     #[must_use]
     pub fn or(mut self, other: &FaultRates) -> FaultRates {
         for (parts, others) in self.parts.iter_mut().zip(&other.parts) {
@@ -457,13 +465,13 @@ impl FaultCounts {
         self.counts[fault as usize] += 1;
     }
 
-    /// The count of one fault.
+    /// How many times a fault happened.
     #[must_use]
     pub fn of(&self, fault: Fault) -> u64 {
         self.counts[fault as usize]
     }
 
-    /// The count of all faults.
+    /// How many times any fault happened.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()

@@ -1,25 +1,25 @@
-//! Client operations and their results, for [`crate::linearizability`].
+//! The operations of a store's clients and their results, for [`crate::linearizability`].
 //!
-//! Clients share one monotonic clock with any unit.
+//! Clients may be simulated or real. They share one monotonic clock with any unit.
 //!
 //! Invariants:
 //! 1. An operation returns after it was invoked.
-//! 2. No value is put twice, so a value identifies its writer.
+//! 2. No value is put twice in a history, so a value identifies its writer.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// A read's guarantee.
+/// The guarantee that a read asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Consistency {
-    /// Reflects every write acknowledged before the read began (§8).
+    /// It reflects every write that was acknowledged before the read began (§8).
     Linearizable,
-    /// Reflects a consistent but possibly old state.
+    /// It reflects one consistent state, possibly an old one.
     Serializable,
 }
 
-/// A condition of a write.
+/// A condition of a write: the key has this value, or is absent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Guard {
     /// The key to compare.
@@ -28,21 +28,21 @@ pub struct Guard {
     pub expected: Option<Bytes>,
 }
 
-/// An atomic request.
+/// A client's request. It reads or writes all its keys atomically.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Reads keys.
     Read {
         /// The keys, without duplicates.
         keys: Vec<Bytes>,
-        /// The guarantee.
+        /// The guarantee that the read asks for.
         consistency: Consistency,
     },
-    /// Applies the puts and deletes if all guards hold.
+    /// Applies the puts and deletes if all guards hold. Otherwise does nothing.
     Write {
-        /// The conditions.
+        /// The conditions. An empty list holds.
         guards: Vec<Guard>,
-        /// No key occurs twice, or also in `deletes`.
+        /// Keys and their new values. No key occurs twice, or also in `deletes`.
         puts: Vec<(Bytes, Bytes)>,
         /// Keys to delete.
         deletes: Vec<Bytes>,
@@ -66,7 +66,7 @@ impl Action {
         Action::Write { guards: Vec::new(), puts: Vec::new(), deletes: vec![key.into()] }
     }
 
-    /// Writes a key if its value is `expected`.
+    /// Writes one key if it still has the value `expected`.
     pub fn compare_and_set(
         key: impl Into<Bytes>,
         expected: Option<Bytes>,
@@ -77,7 +77,7 @@ impl Action {
         Action::Write { guards, puts: vec![(key, value.into())], deletes: Vec::new() }
     }
 
-    /// Every key that the action touches.
+    /// Every key the action reads, compares or writes.
     pub fn keys(&self) -> Vec<&Bytes> {
         match self {
             Action::Read { keys, .. } => keys.iter().collect(),
@@ -89,27 +89,27 @@ impl Action {
     }
 }
 
-/// A key that a read found.
+/// A key in the response to a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
     /// The value.
     pub value: Bytes,
-    /// The revision of the latest creation.
+    /// The revision at which the key was created after its last deletion.
     pub create_revision: i64,
     /// The revision of the last change.
     pub mod_revision: i64,
-    /// Puts since the creation.
+    /// The number of puts since the key's creation.
     pub version: i64,
 }
 
-/// What a client received.
+/// The result that a client received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The response to a read.
     Read {
-        /// The store's revision.
+        /// The store's revision at the time of the read.
         revision: i64,
-        /// One item per requested key.
+        /// One item for each requested key, in that order.
         found: Vec<Option<Found>>,
     },
     /// The response to a write.
@@ -118,12 +118,12 @@ pub enum Outcome {
         revision: i64,
         /// Whether the guards held.
         succeeded: bool,
-        /// How many keys were deleted.
+        /// How many of the keys to delete existed.
         deleted: i64,
     },
-    /// The request had no effect.
+    /// The store reported that the request had no effect.
     Refused,
-    /// The write may have happened, or may still happen.
+    /// The outcome is in doubt: the write may have happened, or may still happen.
     Unknown,
 }
 
@@ -132,9 +132,9 @@ pub enum Outcome {
 pub struct Operation {
     /// The client. Its operations do not overlap.
     pub client: u32,
-    /// When the request was sent.
+    /// When the client sent the request.
     pub invoked: u64,
-    /// When the response arrived; [`u64::MAX`] if the outcome is unknown.
+    /// When the client received the response; [`u64::MAX`] if the outcome is in doubt.
     pub returned: u64,
     /// The request.
     pub action: Action,
@@ -142,7 +142,7 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-/// A change read from a past revision.
+/// A change that the store reports when its past revisions are read after a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     /// The key.
@@ -151,7 +151,7 @@ pub struct Change {
     pub value: Option<Bytes>,
 }
 
-/// The store's final contents.
+/// The store's contents at the end of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
     /// The store's revision.
@@ -160,16 +160,18 @@ pub struct Contents {
     pub keys: BTreeMap<Bytes, Found>,
 }
 
-/// All operations on an initially empty store.
+/// All operations of a run on a store that was empty at first.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History {
-    /// The store's initial revision.
+    /// The store's revision before the first operation.
     pub first_revision: i64,
-    /// In order of invocation.
+    /// The operations, in the order of invocation.
     pub operations: Vec<Operation>,
-    /// The changes at revisions that no acknowledged write reported. Others may be included.
+    /// The changes at revisions that no acknowledged write reported: those of writes whose outcome
+    /// is in doubt. Other revisions may be included, and are then compared with the request of
+    /// their writer.
     pub observed: BTreeMap<i64, Vec<Change>>,
-    /// The final contents.
+    /// The contents at the end of the run.
     pub contents: Contents,
 }
 
@@ -178,7 +180,7 @@ pub struct History {
 pub struct OperationId(usize);
 
 impl OperationId {
-    /// The position in the history.
+    /// The operation's position in its history.
     #[must_use]
     pub fn position(self) -> usize {
         self.0
@@ -186,13 +188,14 @@ impl OperationId {
 }
 
 impl History {
-    /// An empty history.
+    /// A history of an empty store at `first_revision`.
     pub fn new(first_revision: i64) -> History {
         let contents = Contents { revision: first_revision, keys: BTreeMap::new() };
         History { first_revision, operations: Vec::new(), observed: BTreeMap::new(), contents }
     }
 
-    /// Records a request, whose outcome is unknown until [`History::returned`].
+    /// Records that `client` sends `action`. The outcome is in doubt until [`History::returned`]
+    /// records another.
     pub fn invoked(&mut self, client: u32, now: u64, action: Action) -> OperationId {
         let outcome = Outcome::Unknown;
         let operation = Operation { client, invoked: now, returned: u64::MAX, action, outcome };
@@ -200,7 +203,7 @@ impl History {
         OperationId(self.operations.len() - 1)
     }
 
-    /// Records a result. An unknown outcome leaves the operation open.
+    /// Records the result of an operation. An operation whose outcome is in doubt stays open.
     pub fn returned(&mut self, id: OperationId, now: u64, outcome: Outcome) {
         let operation = &mut self.operations[id.0];
         assert!(operation.invoked <= now, "history invariant 1");
@@ -209,8 +212,8 @@ impl History {
         operation.outcome = outcome;
     }
 
-    /// The revisions that no acknowledged write reported. Add their changes to
-    /// [`History::observed`].
+    /// The revisions after the first that no acknowledged write reported. To complete a history,
+    /// read the store at each of them and add the changes to [`History::observed`].
     pub fn unclaimed_revisions(&self) -> Vec<i64> {
         let claimed: std::collections::BTreeSet<i64> =
             self.operations.iter().filter_map(Operation::changed_at).collect();
@@ -220,7 +223,7 @@ impl History {
 }
 
 impl Operation {
-    /// The revision that it is known to have created.
+    /// The revision that this operation is known to have created.
     pub fn changed_at(&self) -> Option<i64> {
         let Action::Write { puts, .. } = &self.action else { return None };
         match self.outcome {

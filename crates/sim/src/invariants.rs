@@ -1,4 +1,5 @@
-//! The safety invariants of figure 3, and the durability that figure 2 demands.
+//! The safety invariants that must hold at every step, across all members: figure 3 of the paper,
+//! and the durability that figure 2 demands before a message is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,14 +36,14 @@ pub(crate) fn require(
     if holds { Ok(()) } else { Err(Violation { invariant, seen: seen() }) }
 }
 
-/// An applied command.
+/// A command as a state machine applied it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AppliedCommand {
-    /// The log ID.
+    /// The entry's log ID.
     pub log_id: LogId,
-    /// The command's checksum.
+    /// The checksum of the command.
     pub payload_crc: u32,
-    /// The cluster time.
+    /// The cluster time at which it was applied, in milliseconds.
     pub time_ms: u64,
     /// Identifies the proposal.
     pub proposal_id: ProposalId,
@@ -50,7 +51,7 @@ pub struct AppliedCommand {
     pub digest: u64,
 }
 
-/// What a disk is known to hold.
+/// The state that a member's disk is known to hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Durable {
     /// Term and vote.
@@ -59,7 +60,8 @@ pub struct Durable {
     pub last: LogId,
 }
 
-/// The terms of a log from index 1, including purged entries.
+/// The terms of all entries of a log, from index 1. Purged entries stay, because the state machine
+/// holds their effects.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Names {
     terms: Vec<Term>,
@@ -70,6 +72,7 @@ impl Names {
         self.terms.get((index.0 as usize).checked_sub(1)?).copied()
     }
 
+    /// Returns the first index whose entry was replaced or removed.
     fn splice(&mut self, after: Index, terms: &[Term]) -> Option<Index> {
         let after = (after.0 as usize).min(self.terms.len());
         let behind = &self.terms[after..];
@@ -84,18 +87,20 @@ impl Names {
 /// The contents of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// The disk's state after the batch.
+    /// The disk's state once the batch is durable.
     pub durable: Durable,
-    /// The batch truncates the log after this index.
+    /// The batch first truncates the log after this entry.
     pub after: Index,
-    /// The terms of the appended entries.
+    /// The terms of the entries that the batch appends.
     pub terms: Vec<Term>,
-    /// The snapshot's last index, if the batch resets the log.
+    /// Set if the batch first resets the log to a snapshot: the snapshot's last index, which is
+    /// committed.
     pub reset: Option<Index>,
 }
 
 impl Written {
-    /// Returns the first index replaced or removed.
+    /// Returns the first index whose entry was replaced or removed. Entries that a snapshot covers
+    /// stay, because the state machine holds them.
     fn splice_into(&self, names: &mut Names, committed: &[Term]) -> Option<Index> {
         let of_snapshot = self.reset.and_then(|last| {
             let covered = (last.0 as usize).min(committed.len());
@@ -107,6 +112,7 @@ impl Written {
 }
 
 impl Written {
+    /// The entries after `last` that were written before the member ran, if any.
     pub(crate) fn since(last: LogId, recovered: &Recovered) -> Option<Written> {
         let Recovered { hard_state, range, .. } = recovered;
         let durable = Durable { hard_state: *hard_state, last: range.last_log_id() };
@@ -116,6 +122,7 @@ impl Written {
         (durable.last != last).then_some(Written { durable, after: last.index, terms, reset: None })
     }
 
+    /// The entry that the only voter appends after `last` before its member runs.
     pub(crate) fn alone(member: NodeId, before: HardState, last: LogId) -> Written {
         let term = Term(before.term.max(last.term).0 + 1);
         let hard_state = HardState { term, vote: Some(member) };
@@ -137,7 +144,9 @@ impl From<&LogBatch> for Written {
 struct Known {
     durable: Durable,
     names: Names,
+    /// The batch that is being written, and may or may not be durable.
     in_flight: Option<Written>,
+    /// Whether corruption may have destroyed durable data.
     corrupted: bool,
     /// The values of the current process.
     term: Term,
@@ -149,24 +158,33 @@ struct Known {
 #[derive(Clone, Debug, Default)]
 pub struct Invariants {
     leaders: BTreeMap<Term, NodeId>,
+    /// A member with copies may vote for several candidates.
     votes: BTreeMap<(NodeId, Term), BTreeSet<NodeId>>,
+    /// The terms of the committed entries, from index 1.
     committed: Vec<Term>,
+    /// `None` if the entry is not applied yet or is no command.
     commands: Vec<Option<AppliedCommand>>,
     commands_seen: usize,
-    /// Indexes whose only digest comes from a diverged state machine.
+    /// Indexes whose recorded digest comes from a diverged state machine, until another one applies
+    /// the command.
     unsure: BTreeSet<Index>,
     origins: BTreeMap<(u64, u64), Index>,
     refused: BTreeSet<(u64, u64)>,
+    /// The index and the cluster time of the last command.
     time_last: (Index, u64),
     hashes: Vec<Option<u64>>,
     acknowledged: Index,
     members: BTreeMap<NodeId, Known>,
-    /// Maps a clone's host to its member.
+    /// The hosts that run a clone of a member, with that member.
     clones: BTreeMap<NodeId, NodeId>,
+    /// Members that run, or ran, on a copy of their disk.
     copied: BTreeSet<NodeId>,
+    /// The terms that members led before their disks were restored from older images.
     forgotten: BTreeSet<(NodeId, Term)>,
+    /// The first term whose leader had no quorum without such a member.
     led_by_copies: Option<Term>,
-    /// The newest committed configuration and the later ones. If empty, quorums are not checked.
+    /// The newest configuration known to be committed, and the later ones in the logs of leaders.
+    /// If empty, the quorum checks are skipped.
     configurations: Vec<(LogId, Configuration)>,
 }
 
@@ -179,20 +197,21 @@ fn place_for<T>(list: &mut Vec<Option<T>>, index: Index) -> &mut Option<T> {
 }
 
 impl Invariants {
-    /// For an unknown configuration.
+    /// No observations yet, and an unknown configuration.
     #[must_use]
     pub fn new() -> Invariants {
         Invariants::default()
     }
 
-    /// For a cluster of these voters.
+    /// No observations yet of a cluster whose voters are these members.
     #[must_use]
     pub fn of(members: &[NodeId]) -> Invariants {
         let first = Configuration::of_voters(members.iter().copied());
         Invariants { configurations: vec![(LogId::default(), first)], ..Invariants::default() }
     }
 
-    /// `None` if undecided. A deposed leader may still use a configuration that cannot commit.
+    /// `None` if undecided. False if another term is committed at the index, or a later term has
+    /// committed entries. A deposed leader may still use such a configuration.
     fn is_committed(&self, log_id: LogId) -> Option<bool> {
         let Some(place) = log_id.index.0.checked_sub(1) else { return Some(true) };
         match self.committed.get(place as usize) {
@@ -212,7 +231,7 @@ impl Invariants {
         behind.map(|(_, configuration)| configuration)
     }
 
-    /// Whether any configuration that may be in force has this member.
+    /// Whether the member belongs to any configuration that may be in force.
     #[must_use]
     pub fn is_member(&self, member: NodeId) -> bool {
         self.in_force().any(|configuration| configuration.members().any(|id| id == member))
@@ -231,12 +250,14 @@ impl Invariants {
         committed.max_by_key(|(at, _)| at.index).map(|(_, configuration)| configuration)
     }
 
-    /// Records a leader's configuration. Returns whether it is new.
+    /// Records that a leader uses this configuration, whose entry has this log ID. Returns whether
+    /// it is new.
     pub fn configures(&mut self, log_id: LogId, configuration: &Configuration) -> bool {
         if self.configurations.iter().any(|(known, _)| *known == log_id) {
             return false;
         }
-        // This entry overwrites uncommitted configurations of older terms (§6).
+        // Later terms have overwritten earlier configurations at this index and after it, unless
+        // they are committed (§6).
         let rolled_back: Vec<LogId> = self
             .configurations
             .iter()
@@ -255,19 +276,19 @@ impl Invariants {
         Index(self.committed.len() as u64)
     }
 
-    /// How many commands were applied anywhere.
+    /// How many commands at least one member has applied.
     #[must_use]
     pub fn commands(&self) -> usize {
         self.commands_seen
     }
 
-    /// The index at which a proposal was applied.
+    /// The index of this proposal's command, if a member has applied it.
     #[must_use]
     pub fn place_of(&self, proposal_id: ProposalId) -> Option<Index> {
         self.origins.get(&(proposal_id.boot_id, proposal_id.sequence)).copied()
     }
 
-    /// Records the start of a write.
+    /// Records that a member begins to write a batch.
     pub fn writes(&mut self, member: NodeId, batch: Written) {
         self.members.entry(member).or_default().in_flight = Some(batch);
     }
@@ -275,7 +296,7 @@ impl Invariants {
     /// Records that the batch is durable.
     ///
     /// # Errors
-    /// If an acknowledged entry loses its quorum.
+    /// If it replaces an acknowledged entry that a quorum of the disks must keep.
     pub fn wrote(&mut self, member: NodeId) -> Result<(), Violation> {
         let known = self.members.entry(member).or_default();
         let Some(in_flight) = known.in_flight.take() else { return Ok(()) };
@@ -284,7 +305,8 @@ impl Invariants {
         self.still_held(lost)
     }
 
-    /// Records a loss of durable data. The member still counts as a holder of its entries.
+    /// Records that a member's disk has lost durable data. The member still counts as a holder of
+    /// its entries, and the [`Ledger`](crate::disk::ledger::Ledger) checks the consequences.
     pub fn corrupted(&mut self, member: NodeId) {
         self.members.entry(member).or_default().corrupted = true;
     }
@@ -304,13 +326,16 @@ impl Invariants {
         }
     }
 
+    /// Records that a member's disk was rolled back or cloned, so its earlier promises may no
+    /// longer hold.
     pub(crate) fn copied(&mut self, member: NodeId) {
         self.copied.insert(member);
         self.corrupted(member);
     }
 
-    /// The first term whose leader needed a copied member's vote. No guarantee holds from then on
-    /// (`docs/adr/005`).
+    /// The first term whose leader needed the vote of a copied member. Such a member may have voted
+    /// twice in that term, or lost acknowledged entries. Peers cannot detect that before one of
+    /// them has met both copies. No guarantee holds from this term on (`docs/adr/005`).
     pub(crate) fn led_by_copies(&self) -> Option<Term> {
         self.led_by_copies
     }
@@ -319,7 +344,7 @@ impl Invariants {
         if self.forgotten.contains(&(leader, term)) {
             self.led_by_copies.get_or_insert(term);
         }
-        // The forgotten vote may have elected another leader.
+        // This term may already have another leader, which received the forgotten vote.
         if self.copied.is_empty() || self.leaders.get(&term) == Some(&leader) {
             return;
         }
@@ -333,6 +358,7 @@ impl Invariants {
         }
     }
 
+    /// The first entry represents the backup.
     pub(crate) fn restored(members: &[NodeId], configuration: Configuration) -> Invariants {
         let first = LogId { index: Index(1), term: Term(1) };
         let hard_state = HardState { term: first.term, vote: None };
@@ -349,7 +375,7 @@ impl Invariants {
         }
     }
 
-    /// Returns the survivor's last committed index.
+    /// Makes the survivor the only voter. Returns the last committed entry that it holds.
     pub(crate) fn go_on_with(&mut self, survivor: NodeId) -> Index {
         let known = self.members.remove(&survivor).unwrap_or_default();
         let pairs = known.names.terms.iter().zip(&self.committed);
@@ -381,7 +407,7 @@ impl Invariants {
         self.corrupted(machine);
     }
 
-    /// Checks what a disk would hold after losing all unsynced data.
+    /// Checks the state that a member's disk would have if it lost all unsynced data now.
     ///
     /// # Errors
     /// If durable data is missing or differs.
@@ -398,9 +424,11 @@ impl Invariants {
         let base = log.prev.index.0 as usize;
         let is_behind = known.names.term_at(log.prev.index) != Some(log.prev.term);
         if base > 0 && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
+            // The state machine has installed a snapshot, and the log is not reset to it yet.
             return Ok(());
         }
-        // The batch in flight may be durable, even if the log reported a lack of space.
+        // The batch in flight may be durable as well. The log also reports a lack of space when the
+        // batch itself fitted and only the space for later ones is missing.
         let there = known.in_flight.as_ref().filter(|batch| batch.durable == found);
         require(
             known.durable == found || there.is_some(),
@@ -424,6 +452,7 @@ impl Invariants {
         })
     }
 
+    /// Checks that a quorum of the disks still holds every acknowledged entry from `lost` on.
     fn still_held(&self, lost: Option<Index>) -> Result<(), Violation> {
         let Some(lost) = lost else { return Ok(()) };
         for index in lost.0..=self.acknowledged.0 {
@@ -432,6 +461,8 @@ impl Invariants {
         Ok(())
     }
 
+    /// Checks that a quorum of the disks holds an acknowledged entry, on which leader completeness
+    /// rests (figure 3).
     fn is_held(&self, index: Index) -> Result<(), Violation> {
         let Some(command) = self.commands.get(index.0 as usize).and_then(Option::as_ref) else {
             return Ok(());
@@ -441,8 +472,8 @@ impl Invariants {
             let known = self.members.get(&member);
             known.is_some_and(|known| known.corrupted || known.names.term_at(index) == term)
         };
-        // A configuration is in force once appended (§6), so the leader may have used an
-        // uncommitted one.
+        // A configuration is in force once it is appended (§6). The leader may therefore have used
+        // any configuration after the last committed one.
         let held = self.in_force().any(|members| members.is_quorum(holds));
         let asked = !self.configurations.is_empty();
         require(!asked || held, "what is acknowledged is on a quorum of disks", || {
@@ -455,10 +486,10 @@ impl Invariants {
         })
     }
 
-    /// Checks a recovered log.
+    /// Checks the log that a member has recovered at its start.
     ///
     /// # Errors
-    /// If entries are missing or were never written.
+    /// If durable entries are missing, or it contains an entry that was never written.
     pub fn recovers(
         &mut self,
         member: NodeId,
@@ -468,7 +499,8 @@ impl Invariants {
         let known = self.members.entry(member).or_default();
         let found = Durable { hard_state, last: log.last_log_id() };
         let in_flight = known.in_flight.take();
-        // Opening the log completed a reset that a crash had interrupted.
+        // The process crashed between the installation of a snapshot and the reset of its log.
+        // Opening the log completes the reset.
         let base = log.prev.index.0 as usize;
         let is_behind = known.names.term_at(log.prev.index) != Some(log.prev.term);
         if base > 0 && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
@@ -490,6 +522,8 @@ impl Invariants {
         let (names, corrupted) = (std::mem::take(&mut known.names), known.corrupted);
         *known =
             Known { durable: found, names, corrupted, term: hard_state.term, ..Known::default() };
+        // A member with a corrupted disk may have lost entries. It must get them back before it
+        // counts again.
         require(
             corrupted || (expected && lost.is_none()),
             "durability before acknowledgement",
@@ -502,7 +536,7 @@ impl Invariants {
         )
     }
 
-    /// Checks a member's state after a step.
+    /// Checks a member's state after a step. `term_at` returns the terms of its log.
     ///
     /// # Errors
     /// If a property of figure 3 is violated.
@@ -563,13 +597,14 @@ impl Invariants {
         })
     }
 
-    /// State machine safety (§5.4.3).
+    /// State machine safety for entries (§5.4.3): all members commit the same entry at an index.
     fn commits(&mut self, member: NodeId, entry: LogId) -> Result<(), Violation> {
         let place = entry.index.0 as usize - 1;
         if place == self.committed.len() {
             self.committed.push(entry.term);
         }
-        // A restarted member commits from its applied index.
+        // A restarted member commits from its applied index. The entries before that were checked
+        // earlier.
         let Some(known) = self.committed.get(place).copied() else { return Ok(()) };
         require(known == entry.term, "state machine safety", || {
             format!(
@@ -579,10 +614,10 @@ impl Invariants {
         })
     }
 
-    /// Checks an outgoing message.
+    /// Checks a message that a member sends.
     ///
     /// # Errors
-    /// If it depends on unsynced state (figure 2) or contradicts an earlier message.
+    /// If it depends on state that is not durable (figure 2), or contradicts an earlier message.
     pub fn says(&mut self, member: NodeId, to: NodeId, message: &Message) -> Result<(), Violation> {
         let durable = self.members.entry(member).or_default().durable;
         let stable = |term: Term| durable.hard_state.term >= term;
@@ -616,10 +651,12 @@ impl Invariants {
         }
     }
 
-    /// Checks an applied command. Ignores the digest if the state machine has diverged (`astray`).
+    /// Checks a command that a member's state machine has applied. If the state machine has
+    /// diverged (`astray`), the digest of the effects is not compared.
     ///
     /// # Errors
-    /// If members disagree, or a command is skipped or repeated.
+    /// If another member applied another command at this index, or if this one skipped or repeated
+    /// a command.
     pub fn applies(
         &mut self,
         member: NodeId,
@@ -665,10 +702,10 @@ impl Invariants {
         })
     }
 
-    /// Checks a member's running hash.
+    /// Checks a member's running hash at its applied index.
     ///
     /// # Errors
-    /// If another member's differs.
+    /// If another member has another hash there.
     pub fn hashes(&mut self, member: NodeId, applied: Index, hash: u64) -> Result<(), Violation> {
         let first = *place_for(&mut self.hashes, applied).get_or_insert(hash);
         require(first == hash, "members are equal at equal indexes", || {
@@ -676,7 +713,7 @@ impl Invariants {
         })
     }
 
-    /// Whether the correct members have this hash.
+    /// Whether this is the running hash of the members whose state machine never made an error.
     #[must_use]
     pub fn is_the_hash(&self, applied: Index, hash: u64) -> bool {
         self.hashes.get(applied.0 as usize).copied().flatten() == Some(hash)
@@ -685,7 +722,7 @@ impl Invariants {
     /// Checks an acknowledged proposal.
     ///
     /// # Errors
-    /// If it is unapplied or on too few disks.
+    /// If no member has applied it, or too few disks hold it.
     pub fn acknowledged(&mut self, proposal_id: ProposalId) -> Result<(), Violation> {
         let place = self.place_of(proposal_id);
         require(place.is_some(), "only what is applied is acknowledged", || {
@@ -696,7 +733,7 @@ impl Invariants {
         self.is_held(place)
     }
 
-    /// Checks a rejected proposal.
+    /// Checks a rejected proposal, which must never take effect.
     ///
     /// # Errors
     /// If a member has applied it.

@@ -1,4 +1,4 @@
-//! Tests that each invariant detects a violation.
+//! Tests that each invariant accepts correct behaviour and detects a violation.
 
 use jangada_raft::{AppendResponse, TermStart, VoteRequest, VoteResponse};
 
@@ -173,6 +173,7 @@ fn a_log_that_comes_back_with_other_entries() {
     assert_eq!(violated(seen.recovers(A, state, &wrong)), RECOVERED);
 }
 
+/// The log has reported a lack of space although it has written the batch.
 #[test]
 fn a_batch_in_flight_is_recovered_completely_or_not_at_all() {
     let state = HardState { term: Term(1), vote: None };
@@ -189,6 +190,7 @@ fn a_batch_in_flight_is_recovered_completely_or_not_at_all() {
     }
 }
 
+/// Three members. Two have persisted three entries, and one of these has applied them.
 fn acknowledged_by_two() -> Invariants {
     let mut seen = Invariants::of(&[A, B, C]);
     for member in [A, B] {

@@ -1,17 +1,30 @@
 //! Simulates a cluster that replicates your state machine. The production code runs on simulated
-//! disks, network and clocks, with injected faults.
+//! disks, a simulated network and a simulated clock, with injected faults.
 //!
-//! A seed determines the whole run ([`choices`]). The [`world`] steps the members, injects
-//! [`faults`] and checks [`invariants`].
+//! A seed determines the whole run ([`choices`]). Two runs of one seed produce the same trace hash
+//! ([`trace`](world::trace)). The code under test is not modified for the simulator:
 //!
-//! A [`Plan`] describes one run. A [`Scenario`], such as a [`Simulation`] of your own state
-//! machine, runs plans.
+//! - The log opens its files through [`jangada_wal::Disk`] ([`disk`]). A persistent state machine
+//!   uses the same disk, and both suffer the same disk faults.
+//! - The [`world`] steps members as a runtime steps them. Members exchange messages over the
+//!   simulated network ([`net`](world::net)).
+//! - Faults have names and counters ([`faults`]). The conditions that must hold are [`invariants`].
 //!
-//! [`sweep()`] runs consecutive seeds on several threads. [`explore()`] also prints a timeline of
-//! the first failure, shrinks it and returns a file that replays it.
+//! A [`Plan`] describes one run: seed, members, duration and faults. A [`Scenario`] runs plans:
+//! with your own state machine ([`Simulation`]), with a counter, or with the consensus module alone
+//! ([`scenario`](run::scenario)). The package `jangada-sim-etcd` adds the scenarios of the server's
+//! store.
 //!
-//! The [`checker`] and the [`core_world`] test the consensus module alone against the
-//! [`specification`]. In the [`sandbox`], a script steers the members.
+//! [`sweep()`] runs consecutive seeds on several threads. [`explore()`] also explains the first
+//! failure: it prints a timeline ([`timeline`](world::timeline)), shrinks the run
+//! ([`shrink`](run::shrink)) and returns a file that replays it ([`regression`](run::regression)).
+//! Both build on [`run()`], one run of an [`Application`] and its [`Clients`]: first with faults,
+//! then without, until all work has finished.
+//!
+//! Two more tools test the consensus module. The [`checker`] explores all its interleavings within
+//! small bounds. The [`core_world`] runs it alone, which is fast enough for long runs. Both compare
+//! each step with the [`specification`]. So does the [`sandbox`], in which a script steers the
+//! production members.
 //!
 //! # Your own state machine
 //!

@@ -1,9 +1,11 @@
-//! Checks linearizability with two independent methods:
+//! Checks whether a history is linearizable. [`check`] requires two independent methods to succeed:
 //!
-//! * [`by_revision`] replays the writes in revision order and compares that with real time.
-//!   [`online`] does so during a simulation.
-//! * [`search`] does not trust revisions, and looks for any order that explains the values. Its
-//!   worst case is exponential.
+//! * [`by_revision`] replays the writes in the order of their revisions and compares that with real
+//!   time. It checks versions and serializable reads, and takes linear time except for sorting.
+//!   [`online`] runs it during a simulation.
+//! * [`search`] does not trust revisions, and searches for any order that explains the values (Wing
+//!   and Gong, with Lowe's memoisation and just-in-time linearization). Its worst case is
+//!   exponential, so it has a step limit.
 
 pub mod by_revision;
 pub mod online;
@@ -20,31 +22,32 @@ use crate::history::History;
 use by_revision::{Summary, Violation};
 use search::Verdict;
 
-/// The search's step limit per group of keys: a few seconds of work.
+/// The step limit of the search for each group of keys: a few seconds of work, and a thousand times
+/// what a linearizable history needs.
 pub const SEARCH_STEPS_MAX: u64 = 10_000_000;
 
 /// The result for a linearizable history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Approval {
-    /// The first method's counts.
+    /// The counts of the first method.
     pub summary: Summary,
-    /// Key groups for which the search found an order.
+    /// Groups of keys for which the search found an order.
     pub groups: usize,
-    /// Key groups that reached the step limit.
+    /// Groups of keys for which the search reached its limit.
     pub undecided: usize,
 }
 
-/// Why a history is not linearizable.
+/// The reason why a history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Fault {
     /// The order of revisions contradicts it.
     ByRevision(Violation),
-    /// The search found no order.
+    /// The search found no order that explains the responses.
     BySearch {
-        /// The group's positions in the history.
+        /// The operations of the group, as positions in the history.
         operations: Vec<usize>,
-        /// An operation that does not fit the longest partial order.
+        /// An operation that does not fit into the longest partial order.
         stuck_at: usize,
     },
 }

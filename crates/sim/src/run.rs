@@ -1,4 +1,4 @@
-//! Runs one seed.
+//! Runs one seed: the world with its clients, the calm phase at the end, and the report.
 
 mod determinism;
 pub mod explore;
@@ -22,40 +22,41 @@ use crate::world::operator::OperatorActions;
 use crate::world::panics::caught;
 use crate::world::{World, WorldOptions};
 
-/// Covers restarts, an election and the replay of the logs.
+/// Covers the restart of all members, ten election timeouts for a leader, and as much again to
+/// replay the logs and finish pending work.
 const SETTLE_US: u64 = 30_000_000;
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// The hash of all events.
+    /// The hash over all events of the run.
     pub trace_hash: u64,
     /// The number of events and effects.
     pub events: u64,
-    /// The simulated time.
+    /// The simulated time, in microseconds.
     pub simulated_us: u64,
-    /// Commands applied.
+    /// How many commands were applied.
     pub commands: usize,
-    /// The faults that happened.
+    /// How many times each fault happened.
     pub faults: FaultCounts,
-    /// Corruptions and their outcomes.
+    /// The corruptions of members' files, and their consequences.
     pub corruption: CorruptionCounts,
-    /// The peak size of each queue.
+    /// The highest size of each queue, window and buffer.
     pub bounds: Bounds,
-    /// How the run settled.
+    /// How the run settled after the faults.
     pub rest: Rest,
-    /// Operator actions and reactions to disk faults.
+    /// Counts the operator's actions, and the members' reactions to disk faults.
     pub deeds: OperatorActions,
 }
 
-/// How the slowest member settled once faults had stopped.
+/// How the members settled once faults had stopped. The slowest member counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rest {
-    /// Members that stayed disconnected or down.
+    /// How many members stayed disconnected or down.
     pub left_out: usize,
-    /// The time to elect a leader.
+    /// The time until the members had a leader, in microseconds.
     pub leader_after_us: u64,
-    /// The time to finish all work.
+    /// The time until all pending work was finished and the members were equal, in microseconds.
     pub settled_after_us: u64,
 }
 
@@ -75,7 +76,7 @@ impl std::fmt::Display for Rest {
 }
 
 impl Rest {
-    /// Takes the longer times and sums `left_out`.
+    /// The slower of two, with the sum of the excluded members.
     #[must_use]
     pub fn and(self, other: Rest) -> Rest {
         Rest {
@@ -90,10 +91,10 @@ fn seen(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-/// Runs a world with faults, then without until it settles.
+/// Runs a world with faults for a while, then without faults until it has settled.
 ///
 /// # Errors
-/// The first violation or panic.
+/// The first violation. A panic of the code under test counts as one.
 pub fn run<A: Application>(
     application: A,
     options: WorldOptions,
@@ -105,7 +106,8 @@ pub fn run<A: Application>(
     let result = caught(|| drive(&mut world, duration_us, clients));
     let (invariant, reason) = match result {
         Ok(Ok(rest)) => return Ok(report(&world, rest)),
-        // No guarantee holds once copied disks have elected a leader.
+        // Copied disks have elected a leader. No guarantee holds after that, so this is no
+        // violation.
         Ok(Err(_)) | Err(_) if world.is_led_by_copies() => {
             return Ok(report(&world, Rest::default()));
         }

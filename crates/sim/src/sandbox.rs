@@ -1,12 +1,23 @@
-//! Production members, steered by a script instead of random faults.
+//! Production members, with a person or a script in place of the random faults.
 //!
-//! The timing is that of the paper (§9.3), so that messages and timeouts are visible at one speed.
+//! As in the [`World`](crate::World), each member has the production log on a simulated disk, and
+//! its connections on the [simulated network](crate::world::net). The timing is that of the paper
+//! (§9.3), so that messages and timeouts are visible at one speed.
 //!
-//! 1. Each message's arrival or loss is reported.
-//! 2. A violation does not end the run. Only a member that panics stops.
-//! 3. Logs are never purged.
-//! 4. Members announce no feature level, so logs have no cluster version entry and can match the
-//!    paper's figures.
+//! | part | responsible for |
+//! |---|---|
+//! | `action` | what a script can do |
+//! | `hosts` | starting, stepping and ending processes, and their disks |
+//! | `links` | connections, and the messages in flight |
+//! | `checks` | the [specification](crate::specification) and the invariants |
+//! | `machine` | the state machine |
+//!
+//! 1. The arrival or the loss of each message is reported.
+//! 2. A violation does not end the run, so that its consequences can be seen. Only a member that
+//!    panics stops.
+//! 3. Logs are never purged, so no member needs a snapshot.
+//! 4. Members announce no feature level. A leader then appends no entry for the cluster version,
+//!    and logs can equal the paper's figures.
 
 mod action;
 mod checks;
@@ -35,9 +46,10 @@ pub use action::Action;
 use hosts::Host;
 use links::Flight;
 
-/// The highest member ID.
+/// The highest member ID. A cluster of seven can add two members.
 pub const MEMBERS_MAX: u64 = 9;
 
+/// The minimum election timeout. The maximum is twice that.
 const ELECTION_US: u64 = 150_000;
 
 const HEARTBEAT_US: u64 = 50_000;
@@ -45,17 +57,23 @@ const HEARTBEAT_US: u64 = 50_000;
 /// A cluster that only fails on request.
 pub struct Sandbox {
     choices: Choices,
+    /// Injects nothing. The network needs one.
     injector: FaultInjector,
     founders: Vec<NodeId>,
+    /// What a process starts with.
     options: Options,
     hosts: BTreeMap<NodeId, Host>,
     network: SimNetwork<PeerMessage>,
+    /// The attempts to connect. This queue also keeps the time.
     dials: Queue<NetworkEvent<PeerMessage>>,
+    /// In the order in which they were sent.
     flights: Vec<Flight>,
     has_manual_timers: bool,
+    /// Numbers the requests of clients and operators.
     requests: u64,
-    /// `None` after its first violation.
+    /// `None` after its first violation, because its state is then undefined.
     specification: Option<Specification>,
+    /// The numbers of the cluster invariants that were reported as violated.
     violated: BTreeSet<u32>,
     observations: Vec<(u64, Observation)>,
 }
@@ -82,6 +100,7 @@ impl Sandbox {
             options: Options {
                 heartbeat_interval_us: HEARTBEAT_US,
                 election_timeout_us: ELECTION_US,
+                // As by default, seven election timeouts.
                 leader_wait_us: 7 * ELECTION_US,
                 ..Options::default()
             },
@@ -100,27 +119,28 @@ impl Sandbox {
         sandbox
     }
 
-    /// The simulated time.
+    /// The simulated time in microseconds.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.dials.now_us()
     }
 
-    /// A running member's consensus module.
+    /// A member's consensus module, if its process runs.
     #[must_use]
     pub fn raft(&self, member: NodeId) -> Option<&Raft> {
         Some(self.hosts.get(&member)?.node.running.as_ref()?.member.raft())
     }
 
-    /// The timed observations since the last call.
+    /// The observations since the last call, each with its time.
     pub fn take_observations(&mut self) -> Vec<(u64, Observation)> {
         std::mem::take(&mut self.observations)
     }
 
-    /// Processes the next instant with events. If none is due by `end_us`, advances to `end_us` and
-    /// returns false.
+    /// Processes all events of the next instant that has any, if that is due by `end_us`.
+    /// Otherwise advances the time to `end_us` and returns false.
     pub fn advance(&mut self, end_us: u64) -> bool {
         let next_us = self.next_us().filter(|at_us| *at_us <= end_us);
+        // The events of a member that was paused are overdue.
         let now_us = next_us.unwrap_or(end_us).max(self.now_us());
         loop {
             while let Some(dial) = self.dials.pop_until(now_us) {
@@ -136,10 +156,11 @@ impl Sandbox {
         }
     }
 
-    /// Carries out an action, if it applies.
+    /// Carries out an action. It has no effect if it does not apply, such as a kill of a member
+    /// that is down.
     ///
     /// # Errors
-    /// If it names an unknown member.
+    /// If the action names a member that does not exist.
     pub fn act(&mut self, action: &Action) -> Result<(), String> {
         if let Some(unknown) = action.members().iter().find(|id| !self.hosts.contains_key(*id)) {
             return Err(format!("there is no member {unknown}"));
@@ -208,6 +229,7 @@ impl Sandbox {
         hosts.chain(self.next_arrival().map(|(at_us, _)| at_us)).chain(self.dials.next_us()).min()
     }
 
+    /// `event` receives an ID that no other request has.
     fn request(&mut self, member: Option<NodeId>, event: impl FnOnce(ProposalId) -> Event) {
         let running = self.hosts.keys().filter_map(|id| self.raft(*id));
         let leaders = running.filter(|raft| raft.role() == RoleKind::Leader);
@@ -259,6 +281,7 @@ impl Sandbox {
     }
 
     fn limit_appends(&mut self, entries: u64) {
+        // A command has no payload here, so no entry is shorter.
         self.options.limits.append_bytes_max = entries.max(1).saturating_mul(HEADER_BYTES as u64);
         let mut running = self.ids();
         running.retain(|id| self.raft(*id).is_some());

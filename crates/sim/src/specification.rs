@@ -1,11 +1,15 @@
-//! An executable specification of Raft, after figures 2 and 3 and thesis §8.1 and appendix B.
+//! An executable specification of Raft. It follows figures 2 and 3 of the paper and the formal
+//! specification in the thesis (thesis §8.1, appendix B).
 //!
-//! It decides which actions are legal, not when to act. It models logs, disks and quorums
-//! independently of the module.
+//! It decides which actions are legal, not when to act: timers, windows, retries, pre-votes and
+//! hints map to nothing. It sees only what a step shows ([`facts()`]), and models logs, disks,
+//! votes and quorums independently of the module.
 //!
-//! Every step's [`facts()`] must be legal and lead to the member's final state.
+//! Every step must map to legal actions whose result equals the member's final state
+//! ([`Fact::Is`]).
 //!
-//! A term is dropped once all members have durably left it, so that equivalent states are equal.
+//! A term's history is dropped once all members have durably left it, so that states with equal
+//! futures are equal.
 
 mod facts;
 mod membership;
@@ -24,29 +28,34 @@ pub use facts::{Fact, Glimpse, facts, observe, recovery};
 pub use membership::Halves;
 pub use names::{Name, Splice};
 
-/// A cluster's state according to the rules.
+/// The state of a cluster according to the rules.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Specification {
+    /// The voters before the first configuration entry.
     first: Halves,
+    /// The voters in each configuration entry, by its term and index (§6).
     configurations: BTreeMap<Name, Halves>,
     members: BTreeMap<NodeId, Member>,
     terms: BTreeMap<Term, History>,
     committed: Names,
+    /// For each term, up to which index it has committed.
     committed_in: Vec<(Term, Index)>,
 }
 
+/// One member's state (figure 2).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Member {
     now: Persistent,
     durable: Persistent,
-    /// Any prefix of these survives a crash.
+    /// Pending writes. After a crash any number of the oldest ones are durable.
     pending: VecDeque<Pending>,
     role: Role,
     commit: Index,
-    /// While recovering: the commit index at the time of the loss.
+    /// Set while the member may have lost acknowledged entries: the commit index at that time.
     owes: Option<Index>,
 }
 
+/// Figure 2, "persistent state".
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Persistent {
     term: Term,
@@ -60,10 +69,11 @@ struct Pending {
     term: Term,
     vote: Option<NodeId>,
     splice: Option<Splice>,
+    /// The entries that replace the whole log, if the write resets it.
     reset: Option<Names>,
 }
 
-/// A pre-candidate counts as a follower.
+/// The paper's three roles. A pre-candidate is still a follower.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 enum Role {
     #[default]
@@ -76,6 +86,7 @@ enum Role {
 struct History {
     /// The durable votes, by voter.
     votes: BTreeMap<NodeId, NodeId>,
+    /// The last entry of each candidate.
     stood: BTreeMap<NodeId, Name>,
     leadership: Option<Leadership>,
 }
@@ -83,9 +94,11 @@ struct History {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct Leadership {
     leader: NodeId,
-    /// Its entries may still be replicated after it stopped leading.
+    /// Its log, which only grows. Its entries may still be replicated after it stopped leading.
     log: Names,
+    /// The last index of its log when it was elected.
     elected_at: Index,
+    /// Set while it leads.
     reign: Option<Reign>,
 }
 
@@ -94,9 +107,9 @@ struct Reign {
     acknowledged: BTreeMap<NodeId, Index>,
     opened: ReadRound,
     confirmed: BTreeMap<NodeId, ReadRound>,
-    /// Responses of recovering members, which do not count.
+    /// Acknowledgements and confirmations of recovering members, which do not count.
     withheld: BTreeMap<NodeId, (Index, ReadRound)>,
-    /// The commit index when each round's last read arrived.
+    /// For each round that reads wait for: the commit index when the last of them arrived.
     reads: BTreeMap<ReadRound, Index>,
 }
 
@@ -109,7 +122,8 @@ impl Specification {
         Specification::with_joiners(configuration, [])
     }
 
-    /// As [`Specification::new`], with members that may join.
+    /// As [`Specification::new`], with further members that start without a configuration and may
+    /// be added.
     #[must_use]
     pub fn with_joiners(
         configuration: &Configuration,
@@ -132,7 +146,7 @@ impl Specification {
         self.committed.last()
     }
 
-    /// Checks and applies facts in order.
+    /// Checks and applies facts about one member, in order.
     ///
     /// # Errors
     /// The first illegal one.
@@ -140,10 +154,10 @@ impl Specification {
         facts.iter().try_for_each(|fact| self.accept(member, fact))
     }
 
-    /// Checks and applies a fact.
+    /// Checks and applies a fact about one member.
     ///
     /// # Errors
-    /// If it is illegal.
+    /// If it is illegal. The violation names the rule, with its section.
     ///
     /// # Panics
     /// If the member is unknown.
@@ -202,7 +216,7 @@ impl Specification {
         pending.for_each(|write| write.number.0 = write.number.0.saturating_sub(lower_by));
     }
 
-    /// The same cluster with renamed members.
+    /// The same cluster with every member renamed by `name`.
     #[must_use]
     pub fn relabel(&self, name: &dyn Fn(NodeId) -> NodeId) -> Specification {
         fn keys<V: Clone>(
@@ -247,6 +261,7 @@ impl Specification {
         leadership.reign.as_mut().filter(|_| leadership.leader == id)
     }
 
+    /// Whether all members have durably left the term, so that its messages have no effect.
     fn is_past(&self, term: Term) -> bool {
         self.members.values().all(|member| term < member.durable.term)
     }
@@ -256,7 +271,8 @@ impl Specification {
         before.map(|(_, index)| *index).max().unwrap_or_default()
     }
 
-    /// Drops past terms. Their commits move to term 0.
+    /// Drops the terms that all members have left. Their committed entries count as committed from
+    /// the start.
     fn forget(&mut self) {
         let oldest = self.members.values().map(|member| member.durable.term).min();
         let oldest = oldest.unwrap_or_default();
@@ -283,6 +299,7 @@ impl Persistent {
 }
 
 impl Member {
+    /// Whether the disk holds this log up to `index`, regardless of which pending writes complete.
     fn holds_durably(&self, log: &Names, index: Index) -> bool {
         let splices = || self.pending.iter().filter_map(|write| write.splice.as_ref());
         let begins = self.pending.iter().any(|write| write.reset.is_some());

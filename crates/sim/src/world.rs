@@ -1,7 +1,20 @@
-//! Production members on simulated disks and a simulated network, stepped one event at a time.
+//! The simulated world: production members on simulated disks and a simulated network. One thread
+//! steps them, one event at a time.
 //!
-//! 1. Only queued events change the world.
-//! 2. The trace contains every member's events and effects.
+//! | part | responsible for |
+//! |---|---|
+//! | `steps` | delivering events to members and carrying out their effects |
+//! | `jobs`, `workers` | the work of their logs and state machines |
+//! | `processes`, `node` | starting and ending their processes |
+//! | `connections`, [`net`], `handshakes` | the network |
+//! | `requests` | client requests |
+//! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
+//! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
+//! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
+//! | [`trace`], [`timeline`], [`observer`], `observed`, `panics` | recording what happens |
+//!
+//! 1. Only events of the queue change the world, so the queue's order determines the run.
+//! 2. The trace contains every event that reaches a member and every effect of it.
 //! 3. [`Choices`] makes every random decision.
 
 pub mod fault_injector;
@@ -68,7 +81,7 @@ pub use chaos::DRIFT;
 pub(crate) use processes::Death;
 pub use requests::{Happened, unique_payload};
 
-/// The microseconds between two draws of faults.
+/// The interval between two draws of faults, in microseconds.
 pub const FAULT_PERIOD: u64 = 100_000;
 
 /// The settings of a world.
@@ -78,15 +91,15 @@ pub struct WorldOptions {
     pub members: u64,
     /// The rate of each fault.
     pub rates: FaultRates,
-    /// Occurrences of faults to suppress.
+    /// Occurrences of faults to suppress, which shrinks a failing run.
     pub suppressed: Suppressed,
     /// The members' limits and intervals.
     pub member: jangada::Options,
-    /// Overrides where the state machines run.
+    /// Where the state machines run; `None` for where they ask to.
     pub placement: Option<Placement>,
-    /// The versions that processes may run; empty for the current one.
+    /// The program versions of which each process gets one; empty for the current version only.
     pub programs: Vec<Program>,
-    /// Trace lines to keep as text.
+    /// How many of the newest trace lines to keep as text.
     pub lines_max: usize,
 }
 
@@ -141,13 +154,14 @@ pub struct World<A: Application> {
     pub(crate) ledger: Ledger,
     pub(crate) operator: Operator,
     pub(crate) service: Service,
-    /// The invariants of the cluster that the operator has given up.
+    /// The observations of the cluster that the operator has given up.
     pub(crate) past: Invariants,
     /// Whether the current event belongs to that cluster.
     pub(crate) is_past: bool,
     remains: Option<Remains>,
     lost: Vec<NodeId>,
     happened: VecDeque<Happened<<A::StateMachine as StateMachine>::Reply>>,
+    /// The commands that a member has applied first, if the clients read them.
     new_commands: Option<VecDeque<AppliedCommand>>,
     applied_max: Index,
 }
@@ -206,19 +220,19 @@ impl<A: Application> World<A> {
         world
     }
 
-    /// The simulated time.
+    /// The simulated time in microseconds.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.queue.now_us()
     }
 
-    /// The trace.
+    /// The trace: a hash over all events, and the newest lines.
     #[must_use]
     pub fn trace(&self) -> &Trace {
         &self.trace
     }
 
-    /// Empty unless the options keep lines.
+    /// The timeline. Empty unless the options keep lines.
     #[must_use]
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
@@ -235,53 +249,55 @@ impl<A: Application> World<A> {
         self.application.describe(command)
     }
 
-    /// The faults that happened.
+    /// How many times each fault happened.
     #[must_use]
     pub fn counts(&self) -> &FaultCounts {
         &self.counts
     }
 
-    /// The faults drawn, including suppressed ones.
+    /// How many occurrences of each fault were drawn, including suppressed ones.
     #[must_use]
     pub fn struck(&self) -> &FaultCounts {
         self.injector.struck()
     }
 
-    /// The peak size of each queue.
+    /// The highest size of each queue, window and buffer.
     #[must_use]
     pub fn bounds(&self) -> &Bounds {
         &self.bounds
     }
 
-    /// Corruptions and their outcomes.
+    /// The corruptions of members' files, and their consequences.
     #[must_use]
     pub fn corruption(&self) -> CorruptionCounts {
         self.ledger.counts()
     }
 
-    /// The ledger of corruptions.
+    /// The corruptions of the members' disks.
     #[must_use]
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// Announces a removal, so that corruption spares a majority of the remaining voters.
+    /// Announces that a workload asks for the removal of `member`. From now on, corruption affects
+    /// at most a minority of the voters that would remain.
     pub fn expect_removal(&mut self, member: NodeId) {
         self.ledger.expects_removal(member);
     }
 
-    /// The invariants' state.
+    /// The invariants, with all observations so far.
     #[must_use]
     pub fn invariants(&self) -> &Invariants {
         &self.invariants
     }
 
-    /// The source of all randomness, including the clients'.
+    /// The source of random decisions. Clients use it as well, so that the seed determines the
+    /// whole run.
     pub fn choices(&mut self) -> &mut Choices {
         &mut self.choices
     }
 
-    /// All members, including joining ones and removed ones that still run.
+    /// All members, including those that are joining and those that were removed and still run.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
         let present = self.nodes.values().filter(|node| !node.gone && node.is_known());
@@ -292,7 +308,8 @@ impl<A: Application> World<A> {
         (1..=self.options.members).map(NodeId).collect()
     }
 
-    /// The members that must be up to date at the end.
+    /// The members that must be up to date at the end. Excludes those that rejected a corrupted log
+    /// and those that the calm phase leaves out.
     #[must_use]
     pub fn standing_members(&self) -> Vec<NodeId> {
         self.nodes.values().filter(|node| self.counts_on(node)).map(|node| node.id).collect()
@@ -304,20 +321,21 @@ impl<A: Application> World<A> {
         &self.nodes[&member].disk
     }
 
-    /// A running member's state machine; `None` if it has diverged.
+    /// The state machine of a running member. `None` if its state has diverged, because its
+    /// contents then have no meaning.
     #[must_use]
     pub fn machine(&self, member: NodeId) -> Option<&A::StateMachine> {
         if self.has_diverged(member) { None } else { self.machine_itself(member) }
     }
 
-    /// A running member's state machine, even if it has diverged.
+    /// The state machine of a running member, even if its state has diverged.
     #[must_use]
     pub fn machine_itself(&self, member: NodeId) -> Option<&A::StateMachine> {
         let running = self.nodes[&member].running.as_ref()?;
         Some(running.machine())
     }
 
-    /// A running member's status.
+    /// The status of a running member.
     #[must_use]
     pub fn status(&self, member: NodeId) -> Option<Status> {
         Some(self.nodes[&member].running.as_ref()?.member.status())
@@ -331,7 +349,7 @@ impl<A: Application> World<A> {
         lives(one) && lives(other) && reaches
     }
 
-    /// The members whose disk was full within the last `within_us`.
+    /// The members whose disk is full, or was within the last `within_us` microseconds.
     #[must_use]
     pub fn full_disks(&self, within_us: u64) -> Vec<NodeId> {
         let was = |until_us: u64| self.now_us() <= until_us.saturating_add(within_us);
@@ -339,25 +357,26 @@ impl<A: Application> World<A> {
         full.map(|node| node.id).collect()
     }
 
-    /// Whether a member is paused.
+    /// Whether a member's process is paused.
     #[must_use]
     pub fn is_paused(&self, member: NodeId) -> bool {
         self.now_us() < self.nodes[&member].paused_until_us
     }
 
-    /// A member's monotonic clock, which has its own rate and offset.
+    /// A member's monotonic clock, in microseconds. It has its own rate and offset, and never
+    /// decreases while a process runs.
     #[must_use]
     pub fn own_clock_us(&self, member: NodeId) -> u64 {
         self.nodes[&member].clocks.now(self.now_us()).monotonic_us
     }
 
-    /// The simulated time at which a member's clock will show `own_us`.
+    /// The simulated time at which a member's monotonic clock will show this, at its current rate.
     #[must_use]
     pub fn when_own_clock(&self, member: NodeId, own_us: u64) -> u64 {
         self.nodes[&member].clocks.when(own_us, self.now_us())
     }
 
-    /// Processes the next event. Returns false if none is due by `end_us`.
+    /// Processes the next event if it is due by `end_us`. Returns false if none is.
     ///
     /// # Errors
     /// The first violated invariant.
@@ -401,13 +420,15 @@ impl<A: Application> World<A> {
         Ok(true)
     }
 
+    /// Whether copies of members, which may have forgotten their promises, have elected a leader.
+    /// The operator's mistake then explains every later violation.
     pub(crate) fn is_led_by_copies(&mut self) -> bool {
         let is = self.invariants.led_by_copies().is_some();
         self.operator.deeds.copies_unrecognised = u64::from(is);
         is
     }
 
-    /// Describes all members, for a report.
+    /// Describes the state of every member, for a report.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut lines = String::new();
@@ -427,7 +448,8 @@ impl<A: Application> World<A> {
         lines
     }
 
-    /// A future voter is exempt until it has caught up, because a change must not wait for a member
+    /// Corruption may affect at most a minority of the voters, now and after a requested change. A
+    /// future voter is exempt until it has caught up, because a change must not wait for a member
     /// that stays down.
     pub(crate) fn may_strike(&self, member: NodeId) -> bool {
         let decides = self.invariants.configuration().is_none_or(|members| {

@@ -1,4 +1,4 @@
-//! Members on simulated disks and a simulated network.
+//! Runs many seeds with members on simulated disks and a simulated network.
 
 use jangada_raft::NodeId;
 use jangada_sim::application::tally::TallyApplication;
@@ -67,7 +67,7 @@ fn every_seed_holds_with_random_faults() {
     }
 }
 
-/// Returns the numbers of faults and of leaders.
+/// Runs for 30 s with one fault. Returns how often it happened, and how many leaders there were.
 fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     let rates = FaultRates::none().with(fault, fault.rate_max());
     let options = WorldOptions { rates, ..WorldOptions::default() };
@@ -82,6 +82,7 @@ fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     (world.counts().of(fault), world.members().into_iter().map(leaders).max().unwrap_or(0))
 }
 
+/// A pause is what a slow call does to a member whose state machine runs inline.
 #[test]
 fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
     for seed in 0..5 {
@@ -91,6 +92,7 @@ fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
     assert!(leaders_despite(Fault::Paused, 0).1 > 1);
 }
 
+/// Seeds that once failed, with the bug that each revealed.
 #[test]
 fn seeds_that_once_failed_hold() {
     let found = [

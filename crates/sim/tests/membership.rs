@@ -1,4 +1,4 @@
-//! Membership changes and leadership transfers under faults.
+//! Runs many seeds with membership changes and leadership transfers during other faults.
 
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::tally::TallyClients;

@@ -1,4 +1,5 @@
-//! Tests the claims of `docs/partitions.md`.
+//! Tests the claims of `docs/partitions.md` about which partitions Raft survives. The cluster must
+//! recover after each one heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,7 @@ use jangada_sim::{Choices, Topology, World, WorldOptions};
 
 const ELECTION_US: u64 = 1_000_000;
 
+/// The time for old leaders to step down and new ones to be elected.
 const ADAPT_US: u64 = 10 * ELECTION_US;
 
 const HOLD_US: u64 = 30 * ELECTION_US;
@@ -23,11 +25,13 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// A cluster that has elected its first leader, and that leader.
     fn of(members: u64, seed: u64) -> (Cluster, NodeId) {
         let options = WorldOptions { members, ..WorldOptions::default() };
         let world = World::new(TallyApplication, options, Choices::of_seed(seed));
         let (acknowledged, leaders) = (BTreeMap::new(), BTreeSet::new());
         let mut cluster = Cluster { world, proposed: 0, acknowledged, leaders };
+        // All processes start within a short time.
         cluster.pass(PROPOSE_US);
         cluster.serve(ADAPT_US);
         let leader = cluster.leader().expect("a cluster without faults has a leader");
@@ -54,6 +58,7 @@ impl Cluster {
         while self.world.advance(until_us).unwrap_or_else(|violation| panic!("{violation}")) {
             while let Some(happened) = self.world.happened() {
                 if let Happened::Replied { proposal_id: origin, .. } = happened {
+                    // The upper half of the process ID is the member's ID.
                     *self.acknowledged.entry(NodeId(origin.boot_id >> 32)).or_default() += 1;
                 }
             }
@@ -81,6 +86,8 @@ impl Cluster {
         self.world.members().into_iter().filter_map(commit).max().expect("members live")
     }
 
+    /// After the cluster has adapted, exactly the `serving` members must complete writes, under one
+    /// leader in one term.
     fn survives(&mut self, topology: &Topology, serving: &[NodeId]) -> NodeId {
         self.world.shape(topology);
         self.serve(ADAPT_US);
@@ -100,6 +107,8 @@ impl Cluster {
         leader
     }
 
+    /// Heals the network. All members must complete writes within ten election timeouts plus the
+    /// time that clients wait for a leader.
     fn recovers(&mut self) {
         self.world.heal();
         self.serve(ADAPT_US);
@@ -189,7 +198,8 @@ fn chain_of_five_a_member_within_it_leads() {
     cluster.recovers();
 }
 
-/// The quorum-loss scenario of the OmniPaxos paper.
+/// The quorum-loss scenario of the OmniPaxos paper: the leader reaches only one member, which
+/// reaches all.
 #[test]
 fn quorum_loss_the_one_member_that_reaches_all_leads() {
     let (mut cluster, leader) = Cluster::of(5, 8);
@@ -199,13 +209,14 @@ fn quorum_loss_the_one_member_that_reaches_all_leads() {
     cluster.recovers();
 }
 
-/// From the OmniPaxos paper: the only member that reaches a quorum lacks committed entries (Raft
-/// §5.4.1).
+/// The constrained-election scenario of the OmniPaxos paper: the one member that reaches a quorum
+/// lacks committed entries. Its voters must reject it (§5.4.1), and reach no other member.
 #[test]
 fn constrained_election_no_member_can_lead_until_the_network_heals() {
     let (mut cluster, leader) = Cluster::of(5, 9);
     let others = cluster.others(leader);
     let middle = others[0];
+    // The middle member falls behind.
     cluster.survives(&Topology::Sides(vec![middle]), &[leader, others[1], others[2], others[3]]);
     cluster.world.shape(&Topology::StarWithout { middle, alone: leader });
     cluster.serve(ADAPT_US);

@@ -1,4 +1,5 @@
-//! Sessions apply every command once, despite faults.
+//! Tests that sessions apply every number once, despite crashes, leader changes, lost responses and
+//! repeated requests.
 
 use jangada_sim::application::exactly_once::{ExactlyOnce, member_options};
 use jangada_sim::clients::exactly_once::ExactlyOnceClients;
@@ -31,6 +32,7 @@ fn the_counter_is_exact_with_random_faults() {
     }
 }
 
+/// `save` and `load` take seconds while members crash, lag and elect leaders.
 #[test]
 fn the_counter_is_exact_with_slow_snapshots() {
     let first = std::env::var("JANGADA_SIM_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);

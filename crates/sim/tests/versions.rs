@@ -1,4 +1,5 @@
-//! Rolling upgrades and downgrades under faults.
+//! Runs many seeds in which members with two program versions are upgraded and downgraded one by
+//! one during other faults.
 
 use jangada::FEATURE_LEVEL;
 use jangada_net::handshake::NEWEST_VERSION;
@@ -17,7 +18,7 @@ fn members_are_upgraded_and_back_and_nothing_is_lost() {
     let new = Program { level: FEATURE_LEVEL + 1, ..wire };
     let (mut deeds, mut acknowledged) = (OperatorActions::default(), 0);
     for seed in 0..40 {
-        // With `new`, the cluster version can rise, which rules out a downgrade.
+        // In half of the runs the cluster version can rise, which rules out a downgrade.
         let programs = if seed % 2 == 0 { vec![old, wire] } else { vec![old, new, new] };
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &survivable())

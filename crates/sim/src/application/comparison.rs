@@ -1,4 +1,5 @@
-//! Compares replies and states across copies of a state machine.
+//! Compares the replies and the whole states of all copies of a state machine, and describes a
+//! difference in the application's own words.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -11,11 +12,13 @@ use jangada_raft::{Index, LogId, Term};
 
 use crate::invariants::Violation;
 
+/// Formats a command.
 pub(crate) type Words = dyn Fn(&[u8]) -> String + Send + Sync;
 
 const SAME_RESULT: &str = "a command has the same result on every member";
 pub(crate) const SAME_STATE: &str = "the same commands lead to the same state";
 
+/// How many of the commands before a difference are shown.
 const COMMANDS_SHOWN_MAX: usize = 16;
 
 pub(crate) const NOT_DETERMINISTIC: &str = "Look for a clock, random numbers or iteration over a \
@@ -24,10 +27,11 @@ const NOT_SAVED: &str = "Check that a snapshot covers every field of the state."
 const NOT_ATOMIC: &str = "Check that the effects of a batch and its mark are stored in one \
     transaction.";
 
-/// The replies and states seen in one run.
+/// What all copies of a state machine have shown in one run.
 #[derive(Clone)]
 pub struct Comparison {
     words: Arc<Words>,
+    /// Whole states are compared after the entries whose index is a multiple of this.
     stride: u64,
     seen: Arc<Mutex<Seen>>,
 }
@@ -40,23 +44,26 @@ impl Debug for Comparison {
 
 #[derive(Default)]
 struct Seen {
-    /// The first result seen for each log ID.
+    /// The first reply and digest for each command, and the first state after each entry.
     results: BTreeMap<(Index, Term), (Arc<History>, String, u64)>,
     states: BTreeMap<(Index, Term), (Arc<History>, u64)>,
-    /// Remains set if the copy panics.
+    /// The commands that a copy is applying. They stay here if it panics.
     applying: Option<(Arc<History>, Vec<Entry>)>,
     difference: Option<Violation>,
 }
 
+/// Names a copy, and what has happened to it that may explain a difference.
 struct History {
     name: String,
     advice: Option<&'static str>,
 }
 
+/// Keeps a report readable if commands or replies are large.
 fn shortened(text: &str) -> String {
     format!("{:.160}", text.trim_end())
 }
 
+/// A hash of the whole state: its checksum, or else the bytes that it saves.
 pub(crate) fn state_of<M: StateMachine>(machine: &M) -> Option<u64> {
     machine.checksum(M::COMMAND_VERSION).or_else(|| {
         (machine.snapshots() == SnapshotSupport::Whole).then(|| {
@@ -72,6 +79,7 @@ impl Comparison {
         Comparison { words, stride, seen: Arc::default() }
     }
 
+    /// Follows a copy that has just been opened.
     pub(crate) fn follow<M: StateMachine>(&self, name: String, machine: &M) -> Replica {
         let history = Arc::new(History { name: name.clone(), advice: None });
         let mut replica =
@@ -84,10 +92,12 @@ impl Comparison {
         replica
     }
 
+    /// The first difference so far.
     pub(crate) fn difference(&self) -> Option<Violation> {
         self.lock().difference.clone()
     }
 
+    /// Describes what a copy was applying when it panicked, if it was.
     pub(crate) fn interrupted(&self) -> Option<String> {
         let (history, commands) = self.lock().applying.clone()?;
         Some(format!("{} panics while it applies {}", history.name, self.list(&commands)))
@@ -105,10 +115,12 @@ impl Comparison {
     }
 }
 
+/// One copy of the state machine.
 pub(crate) struct Replica {
     comparison: Comparison,
     name: String,
     history: Arc<History>,
+    /// The last commands since its state was compared.
     recent: VecDeque<Entry>,
 }
 
@@ -145,6 +157,7 @@ impl Replica {
         }
     }
 
+    /// The state is that after the entry `applied`.
     pub(crate) fn compare_state<M: StateMachine>(&mut self, machine: &M, applied: LogId) {
         let LogId { index, term } = applied;
         if !index.0.is_multiple_of(self.comparison.stride) {

@@ -1,4 +1,5 @@
-//! Simulates [`Sessions`] around an in-memory list of commands.
+//! Simulates [`Sessions`] around an in-memory list of commands, which the node saves. After a
+//! restart the sessions and the list must match.
 
 use std::io;
 
@@ -13,7 +14,7 @@ use jangada_raft::NodeId;
 use crate::application::Application;
 use crate::disk::DiskHandle;
 
-/// Small limits, so that short runs cover every way a session ends.
+/// Few sessions with a short timeout, so that runs of a few seconds cover every way a session ends.
 pub const LIMITS: SessionLimits = SessionLimits {
     sessions_max: 5,
     replies_max: 4,
@@ -22,7 +23,7 @@ pub const LIMITS: SessionLimits = SessionLimits {
     timeout_ms: 2_000,
 };
 
-/// Options for frequent saves and purges.
+/// Members save their state and purge their logs often enough for runs of a few seconds.
 #[must_use]
 pub fn member_options() -> Options {
     Options { save_after_bytes: 8 << 10, trailing_bytes_max: 4 << 10, ..Options::default() }
@@ -32,7 +33,7 @@ pub fn member_options() -> Options {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExactlyOnce;
 
-/// The numbers in the commands, in log order.
+/// Lists the numbers in its commands, in log order.
 #[derive(Debug, Default)]
 pub struct List {
     numbers: Vec<u64>,
@@ -46,7 +47,7 @@ impl List {
     }
 }
 
-/// Decodes a command.
+/// The number in a command of the list.
 #[must_use]
 pub fn number_of(command: &[u8]) -> u64 {
     command.try_into().map_or(0, u64::from_le_bytes)

@@ -1,7 +1,8 @@
-//! Simulates crashes of a [`DurableStateMachine`] with real files.
+//! Simulates crashes of a [`DurableStateMachine`], whose files are in a real directory.
 //!
-//! A member restarts from the last image of its directory. Simulated disk faults do not affect
-//! these files.
+//! From time to time, the simulated disk receives an image of that directory. A member restarts
+//! from the last image: as of its last sync, or from the middle of a later batch. The faults of the
+//! simulated disk do not strike these files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +13,15 @@ use jangada::{ApplyResult, Durable, DurableStateMachine, Entry, StorageError};
 
 use crate::disk::{DirectoryImage, DiskHandle};
 
+/// Low enough for runs of a few seconds to purge their logs.
 const SYNC_AFTER_BYTES: u64 = 16 << 10;
 
+/// An image copies all files, so only one batch in this many gets one, after its first command.
 pub(crate) const BATCHES_PER_IMAGE: u64 = 32;
 
-/// As [`Durable::open`], for [`Simulation::durable`](crate::Simulation::durable). A crash resets
-/// the files to the last sync, or to the middle of a later batch.
+/// As [`Durable::open`], for a member of [`Simulation::durable`](crate::Simulation::durable). The
+/// files are in a temporary directory. After a crash, the member finds them as they were at its
+/// last sync, or in the middle of a later batch.
 ///
 /// # Errors
 /// If the state machine cannot be opened.
@@ -134,6 +138,7 @@ impl<D: DurableStateMachine> DurableStateMachine for Simulated<D> {
     }
 }
 
+/// A directory that no other simulated process uses. It is removed when this is dropped.
 #[derive(Debug)]
 struct Temporary(PathBuf);
 
@@ -143,6 +148,7 @@ impl Temporary {
         loop {
             let (process, number) = (std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
             let path = std::env::temp_dir().join(format!("jangada-sim-{process}-{number}"));
+            // `Durable::open` reports any other error.
             let created = std::fs::create_dir(&path).map_err(|error| error.kind());
             if created != Err(io::ErrorKind::AlreadyExists) {
                 return Temporary(path);

@@ -1,4 +1,5 @@
-//! The smallest application. Its replies number the commands, which reveals lost or reordered ones.
+//! The smallest application: an in-memory state machine that counts commands and chains them into a
+//! hash. Its replies number the commands, which reveals lost or reordered ones.
 
 use std::io;
 
@@ -67,6 +68,7 @@ impl Application for TallyApplication {
         Ok(None)
     }
 
+    /// Gives the same count and another hash.
     fn mistaken(command: &[u8]) -> Option<Bytes> {
         let mut other = command.to_vec();
         *other.last_mut()? ^= 1;

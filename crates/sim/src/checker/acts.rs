@@ -1,6 +1,7 @@
-//! The events that need no message, and their costs.
+//! The events that can happen to a member regardless of the messages in flight, and their costs.
 //!
-//! A member may lie at any time, so delivering its lie at once covers every case.
+//! Events without effect are omitted. A member may lie at any time, so delivering its lie at once
+//! covers every case.
 
 use jangada_net::wire::NUMBER_MAX;
 use jangada_raft::{
@@ -12,12 +13,14 @@ use super::bounds::{Bounds, Cost, Spent};
 use super::member::{Act, Member};
 use super::message::InFlightMessage;
 
+/// Includes events that the bounds do not allow.
 pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     let free = Spent::default();
     let Some(raft) = &member.raft else {
         let corruptions =
             member.may_lose().map(|kept| (Act::Corrupt { kept }, Cost::Corruption.spent()));
-        // With entries in the log, recovery would detect their loss before the lost vote.
+        // A log with entries would lose those, too, and recovery would detect that before the lost
+        // vote.
         let has_voted = member.disk.vote.is_some_and(|vote| vote != member.id);
         let rollback = (has_voted && member.disk.log.is_empty())
             .then_some((Act::UnnoticedRollback, Cost::UnnoticedRollback.spent()));
@@ -80,7 +83,10 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     acts
 }
 
-/// A liar fakes only terms: Raft does not tolerate lies about votes, entries or leadership.
+/// The messages that a member with a false term may send to this one.
+///
+/// It does not lie about votes, entries or leadership, because Raft does not tolerate that. Its
+/// vote request names an empty log, so a member with entries never grants it.
 fn lies_to(raft: &Raft) -> Vec<Message> {
     let (own, believed) = (raft.term().0, raft.accepted_term_max().0);
     let terms = [own, own + 1, believed, believed + 1, NUMBER_MAX].map(Term);

@@ -1,4 +1,4 @@
-//! The bounds of the search.
+//! The bounds of the search, which hold along each path.
 
 use std::fmt::{Display, Formatter, Result};
 
@@ -6,84 +6,85 @@ use jangada_raft::{CatchUp, Configuration, Limits, MemberChange, NodeId};
 
 use super::member::ENTRY_BYTES;
 
-/// Low, because the number of renamings grows factorially.
+/// Limits the members: the number of renamings is the factorial of theirs.
 pub const MEMBERS_MAX: usize = 5;
 
-/// A count has four bits, and the highest detects an overrun.
+/// Limits each count: it has four bits, and the highest one detects an overrun.
 pub const COUNT_MAX: u64 = 7;
 
 /// The first state of the search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opening {
-    /// All members have empty disks.
+    /// All members have just started with empty disks.
     Fresh,
-    /// The first member leads, and all know that its no-op is committed.
+    /// The first member leads. All members hold its no-op entry and know that it is committed.
     Led,
     /// As `Led`, but the last member has just become a candidate for the next term. No message
     /// passes between it and the leader, so both compete for the members in between.
     Contested,
 }
 
-/// Bounds one path. No event count may exceed [`COUNT_MAX`].
+/// Bounds one path. Each counted event may happen at most [`COUNT_MAX`] times.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// The initial configuration.
     pub configuration: Configuration,
-    /// Members that start without a configuration.
+    /// Further members that start without a configuration and may be added.
     pub joiners: Vec<NodeId>,
-    /// The membership changes to try.
+    /// The membership changes that may be requested.
     pub changes: Vec<MemberChange>,
-    /// The first state.
+    /// The first state of the search.
     pub opening: Opening,
-    /// No election timer fires from this term on, unless a member lies.
+    /// No election timer fires at a member in this term or above, unless a member lies about terms.
     pub terms_max: u64,
-    /// The log length at which proposals stop. No-ops may exceed it.
+    /// A leader whose log is this long receives no command. No-op entries may make the log longer.
     pub entries_max: u64,
-    /// Entries per append request.
+    /// The most entries in one append request.
     pub append_entries_max: u64,
-    /// Append requests in flight per peer.
+    /// The most append requests in flight to one peer.
     pub window_max: usize,
-    /// Messages in flight.
+    /// The most messages in flight. Steps that would exceed it are not explored.
     pub in_flight_max: usize,
-    /// Election timeouts.
+    /// How many election timers fire.
     pub elections_max: u64,
-    /// Fast election timeouts, after a peer seemed down.
+    /// How many fast election timers fire, after a peer seemed down.
     pub elections_soon_max: u64,
-    /// Minimum election timeouts.
+    /// How many minimum election timeouts expire.
     pub quiets_max: u64,
-    /// Heartbeat timeouts.
+    /// How many heartbeat timers fire.
     pub heartbeats_max: u64,
-    /// Quorum checks.
+    /// How many quorum checks run.
     pub quorum_checks_max: u64,
-    /// Proposed commands.
+    /// How many commands are proposed.
     pub proposals_max: u64,
-    /// Reads.
+    /// How many reads start.
     pub reads_max: u64,
-    /// Requested membership changes.
+    /// How many membership changes are requested. The steps that follow from a change are free.
     pub changes_max: u64,
-    /// Leadership transfers.
+    /// How many leadership transfers are requested, each to any member.
     pub transfers_max: u64,
-    /// Transfer timeouts.
+    /// How many timers end a transfer.
     pub transfer_timers_max: u64,
-    /// Driver requests to forget the leader or step down.
+    /// How often the driver makes a member forget its leader, or makes a leader step down.
     pub give_ups_max: u64,
-    /// Iterations that end without a flush.
+    /// How many turns end without a flush, so that the next input joins theirs.
     pub held_max: u64,
-    /// Reports that a peer seems down.
+    /// How often a member learns that a peer seems down.
     pub peer_downs_max: u64,
-    /// Reports that a peer has reconnected.
+    /// How often a member learns that a peer has connected again.
     pub peer_ups_max: u64,
-    /// Broken connections.
+    /// How many connections break and lose their messages.
     pub disconnects_max: u64,
-    /// Lost messages.
+    /// How many messages are lost.
     pub losses_max: u64,
-    /// Duplicated messages.
+    /// How many messages arrive and stay in flight.
     pub duplicates_max: u64,
-    /// Log purges.
+    /// How many times a member purges its log up to its applied index.
     pub purges_max: u64,
-    /// Snapshot transfers reported as failed, truly or not.
+    /// How many snapshot transfers are reported as failed to the leader, whether or not they
+    /// succeed.
     pub snapshot_failures_max: u64,
-    /// Logs that lose their last entries.
+    /// How many logs lose their last entries to corruption.
     pub corruptions_max: u64,
     /// Images that are taken of a disk. Until then, a member's image is its empty disk.
     pub images_max: u64,
@@ -95,16 +96,17 @@ pub struct Bounds {
     /// Disks without entries that are put back to before their vote, which no member notices. Raft
     /// does not survive this.
     pub unnoticed_rollbacks_max: u64,
-    /// Process crashes.
+    /// How many processes crash. Each may restart.
     pub crashes_max: u64,
-    /// The total of crashes, losses, corruptions, rollbacks, duplicates, disconnects and peer-down
-    /// reports.
+    /// The most faults in total: crashes, losses, corruptions, rollbacks, duplicates, broken
+    /// connections and peers that seem down.
     pub faults_max: u64,
-    /// Messages with a false term from the last member. The others must progress without it.
+    /// How many messages the last member sends with a false term. The others must elect a leader
+    /// and finish all work without it.
     pub lies_max: u64,
 }
 
-/// The order gives the positions in a [`Spent`].
+/// The counted events. The order gives their positions in a [`Spent`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cost {
     Election,
@@ -136,7 +138,7 @@ pub(crate) enum Cost {
     Lie,
 }
 
-/// Event counts, four bits each.
+/// Counts the events along a path, with four bits each.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Spent(pub(crate) u128);
 
@@ -162,6 +164,7 @@ impl Cost {
 }
 
 impl Spent {
+    /// `None` if the sum exceeds the limits.
     pub(crate) fn add(self, cost: Spent, limits: Spent) -> Option<Spent> {
         let sum = self.0 + cost.0;
         // No count is above 7, so no sum is above 8 and no bit carries into the next count.
@@ -175,7 +178,7 @@ impl Spent {
 }
 
 impl Bounds {
-    /// Minimal bounds for `count` voters.
+    /// Bounds for this many voters that allow no events.
     #[must_use]
     pub fn of_voters(count: u64) -> Bounds {
         Bounds {
@@ -218,7 +221,7 @@ impl Bounds {
         }
     }
 
-    /// All members, sorted.
+    /// All members, in order of their IDs.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
         let joiners = self.joiners.iter().copied();
@@ -228,7 +231,7 @@ impl Bounds {
         members
     }
 
-    /// The member that lies about its term.
+    /// The member that lies about its term, if any.
     #[must_use]
     pub fn liar(&self) -> Option<NodeId> {
         self.members().pop().filter(|_| self.lies_max > 0)
@@ -252,7 +255,7 @@ impl Bounds {
         self.rollbacks_max + self.suspicions_max + self.unnoticed_rollbacks_max > 0
     }
 
-    /// Named bounds, for reports.
+    /// Each bound with its name, for reports.
     #[must_use]
     pub fn rows(&self) -> Vec<(&'static str, String)> {
         let list = |ids: &[NodeId]| {

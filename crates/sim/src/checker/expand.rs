@@ -1,7 +1,7 @@
-//! Computes the successors of a cluster state.
+//! Computes the successors of a cluster state, which is a short list of numbers (see `tables.rs`).
 //!
-//! For symmetry reduction, a state has one incremental hash sum per renaming of the members. The
-//! smallest identifies it.
+//! A fingerprint is an incrementally updated sum over the parts of the state, with one sum per
+//! renaming of the members. The smallest sum identifies the state (symmetry reduction).
 
 use jangada_raft::NodeId;
 
@@ -14,9 +14,11 @@ use super::violation::Violation;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
+    /// In the order of the bounds.
     pub(crate) members: Vec<u32>,
     pub(crate) past: u32,
     pub(crate) spent: Spent,
+    /// The messages in flight, sorted.
     pub(crate) packets: Vec<u32>,
 }
 
@@ -40,6 +42,7 @@ pub(crate) struct Successors {
     len: usize,
     /// Successors dropped for too many messages in flight.
     pub(crate) pruned: u64,
+    /// The first step that violates an invariant.
     pub(crate) violation: Option<(Choice, Violation)>,
 }
 
@@ -54,6 +57,7 @@ impl Successors {
         self.violation = None;
     }
 
+    /// Reuses the vectors of an earlier state.
     fn next(&mut self, choice: Choice) -> &mut Successor {
         if self.list.len() == self.len {
             let (state, print) = (State::default(), 0);
@@ -182,6 +186,7 @@ impl<'t> Expander<'t> {
         }
     }
 
+    /// Builds the state after a step, without the received packet.
     #[expect(clippy::too_many_arguments, reason = "the parts of a state, and where it goes")]
     fn follow(
         &mut self,
@@ -280,6 +285,7 @@ impl<'t> Expander<'t> {
 /// The number of permutations of [`super::bounds::MEMBERS_MAX`] members.
 const RENAMINGS_MAX: usize = 120;
 
+/// Combines the smallest sum with the events spent.
 fn named(sums: impl Iterator<Item = u128>, spent: Spent) -> u128 {
     let least = sums.min().expect("the identity is a renaming");
     least.wrapping_add(mixed(&[spent.0 as u64, (spent.0 >> 64) as u64])).max(1)

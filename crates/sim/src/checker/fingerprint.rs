@@ -1,7 +1,8 @@
-//! Stable 128-bit fingerprints, and hash tables of them.
+//! Fingerprints of 128 bits, stable across runs, and hash tables of them.
 //!
-//! With 10^9 values, the chance of a collision is about 10^-21. Tables have no iteration, so their
-//! order cannot influence a result.
+//! Values with equal fingerprints count as equal. With 10^9 values the chance that a collision
+//! hides a state is about 10^-21. Tables have no iteration, so their order cannot influence a
+//! result.
 
 use std::hash::{Hash, Hasher};
 
@@ -94,7 +95,7 @@ impl<V: Copy + Default> Table<V> {
         (self.keys[place] == key).then(|| self.values[place])
     }
 
-    /// Returns `false` if the key exists.
+    /// Inserts a value unless the key exists. Returns whether it did.
     pub(crate) fn insert(&mut self, key: u128, value: V) -> bool {
         assert!(key != 0, "0 marks an empty slot");
         if self.keys.len() * 4 <= self.len * 5 {
@@ -121,6 +122,7 @@ impl<V: Copy + Default> Table<V> {
         }
     }
 
+    /// The slot of the key, or the empty slot where it belongs.
     fn place_of(&self, key: u128) -> usize {
         let mask = self.keys.len() - 1;
         let mut place = key as usize & mask;

@@ -1,15 +1,17 @@
-//! The history of a path (the ghost state).
+//! The history of a path, as far as it affects later checks (the ghost state).
 //!
-//! It checks linearizable reads, and the properties of figure 3 that a single state does not show:
+//! It checks the properties of figure 3 that a single state does not show, and linearizable reads:
 //!
 //! 1. Election Safety: a term has at most one leader.
 //! 2. State Machine Safety: members commit the same entry at each index.
 //! 3. A follower commits only entries that a leader has committed.
-//! 4. Leader Completeness: a leader holds every entry that leaders of earlier terms committed. The
-//!    committing leader's term counts, not the entry's term or the time: an isolated leader may win
-//!    its term late.
+//! 4. Leader Completeness: the leader of a term holds every entry that leaders of earlier terms
+//!    committed. What counts is the term in which a leader committed the entry, not the entry's own
+//!    term and not the time: an isolated leader may win its term late and lack entries that later
+//!    terms committed.
 //! 5. A leader commits by counting replicas only if the last entry is of its own term (figure 8).
-//! 6. A read covers every entry committed before it arrived (thesis §6.4).
+//! 6. A read runs at an index that covers every entry committed before the read arrived (thesis
+//!    §6.4). Acknowledged writes are committed, so this implies linearizability.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,7 @@ pub(crate) enum Fact {
         term: Term,
         log: Vec<Term>,
     },
+    /// It commits this log. `leads` is its term if it leads.
     Commits {
         leads: Option<Term>,
         log: Vec<Term>,
@@ -39,7 +42,7 @@ pub(crate) enum Fact {
     },
     ForgetsReads,
     Acts(specification::Fact),
-    /// Later write numbers are lower by this much.
+    /// The numbers of its later writes are lower by this much.
     RenumbersWrites(u64),
 }
 
@@ -53,9 +56,11 @@ pub(crate) struct Committed {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct History {
     leaders: BTreeMap<Term, NodeId>,
+    /// The committed entries, from index 1.
     pub(crate) committed: Vec<Committed>,
-    /// The lowest index at which each pending read may run.
+    /// The pending reads by leader and round, with the lowest index at which they may run.
     reads: BTreeMap<(NodeId, ReadRound), Index>,
+    /// `None` unless refinement is checked.
     specification: Option<Specification>,
 }
 

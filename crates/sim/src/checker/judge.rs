@@ -1,5 +1,5 @@
-//! Checks a single state: the properties of figure 3, and that committed entries are durable on a
-//! quorum.
+//! Checks the properties of figure 3 that a single state shows, and durability: every committed
+//! entry stays on the disks of a quorum. Pending writes do not count.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
 use jangada_raft::{Configuration, Index, Raft, Term};
@@ -7,6 +7,7 @@ use jangada_raft::{Configuration, Index, Raft, Term};
 use super::member::Member;
 use super::violation::Violation;
 
+/// Returns the first violation. `committed` holds the terms of the committed entries.
 pub(crate) fn judge<'a>(
     members: impl Iterator<Item = &'a Member> + Clone,
     committed: &[Term],
@@ -21,7 +22,8 @@ pub(crate) fn judge<'a>(
             return Err(Violation::new(&name, logs.join("; ")));
         }
     }
-    // A recovering member counts, because it grants no vote until it has its entries again.
+    // A state machine that is ahead of its log holds what it has installed. A recovering member
+    // counts as a holder, because it grants no vote until it holds its acknowledged entries again.
     let holds = |member: &Member| {
         let installed = member.disk.installed.as_ref();
         member.disk.log.starts_with(committed)
@@ -31,7 +33,8 @@ pub(crate) fn judge<'a>(
     let is_held = |by: &Configuration| {
         by.is_quorum(|id| members.clone().any(|member| member.id == id && holds(member)))
     };
-    // The quorum may be that of the last committed entry's configuration, or of a later one.
+    // The quorum for the last committed entry was that of the configuration in force at it, or of a
+    // later one in the same log.
     let end = Index(committed.len() as u64);
     let holders = members.clone().filter(|member| holds(member));
     let mut in_force = holders.flat_map(|member| {

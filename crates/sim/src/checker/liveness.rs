@@ -20,8 +20,10 @@ use super::stage::{Stage, Transition, guarded};
 use super::tables::Tables;
 use super::violation::Violation;
 
+/// Election timeouts per member. An up-to-date member wins at its own timeout.
 const ROUNDS_MAX: usize = 10;
 
+/// Transitions between two timers; far more than a few members need.
 const TRANSITIONS_MAX: usize = 10_000;
 
 pub(crate) fn check(
@@ -100,6 +102,7 @@ impl Calm {
         Err(self.unfinished("a leader is elected and all work is done"))
     }
 
+    /// Checks that a new command and a new read succeed.
     fn works(&mut self, leader: NodeId) -> Result<(), Violation> {
         self.turn(leader, Act::Propose)?;
         self.reads_served = 0;
@@ -113,7 +116,7 @@ impl Calm {
         }
     }
 
-    /// No message is in flight here, so pending snapshots are lost.
+    /// Fails pending snapshot transfers, because no message is in flight here.
     fn fail_what_is_lost(&mut self, ids: &[NodeId]) -> Result<(), Violation> {
         for (leader, peer) in ids.iter().flat_map(|id| ids.iter().map(move |peer| (*id, *peer))) {
             let raft = self.stage.members[&leader].raft.as_ref();
@@ -161,6 +164,7 @@ impl Calm {
         Some((leader, leader.configuration()))
     }
 
+    /// The leader that all members of its configuration follow.
     fn leader(&self) -> Option<NodeId> {
         let (leader, configuration) = self.newest()?;
         let follows = |raft: &Raft| {

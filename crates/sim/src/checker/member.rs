@@ -1,14 +1,16 @@
-//! One member: the production module, its disk and a minimal driver.
+//! One member: the production module, its disk, and the state that a driver keeps.
 //!
-//! Each turn is checked:
+//! It plays the driver, simulates crashes, and checks everything that a single turn shows:
 //!
-//! 1. [`jangada_raft::invariants::MEMBER`] holds after each step.
-//! 2. A message leaves only once the state that it depends on is durable (figure 2).
-//! 3. A leader never drops an entry (Leader Append-Only, figure 3).
+//! 1. Every invariant of [`jangada_raft::invariants::MEMBER`] holds after each step.
+//! 2. A message that depends on a term, a vote or an entry leaves only once that is durable (figure
+//!    2; "durability before acknowledgement").
+//! 3. A leader never drops an entry of its log (Leader Append-Only, figure 3).
 //! 4. A read never joins a round that was sent before the read arrived.
-//! 5. No message can exhaust the terms that elections need.
+//! 5. No message from a peer can exhaust the terms that elections need.
 //!
-//! A turn is one input and a flush. A *held* turn omits the flush.
+//! A turn is one input and a flush, as runtimes drive the module. A *held* turn omits the flush, so
+//! that the next input joins this one. The driver uses every send credit at once and in full.
 
 use std::collections::VecDeque;
 
@@ -35,20 +37,22 @@ pub(crate) struct Ground {
     pub(crate) refinement: Refinement,
 }
 
-/// Whether to compare each step with the specification.
+/// Whether to compare each step with the executable specification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Refinement {
-    /// Adds the specification's state to each state.
+    /// Compares them. The specification's state is then part of each state.
     Checked,
-    /// Checks only figure 3, which gives fewer states.
+    /// Checks only the properties of figure 3, which gives fewer states.
     #[default]
     Unchecked,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Numbering {
-    /// Counts from the newest durable write, to merge states that differ only in their past.
+    /// From the newest durable write, so that states which differ only in a member's past are
+    /// equal.
     Canonical,
+    /// As the module numbers them, for readable scripts.
     Plain,
 }
 
@@ -56,24 +60,32 @@ pub(crate) enum Numbering {
 pub(crate) struct Disk {
     pub(crate) term: Term,
     pub(crate) vote: Option<NodeId>,
+    /// The term of each entry, from index 1.
     pub(crate) log: Vec<Term>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
-    /// The last purged index. The entries stay in `log` for the checks.
+    /// The log is purged up to this entry. The purged entries stay here for the checks.
     start: Index,
+    /// The configuration at `start`, if the log was ever purged or reset.
     base: Option<Configuration>,
+    /// The index up to which the state machine is durable.
     pub(crate) applied: Index,
-    /// An installed snapshot from which the log does not continue yet.
+    /// A snapshot that the state machine has installed, while the log does not continue from it
+    /// yet.
     pub(crate) installed: Option<Covered>,
+    /// Whether the log may have lost acknowledged entries.
     pub(crate) is_recovering: bool,
 }
 
+/// A write that the member requested and that is not durable yet.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Pending {
     number: WriteNumber,
     hard_state: HardState,
     range: Option<LogIdRange>,
     configurations: Vec<(Index, Configuration)>,
+    /// The snapshot that replaces the whole log, if the write resets it.
     reset: Option<Covered>,
+    /// The last log ID after this write.
     last: LogId,
 }
 
@@ -82,6 +94,7 @@ pub(crate) struct Member {
     pub(crate) id: NodeId,
     /// `None` while the process is down.
     pub(crate) raft: Option<Raft>,
+    /// The terms of the purged entries of the running log.
     prefix: Vec<Term>,
     pub(crate) disk: Disk,
     /// The disk to which a rollback returns.
@@ -90,7 +103,9 @@ pub(crate) struct Member {
     recoveries: u64,
     pub(crate) pending: VecDeque<Pending>,
     durable: WriteNumber,
+    /// Messages that wait for a write.
     held: Vec<(WriteNumber, NodeId, Message)>,
+    /// The newest read round that it has sent in this term of leadership.
     round_sent: ReadRound,
 }
 
@@ -110,13 +125,17 @@ pub(crate) enum Act {
     Transfer(NodeId),
     ForgetLeader,
     StepDown,
+    /// This many of the oldest writes become durable at once.
     Persist(usize),
+    /// The process crashes. The first `survive` pending writes survive, and the state machine is
+    /// durable up to `applied`.
     Crash {
         survive: usize,
         applied: Index,
     },
     Purge,
     SnapshotFailed(NodeId),
+    /// While the member is down, its log loses all but `kept` entries.
     Corrupt {
         kept: u64,
     },
@@ -127,12 +146,14 @@ pub(crate) enum Act {
     UnnoticedRollback,
     StartRecovery,
     Restart,
+    /// The driver has no more inputs.
     Flush,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Ending {
     Flushed,
+    /// More inputs follow.
     Held,
 }
 
@@ -148,7 +169,8 @@ pub(crate) struct Turn {
     pub(crate) facts: Vec<Fact>,
     pub(crate) violation: Option<Violation>,
     refinement: Refinement,
-    /// While a snapshot is installed, its entries are learnt as committed, not counted.
+    /// Whether a snapshot is being installed. Its entries are then learnt as committed, and not
+    /// counted.
     installs: bool,
 }
 
@@ -244,6 +266,7 @@ impl Member {
             }
             Act::Receive { from, message: InFlightMessage::Delivered(term, last) } => {
                 let raft = self.raft.as_ref().expect("only a running member receives");
+                // The driver drops the notification if the term or the role has changed since.
                 if raft.role() == RoleKind::Leader && raft.term() == *term {
                     let input = Input::SnapshotDelivered { peer: *from, last: *last };
                     self.step(input, &mut turn);
@@ -292,29 +315,34 @@ impl Member {
         turn
     }
 
+    /// The terms from index 1; those on disk while the member is down.
     pub(crate) fn log(&self) -> Vec<Term> {
         let Some(raft) = &self.raft else { return self.disk.log.clone() };
         terms(&self.prefix, raft, raft.last_index())
     }
 
+    /// The highest index that is both committed and durable in this log.
     pub(crate) fn applied_most(&self) -> Index {
         let raft = self.raft.as_ref();
         let applied = raft.map_or(Index(0), |raft| raft.commit_index().min(raft.durable_index()));
         self.disk.applied.max(applied)
     }
 
+    /// Whether the log may be purged: no write is pending, and the purge would remove an entry.
     pub(crate) fn may_purge(&self) -> bool {
         let start = self.raft.as_ref().map(|raft| raft.last_purged_log_id().index);
         self.pending.is_empty() && start < Some(self.applied_most())
     }
 
-    /// The possible lengths of a corrupted log.
+    /// How many entries a corrupted log may keep: at least those that the state machine has
+    /// applied.
     pub(crate) fn may_lose(&self) -> impl Iterator<Item = u64> + use<> {
         let least = self.disk.applied.max(self.disk.start);
         let sound = !self.disk.is_recovering && self.disk.installed.is_none();
         (least.0..self.disk.log.len() as u64).filter(move |_| sound)
     }
 
+    /// Whether a driver installs a snapshot from the leader of this term.
     pub(crate) fn installs(raft: &Raft, term: Term) -> bool {
         term <= raft.term() && raft.is_hard_state_durable()
     }
@@ -359,7 +387,7 @@ impl Member {
         }
     }
 
-    /// Sorts messages that leave together, because they have no order.
+    /// Also sorts the held messages, because messages that leave together have no order.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Member {
         let mut held: Vec<_> = self
             .held
@@ -604,7 +632,7 @@ impl Member {
         self.step(Input::Sent { peer: credit.peer, last, bytes }, turn);
     }
 
-    /// Names what the message promises but the disk lacks.
+    /// Names what the message promises while the disk does not hold it.
     fn not_durable(&self, to: NodeId, message: &Message) -> Option<&'static str> {
         let holds_vote = |term: Term, vote: NodeId| {
             term < self.disk.term || (term == self.disk.term && self.disk.vote == Some(vote))
@@ -673,6 +701,7 @@ pub(crate) fn renamed_message(message: &Message, name: &dyn Fn(NodeId) -> NodeId
     message
 }
 
+/// `prefix` holds the terms of the purged entries.
 fn terms(prefix: &[Term], raft: &Raft, last: Index) -> Vec<Term> {
     let purged = raft.last_purged_log_id().index;
     let known = prefix.iter().copied().take(purged.0.min(last.0) as usize);

@@ -1,4 +1,7 @@
-//! Messages in flight, including those between drivers.
+//! Messages in flight: those of the module, and those that only drivers exchange.
+//!
+//! A snapshot is identified by the terms of all entries that it covers, from index 1. Members keep
+//! these even for purged entries, only for the checks.
 
 use jangada_raft::{Configuration, Index, LogId, Message, NodeId, Term};
 
@@ -7,14 +10,19 @@ use super::member::{renamed_all, renamed_message};
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum InFlightMessage {
     Word(Message),
+    /// A snapshot, from a leader of this term.
     Snapshot(Term, Covered),
+    /// Reports to the leader of this term that a snapshot up to this index is installed.
     Delivered(Term, Index),
 }
 
+/// A committed prefix of the log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Covered {
+    /// The term of each entry, from index 1.
     pub(crate) log: Vec<Term>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
+    /// The configuration in force at the last one.
     pub(crate) base: Configuration,
 }
 

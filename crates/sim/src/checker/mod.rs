@@ -83,22 +83,24 @@ use tables::Tables;
 /// What to check, and how thoroughly.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The limits on events.
+    /// How many events of each type may happen.
     pub bounds: Bounds,
-    /// Whether to reduce by symmetry.
+    /// Whether states that differ only by a renaming of the members count as one.
     pub symmetry: Symmetry,
     /// Whether to check against the specification. Bounds with rollbacks never are, because the
     /// specification lets no member forget its term.
     pub refinement: Refinement,
-    /// Up to 8 threads. Only a single thread gives a reproducible counterexample.
+    /// The number of search threads, up to 8. With one thread every run finds the same
+    /// counterexample.
     pub threads: usize,
-    /// The most states to visit. Each takes about 30 to 50 bytes.
+    /// Stops the search after this many states. Each takes 30 to 50 bytes, and more while it is in
+    /// the newest two layers.
     pub states_max: u64,
     /// The most states to check for liveness.
     pub liveness_max: u64,
-    /// Checks one state in this many for liveness.
+    /// Checks one state in this many for liveness, chosen by fingerprint.
     pub liveness_one_in: u64,
-    /// Additional cluster invariants.
+    /// Cluster invariants to check in addition to the module's own.
     pub also: &'static [ClusterInvariant],
 }
 
@@ -107,7 +109,7 @@ pub struct Options {
 pub enum Symmetry {
     /// They count as one.
     Reduced,
-    /// They count as different.
+    /// They count as different. Tests compare this with the reduced search.
     Ignored,
 }
 
@@ -122,7 +124,7 @@ pub struct Report {
     pub coverage: Coverage,
 }
 
-/// Whether a search visited every state.
+/// Whether a search has visited every state within its bounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
     /// It has.
@@ -136,16 +138,16 @@ pub enum Coverage {
 pub struct Counterexample {
     /// The violated invariant.
     pub violation: Violation,
-    /// The path, as a script for `crates/raft/tests/scripts.rs`.
+    /// The path as a scenario script; see `crates/raft/tests/scripts.rs`.
     pub script: String,
     /// The length of the path, without the opening.
     pub events: u64,
-    /// The progress so far.
+    /// The progress when the violation was found.
     pub progress: Progress,
 }
 
 impl Options {
-    /// An exhaustive search on one thread.
+    /// An exhaustive search within these bounds, on one thread.
     #[must_use]
     pub fn new(bounds: Bounds) -> Options {
         Options {

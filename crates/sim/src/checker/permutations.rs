@@ -1,4 +1,5 @@
-//! The renamings of members under which a cluster behaves alike.
+//! The renamings under which a cluster behaves alike. They preserve the configuration, the possible
+//! membership changes, the joiners and the lying member.
 
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
@@ -55,6 +56,7 @@ fn keeps(permutation: &Permutation, bounds: &Bounds) -> bool {
         ..change.clone()
     };
     let same = |configuration: &Configuration| configuration.renamed(&name) == *configuration;
+    // The joiners map to joiners, because the configuration contains all other members.
     same(&bounds.configuration)
         && bounds.liar().is_none_or(|liar| name(liar) == liar)
         && bounds.changes.iter().all(|change| bounds.changes.contains(&renamed(change)))

@@ -1,12 +1,13 @@
-//! Predefined bounds.
+//! The bounds to check for every change, by hand, and every night.
 //!
-//! A preset has several scopes, because allowing all events at once gives too many states.
+//! A preset is a list of scopes, because allowing all events at once would give too many states.
+//! [`UNCOVERED`] lists what no scope covers.
 
 use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use super::bounds::{Bounds, Opening};
 
-/// What no scope covers.
+/// Events outside all bounds, and the test that covers them instead.
 pub const UNCOVERED: &[&str] = &[
     "more than one purge, and more than one corrupted log, along one path; the core-only \
      simulation covers them",
@@ -24,37 +25,39 @@ pub const UNCOVERED: &[&str] = &[
 /// A list of scopes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Preset {
-    /// Takes a few seconds.
+    /// Takes a few seconds. Runs for each change.
     Small,
     /// More than ten million states, in a few minutes.
     Default,
     /// More than a billion transitions.
     Nightly,
-    /// One of three voters lies about its term.
+    /// A member that lies about its term, in less than a minute. It always has three voters.
     Liar,
 }
 
 /// Named bounds.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// The scope's focus.
+    /// Names the events that the scope focuses on.
     pub name: &'static str,
     /// The bounds.
     pub bounds: Bounds,
-    /// The most states to visit.
+    /// Stops the search after this many states.
     pub states_max: u64,
 }
 
+/// Limits scopes with purged or corrupted logs by day, because they have too many states to
+/// exhaust.
 const PURGE_STATES_MAX: u64 = 1_000_000;
 
 /// Four such scopes take about eight minutes on one core.
 const ROLLBACK_STATES_MAX: u64 = 15_000_000;
 
-/// One such scope fits into 4 GB.
+/// Six such scopes make a billion transitions, and one fits into 4 GB of memory.
 const NIGHTLY_STATES_MAX: u64 = 60_000_000;
 
 impl Preset {
-    /// The scopes, optionally with another number of voters.
+    /// The preset's scopes, optionally with another number of voters.
     #[must_use]
     pub fn scopes(self, members: Option<u64>) -> Vec<Scope> {
         let voters = members.unwrap_or(3);
@@ -108,7 +111,8 @@ impl Preset {
 }
 
 impl Preset {
-    /// The two honest members need each other, so neither may stay in an old term.
+    /// The last of three members lies. The other two need each other, so neither may stay in an old
+    /// term.
     fn lies(self) -> Vec<Scope> {
         let lied = Bounds { lies_max: 2, ..led(3) };
         if self == Preset::Small {
@@ -195,6 +199,7 @@ impl Preset {
 
 impl Preset {
     fn purges(self) -> Vec<Scope> {
+        // One voter and one learner is the smallest cluster in which a member can fall behind.
         let listener =
             Configuration { learners: vec![NodeId(2)], ..Configuration::of_voters([NodeId(1)]) };
         let behind = Bounds {
@@ -311,6 +316,7 @@ fn learner() -> Configuration {
     Configuration { learners: vec![NodeId(4)], ..configuration }
 }
 
+/// Starts with a leader, which may be replaced once.
 fn led(voters: u64) -> Bounds {
     Bounds {
         opening: Opening::Led,
@@ -321,6 +327,7 @@ fn led(voters: u64) -> Bounds {
     }
 }
 
+/// Starts with a leader, which stays.
 fn calm(voters: u64) -> Bounds {
     Bounds { elections_max: 0, quiets_max: 0, heartbeats_max: 1, ..led(voters) }
 }

@@ -1,4 +1,5 @@
-//! Prints a path as a script for `crates/raft/tests/scripts.rs`.
+//! Prints a path of transitions as a script that replays verbatim in `crates/raft/tests/scripts`.
+//! `crates/raft/tests/scripts.rs` describes the language.
 
 use std::fmt::Write as _;
 
@@ -43,6 +44,7 @@ struct Script {
 }
 
 impl Script {
+    /// Returns whether the cluster continues.
     fn perform(&mut self, transition: &Transition) -> bool {
         let (command, id) = self.command(transition);
         if let Transition::Deliver { from, to, message, original: Original::Stays, .. } = transition
@@ -78,6 +80,7 @@ impl Script {
                 ending,
                 ..
             } => {
+                // A receiver installs nothing while its disk does not hold the term.
                 let raft = self.stage.members[to].raft.as_ref();
                 match raft.is_some_and(|raft| Member::installs(raft, *term)) {
                     true => (format!("install {to} {}{}", covered.last(), held(*ending)), *to),
@@ -112,6 +115,7 @@ impl Script {
 
     fn turn(&self, id: NodeId, act: &Act) -> String {
         match act {
+            // All other messages are delivered from their link.
             Act::Receive { from, message } => format!("lie {from}->{id} {message}"),
             Act::Timer(timer) => format!("timer {id} {timer}"),
             Act::PeerDown(peer) => format!("down {id} {peer}"),
@@ -147,11 +151,13 @@ impl Script {
         }
     }
 
+    /// The position of the message on its link, unless it is the first.
     fn which(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> String {
         let place = self.place(from, to, message);
         if place == 0 { String::new() } else { format!(" {}", place + 1) }
     }
 
+    /// The position of the message among those on its link. Snapshots travel separately.
     fn place(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> usize {
         let link = &self.stage.links[&(from, to)];
         let place = link.iter().position(|other| other == message);

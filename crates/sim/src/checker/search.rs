@@ -1,7 +1,9 @@
-//! Breadth-first search of the state space.
+//! Breadth-first search of the state space, so the first violation found has one of the shortest
+//! paths.
 //!
-//! Each visited state leaves only a fingerprint, its parent and its position among the parent's
-//! successors. Paths are replayed from these.
+//! Workers take the chunks of a layer one by one. Each visited state leaves a fingerprint and eight
+//! bytes: its parent, and its position among the parent's successors. The path to a violation is
+//! replayed from these.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -22,13 +24,15 @@ use super::violation::Violation;
 /// A state's number has three bits for its worker.
 pub(crate) const THREADS_MAX: usize = 8;
 
-/// The lower bits are the position in the worker's list.
+/// The lower bits of a state's number are its position in its worker's list.
 const WORKER_SHIFT: u32 = 29;
 
 const NUMBERED_MAX: usize = 1 << WORKER_SHIFT;
 
+/// Chunks are small, so that workers finish a layer together.
 const CHUNK_WORDS: usize = 1 << 15;
 
+/// Separately locked tables of visited states.
 const SHARDS: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -45,13 +49,13 @@ pub(crate) struct Reach {
 pub struct Progress {
     /// Distinct states found.
     pub states: u64,
-    /// Transitions taken.
+    /// Transitions taken, to new and to known states.
     pub transitions: u64,
-    /// Transitions dropped for too many messages in flight.
+    /// Transitions dropped because too many messages would be in flight.
     pub pruned: u64,
-    /// Transitions from the opening.
+    /// The layer: the number of transitions from the opening.
     pub depth: u64,
-    /// States checked for liveness.
+    /// States that were checked for liveness.
     pub liveness_checks: u64,
 }
 
@@ -71,6 +75,7 @@ pub(crate) enum Ended {
     Broken { progress: Progress, transitions: Vec<Transition>, violation: Violation },
 }
 
+/// A violation after `choice` in the numbered state, or in that state itself if there is no choice.
 struct Found {
     number: u32,
     choice: Choice,
@@ -94,7 +99,7 @@ struct Worker<'t> {
     index: u32,
     expander: Expander<'t>,
     successors: Successors,
-    /// Each state's parent, and its position among the successors.
+    /// The parent and the position among its successors, for each state that this worker found.
     trace: Vec<(u32, u32)>,
     next: Vec<Vec<u32>>,
     judged: Table<()>,
@@ -134,6 +139,7 @@ pub(crate) fn search(
     Ended::Exhausted(progress)
 }
 
+/// The first worker runs on this thread and reports the progress.
 fn run_layer(shared: &Shared<'_>, workers: &mut [Worker<'_>], tell: &mut dyn FnMut() -> Next) {
     let (first, others) = workers.split_first_mut().expect("there is a worker");
     std::thread::scope(|scope| {
@@ -206,6 +212,7 @@ impl<'t> Shared<'t> {
         }
     }
 
+    /// Returns whether the state is new.
     fn see(&self, print: u128) -> bool {
         let shard = (print >> 64) as usize % SHARDS;
         let mut table = self.shards[shard].lock().expect("no worker panics with the seen states");
@@ -239,6 +246,7 @@ impl<'t> Worker<'t> {
         write(&mut self.next, root, 0);
     }
 
+    /// Returns whether there was a chunk and the search continues.
     fn take_chunk(&mut self, shared: &Shared<'_>) -> bool {
         if shared.stop.load(Ordering::Relaxed) {
             return false;
@@ -329,6 +337,7 @@ fn write(chunks: &mut Vec<Vec<u32>>, state: &State, number: u32) {
     chunk.extend_from_slice(&state.packets);
 }
 
+/// Removes the first state from a chunk. Returns its number.
 fn read(rest: &mut &[u32], members: usize, state: &mut State) -> u32 {
     let (head, tail) = rest.split_at(members + 7);
     state.members.clear();

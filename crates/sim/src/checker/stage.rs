@@ -1,4 +1,5 @@
-//! A whole cluster without any reduction. It applies transitions and does not choose them.
+//! A whole cluster without any reduction, for openings, scripts, the liveness check and tests. It
+//! applies transitions and does not choose them.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +19,7 @@ pub(crate) enum Transition {
         act: Act,
         ending: Ending,
     },
+    /// A message arrives. It may stay in flight and arrive again.
     Deliver {
         from: NodeId,
         to: NodeId,
@@ -30,6 +32,7 @@ pub(crate) enum Transition {
         to: NodeId,
         message: InFlightMessage,
     },
+    /// A connection breaks: its messages are lost, and the sender learns of it.
     Disconnect {
         member: NodeId,
         peer: NodeId,
@@ -37,6 +40,7 @@ pub(crate) enum Transition {
     },
 }
 
+/// Whether an arriving message stays in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Original {
     Stays,
@@ -46,7 +50,7 @@ pub(crate) enum Original {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Stage {
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// In sending order. No link is empty.
+    /// The messages in flight on each link, in sending order. No link is empty.
     pub(crate) links: BTreeMap<(NodeId, NodeId), Vec<InFlightMessage>>,
     pub(crate) history: History,
 }
@@ -78,6 +82,7 @@ impl Stage {
         self.links.get(&(from, to))?.iter().position(|other| other == message)
     }
 
+    /// Returns the member's actions.
     pub(crate) fn perform(&mut self, transition: &Transition, ground: &Ground) -> Turn {
         match transition {
             Transition::Take { member, act, ending } => self.take(*member, act, *ending, ground),
@@ -140,6 +145,7 @@ impl Stage {
         }
     }
 
+    /// The next transition without faults or timers; `None` if nothing is left to do.
     pub(crate) fn quiet_deed(&self) -> Option<Transition> {
         let is_up = |id: &NodeId| self.members[id].raft.is_some();
         let link = self.links.iter().find(|((_, to), _)| is_up(to));
@@ -179,6 +185,7 @@ impl Stage {
     }
 }
 
+/// Converts a panic of the module to a violation.
 pub(crate) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, Violation> {
     caught(run).map_err(|panic| {
         Violation::new("an assertion of the module", format!("{} ({})", panic.said, panic.place))

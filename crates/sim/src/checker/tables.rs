@@ -1,6 +1,9 @@
-//! Interns member states, messages and histories, and caches turns.
+//! Interns member states, messages and histories, and caches the results of turns.
 //!
-//! No result may depend on an item's number, which varies with thread timing.
+//! The module is stepped once per pair of member state and event. Workers share one [`Tables`], and
+//! each caches it in a [`Memory`] to avoid lock contention.
+//!
+//! No result may depend on an item's number, which depends on the worker that found it first.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -19,7 +22,9 @@ use super::violation::Violation;
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) member: Member,
+    /// The fingerprints, one per renaming.
     pub(crate) prints: Vec<u128>,
+    /// The fingerprint of the parts that the cluster check reads.
     pub(crate) seen: u128,
 }
 
@@ -35,13 +40,16 @@ pub(crate) struct Packet {
 pub(crate) struct Past {
     pub(crate) history: History,
     pub(crate) prints: Vec<u128>,
+    /// The fingerprint of the committed entries.
     pub(crate) seen: u128,
 }
 
+/// The cached result of a turn.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) member: u32,
     pub(crate) sent: Vec<u32>,
+    /// The facts that it adds to the history, or [`NO_FACTS`].
     pub(crate) facts: u32,
     /// If set, the other fields have no meaning.
     pub(crate) violation: Option<Violation>,
@@ -86,13 +94,13 @@ struct Interned<T> {
 /// The number of distinct items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Met {
-    /// Member states, without symmetry reduction.
+    /// Member states, where renamed ones count separately.
     pub members: u64,
     /// Messages on links.
     pub packets: u64,
     /// Histories.
     pub histories: u64,
-    /// Pairs of member state and event.
+    /// Turns of the production module: pairs of member state and event.
     pub turns: u64,
 }
 
@@ -112,6 +120,7 @@ impl<T> Interned<T> {
         Interned { numbers: Table::new(), items: Vec::new() }
     }
 
+    /// Adds the item if it is new.
     fn number(&mut self, print: u128, item: impl FnOnce() -> T) -> u32 {
         if let Some(number) = self.numbers.get(print) {
             return number;
@@ -245,7 +254,8 @@ impl Tables {
             let may_hold = !matches!(act, Act::Crash { .. } | Act::Restart | Act::Flush)
                 && Spent::default().add(held_cost, limits).is_some();
             let held = may_hold.then(|| Arc::new(self.turn(member, &act, Ending::Held)));
-            // A broken connection always counts, because it loses messages.
+            // A turn that changes nothing has no successor. A broken connection always counts,
+            // because it loses messages.
             let counts = |step: &Step| {
                 step.violation.is_some()
                     || step.member != number
@@ -303,7 +313,8 @@ impl<'t> Memory<'t> {
         recalled(&mut self.pasts, number, || tables.lock().pasts.items[number as usize].clone())
     }
 
-    /// Lent, because cloning the `Arc` would contend on its reference count.
+    /// The caller returns the menu with [`Memory::return_menu`]. Cloning the `Arc` would contend on
+    /// its reference count.
     pub(crate) fn lend_menu(&mut self, number: u32) -> Arc<Vec<Item>> {
         let at = number as usize;
         if self.menus.len() <= at {
@@ -319,6 +330,7 @@ impl<'t> Memory<'t> {
         self.menus[number as usize] = Some(menu);
     }
 
+    /// Lends the result of receiving a packet, and the position at which to return it.
     pub(crate) fn lend_receipt(
         &mut self,
         member: u32,

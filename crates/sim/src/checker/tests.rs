@@ -1,4 +1,4 @@
-//! Compares the search with a naive one.
+//! Compares the search with a naive search over whole clusters.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,6 +14,7 @@ use super::stage::{Original, Stage, Transition};
 use super::tables::{Memory, Tables};
 use super::*;
 
+/// A state as text. Sorts messages that have no order.
 fn key(stage: &Stage, spent: Spent) -> String {
     let mut messages: Vec<String> =
         stage.links.iter().map(|(link, messages)| sorted(*link, messages)).collect();
@@ -139,6 +140,7 @@ fn searched(bounds: &Bounds, symmetry: Symmetry, threads: usize) -> Progress {
     report.progress
 }
 
+/// Bounds for which whole clusters fit into memory as text.
 fn tiny() -> Vec<Bounds> {
     let of = Bounds::of_voters;
     let led = |count| Bounds { opening: Opening::Led, elections_max: 0, ..of(count) };
@@ -211,7 +213,7 @@ fn bounds_out_of_range_are_an_error() {
     }
 }
 
-/// Deliberately wrong.
+/// A deliberately wrong invariant: a leader knows that its first entry is committed.
 const NEVER_NEW: &[ClusterInvariant] = &[ClusterInvariant {
     number: 999,
     name: "who leads knows its no-op committed",
@@ -229,19 +231,20 @@ fn a_violation_is_reported_with_the_shortest_schedule() {
     let options = Options { also: NEVER_NEW, ..Options::new(Bounds::of_voters(3)) };
     let broken = check(&options, |_| Next::Go).expect_err("the invariant is too strong");
     assert_eq!(broken.violation.invariant, "invariant 999: who leads knows its no-op committed");
-    // Election timer, pre-vote request, grant, candidate's write, vote request, voter's write,
-    // vote.
+    // The shortest path: the election timer, a pre-vote request and its grant, the candidate's
+    // write, a vote request, the voter's write and the vote.
     assert_eq!(broken.events, 7, "{broken}");
     assert!(broken.script.ends_with("1 restarts heartbeat, quorum-check\n"), "{broken}");
 }
 
-/// Deliberately wrong.
+/// A deliberately wrong invariant: a deposed leader keeps its role until it learns of the new term.
 const ONE_LEADER_AT_A_TIME: &[ClusterInvariant] = &[ClusterInvariant {
     number: 998,
     name: "at most one member leads at a time",
     holds: |members| members.iter().filter(|member| member.role() == RoleKind::Leader).count() <= 1,
 }];
 
+/// Prints a counterexample that the consensus module's script test replays.
 fn replays(name: &str, options: &Options) {
     let broken = check(options, |_| Next::Go).expect_err("the invariant is too strong");
     let path = format!("{}/../raft/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));
@@ -269,7 +272,8 @@ fn a_counterexample_replays_as_a_script_of_the_module() {
     replays("deposed_leader_learns_of_it_late", &options);
 }
 
-/// The invariants are correct here: the restored member has forgotten its vote.
+/// The invariants are correct here: a member whose disk was restored has forgotten its vote. A
+/// clone that predates the vote does the same while the original is silent.
 #[test]
 fn a_member_on_an_older_image_votes_twice_in_one_term() {
     let bounds = Bounds {
@@ -305,7 +309,7 @@ fn a_member_that_has_forgotten_its_vote_recovers_within_the_small_bounds() {
     assert!(broken.script.contains(" has recovered\n"), "{broken}");
 }
 
-/// Deliberately wrong: the disk holds the old log until the reset is written.
+/// A deliberately wrong invariant: until a reset log is written, the disk holds the previous one.
 const NEVER_RESET: &[ClusterInvariant] = &[ClusterInvariant {
     number: 997,
     name: "a log that is kept is on the disk",

@@ -1,8 +1,8 @@
-//! The model checker's violations.
+//! Violations that the model checker reports.
 
 use std::fmt::{Display, Formatter, Result};
 
-/// A violated invariant.
+/// An invariant that a state, or the transition to it, violates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// The invariant.

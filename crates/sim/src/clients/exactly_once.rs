@@ -1,4 +1,5 @@
-//! Clients of [`ExactlyOnce`], which repeat requests.
+//! Clients of [`ExactlyOnce`]. They repeat requests whose outcome is in doubt, and sometimes
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +11,13 @@ use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::World;
 
+/// Delay between a response and the client's next request, in microseconds.
 const THINK_US: (u64, u64) = (0, 40_000);
 
+/// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// Long enough that a session may expire.
+/// A pause during which the client's session may expire.
 const NAP_US: (u64, u64) = (LIMITS.timeout_ms * 500, LIMITS.timeout_ms * 2_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,10 +46,11 @@ pub struct ExactlyOnceClients {
     clients: Vec<Client>,
     pending: PendingRequests<SentRequest>,
     numbered: u64,
-    /// Each acknowledged number's position in the list.
+    /// The acknowledged numbers, with their positions in the list.
     answered: BTreeMap<u64, u64>,
-    /// Numbers in doubt when their session expired.
+    /// The numbers that were in doubt when their session expired.
     lost: BTreeSet<u64>,
+    /// How many sessions expired before their client closed them.
     expired: u64,
     is_finished: bool,
 }
@@ -73,7 +77,7 @@ impl ExactlyOnceClients {
         self.answered.len()
     }
 
-    /// How many sessions expired.
+    /// How many sessions expired before their client closed them.
     #[must_use]
     pub fn expired(&self) -> u64 {
         self.expired
@@ -86,6 +90,7 @@ impl ExactlyOnceClients {
 
     fn ask(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
         let wants = self.clients[client].wants;
+        // After the run, clients repeat a request only while its outcome is in doubt.
         if self.is_finished && !(self.clients[client].in_doubt && wants != Wants::Session) {
             return;
         }
@@ -98,6 +103,7 @@ impl ExactlyOnceClients {
                 SessionCommand::Propose { session, serial, answered_up_to, command: &number }
             }
         };
+        // The world builds the entry itself, so only the payload is needed here.
         let frame = jangada_entry::EntryBuilder::new(
             command.encode(),
             jangada_entry::EntryType::Command,
@@ -107,6 +113,7 @@ impl ExactlyOnceClients {
         );
         let times = if world.choices().below(8) == 0 { 2 } else { 1 };
         for _ in 0..times {
+            // At the end of a run some members stay unreachable.
             let members = match self.is_finished {
                 true => world.standing_members(),
                 false => world.members(),
@@ -197,6 +204,7 @@ impl ExactlyOnceClients {
         Ok(())
     }
 
+    /// A second response to a request must equal the first, unless it reports an error.
     fn late(
         &self,
         sent_request: SentRequest,
@@ -265,6 +273,7 @@ impl Clients<ExactlyOnce> for ExactlyOnceClients {
                     });
                 }
             }
+            // All remaining numbers were in doubt when their session expired.
             if let Some((number, _)) = listed.iter().find(|(number, _)| !self.lost.contains(number))
             {
                 return Err(Violation {

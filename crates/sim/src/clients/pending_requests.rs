@@ -1,4 +1,4 @@
-//! Matches responses with requests.
+//! Matches a world's responses with the requests of its clients.
 
 use std::collections::BTreeMap;
 
@@ -8,27 +8,27 @@ use jangada_raft::NodeId;
 
 use crate::world::Happened;
 
-/// Requests in flight, with the caller's tokens.
+/// The requests in flight, each with a token of the caller.
 #[derive(Clone, Debug)]
 pub struct PendingRequests<T> {
     proposals: BTreeMap<(u64, u64), T>,
     reads: BTreeMap<(NodeId, ReadBatch), T>,
 }
 
-/// A response, with its request's token.
+/// A response, with the token of its request.
 #[derive(Debug)]
 pub enum Response<T, R> {
-    /// The proposal was applied.
+    /// The member that received the proposal has applied it.
     Replied(T, R),
-    /// The proposal will never take effect.
+    /// The proposal did not take effect and never will.
     Refused(T),
-    /// The proposal's outcome is unknown.
+    /// The outcome of the proposal is in doubt.
     Doubtful(T),
     /// The read may run on this member now.
     ReadReady(T, NodeId),
     /// The read failed.
     ReadFailed(T),
-    /// The caller's timer fired.
+    /// A timer that the caller has set.
     Timer(u64),
 }
 
@@ -61,7 +61,8 @@ impl<T> PendingRequests<T> {
         self.reads.insert((member, batch), token);
     }
 
-    /// The responses that an event brings to registered requests.
+    /// The responses that an event brings. Ignores events for requests that are no longer
+    /// registered.
     pub fn sort<R>(&mut self, happened: Happened<R>) -> Vec<Response<T, R>> {
         match happened {
             Happened::Replied { proposal_id, reply } => {

@@ -1,4 +1,5 @@
-//! Clients of a [`Tally`]. They check linearizability by the numbers in its replies.
+//! Clients of a [`Tally`]. They check linearizability by the numbers in its replies: a request that
+//! starts after a response must get a higher number. A read must show at least as many commands.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +12,18 @@ use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::{World, unique_payload};
 
+/// Delay between a response and the client's next request, in microseconds.
 const THINK_US: (u64, u64) = (0, 20_000);
 
+/// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 struct SentRequest {
     client: u64,
     member: NodeId,
-    /// The highest number received before this request started.
+    /// The highest number that any client had received when this request started.
     floor: u64,
 }
 
@@ -36,7 +40,7 @@ pub struct TallyClients {
 }
 
 impl TallyClients {
-    /// Each client has one request in flight at a time.
+    /// Creates this many clients, each with one request in flight at a time.
     #[must_use]
     pub fn new(clients: u64) -> TallyClients {
         TallyClients {
@@ -114,7 +118,7 @@ impl TallyClients {
                 self.pause(world, sent_request.client, THINK_US);
             }
             Response::ReadReady(sent_request, member) => {
-                // The process may have exited in the same step.
+                // The process may have exited in the same step that made the read ready.
                 let Some(count) = world.machine(member).map(Tally::count) else {
                     self.pause(world, sent_request.client, BACK_OFF_US);
                     return Ok(());

@@ -1,4 +1,7 @@
-//! Membership changes and leadership transfers.
+//! Membership changes and leadership transfers in the core world.
+//!
+//! An entry's term and index identify its configuration, so the world stores each configuration
+//! once.
 
 use jangada_raft::{CatchUp, Configuration, Index, Input, LogId, MemberChange, NodeId};
 
@@ -26,6 +29,7 @@ impl CoreWorld {
         self.configured.insert(Name::from(log_id), configuration);
     }
 
+    /// The configuration in force at `start`, and the later ones.
     pub(super) fn held_by(&self, member: NodeId, log: &Names, start: Index) -> Held {
         let held = self.configured.iter().filter(|(name, _)| log.holds(**name));
         let (before, behind): (Vec<_>, Vec<_>) = held.partition(|(name, _)| name.index <= start);
@@ -58,6 +62,7 @@ impl CoreWorld {
         self.takes(self.believed, Input::ChangeMembers(wanted))
     }
 
+    /// Requests a leadership transfer, or makes a random member give up its leader.
     pub(super) fn transfer_leadership(&mut self) -> Result<(), Violation> {
         if self.is_calm {
             return Ok(());

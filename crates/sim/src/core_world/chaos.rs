@@ -1,4 +1,5 @@
-//! Injects faults into the core world.
+//! Injects faults into the core world. Faults of messages and syncs are drawn when these happen.
+//! All others are drawn once per period and member.
 
 use jangada_raft::NodeId;
 
@@ -9,7 +10,8 @@ use crate::world::topology::Topology;
 
 pub(super) const PERIOD_US: u64 = 100_000;
 
-/// The faults that the core world supports.
+/// The faults that the core world supports. Its only corruption at rest is a log that has lost
+/// acknowledged entries.
 pub const CORE_FAULTS: [Fault; 17] = [
     Fault::BitFlipped,
     Fault::MessageLost,
@@ -30,15 +32,17 @@ pub const CORE_FAULTS: [Fault; 17] = [
     Fault::ClockDrifted,
 ];
 
+/// From less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
 
-/// Real microseconds per second of a drifting clock.
+/// How many microseconds a drifting clock takes to count a million of them.
 const DRIFT_PARTS: (u64, u64) = (500_000, 2_000_000);
 
 const DOWN_US: (u64, u64) = (1_000, 5_000_000);
 
+/// The delay until peers learn that a process has exited while its host runs.
 const REFUSED_US: (u64, u64) = (100, 3_000);
 
 impl CoreWorld {
@@ -73,6 +77,7 @@ impl CoreWorld {
         for place in (1..row.len()).rev() {
             row.swap(place, self.choices.below(place as u64 + 1) as usize);
         }
+        // At least one member on each side.
         let some = self.choices.between(1, row.len() as u64 - 1) as usize;
         let rest = &row[1..];
         let shapes = [
@@ -117,6 +122,7 @@ impl CoreWorld {
         }
         if self.should_inject(Fault::ConnectionReset) {
             let peer = NodeId(1 + self.choices.below(self.nodes.len() as u64));
+            // Some hints are wrong: the peer runs, and its messages may arrive at once.
             let hints = [Hint::Lost, Hint::Down, Hint::Up];
             for hint in &hints[..1 + self.choices.below(3) as usize] {
                 let at_us = now_us + self.choices.between(REFUSED_US.0, REFUSED_US.1);

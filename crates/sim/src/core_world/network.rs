@@ -1,4 +1,5 @@
-//! The core world's network. It may lose messages without notifying either end.
+//! The network of the core world. It delays, duplicates and reorders messages. Unlike that of the
+//! full world, it may lose them without notifying either end.
 
 use jangada_raft::NodeId;
 
@@ -6,12 +7,16 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
+/// As on a local network.
 const DELAY_US: (u64, u64) = (50, 400);
 
+/// Up to a few heartbeats.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
 
+/// The maximum delay of a duplicate: a few election timeouts.
 const AGAIN_US: u64 = 3_000_000;
 
+/// When the copies of a message arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Way {
     Lost,
@@ -61,6 +66,7 @@ impl Network {
         let is_late = strikes(Fault::MessageDelayed, choices);
         let delay = if is_late { DELAY_LONG_US } else { DELAY_US };
         let mut at_us = now_us + choices.between(delay.0, delay.1);
+        // Later messages overtake a delayed one only if the link may reorder.
         if strikes(Fault::MessageReordered, choices) {
             at_us += choices.between(0, DELAY_US.1);
         } else {
@@ -86,6 +92,7 @@ impl Network {
         self.links[place].is_cut = true;
     }
 
+    /// Lets the next message arrive before those that are in flight on the link.
     pub(super) fn reset(&mut self, from: NodeId, to: NodeId) {
         let place = self.place(from, to);
         self.links[place].last_us = 0;

@@ -1,6 +1,6 @@
-//! One member of the core world.
+//! One member of the core world: the module, its disk, and its driver's state.
 //!
-//! As in the real log, a sync covers all writes pending when it began.
+//! As in the real log, each sync covers all writes that were pending when it began.
 
 use std::collections::VecDeque;
 
@@ -29,12 +29,17 @@ const NEVER: u64 = u64::MAX;
 pub(super) struct Disk {
     hard_state: HardState,
     names: Names,
+    /// The log is purged up to this index.
     start: Index,
+    /// The index up to which the state machine is durable.
     applied: Index,
+    /// The newest snapshot that the state machine has installed.
     installed: Option<Carried>,
+    /// Whether the log may have lost acknowledged entries.
     is_recovering: bool,
 }
 
+/// A snapshot: the terms of all entries that it covers.
 #[derive(Clone, Debug)]
 pub(super) struct Carried(Names);
 
@@ -49,14 +54,17 @@ impl Carried {
     }
 }
 
+/// A write that is not known to be durable.
 #[derive(Clone, Debug)]
 struct Pending {
     write: Write,
+    /// The entries that replace the whole log, if this write resets it.
     reset: Option<Names>,
+    /// The last log ID after this write.
     last: LogId,
 }
 
-/// The deadline is separate from the queue's next check, so that a reset needs no new event.
+/// When a timer fires, and when the queue checks it next. Resetting a timer needs no new event.
 #[derive(Clone, Copy, Debug)]
 struct Alarm {
     deadline_us: u64,
@@ -66,14 +74,16 @@ struct Alarm {
 #[derive(Clone, Debug)]
 pub(super) struct CoreNode {
     pub(super) id: NodeId,
+    /// `None` while its process is down.
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
-    /// Counts restarts, so that stale events are dropped.
+    /// Counts the runs of the process, so that events for an earlier run are dropped.
     pub(super) life: u32,
     pub(super) paused_until_us: u64,
-    /// Real microseconds per second of its clock.
+    /// How many microseconds its clock takes to count a million of them.
     pub(super) tick_parts: u64,
     pending: VecDeque<Pending>,
+    /// How many of the pending writes the current sync covers.
     syncing: usize,
     held: VecDeque<(WriteNumber, NodeId, Message)>,
     alarms: [Alarm; TIMERS.len()],
@@ -83,13 +93,16 @@ pub(super) struct CoreNode {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lost {
-    /// A crash: the writes of the current sync survive in the page cache.
+    /// The process crashed. The writes of the current sync were already in the page cache and
+    /// survive.
     Unwritten,
-    /// A power failure: at most this many writes survive.
+    /// The host lost power. At most this many pending writes survive, oldest first.
     AllBut(usize),
 }
 
 impl Disk {
+    /// The terms of all entries ever written, and the index up to which the log is purged, as a
+    /// restart finds them.
     pub(super) fn kept(&mut self) -> (Names, Index) {
         self.joins();
         (self.names.clone(), self.start)
@@ -121,6 +134,7 @@ impl Disk {
         assert!(self.names.last() == Name::from(pending.last), "a write ends where it says");
     }
 
+    /// How many entries the log has after the purged ones.
     pub(super) fn written(&self) -> u64 {
         self.names.last().index.0 - self.start.0
     }
@@ -133,6 +147,8 @@ impl Disk {
         self.is_recovering = false;
     }
 
+    /// Corrupts the log: only its first `kept` entries remain. Those that the state machine has
+    /// applied are not needed from the log.
     pub(super) fn corrupts(&mut self, kept: u64) {
         let mut applied = self.names.clone();
         applied.truncate(self.applied);
@@ -144,6 +160,7 @@ impl Disk {
         }
     }
 
+    /// Resets the log to the installed snapshot if the state machine is ahead of it.
     fn joins(&mut self) {
         let Some(Carried(covered)) = self.installed.take() else { return };
         if self.start < covered.last().index && !self.names.holds(covered.last()) {
@@ -198,6 +215,8 @@ impl CoreNode {
             Lost::Unwritten => self.syncing,
             Lost::AllBut(survive) => survive,
         };
+        // The state machine persists only entries that are committed, and durable in the member's
+        // own log.
         let applied = raft.commit_index().min(raft.durable_index());
         self.disk.applied = self.disk.applied.max(applied);
         for pending in self.pending.drain(..).take(survive) {
@@ -225,6 +244,7 @@ impl CoreNode {
         Carried(names)
     }
 
+    /// Installs a snapshot in the state machine, unless that is ahead of it.
     pub(super) fn install(&mut self, carried: Carried) {
         let index = carried.last().index;
         let applied = self.raft.as_ref().map_or(self.disk.applied, Raft::commit_index);
@@ -238,6 +258,7 @@ impl CoreNode {
         self.held.push_back((after, to, message));
     }
 
+    /// Returns whether a sync was started.
     pub(super) fn begins_sync(&mut self) -> bool {
         let begins = self.syncing == 0 && !self.pending.is_empty();
         if begins {
@@ -246,7 +267,7 @@ impl CoreNode {
         begins
     }
 
-    /// Returns the newest synced write and its last log ID.
+    /// Returns the newest synced write, and the last log ID after it.
     pub(super) fn ends_sync(&mut self) -> (WriteNumber, LogId) {
         let mut newest = (WriteNumber(0), LogId::default());
         for pending in self.pending.drain(..self.syncing) {
@@ -272,6 +293,7 @@ impl CoreNode {
         self.pending.len()
     }
 
+    /// The index up to which the state machine is durable, which limits a purge.
     pub(super) fn applied(&self) -> Index {
         let live = self.raft.as_ref();
         live.map_or(self.disk.applied, |raft| raft.commit_index().min(raft.durable_index()))
@@ -282,6 +304,7 @@ impl CoreNode {
         live.map_or(self.disk.names.last().index, Raft::durable_index)
     }
 
+    /// All entries up to `index` are durable and applied.
     pub(super) fn purge(&mut self, index: Index) {
         let Some(raft) = &mut self.raft else { return };
         let Some(term) = raft.term_at(index) else { return };
@@ -290,7 +313,7 @@ impl CoreNode {
         self.disk.applied = self.disk.applied.max(index);
     }
 
-    /// Returns the time of a check to schedule, if any.
+    /// Returns when the queue has to check the timer, unless an earlier check is scheduled.
     pub(super) fn set(&mut self, timer: Timer, at_us: u64) -> Option<u64> {
         let alarm = &mut self.alarms[timer as usize];
         alarm.deadline_us = at_us;
@@ -301,6 +324,7 @@ impl CoreNode {
         Some(at_us)
     }
 
+    /// Checks a timer whose scheduled check is due.
     pub(super) fn look(&mut self, timer: Timer, now_us: u64) -> Look {
         let alarm = &mut self.alarms[timer as usize];
         if alarm.looked_at_us != now_us {
@@ -318,6 +342,8 @@ impl CoreNode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Look {
     Fires,
+    /// It was reset. Check it again at this time.
     Again(u64),
+    /// Another check is scheduled.
     Stale,
 }

@@ -1,4 +1,7 @@
-//! Snapshots, purges and corruption in the core world.
+//! Snapshots, purged logs and corrupted logs in the core world.
+//!
+//! A snapshot is created at once and installed later. Either process may end before it learns of
+//! that. A transfer fails where a message would be lost.
 
 use jangada_raft::{Input, NodeId, Raft, Term};
 
@@ -7,14 +10,17 @@ use super::{CoreEvent, CoreWorld, SOON_US};
 use crate::faults::Fault;
 use crate::invariants::Violation;
 
+/// From a heartbeat to several elections.
 const SNAPSHOT_US: (u64, u64) = (1_000, 3_000_000);
 
+/// How often a process ends after an installation and before its module learns of it.
 const ENDS_INSTALLED_ONE_IN: u64 = 8;
 
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     from: NodeId,
     to: NodeId,
+    /// The sender's process run. A later run does not learn the result.
     life: u32,
     term: Term,
     carried: Carried,
@@ -38,6 +44,7 @@ impl CoreWorld {
             self.queue.push(paused_until_us, CoreEvent::Snapshot(transfer));
             return Ok(());
         }
+        // A receiver installs nothing while its disk does not hold the sender's term.
         let takes = |raft: &Raft| term <= raft.term() && raft.is_hard_state_durable();
         let reached = !self.network.is_cut(from, to) && !self.network.is_cut(to, from);
         let is_installed = reached && self.raft(to).is_some_and(takes);
@@ -61,8 +68,9 @@ impl CoreWorld {
         self.takes(to, Input::SnapshotInstalled { last, configuration })
     }
 
-    /// The others must be able to continue without this member.
+    /// The other members must be able to continue until this one has recovered.
     pub(super) fn may_corrupt(&mut self, member: NodeId) {
+        // Another configuration may depend on this very member.
         if self.options.changes_per_minute != 0 {
             return;
         }

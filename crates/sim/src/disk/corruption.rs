@@ -14,6 +14,7 @@ use crate::disk::sectors::SECTOR_BYTES;
 use crate::disk::{CorruptedRange, SimDisk};
 use crate::faults::Fault;
 
+/// One page.
 const MISDIRECTED_SECTORS_MAX: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +49,7 @@ impl Batch {
     }
 }
 
+/// The batches of a log, oldest first. The state machine is durable up to `applied`.
 fn batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
     let looked = inspect(&disk.observer(), &mut |finding| match finding {
@@ -89,6 +91,7 @@ impl Aim {
         Aim { side, batch: choices.bits(), bit: choices.bits() }
     }
 
+    /// Returns `None` if no batch is on the chosen side of `applied`.
     pub(crate) fn flip(self, disk: &SimDisk, applied: Index) -> Option<Corruption> {
         let mut batches = batches(disk, applied);
         batches.retain(|batch| batch.side == self.side);
@@ -100,6 +103,8 @@ impl Aim {
     }
 }
 
+/// Makes a sector of the log unreadable. Returns `None` if no batch is eligible (corruption
+/// invariant 1).
 pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Option<Corruption> {
     let batches = earlier_batches(disk, applied);
     let count = u64::try_from(batches.len()).expect("batches are countable");
@@ -109,12 +114,15 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
     Some(batch.corrupted(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
 }
 
+/// Zeroes every batch of the log except the last one (corruption invariant 1).
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
     earlier_batches(disk, Index(0))
         .iter()
         .try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
 }
 
+/// Zeroes a place in the log and writes its bytes elsewhere, in the log or in the storage engine's
+/// file. Returns nothing if no batch is eligible (corruption invariant 1).
 pub(crate) fn misdirect(
     disk: &SimDisk,
     engine: Option<&str>,

@@ -1,10 +1,13 @@
-//! Decides where corruption may happen and which failures it excuses.
+//! Decides where corruption may happen and which failures it excuses. Every other failure is a bug.
 //!
-//! 1. Corruption and state machine errors affect at most a minority of the voters in each past or
-//!    possible configuration. No acknowledged entry may therefore be lost.
-//! 2. A member may stop only for corruption that its error names and that it cannot repair or
-//!    ignore.
-//! 3. Nothing excuses wrong data.
+//! 1. Corruption and state machine errors affect, possibly repeatedly, at most a minority of the
+//!    voters in each configuration that has been or may come into force. Every entry that a
+//!    majority has persisted therefore keeps an intact copy. No acknowledged entry may be lost, and
+//!    the other members continue.
+//! 2. If a member stops or does not start, only corruption of the data that its error names excuses
+//!    it. Corruption that it can repair or ignore excuses nothing.
+//! 3. Nothing excuses wrong data: a member that continues after corruption holds the same data as
+//!    before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,30 +20,30 @@ use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 
-/// The owner of a corrupted file.
+/// The part of a member to which a corrupted file belongs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
-    /// The log.
+    /// The log: a segment or a preallocated one.
     Log,
-    /// The storage engine.
+    /// The state machine's storage engine.
     Engine,
 }
 
-/// A log position relative to the state machine's durable index.
+/// Where corruption is in the log, relative to the index up to which the state machine is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
-    /// In a batch that the state machine has persisted.
+    /// In a batch whose entries the state machine has persisted. The member can do without it.
     Below,
     /// In a batch with entries that the state machine lacks.
     Above,
 }
 
-/// A corrupted byte range.
+/// One corrupted place on a disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Corruption {
-    /// The cause.
+    /// The fault that caused it.
     pub fault: Fault,
-    /// The affected part.
+    /// The part of the member that it affects.
     pub part: Part,
     /// The file.
     pub file: String,
@@ -50,28 +53,28 @@ pub struct Corruption {
     pub bytes: u64,
     /// Its position in the log, if known.
     pub side: Option<Side>,
-    /// Whether the batch holds a configuration, which is needed even once applied.
+    /// Whether the batch contains a configuration, which stays in force after its index.
     pub configuration: bool,
 }
 
-/// Counts corruptions and their outcomes.
+/// Counts corruptions and how members reacted to them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CorruptionCounts {
-    /// In entries that the state machine had persisted.
+    /// In log entries that the member's state machine had persisted.
     pub below: u64,
-    /// Elsewhere in the log.
+    /// In other log entries, or elsewhere in the log.
     pub above: u64,
-    /// In the storage engine.
+    /// In the storage engine's file.
     pub engine: u64,
-    /// The log used its second copy.
+    /// The log was read from the second copy of the corrupted data.
     pub repaired: u64,
-    /// The log was purged past the corruption.
+    /// The log was purged up to a later entry, when it was next opened.
     pub purged: u64,
-    /// The member refused to start.
+    /// The member rejected its data and stayed down.
     pub refused: u64,
-    /// The member stopped and restarted.
+    /// The member stopped when it found the corruption, and started again.
     pub stopped: u64,
-    /// The corruption had no effect.
+    /// The log was opened, and the corruption had no effect.
     pub harmless: u64,
 }
 
@@ -108,8 +111,8 @@ impl Corruption {
         Corruption { fault, part, file, offset, bytes, side: None, configuration: false }
     }
 
-    /// A misdirected write may destroy both copies of the header that shows whether a batch was
-    /// applied.
+    /// Whether the member may need the lost data. If both copies of a batch header may be lost, the
+    /// disk no longer shows that the state machine holds the batch.
     pub(crate) fn is_needed(&self) -> bool {
         self.part == Part::Engine
             || self.side != Some(Side::Below)
@@ -131,15 +134,19 @@ impl fmt::Display for Corruption {
     }
 }
 
-/// All corruption of a run.
+/// All corruption of a run, with its consequences.
 #[derive(Clone, Debug)]
 pub struct Ledger {
+    /// The voters of each configuration that has been or may come into force.
     electorates: BTreeSet<Vec<NodeId>>,
+    /// Members whose disk is corrupted, or will be.
     marked: BTreeSet<NodeId>,
     about_to_err: BTreeSet<NodeId>,
+    /// Members whose state may differ after a state machine error.
     diverged: BTreeSet<NodeId>,
     erred: BTreeSet<NodeId>,
     corruptions: BTreeMap<NodeId, Vec<Corruption>>,
+    /// Members whose log was corrupted since it was last opened.
     unread: BTreeSet<NodeId>,
     counts: CorruptionCounts,
 }
@@ -160,7 +167,7 @@ impl Ledger {
         }
     }
 
-    /// Whether ledger invariant 1 allows corrupting this member.
+    /// Whether a member may suffer corruption (ledger invariant 1).
     #[must_use]
     pub fn may_strike(&self, member: NodeId) -> bool {
         let bears = |voters: &Vec<NodeId>| {
@@ -170,6 +177,8 @@ impl Ledger {
         self.is_struck(member) || self.electorates.iter().all(bears)
     }
 
+    /// Whether these may become voters: at most a minority of them is affected, and every affected
+    /// one is in `before`.
     #[must_use]
     pub(crate) fn may_decide(&self, voters: &[NodeId], before: &[NodeId]) -> bool {
         let struck: Vec<_> = voters.iter().filter(|id| self.is_struck(**id)).collect();
@@ -197,7 +206,7 @@ impl Ledger {
         self.electorates.extend(smaller);
     }
 
-    /// Whether a fault has affected or will affect a member's data.
+    /// Whether a fault has affected, or will affect, the data of a member.
     #[must_use]
     pub fn is_struck(&self, member: NodeId) -> bool {
         [&self.marked, &self.about_to_err, &self.diverged].iter().any(|set| set.contains(&member))
@@ -208,6 +217,7 @@ impl Ledger {
         self.about_to_err.insert(member);
     }
 
+    /// The process ended before its state machine made the error.
     pub(crate) fn never_erred(&mut self, member: NodeId) {
         self.about_to_err.remove(&member);
     }
@@ -219,6 +229,7 @@ impl Ledger {
         self.erred.insert(member);
     }
 
+    /// The clone of a diverged member has diverged, too.
     pub(crate) fn is_cloned(&mut self, member: NodeId, clone: NodeId) {
         for set in [&mut self.diverged, &mut self.erred] {
             if set.contains(&member) {
@@ -231,19 +242,20 @@ impl Ledger {
         self.diverged.remove(&member);
     }
 
-    /// Whether a member's state may differ after a state machine error.
+    /// Whether a member's state machine has made an error, and its state may differ from that of
+    /// the others.
     #[must_use]
     pub fn has_diverged(&self, member: NodeId) -> bool {
         self.diverged.contains(&member)
     }
 
-    /// Whether a member's state machine has ever erred.
+    /// Whether a member's state machine has ever made an error.
     #[must_use]
     pub fn has_erred(&self, member: NodeId) -> bool {
         self.erred.contains(&member)
     }
 
-    /// Whether a member's disk is or may become corrupted.
+    /// Whether a member's disk is corrupted, or may be at any moment.
     #[must_use]
     pub fn is_marked(&self, member: NodeId) -> bool {
         self.marked.contains(&member)
@@ -254,6 +266,7 @@ impl Ledger {
         self.marked.insert(member);
     }
 
+    /// Records a corruption of a member's disk.
     pub(crate) fn enter(&mut self, member: NodeId, corruption: Corruption) {
         self.mark(member);
         match (corruption.part, corruption.side) {
@@ -267,13 +280,13 @@ impl Ledger {
         self.corruptions.entry(member).or_default().push(corruption);
     }
 
-    /// A member's corruptions, oldest first.
+    /// The corruptions of a member's disk, oldest first.
     #[must_use]
     pub fn corruptions(&self, member: NodeId) -> &[Corruption] {
         self.corruptions.get(&member).map_or(&[], Vec::as_slice)
     }
 
-    /// The counts so far.
+    /// The counts of corruptions and reactions.
     #[must_use]
     pub fn counts(&self) -> CorruptionCounts {
         self.counts
@@ -294,12 +307,14 @@ impl Ledger {
         }
     }
 
+    /// Checks that corruption excuses a member that does not start although its disk works.
     pub(crate) fn refuses(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a member starts on what its disk holds")?;
         self.counts.refused += 1;
         Ok(())
     }
 
+    /// Checks that corruption excuses a process that has stopped.
     pub(crate) fn stops(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a process stops only when its disk fails")?;
         self.counts.stopped += 1;
@@ -318,7 +333,8 @@ impl Ledger {
             ExitReason::Open(OpenError::Corruption { .. } | OpenError::Io(_)) => {
                 of(Part::Log) && (corruptions.len() > 1 || corruptions[0].is_needed())
             }
-            // An engine that lost its newest commits may need purged entries.
+            // A storage engine that has lost its newest commits may need entries that the log has
+            // purged.
             ExitReason::Open(OpenError::Missing { .. }) => of(Part::Log) || of(Part::Engine),
             ExitReason::Open(_) => false,
             ExitReason::Wal(WalError::Corruption { .. } | WalError::Io(_)) => of(Part::Log),

@@ -1,12 +1,15 @@
-//! The contents of one simulated file.
+//! The contents of one simulated file: what a reader sees now, and what remains after a power
+//! failure.
 //!
 //! The disk model, which `docs/log-format.md` assumes:
 //!
-//! 1. After a power failure each unsynced sector is independently old, new or unreadable.
-//! 2. Synced sectors keep their data.
-//! 3. The file has any length that it had since the last sync, including those part-way through an
-//!    extending write.
-//! 4. Killing a process loses nothing.
+//! 1. A power failure affects whole sectors of 512 bytes. Each sector that was written since the
+//!    last sync then holds the old data or the new, or is unreadable, independently of the others.
+//! 2. Sectors that were not written since the last sync keep their data.
+//! 3. The file has one of the lengths that it had since the last sync. Where a write extended it,
+//!    any length in between is possible: a file system grows a file as it writes its blocks, and
+//!    truncates it in one step.
+//! 4. Killing a process loses nothing, because its writes stay in the page cache.
 
 use std::collections::BTreeSet;
 
@@ -17,19 +20,24 @@ pub const SECTOR_BYTES: usize = 512;
 
 const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 
-/// Sectors that are not in `undo` are durable.
+/// A file's bytes. All sectors that are not in `undo` are durable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contents {
     bytes: Vec<u8>,
     durable_length: usize,
+    /// Each change of the length since the last sync.
     lengths: Vec<LengthChange>,
     undo: Undo,
     unreadable: BTreeSet<usize>,
 }
 
+/// The durable contents of sectors written since the last sync. They share one buffer, because most
+/// writes of a run end here.
 #[derive(Clone, Debug, Default)]
 struct Undo {
+    /// For each sector, whether and where its old bytes are stored.
     kept: Vec<Kept>,
+    /// The stored sectors, in the order of their first write.
     sectors: Vec<usize>,
     old: Vec<u8>,
 }
@@ -38,6 +46,7 @@ struct Undo {
 enum Kept {
     Not,
     Zeros,
+    /// At this offset in `old`.
     Bytes(usize),
 }
 
@@ -50,6 +59,7 @@ impl Undo {
         self.kept.get(sector).copied().unwrap_or(Kept::Not)
     }
 
+    /// Keeps only a sector's first contents. Bytes beyond the end of the file count as zeros.
     fn keep(&mut self, sector: usize, present: &[u8]) {
         if self.kept.len() <= sector {
             self.kept.resize(sector + 1, Kept::Not);
@@ -73,12 +83,14 @@ impl Undo {
         }
     }
 
+    /// In ascending order.
     fn sectors(&self) -> Vec<usize> {
         let mut sectors = self.sectors.clone();
         sectors.sort_unstable();
         sectors
     }
 
+    /// Calls `stays` in ascending order. Frees the bytes only once all sectors are dropped.
     fn retain(&mut self, mut stays: impl FnMut(usize) -> bool) {
         let kept = self.sectors();
         self.sectors.clear();
@@ -107,6 +119,7 @@ enum LengthChange {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SectorError {
+    /// The file is too short.
     End,
     Unreadable,
 }
@@ -139,7 +152,8 @@ impl Contents {
         Ok(())
     }
 
-    /// A whole write repairs an unreadable sector. A partial one would have to read it, and fails.
+    /// Writing a whole unreadable sector repairs it. Writing a part of one fails, because the rest
+    /// would have to be read first.
     pub(crate) fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), SectorError> {
         let end = offset + bytes.len();
         for sector in sectors_of(offset, bytes.len()) {
@@ -186,11 +200,12 @@ impl Contents {
         self.durable_length = self.bytes.len();
     }
 
+    /// Makes the current data of some sectors durable, as an operating system may at any time.
     pub(crate) fn write_back(&mut self, choices: &mut Choices) {
         self.undo.retain(|_| choices.below(2) == 0);
     }
 
-    /// Rules 1 to 3. Returns the sectors that became unreadable.
+    /// Rules 1 to 3. Returns the sectors in flight that `unreadable` has made unreadable.
     pub(crate) fn lose_power(
         &mut self,
         choices: &mut Choices,
@@ -227,6 +242,7 @@ impl Contents {
         lost
     }
 
+    /// Changes both the durable and the visible bytes. Has no effect beyond the end of the file.
     pub(crate) fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
         let end = self.bytes.len().min(offset + bytes.len());
         for (at, byte) in (offset..end).zip(bytes) {
@@ -237,10 +253,12 @@ impl Contents {
         }
     }
 
+    /// The bytes at a place, readable or not; `None` if the file is too short.
     pub(crate) fn held(&self, offset: usize, bytes: usize) -> Option<Vec<u8>> {
         Some(self.bytes.get(offset..offset.checked_add(bytes)?)?.to_vec())
     }
 
+    /// The first sector that is not all zeros, searching from `from` and then from the beginning.
     pub(crate) fn used_sector(&self, from: usize) -> Option<usize> {
         let sectors = self.bytes.len() / SECTOR_BYTES;
         let used = |sector: &usize| self.bytes[sector * SECTOR_BYTES..][..SECTOR_BYTES] != ZEROS;
@@ -264,6 +282,7 @@ impl Contents {
         Contents { bytes, durable_length, unreadable, ..Contents::default() }
     }
 
+    /// Changes both the durable and the visible bytes.
     pub(crate) fn flip(&mut self, offset: usize, bit: u8) {
         if let Some(byte) = self.bytes.get_mut(offset) {
             *byte ^= 1 << (bit % 8);

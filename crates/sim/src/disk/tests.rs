@@ -1,9 +1,10 @@
-//! Tests the simulated disk.
+//! Tests each rule of the simulated disk.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
+/// Loses about half of the unsynced names and no sector.
 fn lose_power(disk: &SimDisk, seed: u64) {
     let strikes =
         &mut |fault, choices: &mut Choices| fault == Fault::NameLost && choices.below(2) == 0;

@@ -1,4 +1,4 @@
-//! Compares the methods with each other and with brute force.
+//! Compares the methods with each other, and the search with brute force.
 
 use fastrand::Rng;
 
@@ -8,7 +8,7 @@ use super::search::{self, Verdict};
 use super::tests::{BUGS, Bug, GeneratedHistory, break_somewhere, generate};
 use crate::history::{Action, Consistency, Found, History, Operation, Outcome};
 
-/// The order of the variants breaks ties in time.
+/// At equal times invocations come first, then applied commands, then responses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
     Invoked,
@@ -20,6 +20,7 @@ fn judge_online(history: &History, log: &[(u64, usize)]) -> Result<OnlineSummary
     let mut moments: Vec<(u64, Moment, usize, usize)> = Vec::new();
     for (id, operation) in history.operations.iter().enumerate() {
         moments.push((operation.invoked, Moment::Invoked, 0, id));
+        // The client gives up at some point.
         let returned = match operation.outcome {
             Outcome::Unknown => operation.invoked + 50,
             _ => operation.returned,
@@ -78,6 +79,8 @@ fn every_bug_is_caught_online_too() {
     }
 }
 
+/// What the online method accepts, the method by revisions must accept. What that accepts, the
+/// search must not reject.
 #[test]
 fn the_three_judgements_do_not_contradict_each_other() {
     let (mut approved, mut refused, mut searched) = (0, 0, 0);
@@ -157,6 +160,7 @@ fn some_order_fits(history: &History, taken: &mut Vec<usize>, state: &[Option<St
     })
 }
 
+/// The search skips orders that it can prove redundant.
 #[test]
 fn the_search_says_what_trying_everything_says() {
     let (mut yes, mut no) = (0, 0);
@@ -167,6 +171,7 @@ fn the_search_says_what_trying_everything_says() {
             break_somewhere(&mut history, &mut rng);
         }
         if rng.bool() {
+            // Gives more operations an outcome in doubt.
             let place = rng.usize(0..history.operations.len());
             let operation = &mut history.operations[place];
             if matches!(operation.outcome, Outcome::Written { .. }) {
@@ -197,6 +202,8 @@ fn the_search_says_what_trying_everything_says() {
     assert!(yes > 100 && no > 100);
 }
 
+/// Thousands of operations on keys that all belong to one group. The outcome of one in twenty is in
+/// doubt.
 #[test]
 fn long_histories_are_searched_to_the_end() {
     for seed in 0..3 {

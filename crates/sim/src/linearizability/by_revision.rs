@@ -1,10 +1,13 @@
-//! Replays a history in revision order.
+//! The first method: replays the history in the order of its revisions. For outcomes in doubt it
+//! uses the store's own past revisions.
 //!
-//! [`Violation`] refers to these rules:
-//! 1. Exactly one write created each revision. No write created two, and no rejected write any.
-//! 2. An operation that returned before another was invoked precedes it, unless the latter is a
-//!    serializable read.
-//! 3. Every response equals that of the replay at its revision.
+//! The comments of [`Violation`] refer to these rules:
+//! 1. Exactly one requested write created each revision. No write created two, and no rejected
+//!    write created any.
+//! 2. An operation that returned before another one was invoked precedes it. A serializable read
+//!    may come earlier in the order than in real time, but never later.
+//! 3. Every response equals that of the replay at its revision: values, versions, guards and
+//!    counts.
 //! 4. The final contents equal those of the replay.
 
 use std::collections::BTreeMap;
@@ -14,20 +17,20 @@ use bytes::Bytes;
 
 use crate::history::{Action, Change, Consistency, Found, History, Operation, Outcome};
 
-/// Operation counts.
+/// Counts the operations of a linearizable history.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
     /// Acknowledged writes that changed a key.
     pub changes: usize,
-    /// Acknowledged writes without effect.
+    /// Acknowledged writes without effect: a guard failed, or there was no key to delete.
     pub idle_writes: usize,
     /// Linearizable reads.
     pub linearizable_reads: usize,
     /// Serializable reads.
     pub serializable_reads: usize,
-    /// Writes in doubt that took effect.
+    /// Writes whose outcome was in doubt, and which took effect.
     pub unknown_happened: usize,
-    /// Writes in doubt that had no effect.
+    /// Writes whose outcome was in doubt, and which had no effect.
     pub unknown_vanished: usize,
     /// Rejected operations.
     pub refused: usize,
@@ -37,18 +40,19 @@ pub struct Summary {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Violation {
-    /// Cannot be checked: two operations put the same value.
+    /// The history cannot be checked: two operations put the same value.
     ValueUsedTwice {
-        /// The second operation.
+        /// The second operation that puts it.
         operation: usize,
     },
-    /// Cannot be checked: a response has the wrong type, or a deletion in doubt has guards or
-    /// several keys.
+    /// The history cannot be checked: a response does not match the type of its request. Or the
+    /// outcome of a deletion is in doubt, and its guards or several keys prevent recognising it by
+    /// its effect.
     Unusable {
         /// The operation.
         operation: usize,
     },
-    /// (1) Two writes reported the same revision.
+    /// (1) Two acknowledged writes reported the same revision.
     RevisionTakenTwice {
         /// The revision.
         revision: i64,
@@ -57,12 +61,12 @@ pub enum Violation {
         /// The second.
         second: usize,
     },
-    /// (1) No operation can have created a revision.
+    /// (1) The store has a revision that no operation can have created.
     RevisionUnexplained {
         /// The revision.
         revision: i64,
     },
-    /// (1) A write took effect twice.
+    /// (1) A write took effect again at a second revision.
     AppliedTwice {
         /// The operation.
         operation: usize,
@@ -73,39 +77,40 @@ pub enum Violation {
     RefusedButApplied {
         /// The operation.
         operation: usize,
-        /// Its revision.
+        /// The revision that it created.
         revision: i64,
     },
-    /// (1) A response names a revision that never existed.
+    /// (1) A response names a revision that the store never reached, or one before the first.
     RevisionOutOfRange {
         /// The operation.
         operation: usize,
     },
-    /// (2) The order contradicts real time, as in a stale read.
+    /// (2) `later` was invoked after `earlier` had returned, but precedes it in the order. This is
+    /// a stale read, or a revision that decreased.
     OutOfOrder {
-        /// Returned first.
+        /// The operation that returned first.
         earlier: usize,
-        /// Was invoked afterwards.
+        /// The operation that was invoked afterwards.
         later: usize,
     },
     /// (3) A read did not return the state at its revision.
     WrongRead {
         /// The operation.
         operation: usize,
-        /// The difference.
+        /// The key with its expected and returned states.
         mismatch: Box<Mismatch>,
     },
-    /// (3) The guards' result is wrong.
+    /// (3) The response reports failed guards although they held, or the reverse.
     WrongGuards {
         /// The operation.
         operation: usize,
     },
-    /// (3) The number of deleted keys is wrong.
+    /// (3) The response reports a wrong number of deleted keys.
     WrongDeleted {
         /// The operation.
         operation: usize,
     },
-    /// (3) A revision's changes differ from the request.
+    /// (3) The changes at a revision differ from the request of its writer.
     WrongEffect {
         /// The operation.
         operation: usize,
@@ -114,7 +119,7 @@ pub enum Violation {
     },
     /// (4) A key differs at the end.
     WrongEnd {
-        /// The difference.
+        /// The key with its expected and final states.
         mismatch: Box<Mismatch>,
     },
 }
@@ -124,9 +129,9 @@ pub enum Violation {
 pub struct Mismatch {
     /// The key.
     pub key: Bytes,
-    /// The replay's state.
+    /// The state in the replay.
     pub expected: Option<Found>,
-    /// The store's state.
+    /// The state that the store returned or holds.
     pub found: Option<Found>,
 }
 
@@ -186,6 +191,8 @@ impl fmt::Display for Mismatch {
 
 impl std::error::Error for Violation {}
 
+/// An operation's position in the order: the write that created a revision, or any operation after
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Position {
     Write(i64),
@@ -193,6 +200,7 @@ enum Position {
 }
 
 impl Position {
+    /// Compares revisions first: an operation after a revision precedes the next revision.
     fn order(self) -> (i64, u8) {
         match self {
             Position::Write(revision) => (revision, 0),
@@ -217,7 +225,7 @@ struct Check<'a> {
     writers: BTreeMap<(&'a Bytes, &'a Bytes), usize>,
     places: Vec<Option<Position>>,
     made_by: BTreeMap<i64, usize>,
-    /// For each operation, the last in the order that returned before its invocation.
+    /// For each operation, the last one in the order that had returned when it was invoked.
     floors: Vec<Option<usize>>,
 }
 
@@ -269,6 +277,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
+    /// Operations in doubt never return, so this scan needs none of them.
     fn find_floors(&mut self) {
         let operations = &self.history.operations;
         let mut invoked: Vec<usize> = (0..operations.len()).collect();
@@ -293,6 +302,8 @@ impl<'a> Check<'a> {
         }
     }
 
+    /// Assigns each remaining revision to a write whose outcome is in doubt. The value identifies a
+    /// put, and the key a deletion.
     fn place_unknown(&mut self) -> Result<(), Violation> {
         let first = self.history.first_revision + 1;
         for revision in first..=self.history.contents.revision {
@@ -320,8 +331,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Any possible deletion will do: revisions ascend, and a deletion stays possible for all later
-    /// ones.
+    /// Any possible deletion will do. The caller visits revisions in ascending order, and a
+    /// deletion that is possible for one revision is possible for all later ones.
     fn writer_of(&self, revision: i64, changes: &[Change]) -> Option<usize> {
         let put = changes.iter().find_map(|change| Some((&change.key, change.value.as_ref()?)));
         if let Some(put) = put {

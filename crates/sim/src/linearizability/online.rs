@@ -1,9 +1,11 @@
-//! Checks each response on arrival against a model that applies the log.
+//! The first method, online: checks each response on arrival against a model that applies the log.
 //!
-//! Unlike [`search`](super::search), it trusts the log and the revisions.
+//! The work per operation is constant except for key lookups. Memory holds the open operations and
+//! the last [`WINDOW`] revisions. Unlike [`search`](super::search), it trusts the log and the
+//! revisions.
 //!
 //! The caller reports events in order:
-//! 1. A command is applied between its operation's invocation and return.
+//! 1. An operation is invoked before its command is applied, and returns after that.
 //! 2. Commands are applied in log order, each once.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,26 +15,29 @@ use bytes::Bytes;
 
 use crate::history::{Action, Consistency, Contents, Found, Outcome};
 
-/// How many revisions are kept. Older reads are not checked.
+/// For how many revisions versions are kept. A serializable read on a paused member may be
+/// thousands of revisions old. Reads before the window are counted and not checked.
 pub const WINDOW: i64 = 10_000;
 
-/// `(revision, 0)` for the write that created the revision, `(revision, 1)` for any operation after
-/// it.
+/// A position in the order: (revision, 0) for the write that created it, (revision, 1) for any
+/// operation after that.
 type Position = (i64, u8);
 
+/// An operation that has not returned, or one in doubt that may still take effect.
 #[derive(Clone, Debug)]
 struct Open {
     action: Action,
-    /// The highest position returned before the invocation.
+    /// The highest position of all operations that had returned when this one was invoked.
     floor: Position,
+    /// The expected response and the position, once the command is applied.
     done: Option<(Outcome, Position)>,
     given_up: bool,
 }
 
-/// `None` after a deletion.
+/// A revision and the key's state; `None` after a deletion.
 type Version = (i64, Option<Found>);
 
-/// Operation counts.
+/// Counts of the checked operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OnlineSummary {
     /// Correct responses.
@@ -41,22 +46,23 @@ pub struct OnlineSummary {
     pub unknown_happened: u64,
     /// Reads older than the window.
     pub too_old: u64,
-    /// The peak of open operations.
+    /// The most operations that were open at the same time.
     pub open_max: usize,
-    /// The peak of kept versions.
+    /// The most versions that were kept at the same time.
     pub versions_max: usize,
 }
 
-/// Why a history is not linearizable.
+/// Why a history is not linearizable. Operations have the numbers under which they were invoked.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Violation {
-    /// An applied command matches no open operation.
+    /// A command was applied that matches no open operation: it was applied before, or rejected, or
+    /// never requested.
     Unexpected {
         /// The operation.
         operation: u64,
     },
-    /// An acknowledged write was not applied.
+    /// A write was acknowledged without having been applied.
     NotApplied {
         /// The operation.
         operation: u64,
@@ -66,24 +72,24 @@ pub enum Violation {
         /// The operation.
         operation: u64,
     },
-    /// A response has the wrong type.
+    /// A response does not match the type of its request.
     Unusable {
         /// The operation.
         operation: u64,
     },
-    /// A response names a revision that never existed.
+    /// A response names a revision that the store has not reached, or one before its first.
     OutOfRange {
         /// The operation.
         operation: u64,
     },
-    /// The order contradicts real time.
+    /// An operation precedes an operation that had returned before it was invoked.
     OutOfOrder {
         /// The operation.
         operation: u64,
-        /// The revision returned earlier.
+        /// The revision that the other operation returned.
         seen: i64,
     },
-    /// A response is wrong.
+    /// A response differs from the expected one.
     WrongAnswer {
         /// The operation.
         operation: u64,
@@ -92,7 +98,7 @@ pub enum Violation {
         /// The actual response.
         found: Box<Outcome>,
     },
-    /// The final contents are wrong.
+    /// The final contents differ from the expected ones.
     WrongEnd {
         /// The expected contents.
         expected: Box<Contents>,
@@ -147,6 +153,7 @@ pub struct Online {
     first_revision: i64,
     revision: i64,
     versions: BTreeMap<Bytes, VecDeque<Version>>,
+    /// The keys that changed at each revision within the window.
     changed: VecDeque<(i64, Bytes)>,
     open: BTreeMap<u64, Open>,
     answered: Position,
@@ -174,7 +181,7 @@ impl Online {
         self.summary
     }
 
-    /// Records a request.
+    /// Records that a client sends a request.
     ///
     /// # Panics
     /// If an operation with this number is open.
@@ -184,7 +191,7 @@ impl Online {
         self.summary.open_max = self.summary.open_max.max(self.open.len());
     }
 
-    /// Records this write as the next command in the log.
+    /// Records that the next command in the log belongs to this write.
     ///
     /// # Errors
     /// If no open write has this number.
@@ -222,7 +229,7 @@ impl Online {
         Ok(())
     }
 
-    /// Records a response, or that the client gave up.
+    /// Records that a client has received its response, or has given up.
     ///
     /// # Errors
     /// If the response is wrong.
@@ -267,10 +274,10 @@ impl Online {
         Ok(())
     }
 
-    /// Checks the final contents.
+    /// Checks the store's contents at the end of the run.
     ///
     /// # Errors
-    /// If they are wrong.
+    /// If they differ from the expected ones.
     pub fn ends(&self, contents: &Contents) -> Result<(), Violation> {
         let keys =
             self.versions.keys().filter_map(|key| Some((key.clone(), self.newest(key)?.clone())));
@@ -320,6 +327,7 @@ impl Online {
         self.summary.versions_max = self.summary.versions_max.max(self.changed.len());
     }
 
+    /// Drops versions that were replaced before the window.
     fn forget(&mut self) {
         let begins = self.revision - WINDOW;
         while self.changed.front().is_some_and(|(revision, _)| *revision <= begins) {

@@ -1,15 +1,19 @@
-//! Searches for an order that explains the values.
+//! The second method: searches for an order that explains the values.
 //!
-//! Independent groups of keys are checked separately, with the search of Wing and Gong and Lowe's
-//! memoisation. For speed:
+//! Groups of keys that share no operation are checked separately, with the search of Wing and Gong
+//! and Lowe's memoisation. Three measures make this practical for thousands of operations:
 //!
-//! * A state is a 128-bit hash. A collision could hide a violation.
-//! * The order that the revisions suggest is tried first.
-//! * An operation in doubt without a revision is tried only if it shares a key with a candidate.
-//!   Otherwise it could equally well come later.
+//! * A state is a 128-bit sum of hashes over the operations taken and the keys' values. A collision
+//!   could hide a violation, with a probability of about 2^-128 per pair of states.
+//! * The order that the revisions suggest is tried first. Every response is still checked by its
+//!   values.
+//! * An operation in doubt without such a hint is tried first if the next known operation fits only
+//!   after it. It comes last if it only shares a key with a candidate. Otherwise it is not tried,
+//!   because it could equally well come later.
 //!
-//! Versions, serializable reads and rejected operations are ignored. The final contents count as a
-//! last read of all keys.
+//! The search ignores versions, serializable reads and rejected operations. An operation in doubt
+//! may take effect at any time after its invocation, or never. It is taken only where it changes
+//! something. The final contents count as a read of all keys after every operation that returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,15 +29,16 @@ pub enum Verdict {
     Linearizable,
     /// No order explains the responses.
     NotLinearizable {
-        /// The position of an operation that did not fit; the number of operations for the final
-        /// read.
+        /// An operation that does not fit into the longest partial order, as a position in the
+        /// history. For the final read it is the number of operations.
         stuck_at: usize,
     },
     /// The search reached its step limit.
     Undecided,
 }
 
-/// Returns each key group's operations and verdict. `steps_max` applies per group.
+/// Checks each group of keys of `history`. Returns the positions of its operations, and the
+/// verdict. The search of one group takes at most `steps_max` steps.
 pub fn check(history: &History, steps_max: u64) -> Vec<(Vec<usize>, Verdict)> {
     groups(history)
         .into_iter()
@@ -44,6 +49,8 @@ pub fn check(history: &History, steps_max: u64) -> Vec<(Vec<usize>, Verdict)> {
         .collect()
 }
 
+/// Rejected operations had no effect, serializable reads may be old, and reads without a response
+/// contain no information.
 fn counts(history: &History, id: usize) -> bool {
     let operation = &history.operations[id];
     match (&operation.action, &operation.outcome) {
@@ -55,6 +62,7 @@ fn counts(history: &History, id: usize) -> bool {
     }
 }
 
+/// Groups the keys that occur in a common operation.
 fn groups(history: &History) -> Vec<(Vec<Bytes>, Vec<usize>)> {
     let mut slots: BTreeMap<&Bytes, usize> = BTreeMap::new();
     let mut parents: Vec<usize> = Vec::new();
@@ -103,16 +111,19 @@ fn root_of(parents: &[usize], mut slot: usize) -> usize {
 /// 0 means absent.
 type Value = u32;
 
+/// An operation whose keys are positions in the state, and whose values are numbers.
 struct Step {
+    /// The position in the history.
     id: usize,
     invoked: u64,
     /// `None` if the outcome is in doubt.
     returned: Option<u64>,
+    /// The position that the response suggests. It only guides the search.
     hint: (i64, u8),
     reads: Vec<(usize, Value)>,
     guards: Vec<(usize, Value)>,
     writes: Vec<(usize, Value)>,
-    /// Whether the guards held, and how many keys were deleted.
+    /// For an acknowledged write: whether the guards held, and how many keys it deleted.
     answer: Option<(bool, i64)>,
 }
 
@@ -168,7 +179,7 @@ impl Step {
         self.reads.iter().chain(&self.guards).chain(&self.writes).map(|(key, _)| *key)
     }
 
-    /// Whether the guards hold; `None` if the step does not fit.
+    /// Whether the guards hold in this state; `None` if the response contradicts the state.
     fn fits(&self, state: &[Value]) -> Option<bool> {
         if self.reads.iter().any(|(key, value)| state[*key] != *value) {
             return None;
@@ -185,6 +196,7 @@ impl Step {
     }
 }
 
+/// A state's fingerprint is the sum over its facts.
 fn fact(kind: u64, one: u64, other: u64) -> u128 {
     let low = mix(mix(kind ^ one.rotate_left(20)).wrapping_add(other));
     u128::from(low) | u128::from(mix(low ^ one ^ other.rotate_left(40))) << 64
@@ -200,12 +212,12 @@ struct Level {
 }
 
 struct Search {
-    /// Known steps by invocation, then those in doubt.
+    /// Known steps in the order of invocation, then those in doubt.
     steps: Vec<Step>,
     known: usize,
     state: Vec<Value>,
     taken: Vec<bool>,
-    /// All known steps before this are taken.
+    /// All known steps below this position are taken.
     taken_below: usize,
     fingerprint: u128,
 }
@@ -284,6 +296,8 @@ impl Search {
         Verdict::Undecided
     }
 
+    /// The steps that no other one must precede: those invoked before the first return of a known
+    /// step that is not taken.
     fn candidates(&self) -> Vec<usize> {
         let mut first_return = u64::MAX;
         let mut known = Vec::new();
@@ -315,6 +329,7 @@ impl Search {
         all
     }
 
+    /// Whether a step fits after a step in doubt was taken.
     fn helps(&self, unknown: usize, step: usize) -> bool {
         let mut state = self.state.clone();
         for (key, value) in &self.steps[unknown].writes {
@@ -323,6 +338,8 @@ impl Search {
         self.steps[step].fits(&state).is_some()
     }
 
+    /// The steps in doubt that may come next and share a key with one of the `known` steps,
+    /// directly or through another step in doubt.
     fn unknown_before(&self, first_return: u64, known: &[usize]) -> Vec<usize> {
         let mut left: Vec<usize> = (self.known..self.steps.len())
             .take_while(|step| self.steps[*step].invoked <= first_return)
@@ -377,6 +394,7 @@ impl Search {
         Some(level)
     }
 
+    /// Returns the alternatives still to try.
     fn take_back(&mut self, level: Level) -> (Vec<usize>, usize) {
         self.taken[level.step] = false;
         for (key, before) in level.before.into_iter().rev() {
@@ -388,6 +406,8 @@ impl Search {
     }
 }
 
+/// An operation in doubt matches the revision that holds a value it put, or that deletes a key it
+/// was to delete.
 fn hints_of_unknown(history: &History, operations: &[usize]) -> BTreeMap<usize, (i64, u8)> {
     let mut putters: BTreeMap<(&Bytes, &Bytes), usize> = BTreeMap::new();
     let mut deleters: BTreeMap<&Bytes, Vec<usize>> = BTreeMap::new();
@@ -409,6 +429,7 @@ fn hints_of_unknown(history: &History, operations: &[usize]) -> BTreeMap<usize, 
         for change in changes {
             let id = match &change.value {
                 Some(value) => putters.get(&(&change.key, value)).copied(),
+                // Several deletions may match. Any of them will do, so take the one invoked first.
                 None => deleters.get_mut(&change.key).and_then(Vec::pop),
             };
             if let Some(id) = id {
@@ -419,6 +440,7 @@ fn hints_of_unknown(history: &History, operations: &[usize]) -> BTreeMap<usize, 
     hints
 }
 
+/// Writes are at their revision, and all others after it.
 fn hint(operation: &Operation) -> (i64, u8) {
     match (operation.changed_at(), &operation.outcome) {
         (Some(revision), _) => (revision, 0),

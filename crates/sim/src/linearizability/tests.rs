@@ -1,4 +1,4 @@
-//! Tests the checkers with hand-made histories and a buggy store.
+//! Tests the checkers with hand-made histories, and with a small store that can have bugs.
 
 use std::collections::BTreeMap;
 
@@ -249,16 +249,25 @@ fn the_search_gives_up_at_its_limit() {
     assert_eq!(search::check(&history, 10), vec![(vec![0], Verdict::Linearizable)]);
 }
 
+/// Takes effect once, at the first opportunity after half of the operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
     None,
+    /// Answers a read from the state before the last acknowledged change of the key.
     StaleRead,
+    /// Acknowledges a put with the next revision and drops it.
     LostWrite,
+    /// Applies a put a second time, one revision later.
     AppliedTwice,
+    /// Writes although a guard fails, and reports success.
     GuardIgnored,
+    /// Applies only the first put of a write of two keys.
     TornWrite,
+    /// Applies a rejected write.
     RefusedWrite,
+    /// Answers a put with the previous revision.
     RevisionBack,
+    /// Deletes keys and reports that none existed.
     WrongCount,
 }
 
@@ -277,6 +286,7 @@ struct Store {
     revision: i64,
     keys: BTreeMap<Bytes, Found>,
     changes: BTreeMap<i64, Vec<Change>>,
+    /// The contents after each revision.
     past: Vec<(i64, BTreeMap<Bytes, Found>)>,
 }
 
@@ -317,9 +327,11 @@ impl Store {
 pub(super) struct GeneratedHistory {
     pub(super) history: History,
     pub(super) struck: bool,
+    /// The store's log: the time of each applied operation, and its position in the history.
     pub(super) log: Vec<(u64, usize)>,
 }
 
+/// Returns whether the bug took effect.
 fn run(seed: u64, count: usize, bug: Bug) -> (History, bool) {
     let generated = generate(seed, count, bug);
     (generated.history, generated.struck)
@@ -330,6 +342,7 @@ pub(super) fn generate(seed: u64, count: usize, bug: Bug) -> GeneratedHistory {
     let past = vec![(1, BTreeMap::new())];
     let mut store = Store { revision: 1, keys: BTreeMap::new(), changes: BTreeMap::new(), past };
     let mut history = History::new(1);
+    // Each operation takes effect at a random time between its invocation and its return.
     let mut moments: Vec<(u64, Operation, bool)> = Vec::new();
     let clients = rng.u32(1..=5);
     for client in 0..clients {
@@ -401,10 +414,13 @@ fn random_action(rng: &mut Rng, client: u32, serial: usize) -> Action {
     }
 }
 
+/// Returns whether the bug took effect.
 fn execute(store: &mut Store, operation: &mut Operation, happens: bool, bug: Bug) -> bool {
     let (guards, puts, deletes) = match &operation.action {
         Action::Read { keys, consistency } => {
             let linearizable = *consistency == Linearizable;
+            // The newest change must be of a key that the read covers, and acknowledged before the
+            // read.
             let stale = bug == Bug::StaleRead
                 && linearizable
                 && store.past.len() > 1
@@ -506,7 +522,8 @@ fn every_bug_is_caught_whenever_it_strikes() {
         }
         println!("{bug:?}: struck {strikes}, caught {caught}, by search {searched}");
         assert!(strikes > 50, "{bug:?} must have its occasion: {strikes}");
-        // Some bugs are invisible, such as a lost put whose key is deleted before the next read.
+        // Some bugs have no visible effect. If the missed change overlaps a stale read, the old
+        // response is correct. A lost put is invisible if the key is deleted before the next read.
         let overlooked = match bug {
             Bug::StaleRead => strikes / 2,
             Bug::LostWrite => strikes / 5,
@@ -515,13 +532,15 @@ fn every_bug_is_caught_whenever_it_strikes() {
             _ => 0,
         };
         assert!(strikes <= caught + overlooked, "{bug:?}: {caught} of {strikes}");
-        // Values alone do not reveal these bugs.
+        // Values alone reveal neither wrong revisions nor a second application before the next
+        // write.
         if !matches!(bug, Bug::RevisionBack | Bug::AppliedTwice) {
             assert!(strikes / 10 < searched, "{bug:?}: the search found {searched} of {strikes}");
         }
     }
 }
 
+/// The search must not reject a history that the method by revisions accepts.
 #[test]
 fn the_two_methods_do_not_contradict_each_other() {
     let (mut approved, mut refused) = (0, 0);

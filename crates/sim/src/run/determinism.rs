@@ -1,7 +1,7 @@
-//! Applies the same commands to several copies of a state machine.
+//! Applies the same commands to several copies of a state machine, without a cluster.
 //!
-//! A simulated cluster is too fast to reveal a real clock, and mixes causes. Here each copy varies
-//! one circumstance.
+//! A simulated cluster runs so fast that its members read the same second from a real clock. And
+//! there, several causes of a difference coincide. Here, each copy varies one circumstance.
 
 use std::fmt::Debug;
 use std::io;
@@ -17,9 +17,10 @@ use crate::choices::Choices;
 use crate::disk::{DiskHandle, SimDisk};
 use crate::invariants::Violation;
 
+/// The last one is in a batch of which the files of a durable state machine get an image.
 const COMMANDS: u64 = 6 * BATCHES_PER_IMAGE;
 
-/// The first command's time, and the interval.
+/// The cluster time of the first command, and between commands, in milliseconds.
 const TIME_MS: (u64, u64) = (1_700_000_000_000, 50);
 
 const BATCH_ENTRIES: usize = 7;
@@ -29,6 +30,7 @@ const BATCHED: &str = "Check that no result depends on where a batch ends.";
 pub(crate) type Open<M> = dyn Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync;
 pub(crate) type Make = dyn Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync;
 
+/// Takes a second of real time.
 pub(crate) fn check<M: StateMachine<Reply: Debug>>(
     open: &Open<M>,
     make: &Make,

@@ -1,4 +1,5 @@
-//! Explains and shrinks a failing seed.
+//! Explains a failing seed: repeats the run with a timeline, shrinks it, and writes the file that
+//! replays it.
 
 use std::fmt::{self, Write};
 
@@ -10,40 +11,41 @@ use crate::run::scenario::Scenario;
 use crate::run::shrink::{Attempts, shrink};
 use crate::run::sweep::{FailedSeed, Next, Progress, SweepOptions, sweep};
 
-/// Raw events kept for a failure.
+/// How many raw events of a failed run to keep.
 pub const EVENTS_MAX: usize = 10_000;
 
-/// Timeline lines shown.
+/// How many lines of a timeline to show: two screens.
 pub const TIMELINE_LINES_MAX: usize = 80;
 
-/// The shrinker's run limit.
+/// How many runs the shrinker may try.
 pub const SHRINK_RUNS_MAX: u32 = 400;
 
 /// A failing run with all details.
 #[derive(Clone, Debug)]
 pub struct FailureReport {
-    /// The scenario's name.
+    /// The name of the scenario.
     pub world: String,
     /// The run.
     pub plan: Plan,
-    /// The fault rates.
+    /// The rates at which the world injected its faults.
     pub rates: FaultRates,
-    /// The failure and its timeline.
+    /// The failure, with its timeline and its last events.
     pub failure: Box<Failure>,
 }
 
-/// A failing seed and its shrunk run.
+/// A failing seed, and the smallest run found that fails in the same way.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The original run.
     pub first: FailureReport,
-    /// The smallest run found.
+    /// The smallest run that was found.
     pub smallest: FailureReport,
-    /// Runs that the shrinker tried.
+    /// How many runs the shrinker has tried.
     pub runs: u32,
 }
 
-/// Repeats a failing run with its timeline. Reports non-determinism if the result differs.
+/// Repeats a failing run with its timeline. If it does not fail in the same way, the report says
+/// that it depends on something other than its seed.
 #[must_use]
 pub fn tell(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureReport {
     let short_plan = Plan { lines_max: EVENTS_MAX, ..plan.clone() };
@@ -106,11 +108,12 @@ impl FailureReport {
         Regression::new(name, &self.world, &self.plan, &self.rates, &self.failure.invariant)
     }
 
-    /// The timeline's end and the violation.
+    /// The newest lines of the timeline, and the violation.
     #[must_use]
     pub fn story(&self) -> String {
         let failure = &self.failure;
         let mut text = String::new();
+        // The core world has no timeline, and its raw events are few.
         let lines: Vec<String> = match failure.timeline.is_empty() {
             false => failure.timeline.iter().map(ToString::to_string).collect(),
             true => failure.lines.clone(),

@@ -1,4 +1,4 @@
-//! A plan and its scenario determine a run.
+//! A plan and its scenario determine a run completely.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use crate::run::seed::Seed;
 use crate::world::WorldOptions;
 use crate::world::fault_injector::Suppressed;
 
-/// Labels of random decisions, distinct from those of faults.
+/// Labels of random decisions, far from those of single faults.
 const RATES: u64 = u64::MAX;
 
 const LIMITS: u64 = u64::MAX - 1;
@@ -18,34 +18,36 @@ const PATIENCE: u64 = u64::MAX - 2;
 
 const CHUNKS: u64 = u64::MAX - 3;
 
-/// Disk stall timeouts, all above any slow sync.
+/// Disk stall timeouts. The short ones fit into a run and still exceed any slow sync. The last is
+/// the default.
 const PATIENCE_US: [u64; 3] = [3_000_000, 5_000_000, 60_000_000];
 
 /// The faults that a run may inject.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FaultPlan {
-    /// The seed draws their rates.
+    /// Faults whose rates the seed draws. Most of them are off.
     pub drawn: Vec<Fault>,
-    /// Fixed rates, in parts per million.
+    /// Faults with given rates, in parts per million.
     pub given: Vec<(Fault, u32)>,
 }
 
 /// The parameters of one run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The seed.
+    /// The seed of all random decisions.
     pub seed: Seed,
     /// The number of members, raised to 1.
     pub members: u64,
-    /// `None` for the scenario's default.
+    /// The number of clients; `None` for the scenario's default.
     pub clients: Option<u64>,
-    /// The simulated time with faults.
+    /// How long the run injects faults, in simulated microseconds.
     pub duration_us: u64,
     /// The faults to inject.
     pub faults: FaultPlan,
-    /// Drawn faults to skip.
+    /// Drawn faults that do not take effect.
     pub suppressed: Suppressed,
-    /// Raw events to keep for a failure. 0 disables the timeline and is faster.
+    /// How many of the newest raw events to keep as text for a failed run. With 0 there is no
+    /// timeline either, and the run is faster.
     pub lines_max: usize,
 }
 
@@ -64,8 +66,8 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// The fault rates. Drawing them consumes no decisions, so fixing the same rates gives the same
-    /// run.
+    /// The rates of this plan's faults. Drawing them consumes no decisions of the run, so a plan
+    /// that gives the same rates is the same run.
     #[must_use]
     pub fn rates(&self) -> FaultRates {
         let mut choices = self.seed.choices().apart(RATES);
@@ -73,7 +75,9 @@ impl Plan {
         self.faults.given.iter().fold(drawn, |rates, (fault, parts)| rates.with(*fault, *parts))
     }
 
-    /// The members' limits, often low enough that short runs reach them.
+    /// The members' limits. Members purge their logs early, so that short runs need snapshots.
+    /// Every other run has limits so low that members reach them. Drawing them consumes no
+    /// decisions of the run.
     #[must_use]
     pub fn limits(&self) -> jangada::Options {
         let mut choices = self.seed.choices().apart(LIMITS);
@@ -102,7 +106,7 @@ impl Plan {
         options
     }
 
-    /// The world's options.
+    /// The options of the plan's world.
     #[must_use]
     pub fn world(&self) -> WorldOptions {
         WorldOptions {
@@ -118,7 +122,7 @@ impl Plan {
 }
 
 impl FaultPlan {
-    /// Every fault, at drawn rates.
+    /// Every fault, at rates that the seed draws.
     #[must_use]
     pub fn all() -> FaultPlan {
         FaultPlan::drawn_of(FAULTS.to_vec())
@@ -130,13 +134,13 @@ impl FaultPlan {
         FaultPlan::default()
     }
 
-    /// These faults, at drawn rates.
+    /// These faults, at rates that the seed draws.
     #[must_use]
     pub fn drawn_of(drawn: Vec<Fault>) -> FaultPlan {
         FaultPlan { drawn, given: Vec::new() }
     }
 
-    /// Fixed rates.
+    /// These rates, for every seed.
     #[must_use]
     pub fn of_rates(rates: &FaultRates) -> FaultPlan {
         let given = FAULTS.into_iter().map(|fault| (fault, rates.of(fault)));
@@ -163,8 +167,8 @@ impl fmt::Display for FaultPlan {
 impl FromStr for FaultPlan {
     type Err = String;
 
-    /// Parses `all`, `none`, or a list such as `paused,partition=0.01`. The seed draws omitted
-    /// rates.
+    /// Parses `all`, `none`, or fault names separated by commas. A name may have `=` and a rate
+    /// from 0 to 1. Otherwise the seed draws its rate.
     fn from_str(text: &str) -> Result<FaultPlan, String> {
         match text.trim() {
             "all" => return Ok(FaultPlan::all()),
@@ -189,6 +193,7 @@ impl FromStr for FaultPlan {
     }
 }
 
+/// Converts a rate from 0 to 1 to parts per million.
 fn parts_of(rate: &str) -> Result<u32, String> {
     let wrong = || format!("{rate:?} is not a rate; write a number from 0 to 1, such as 0.01");
     let rate: f64 = rate.parse().map_err(|_| wrong())?;

@@ -1,6 +1,7 @@
-//! A failing run as a text file, for `jangada sim --replay` and `crates/sim-etcd/regressions/`.
+//! A failing run as a file of `name = value` lines and `#` comments. `jangada sim --replay` runs
+//! it, and the tests run every file in `crates/sim-etcd/regressions/`.
 //!
-//! It stores the fault rates, in case seeds later draw others.
+//! It contains the fault rates, so it keeps its meaning if seeds draw other rates later.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,16 +14,17 @@ use crate::world::fault_injector::Suppressed;
 /// A run that once failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Regression {
-    /// A hyphenated name for the bug.
+    /// Describes the bug in a few words, joined by hyphens.
     pub name: String,
-    /// The scenario's name.
+    /// The name of the scenario.
     pub world: String,
     /// The run.
     pub plan: Plan,
-    /// The violated invariant.
+    /// The invariant that it violated.
     pub violated: String,
 }
 
+/// In file order.
 const NAMES: [&str; 9] =
     ["name", "world", "violated", "seed", "members", "clients", "seconds", "faults", "left-out"];
 
@@ -101,6 +103,7 @@ fn microseconds(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Formats suppressed occurrences as `power-lost 1-3 5, paused 2`.
 fn left_out_text(suppressed: &Suppressed) -> String {
     let of = |fault: Fault| {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
@@ -140,7 +143,8 @@ fn left_out(text: &str) -> Result<Suppressed, String> {
 }
 
 impl Regression {
-    /// Describes a failed run with the scenario's actual `rates`.
+    /// Describes a run that has just failed. `rates` are those at which its scenario injected the
+    /// faults.
     #[must_use]
     pub fn new(
         name: String,

@@ -1,4 +1,4 @@
-//! Scenarios: a state machine, its clients and their checks.
+//! Scenarios: a state machine, its clients and their checks, as a plan runs them.
 
 use std::collections::BTreeMap;
 
@@ -17,31 +17,34 @@ use crate::world::WorldOptions;
 
 const TALLY_CLIENTS: u64 = 6;
 
+/// More than the session limit.
 const SESSIONS_CLIENTS: u64 = 6;
 
-/// Counts by table, row and column, such as `["requests", "put", "ok"]`.
+/// Additional counts of a scenario. Each has a table, a row and a column, such as `["requests",
+/// "put", "ok"]`.
 pub type Counts = BTreeMap<[&'static str; 3], u64>;
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Held {
-    /// The report.
+    /// The report of the run.
     pub report: Report,
-    /// Answered requests.
+    /// How many requests received a response.
     pub requests: u64,
     /// The scenario's own counts.
     pub counts: Counts,
 }
 
-/// A simulation that runs plans.
+/// A type of simulation that runs plans.
 pub trait Scenario: Sync {
-    /// One word, for the command line.
+    /// The scenario's name: one word, which also selects it on the command line.
     fn name(&self) -> &'static str;
 
-    /// A one-line description.
+    /// Describes the replicated state machine in a sentence.
     fn about(&self) -> &'static str;
 
-    /// The actual fault rates. A plan that fixes these gives the same run.
+    /// The rates at which this scenario injects the plan's faults. A plan that gives these rates,
+    /// instead of letting the seed draw them, is the same run.
     fn rates(&self, plan: &Plan) -> FaultRates {
         plan.rates()
     }
@@ -53,19 +56,21 @@ pub trait Scenario: Sync {
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>>;
 }
 
-/// An in-memory counter.
+/// The counter, which persists nothing except its log.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TallyScenario;
 
-/// The consensus module alone, checked against the specification.
+/// The consensus module alone. Each step is compared with the specification.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CoreScenario;
 
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 2] = [&TallyScenario, &CoreScenario];
 
+/// With three voters, a change may replace a majority of them.
 const CORE_JOINERS: u64 = 2;
 
+/// Most changes have time to finish.
 const CORE_CHANGES_PER_MINUTE: u64 = 30;
 
 const CORE_TRANSFERS_PER_MINUTE: u64 = 20;
@@ -94,8 +99,10 @@ impl Scenario for CoreScenario {
         "the consensus module alone; each step is held to the specification"
     }
 
-    /// Ignores the plan's number of clients.
+    /// A single source of proposals replaces the clients, so the plan's number of clients has no
+    /// effect.
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        // One half of the runs has membership changes, and the other half corrupted logs.
         let mut choices = plan.seed.choices();
         let changes = choices.below(2);
         let options = CoreOptions {

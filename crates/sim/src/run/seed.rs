@@ -1,24 +1,24 @@
-//! The seed of a run.
+//! The seed of a run: a number, or a byte string from a fuzzer or a shrinker.
 
 use std::fmt::{self, Write};
 use std::str::FromStr;
 
 use crate::choices::Choices;
 
-/// The maximum length of a seed.
+/// The maximum length of a seed in bytes: a run of minutes takes about as many decisions.
 pub const SEED_BYTES_MAX: usize = 1 << 20;
 
-/// A seed, written as a decimal number or as hexadecimal bytes after `0x`.
+/// A seed. The text form of a number is decimal. That of a byte string is hexadecimal after `0x`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Seed {
     /// A number.
     Number(u64),
-    /// Bytes that determine the first decisions.
+    /// A byte string. Its bytes determine the first decisions, one each.
     Bytes(Vec<u8>),
 }
 
 impl Seed {
-    /// The seed's decisions.
+    /// The decisions that follow from the seed.
     #[must_use]
     pub fn choices(&self) -> Choices {
         match self {
@@ -27,7 +27,7 @@ impl Seed {
         }
     }
 
-    /// The seed `count` later. A byte string has no successor.
+    /// The seed with this distance; `None` for a byte string, which has no successor.
     #[must_use]
     pub fn after(&self, count: u64) -> Option<Seed> {
         match self {

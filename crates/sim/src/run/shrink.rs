@@ -1,7 +1,10 @@
-//! Greedily shrinks a failing run.
+//! Shrinks a failing run: finds a smaller plan that violates the same invariant.
 //!
-//! 1. The result violates the same invariant.
-//! 2. No part of its plan has grown.
+//! The search is greedy, starts with the steps that save most, and stops after a round without
+//! progress.
+//!
+//! 1. Each plan that it returns has failed with the same invariant.
+//! 2. No part of such a plan is larger than in the original one.
 
 use crate::failure::Failure;
 use crate::faults::{FAULTS, Fault};
@@ -10,6 +13,7 @@ use crate::run::scenario::Scenario;
 use crate::run::seed::Seed;
 use crate::run::sweep::Next;
 
+/// Later occurrences of a fault are suppressed together or not at all.
 const OCCURRENCES_MAX: u64 = 256;
 
 const DURATION_MIN_US: u64 = 100_000;
@@ -17,9 +21,9 @@ const DURATION_MIN_US: u64 = 100_000;
 /// The progress of the shrinker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attempts {
-    /// Runs tried.
+    /// How many runs were tried.
     pub runs: u32,
-    /// Runs that were smaller and still failed.
+    /// How many of them were smaller and failed in the same way.
     pub smaller: u32,
     /// The smallest failing plan so far.
     pub plan: Plan,
@@ -32,7 +36,7 @@ pub struct Shrunk {
     pub plan: Plan,
     /// The failure.
     pub failure: Box<Failure>,
-    /// Runs tried.
+    /// How many runs were tried.
     pub runs: u32,
 }
 
@@ -45,7 +49,8 @@ struct Shrinker<'a> {
     has_enough: bool,
 }
 
-/// Shrinks a failing run. `progress` is called after each attempt and may stop it.
+/// Shrinks a failing run in at most `runs_max` runs. Calls `progress` after each, which decides
+/// whether to continue.
 pub fn shrink(
     world: &dyn Scenario,
     plan: &Plan,
@@ -69,6 +74,7 @@ impl Shrinker<'_> {
         &self.attempts.plan
     }
 
+    /// Runs a plan. Accepts it if it fails in the same way.
     fn takes(&mut self, plan: Plan) -> bool {
         if self.has_enough || plan == *self.plan() {
             return false;
@@ -87,11 +93,13 @@ impl Shrinker<'_> {
         taken
     }
 
+    /// Replaces drawn rates with given ones, so that each can be turned off.
     fn give_rates(&mut self) {
         let faults = FaultPlan::of_rates(&self.world.rates(self.plan()));
         self.takes(Plan { faults, ..self.plan().clone() });
     }
 
+    /// Returns whether the plan has become smaller.
     fn round(&mut self) -> bool {
         let before = self.attempts.smaller;
         self.shorten();
@@ -104,6 +112,7 @@ impl Shrinker<'_> {
         before < self.attempts.smaller
     }
 
+    /// First tries the time of the failure, which gives the same run.
     fn shorten(&mut self) {
         if self.failure.simulated_us < self.plan().duration_us {
             let duration_us = self.failure.simulated_us.max(DURATION_MIN_US);

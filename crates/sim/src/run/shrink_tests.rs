@@ -1,9 +1,10 @@
-//! Tests the shrinker.
+//! Tests the shrinker with scenarios whose failure depends only on the plan.
 
 use super::*;
 use crate::run::scenario::Held;
 use crate::world::fault_injector::FaultInjector;
 
+/// Draws two faults in a hundred periods. Fails if both happened often enough.
 struct Rule {
     power_lost: u64,
     seed_byte: Option<u8>,
@@ -76,6 +77,7 @@ fn only_what_the_failure_needs_is_left() {
 
 #[test]
 fn an_occurrence_in_the_middle_can_be_left_out() {
+    // Of the first three power failures, this failure needs only the last two.
     struct NeedsLater;
     impl Scenario for NeedsLater {
         fn name(&self) -> &'static str {

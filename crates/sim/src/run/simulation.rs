@@ -1,9 +1,14 @@
-//! Simulates your own state machine.
+//! Simulates your own state machine in a few lines.
 //!
-//! A [`Simulation`] checks that all members have the same replies and states, and that all work
-//! finishes once faults stop.
+//! A [`Simulation`] supplies an [`Application`] and clients. It is a [`Scenario`], so sweeps run
+//! it, print a timeline of each failure, and shrink the failing run.
 //!
-//! It first spends a second on the state machine alone, to find non-determinism and unsaved fields.
+//! Each command must have the same position, reply and effect on every member, across restarts, and
+//! the members' whole states must be equal. All work must finish once faults stop.
+//! [`Simulation::check`] and [`Simulation::reads`] add the state machine's own invariants.
+//!
+//! Before its first run, a simulation checks the state machine alone, which takes a second. That
+//! finds most states that depend on a clock, on randomness or on a field that is not saved.
 
 use std::fmt::Debug;
 use std::io;
@@ -30,26 +35,29 @@ use crate::world::timeline::Who;
 
 const CLIENTS: u64 = 4;
 
+/// Delay between a response and the client's next request, in microseconds.
 const THINK_US: (u64, u64) = (0, 40_000);
 
+/// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// Comparing reads the whole state, so it is done rarely.
+/// The members' whole states are compared once in this many entries, since that reads all of them.
 const STATE_STRIDE: u64 = 16;
 
-/// The outcomes of the clients' commands.
+/// The outcomes of the clients' commands so far.
 #[derive(Clone, Debug, Default)]
 pub struct Sent {
-    /// In the order of their responses.
+    /// The acknowledged commands, in the order of their responses.
     pub acknowledged: Vec<Bytes>,
-    /// Commands in doubt. With [`Simulation::retrying`] none remain at the end.
+    /// The commands whose outcome is in doubt. With [`Simulation::retrying`] there are none at the
+    /// end.
     pub in_doubt: Vec<Bytes>,
 }
 
 type Check<M> = dyn Fn(&M, &Sent) -> Result<(), String> + Send + Sync;
 type ReadCheck<M> = dyn Fn(&M, &[Bytes]) -> Result<(), String> + Send + Sync;
 
-/// A state machine and its clients.
+/// A state machine and the behaviour of its clients.
 pub struct Simulation<M> {
     name: &'static str,
     open: Arc<Open<M>>,
@@ -58,7 +66,9 @@ pub struct Simulation<M> {
     reads: Option<(&'static str, Arc<ReadCheck<M>>)>,
     words: Arc<Words>,
     retries: bool,
+    /// The result of checking the state machine alone.
     alone: Arc<OnceLock<Result<(), Box<Failure>>>>,
+    /// Set during a run.
     comparison: Option<Comparison>,
 }
 
@@ -85,8 +95,8 @@ impl<M> Clone for Simulation<M> {
 }
 
 impl<M: StateMachine<Reply: Debug>> Simulation<M> {
-    /// Simulates an in-memory state machine, which each start creates afresh. `commands` returns
-    /// the command with a given number, from 1.
+    /// Simulates an in-memory state machine. Each start creates a new one and replays the log.
+    /// `commands` returns the command with this number, from 1.
     pub fn new(
         name: &'static str,
         machine: impl Fn() -> M + Send + Sync + 'static,
@@ -95,8 +105,9 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
         Simulation::durable(name, move |_, _| Ok(machine()), commands)
     }
 
-    /// Simulates a persistent state machine. Each start calls `open` with the member's disk. For a
-    /// [`jangada::DurableStateMachine`], pass the disk to [`open_durable`](crate::open_durable).
+    /// Simulates a state machine that persists its state. Each start of a member calls `open` with
+    /// the member's disk. A power failure discards data that was not synced. For a
+    /// [`jangada::DurableStateMachine`], pass that disk to [`open_durable`](crate::open_durable).
     pub fn durable(
         name: &'static str,
         open: impl Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync + 'static,
@@ -115,14 +126,15 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
         }
     }
 
-    /// Makes clients retry commands whose outcome is in doubt.
+    /// Lets a client repeat a command whose outcome is in doubt until it receives a response. By
+    /// default it moves on to another command.
     #[must_use]
     pub fn retrying(mut self) -> Self {
         self.retries = true;
         self
     }
 
-    /// Formats commands for timelines and reports.
+    /// Formats a command for timelines and reports. By default they show its bytes.
     #[must_use]
     pub fn describe(mut self, words: impl Fn(&[u8]) -> String + Send + Sync + 'static) -> Self {
         self.words = Arc::new(words);
@@ -130,7 +142,7 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
         self
     }
 
-    /// Adds an invariant, checked on every member at the end.
+    /// Adds an invariant that every member's state machine must satisfy once all work is done.
     #[must_use]
     pub fn check(
         mut self,
@@ -141,8 +153,9 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
         self
     }
 
-    /// Makes one request in four a linearizable read. `holds` checks that the state machine
-    /// reflects the commands acknowledged before the read.
+    /// Turns one request in four into a linearizable read. `holds` receives the state machine that
+    /// serves the read, and the commands acknowledged before the read began. The state machine must
+    /// reflect all of them.
     #[must_use]
     pub fn reads(
         mut self,
@@ -185,6 +198,7 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
     }
 }
 
+/// Prefers the application's own words. The world's checks know commands only by their checksums.
 fn explained(mut failure: Failure, comparison: &Comparison) -> Box<Failure> {
     if let Some(difference) = comparison.difference() {
         (failure.invariant, failure.reason) =
@@ -216,6 +230,7 @@ impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
     }
 }
 
+/// A request in flight.
 #[derive(Clone, Debug)]
 enum SentRequest {
     Command { client: usize, command: Bytes },
@@ -258,6 +273,7 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
         if self.is_finished && self.again[client].is_none() {
             return;
         }
+        // A removed member may never learn of it. Each request to it takes seconds to fail.
         let standing = self.is_finished.then(|| world.standing_members());
         let members = standing.filter(|it| !it.is_empty()).unwrap_or_else(|| world.members());
         let member = *world.choices().pick(&members);
@@ -351,6 +367,7 @@ impl<M: StateMachine<Reply: Debug>> Clients<Simulation<M>> for Proposers<M> {
     fn finish(&mut self) {
         self.is_finished = true;
         if !self.simulation.retries {
+            // A rejected command never takes effect, and its client need not repeat it.
             self.again.fill(None);
         }
     }

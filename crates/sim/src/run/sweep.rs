@@ -1,8 +1,9 @@
-//! Runs seeds in parallel. The result does not depend on the number of threads:
+//! Runs many seeds on several threads. The result does not depend on the number of threads:
 //!
-//! 1. Results are merged in seed order.
-//! 2. The lowest failing seed is reported.
-//! 3. A stopped sweep still reports a seed in progress that fails.
+//! 1. Results are merged in the order of the seeds.
+//! 2. Seeds start in order. After a failure the sweep finishes the earlier seeds and reports the
+//!    first failing seed.
+//! 3. A stopped sweep returns the results so far. It still reports a seed in progress that fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,13 +23,13 @@ use crate::world::operator::OperatorActions;
 /// The options of a sweep.
 #[derive(Clone)]
 pub struct SweepOptions<'a> {
-    /// The first run. Later ones increment its seed.
+    /// The first run. The following ones increment its seed.
     pub plan: Plan,
     /// The most seeds to run.
     pub seeds_max: u64,
-    /// The scenarios that each seed runs.
+    /// The scenarios that each seed runs, one after the other.
     pub worlds: Vec<&'a dyn Scenario>,
-    /// The number of threads.
+    /// The number of threads, at least one.
     pub threads: usize,
 }
 
@@ -58,25 +59,25 @@ impl Default for SweepOptions<'_> {
 pub struct Progress {
     /// Seeds without a violation.
     pub seeds: u64,
-    /// Simulated time.
+    /// Simulated time, in microseconds.
     pub simulated_us: u64,
     /// The number of events and effects.
     pub events: u64,
-    /// Answered requests.
+    /// Requests that received a response.
     pub requests: u64,
-    /// The faults that happened.
+    /// How many times each fault happened.
     pub faults: FaultCounts,
-    /// Corruptions and their outcomes.
+    /// The corruptions of members' files, and their consequences.
     pub corruption: CorruptionCounts,
     /// The scenarios' own counts.
     pub counts: Counts,
-    /// The peak size of each queue.
+    /// The highest size of each queue, window and buffer.
     pub bounds: Bounds,
     /// How the slowest run settled.
     pub rest: Rest,
-    /// Operator actions and reactions to disk faults.
+    /// Counts the operators' actions, and the members' reactions to disk faults.
     pub deeds: OperatorActions,
-    /// The hash of all events.
+    /// The hash over the events of all runs, in the order of the seeds.
     pub trace_hash: u64,
 }
 
@@ -85,20 +86,20 @@ pub struct Progress {
 pub enum Next {
     /// Run the next seed.
     Seed,
-    /// Finish only the seeds in progress.
+    /// Finish the seeds in progress and start no new ones.
     Stop,
 }
 
 /// A seed with a violation.
 #[derive(Clone, Debug)]
 pub struct FailedSeed {
-    /// The scenario's name.
+    /// The name of the scenario that failed.
     pub world: String,
-    /// The run.
+    /// The run that failed.
     pub plan: Plan,
     /// The violation.
     pub failure: Box<Failure>,
-    /// The earlier seeds' results.
+    /// The results of the seeds before it.
     pub before: Progress,
 }
 
@@ -111,7 +112,8 @@ impl std::fmt::Display for FailedSeed {
 
 impl std::error::Error for FailedSeed {}
 
-/// The faults that corrupt no data.
+/// The faults that every member survives. The others corrupt data and can stop a member until its
+/// peers repair it.
 #[must_use]
 pub fn survivable() -> Vec<Fault> {
     FAULTS.into_iter().filter(|fault| !fault.corrupts()).collect()
@@ -135,12 +137,14 @@ impl Progress {
     }
 }
 
+/// The scenarios that succeeded, and the scenario that failed.
 type Outcome<'a> = (Vec<Held>, Option<(&'a dyn Scenario, Box<Failure>)>);
 
-/// Runs consecutive seeds. Calls `progress` after each, in order and on the caller's thread.
+/// Runs consecutive seeds. Calls `progress` after each seed, in order and on the caller's thread,
+/// which decides whether to continue.
 ///
 /// # Errors
-/// The first failing seed.
+/// The first seed with a violation.
 pub fn sweep(
     options: &SweepOptions<'_>,
     mut progress: impl FnMut(&Progress) -> Next,
@@ -197,7 +201,8 @@ fn plan_of(options: &SweepOptions<'_>, place: u64) -> Option<Plan> {
     if place >= options.seeds_max {
         return None;
     }
-    // Formatting the trace costs more than the simulation.
+    // Formatting the trace costs more than the simulation, so only failed runs are repeated with
+    // text.
     let seed = options.plan.seed.after(place)?;
     Some(Plan { seed, lines_max: 0, ..options.plan.clone() })
 }
@@ -218,6 +223,7 @@ mod tests {
     use super::*;
     use crate::Seed;
 
+    /// Succeeds or fails by the seed alone, and takes longer for lower seeds.
     struct Scripted {
         fails: Vec<u64>,
     }

@@ -1,55 +1,62 @@
-//! A script's faults and requests.
+//! The faults and requests of a script.
 
 use jangada_raft::NodeId;
 
-/// An action on the cluster.
+/// What a person can do to the cluster. Members are numbered from 1 to
+/// [`MEMBERS_MAX`](super::MEMBERS_MAX).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Ends the process. Its peers notice, and a sync in progress completes.
+    /// Ends the process. A sync in progress completes. Its peers notice, because its port refuses
+    /// connections.
     Kill(NodeId),
-    /// Cuts the power. Unsynced writes are lost, and peers notice nothing.
+    /// Cuts the host's power. It loses unsynced writes, and its peers notice nothing.
     PowerOff(NodeId),
-    /// Cuts the power and destroys the log and state machine. Term and vote remain.
+    /// Cuts the host's power, zeroes the batches of its log and deletes its state machine. The
+    /// log's last record, with term and vote, remains.
     LoseLog(NodeId),
-    /// Restarts from the disk.
+    /// Starts the process from what its disk holds.
     Restart(NodeId),
-    /// Pauses the process. Messages wait.
+    /// Stops the process until it is resumed. Messages wait for it.
     Pause(NodeId),
     /// Continues a paused process.
     Resume(NodeId),
-    /// Slows later syncs.
+    /// Makes the syncs that start from now on slow.
     SlowDisk(NodeId),
     /// Ends [`Action::SlowDisk`].
     FastDisk(NodeId),
-    /// Fires the election timer.
+    /// Fires the member's election timer now.
     Timeout(NodeId),
-    /// Cuts the link from the first member to the second.
+    /// Cuts the link from the first member to the second. A message on it is lost, and breaks its
+    /// connection.
     Cut(NodeId, NodeId),
     /// Ends [`Action::Cut`].
     Connect(NodeId, NodeId),
-    /// Cuts these members off from the others.
+    /// Cuts all links between these members and the others.
     Isolate(Vec<NodeId>),
     /// Restores all links.
     Heal,
-    /// Loses the message at this position on the link, counted from 0, and breaks its connection.
+    /// Loses the message in flight from the first member to the second that has this many older
+    /// ones before it. That breaks its connection, whose other messages are lost as well.
     Lose(NodeId, NodeId, usize),
-    /// Proposes a command to this member or the newest leader.
+    /// Proposes a command to this member, or to the newest leader.
     Propose(Option<NodeId>),
-    /// Requests a linearizable read from this member or the newest leader.
+    /// Requests a linearizable read from this member, or from the newest leader.
     Read(Option<NodeId>),
-    /// Transfers leadership to this member.
+    /// Asks the newest leader to transfer leadership to this member.
     Transfer(NodeId),
-    /// Changes the voters, and starts new ones.
+    /// Asks the newest leader for these voters, and starts those that are new.
     Voters(Vec<NodeId>),
-    /// Election timers then fire only by [`Action::Timeout`].
+    /// From now on, election timers fire only by [`Action::Timeout`].
     ManualTimers,
     /// Ends [`Action::ManualTimers`].
     RandomTimers,
-    /// Limits the entries per append request. Restarts the running members.
+    /// Limits the number of entries in one append request, to at least 1. A process reads this
+    /// limit when it starts, so the running members restart.
     Batch(u64),
 }
 
 impl Action {
+    /// The members that must exist before the action.
     pub(super) fn members(&self) -> Vec<NodeId> {
         match *self {
             Action::Kill(id)

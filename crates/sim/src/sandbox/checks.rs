@@ -1,4 +1,4 @@
-//! Reports and checks each step of the consensus module.
+//! Reports each step of a member's consensus module, and checks it.
 
 use jangada_raft::invariants::CLUSTER;
 use jangada_raft::{Input, NodeId, Output, Raft};
@@ -9,7 +9,7 @@ use crate::world::observer::{Observation, Step};
 use crate::world::panics::caught;
 
 impl Sandbox {
-    /// Replays the module's inputs. Returns false if it panics.
+    /// Repeats the inputs that a member has given its module. Returns false if the module panics.
     pub(super) fn check_steps(&mut self, id: NodeId, inputs: Vec<(Raft, Input)>) -> bool {
         let mut has_changed = false;
         for (before, input) in inputs {
@@ -63,6 +63,7 @@ impl Sandbox {
         }
     }
 
+    /// Checks the module's own cluster invariants (figure 3).
     fn check_cluster(&mut self) {
         let now_us = self.now_us();
         let hosts = self.hosts.values();

@@ -1,4 +1,4 @@
-//! The members' processes and log jobs.
+//! Starts, steps and ends the members' processes, and runs the jobs of their logs.
 
 use std::collections::BTreeSet;
 
@@ -22,25 +22,33 @@ use crate::world::panics::caught;
 
 const SYNC_US: u64 = 5_000;
 
+/// Several round trips, but less than an election timeout.
 const SLOW_SYNC_US: u64 = 100_000;
 
 const READ_US: u64 = 100;
 
-/// Stretches the fast election timeout beyond a round trip, or most votes would split.
+/// The member draws the timeout of a fast election for a local network. It must be wider than a
+/// round trip here as well, or most votes would split.
 const FAST_ELECTION_STRETCH: u64 = 10;
 
 pub(super) struct Host {
     pub(super) node: SimNode<Store>,
     store: Store,
-    /// The module's last state, which still binds the others after a crash.
+    /// The module at its last change. After its process, its commits and its leadership still bind
+    /// the others.
     pub(super) last: Option<Raft>,
     pub(super) is_paused: bool,
     pub(super) is_slow: bool,
     pub(super) peers: Peers,
+    /// The peers that have dialled this process. It dials them too, even without a configuration.
     pub(super) callers: BTreeSet<NodeId>,
+    /// The messages that wait for a write, for the specification.
     pub(super) held: Vec<(WriteNumber, NodeId, Message)>,
+    /// When the first job of the log is done.
     job_us: Option<u64>,
+    /// The deadline of the fast election, once it is stretched.
     fast_election_us: Option<u64>,
+    /// The election deadline that was reported last.
     election_us: Option<u64>,
 }
 
@@ -61,13 +69,14 @@ impl Host {
         }
     }
 
-    /// The time may be in the past.
+    /// When the process has work next. That may be in the past.
     pub(super) fn next_us(&self) -> Option<u64> {
         let running = self.node.running.as_ref().filter(|_| !self.is_paused)?;
         let events_us = (!running.inbox.is_empty()).then_some(0);
         [events_us, self.job_us, self.node.step_at_us].into_iter().flatten().min()
     }
 
+    /// Completes the first job of the log.
     fn finish_job(&mut self) -> Result<(), ExitReason> {
         self.job_us = None;
         let outcome = self.node.do_job()?;
@@ -89,8 +98,8 @@ impl Host {
             Err(ExitReason::Open(OpenError::Alone { .. })) => return Ok(()),
             opened => opened?,
         };
-        // Without a later batch, the loss would look like an unacknowledged write
-        // (`docs/log-format.md`).
+        // Without a later batch, the loss would look like a write that was never acknowledged
+        // (`docs/log-format.md`, "What is not protected").
         let (hard_state, after) = (log.hard_state, log.range.last);
         wal.append(&Batch { hard_state, metadata: None, after, entries: &[] })?;
         self.node.disk.kill_process();
@@ -157,6 +166,7 @@ impl Sandbox {
                 Ending::Refused
             }
             Death::PowerLost => {
+                // The worst case: no byte survives that was not synced.
                 host.node.disk = host.node.disk.durable_copy();
                 Ending::Silent
             }
@@ -172,6 +182,7 @@ impl Sandbox {
         self.observe_disk(id);
     }
 
+    /// Corrupts the log of a member that is down. The log's recovery decides what remains.
     pub(super) fn lose_log(&mut self, id: NodeId) {
         let host = self.host(id);
         host.store = Store::default();
@@ -181,6 +192,7 @@ impl Sandbox {
         self.observe_disk(id);
     }
 
+    /// Reports what a restart would find, by starting a member on a copy of the disk.
     fn observe_disk(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         let mut copy = new_node(id, host.node.origin);
@@ -191,11 +203,12 @@ impl Sandbox {
         }
     }
 
-    /// Disks never fail here, so this is a bug.
+    /// No action makes a disk fail, so an error of the log is a bug.
     fn log_fails(&mut self, id: NodeId, reason: &ExitReason) {
         self.observe(Observation::Violation(format!("The log of {id} fails: {reason}.")));
     }
 
+    /// Does what is due on a host.
     pub(super) fn work(&mut self, id: NodeId) {
         let now_us = self.now_us();
         let host = self.host(id);
@@ -282,6 +295,7 @@ impl Sandbox {
             | Effect::SoftStateChanged(_)
             | Effect::ChangeAnswered { .. }
             | Effect::TransferAnswered { .. } => {}
+            // Snapshots, stalled disks, diverged states and copied disks do not occur here.
             effect => {
                 self.observe(Observation::Violation(format!("{id} has the effect {effect:?}.")));
                 self.exit(id);
@@ -289,6 +303,7 @@ impl Sandbox {
         }
     }
 
+    /// Plans the next job and the next step of a running member.
     pub(super) fn schedule(&mut self, id: NodeId) {
         let (now_us, is_manual) = (self.now_us(), self.has_manual_timers);
         let host = self.host(id);
@@ -308,7 +323,7 @@ impl Sandbox {
             *fast_us = fast_us.map(|at_us| now_us + (at_us - now_us) * FAST_ELECTION_STRETCH);
             host.fast_election_us = *fast_us;
         }
-        // A member that is always due must not stop the clock.
+        // Time must pass between two steps, or a member that is always due would stop the clock.
         host.node.step_at_us = Some(member.next_step_us().max(now_us + 1));
         let deadlines = [host.fast_election_us, *member.timer_deadline_mut(Timer::Election)];
         let election_us = deadlines.into_iter().flatten().min();
@@ -319,6 +334,7 @@ impl Sandbox {
         }
     }
 
+    /// A process ends by itself.
     fn exit(&mut self, id: NodeId) {
         self.end(id, Death::Killed);
         self.observe_conditions();
@@ -330,6 +346,7 @@ impl Sandbox {
 
     fn request_fails(&mut self, id: NodeId, reason: &dyn std::fmt::Display) {
         self.note(id, format!("A request to {id} fails: {reason}."));
+        // An observer takes a note for the description of the next conditions.
         self.observe_conditions();
     }
 }

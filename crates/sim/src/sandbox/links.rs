@@ -1,4 +1,4 @@
-//! Connections, and the messages in flight.
+//! Connects the members to the simulated network, and tracks each message in flight.
 
 use jangada::{Event, PeerRejection, Peers};
 use jangada_net::{ConnectionClass, PeerMessage};
@@ -13,11 +13,12 @@ type Network = SimNetwork<PeerMessage>;
 
 const TIMING: Timing = Timing {
     delay_us: (10_000, 14_000),
+    // Two messages can be told apart on a screen.
     gap_us: 1_000,
-    // As with TCP, a close is noticed after the last message.
+    // The end of a connection is noticed after its last message, as with TCP.
     reconnect_us: (15_000, 15_000),
     retry_us: (100_000, 100_000),
-    // An election timer fires long before TCP gives up.
+    // As in a real network, an election timer fires long before TCP gives up.
     give_up_us: (1_000_000, 1_000_000),
 };
 
@@ -34,6 +35,7 @@ impl Flight {
 }
 
 impl Sandbox {
+    /// Starts members whose connections take no time, so that a script can use them at once.
     pub(super) fn start_together(&mut self, members: &[NodeId]) {
         self.network.timing = Timing { reconnect_us: (0, 0), ..TIMING };
         members.iter().for_each(|id| self.start(*id));
@@ -41,6 +43,7 @@ impl Sandbox {
         self.advance(self.now_us());
     }
 
+    /// Afterwards, reports the messages that a broken connection has lost (sandbox rule 1).
     pub(super) fn with_network<T>(
         &mut self,
         act: impl FnOnce(&mut Network, &mut Weather<'_>) -> T,
@@ -76,12 +79,14 @@ impl Sandbox {
         self.observe(Observation::Sent { from, to, message: payload, due_us, is_blocked });
     }
 
+    /// The time and the place of the next flight to arrive. Messages wait for a paused member.
     pub(super) fn next_arrival(&self) -> Option<(u64, usize)> {
         let flights = self.flights.iter().enumerate();
         let awaited = flights.filter(|(_, it)| !self.hosts[&it.packet.to].is_paused);
         awaited.map(|(at, flight)| (flight.due_us, at)).min()
     }
 
+    /// Passes the messages that are due to their receivers.
     pub(super) fn deliver(&mut self) {
         while let Some((_, at)) = self.next_arrival().filter(|next| next.0 <= self.now_us()) {
             let is_lost = self.raft(self.flights[at].packet.to).is_none();
@@ -129,6 +134,8 @@ impl Sandbox {
         }
     }
 
+    /// Changes the network for the better. The members reconnect without waiting for a backoff, so
+    /// that a reader sees the effect of an action soon.
     pub(super) fn repair(&mut self, change: impl FnOnce(&mut Network)) {
         change(&mut self.network);
         self.with_network(Network::redial);
@@ -152,6 +159,7 @@ impl Sandbox {
         notices.into_iter().for_each(|notice| self.notice(from, to, notice));
     }
 
+    /// As the production runtime translates the events of its transport.
     fn notice(&mut self, id: NodeId, peer: NodeId, notice: Notice) {
         match notice {
             Notice::LaneLost(ConnectionClass::Entries) => {
@@ -179,7 +187,9 @@ impl Sandbox {
         }
     }
 
+    /// Applies a member's new list of peers.
     pub(super) fn follow(&mut self, id: NodeId, peers: Peers) {
+        // A removed peer dials again, and learns why it is rejected.
         for removed in &peers.removed {
             for class in ConnectionClass::ALL {
                 self.with_network(|network, weather| {

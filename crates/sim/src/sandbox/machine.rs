@@ -1,4 +1,5 @@
-//! Persists only its applied index, so that a restarted member knows what was committed.
+//! The smallest persistent state machine: its whole state is how far it has applied the log. A
+//! member that restarts therefore still knows what was committed, as a server does.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use jangada_raft::{Index, NodeId};
 use crate::application::Application;
 use crate::disk::DiskHandle;
 
+/// The persisted state of one host's state machine. Writes to it are atomic and durable at once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Store(Arc<Mutex<Option<(Index, Bytes)>>>);
 
@@ -22,6 +24,7 @@ impl Store {
 #[derive(Debug)]
 pub(super) struct Machine {
     store: Store,
+    /// The state that waits until the log holds its entries durably.
     unsaved: Option<(Index, Bytes)>,
     log_durable: Index,
 }

@@ -1,5 +1,5 @@
-//! The refinement mapping from a member's step to facts. Equal steps give equal facts, so they can
-//! be cached.
+//! The refinement mapping: translates one step of one member into facts for the specification.
+//! Equal steps give equal facts, so a checker can cache them.
 
 use jangada_raft::{
     AppendOutcome, HardState, Index, InitialState, Input, Message, NodeId, Output, Raft, ReadRound,
@@ -9,47 +9,48 @@ use jangada_raft::{
 use super::membership::Halves;
 use super::names::{Name, Splice};
 
-/// A member's action.
+/// An action of a member, which the specification allows or rejects.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fact {
-    /// All writes up to this one are durable.
+    /// Its disk holds every write up to this one.
     Persists {
         /// The write.
         write: WriteNumber,
-        /// The last entry after it.
+        /// The last entry of the log after that write.
         last: Name,
     },
-    /// It adopts a higher term as a follower.
+    /// It adopts a higher term and becomes a follower.
     RaisesTerm(Term),
-    /// It becomes a candidate.
+    /// It becomes a candidate of this term.
     Stands(Term),
-    /// It votes.
+    /// It votes for a candidate.
     Votes {
         /// The candidate.
         candidate: NodeId,
-        /// The last entry in the candidate's request, if there was one.
+        /// The candidate's last entry, as in its request. `None` if the member received no request.
         last: Option<Name>,
     },
-    /// It becomes leader.
+    /// It becomes the leader of this term.
     Leads(Term),
-    /// It becomes a follower in the same term.
+    /// It stops leading or campaigning, within the same term.
     StepsDown,
-    /// It requests a write.
+    /// It requests a write of its term, its vote and a change of the log. A leader appends entries,
+    /// and a follower accepts them.
     Writes {
         /// The write.
         number: WriteNumber,
-        /// The term.
+        /// The term that it writes.
         term: Term,
-        /// The vote.
+        /// The vote that it writes.
         vote: Option<NodeId>,
-        /// The log change.
+        /// The change of the log.
         splice: Option<Splice>,
     },
     /// It sends vote requests.
     AsksForVotes {
         /// The term.
         term: Term,
-        /// Its last entry.
+        /// The last entry in the request.
         last: Name,
     },
     /// It sends a granted vote.
@@ -59,7 +60,7 @@ pub enum Fact {
         /// The candidate.
         to: NodeId,
     },
-    /// It sends an append request.
+    /// It sends entries and its commit index in an append request.
     Offers {
         /// The term.
         term: Term,
@@ -74,7 +75,7 @@ pub enum Fact {
         term: Term,
         /// The receiver.
         to: NodeId,
-        /// The match index.
+        /// Up to this index its durable log equals the leader's.
         index: Index,
     },
     /// It sends a heartbeat.
@@ -85,7 +86,7 @@ pub enum Fact {
         to: NodeId,
         /// The newest read round.
         round: ReadRound,
-        /// The index up to which the receiver may commit.
+        /// Up to which index the receiver may commit.
         commit: Index,
     },
     /// It confirms a read round.
@@ -97,21 +98,21 @@ pub enum Fact {
         /// The round.
         round: ReadRound,
     },
-    /// It creates a configuration for its next write.
+    /// It creates a configuration, which its next write appends.
     Configures {
         /// The entry.
         name: Name,
-        /// The new voters.
+        /// The voters from this entry on.
         halves: Halves,
     },
-    /// It uses this configuration.
+    /// It uses the configuration in this entry.
     GoesBy {
-        /// The entry's index; `None` if purged or absent.
+        /// The entry's index. `None` if the entry was purged or does not exist.
         at: Option<Index>,
-        /// The last purged index.
+        /// The index up to which the log is purged.
         start: Index,
     },
-    /// It sends TimeoutNow.
+    /// It sends a TimeoutNow request (leadership transfer).
     Summons {
         /// The term.
         term: Term,
@@ -120,16 +121,16 @@ pub enum Fact {
     },
     /// It commits up to this index.
     Commits(Index),
-    /// A read waits for this round.
+    /// A read arrived and waits for this round.
     QueuesRead(ReadRound),
-    /// Reads up to this round may run.
+    /// Reads that wait for this round, or for an earlier one, may run at this index.
     ServesReads {
         /// The round.
         round: ReadRound,
         /// The read index.
         index: Index,
     },
-    /// Its state after the step.
+    /// Its state at the end of the step.
     Is {
         /// `currentTerm`.
         term: Term,
@@ -142,15 +143,15 @@ pub enum Fact {
         /// `commitIndex`.
         commit: Index,
     },
-    /// It resets its log to a snapshot.
+    /// It resets its log to a snapshot, and requests that write.
     Begins {
         /// The write.
         number: WriteNumber,
-        /// The term.
+        /// The term that it writes.
         term: Term,
-        /// The vote.
+        /// The vote that it writes.
         vote: Option<NodeId>,
-        /// The snapshot's last entry.
+        /// The last entry that the snapshot covers.
         last: Name,
     },
     /// It learns the commit index from a snapshot.
@@ -163,26 +164,27 @@ pub enum Fact {
         vote: Option<NodeId>,
         /// The remaining log.
         log: Splice,
-        /// The commit index.
+        /// The index up to which it knows entries as committed.
         commit: Index,
     },
     /// Its log is complete again.
     Regains,
-    /// It restarts from its disk.
+    /// It restarts with the state of its disk.
     Recovers {
         /// The term.
         term: Term,
         /// The vote.
         vote: Option<NodeId>,
-        /// The unpurged log.
+        /// The log after the purged entries. Those are unchanged.
         log: Splice,
-        /// The commit index.
+        /// The index up to which it knows entries as committed.
         commit: Index,
     },
 }
 
-/// The facts of a step. `released` are the messages that waited for a write which this input
-/// completes.
+/// The facts of a step. `released` are the messages that waited for the write which this input
+/// completes. Appends sent with a send credit are optional there, because the credits themselves
+/// are checked.
 #[must_use]
 pub fn facts(
     before: &Raft,
@@ -196,7 +198,7 @@ pub fn facts(
     facts
 }
 
-/// The fact of a restart.
+/// The fact with which a restarted member begins.
 #[must_use]
 pub fn recovery(start: &InitialState) -> Fact {
     let HardState { term, vote } = start.hard_state;
@@ -207,7 +209,7 @@ pub fn recovery(start: &InitialState) -> Fact {
     }
 }
 
-/// A cheap copy of a member's state.
+/// The state of a member before a step. It is much cheaper to copy than the member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Glimpse {
     term: Term,
@@ -219,7 +221,7 @@ pub struct Glimpse {
 }
 
 impl Glimpse {
-    /// Reads a member's state.
+    /// Reads the state of a member.
     #[must_use]
     pub fn of(raft: &Raft) -> Glimpse {
         Glimpse {
@@ -285,6 +287,9 @@ pub fn observe(
             Output::ReadsReady { round, index } => {
                 facts.push(Fact::ServesReads { round: *round, index: *index });
             }
+            // A held message becomes a fact when it leaves. The entries of `LogIdsAssigned` and
+            // `NoOp` are in the write that follows, and the member's state shows a change of its
+            // role.
             Output::SendAfter { .. }
             | Output::LogIdsAssigned { .. }
             | Output::NoOp { .. }
@@ -293,6 +298,7 @@ pub fn observe(
             | Output::TransferAborted(_)
             | Output::SendSnapshot { .. } => {}
             Output::SoftStateChanged(_) | Output::ResetTimer(_) => {}
+            // These outputs change nothing.
             Output::ProposalRejected(_) | Output::ReadRejected(_) => {}
         }
     }
@@ -367,6 +373,7 @@ fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
         | Message::PreVoteResponse(_) => return,
         Message::TimeoutNow(summons) => Fact::Summons { term: summons.term, to },
     };
+    // Vote requests to several voters are one fact.
     if facts.last() != Some(&fact) {
         facts.push(fact);
     }

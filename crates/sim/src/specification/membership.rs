@@ -1,15 +1,16 @@
-//! Membership changes (§6) and leadership transfers (thesis §3.10).
+//! Membership changes (§6), and leadership transfers (thesis §3.10).
 //!
-//! A log's configuration is the newest that it holds, so truncations need no special case.
+//! A log's configuration is the newest one whose entry it holds, so truncations and crashes need no
+//! special treatment.
 
 use super::*;
 
-/// The voters. In a joint configuration both halves must agree.
+/// The voters. During a joint configuration both halves must agree.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Halves {
-    /// The new voters.
+    /// The voters of the newest configuration.
     pub voters: Vec<NodeId>,
-    /// The old voters; empty unless joint.
+    /// The voters of the previous configuration; empty unless joint.
     pub outgoing: Vec<NodeId>,
 }
 
@@ -21,6 +22,7 @@ impl From<&Configuration> for Halves {
 }
 
 impl Halves {
+    /// Whether a majority agrees, in both halves if the configuration is joint (§6).
     pub(super) fn agree(&self, yes: impl Fn(NodeId) -> bool) -> bool {
         let majority = |voters: &[NodeId]| {
             let count = voters.iter().filter(|voter| yes(**voter)).count();
@@ -33,7 +35,8 @@ impl Halves {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether this may directly follow `before`, so that their quorums intersect.
+    /// Whether this configuration may directly follow `before` in a log. Any quorum of one then
+    /// intersects any quorum of the other.
     fn follow(&self, before: &Halves) -> bool {
         match (before.outgoing.is_empty(), self.outgoing.is_empty()) {
             (true, true) | (false, true) => self.voters == before.voters,
@@ -53,7 +56,8 @@ impl Halves {
 }
 
 impl Specification {
-    /// The newest configuration up to `up_to`, with its index (0 for the first).
+    /// The newest configuration in a log up to an index, with the index of its entry. If there is
+    /// none, the first configuration with index 0.
     pub(super) fn in_force(&self, log: &Names, up_to: Index) -> (Index, &Halves) {
         let held = |(name, _): &(&Name, &Halves)| name.index <= up_to && log.holds(**name);
         let newest = self.configurations.iter().rev().find(held);
@@ -93,6 +97,8 @@ impl Specification {
         Ok(())
     }
 
+    /// Checks that the member uses the newest configuration in its log. Its entry is at `at`, or
+    /// purged with everything up to `start`.
     pub(super) fn goes_by(&self, id: NodeId, at: Option<Index>, start: Index) -> Judgement {
         let log = &self.members[&id].now.log;
         let (newest, _) = self.in_force(log, log.last().index);
@@ -102,8 +108,8 @@ impl Specification {
         })
     }
 
-    /// A candidate must be a voter in its newest or its newest committed configuration (thesis
-    /// §4.2.2).
+    /// A candidate must be a voter in its newest configuration, or in the newest that it knows to
+    /// be committed (thesis §4.2.2).
     pub(super) fn may_stand(&self, id: NodeId) -> Judgement {
         let member = &self.members[&id];
         let committed = self.in_force(&member.now.log, member.commit).1;
@@ -115,6 +121,7 @@ impl Specification {
         )
     }
 
+    /// Checks a TimeoutNow request of a leader.
     pub(super) fn summons(&self, id: NodeId, term: Term, to: NodeId) -> Judgement {
         let leadership = self.leadership(term).filter(|leadership| leadership.leader == id);
         let Some((leadership, reign)) = leadership.and_then(|it| Some((it, it.reign.as_ref()?)))

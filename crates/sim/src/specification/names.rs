@@ -1,28 +1,31 @@
-//! The specification's logs. They share no code with the module, so as not to repeat its errors.
+//! Logs as the specification sees them: the term of each index. They share no code with the
+//! module's log, so as not to repeat its errors.
 
 use jangada_raft::{Index, LogId, LogIdRange, Term};
 
-/// A log ID, ordered as in §5.4.1.
+/// Identifies an entry. The order is that of §5.4.1: the later term is more up to date, and within
+/// a term the higher index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Name {
-    /// The term.
+    /// The entry's term.
     pub term: Term,
-    /// The index.
+    /// The entry's index.
     pub index: Index,
 }
 
-/// A range of entries.
+/// A range of entries and the entry before it, as in a write or an append request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Splice {
     /// The entry before the first one.
     pub prev: Name,
-    /// The last index; `prev.index` if empty.
+    /// The last entry's index; `prev.index` if the range is empty.
     pub last: Index,
     first_term: Term,
+    /// Where later terms start.
     more: Vec<(Term, Index)>,
 }
 
-/// A whole log, as each term's last index.
+/// A log that is never purged, as the term and last index of each run.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Names {
     runs: Vec<(Term, Index)>,
@@ -65,11 +68,13 @@ impl Splice {
 }
 
 impl Names {
+    /// Index 0 if the log is empty.
     pub(crate) fn last(&self) -> Name {
         let last = self.runs.last().copied().unwrap_or_default();
         Name { term: last.0, index: last.1 }
     }
 
+    /// Each run after `start`: its term, first index and last index.
     pub(crate) fn runs_after(
         &self,
         start: Index,
@@ -94,14 +99,16 @@ impl Names {
         self.term_at(name.index) == Some(name.term)
     }
 
+    /// Whether the log holds all these entries and the one before them.
     pub(crate) fn holds_all(&self, splice: &Splice) -> bool {
-        // Terms never decrease, so both ends of a run suffice.
+        // Terms never decrease along a log, so checking both ends of a run suffices.
         let held = |(term, first, last)| {
             self.holds(Name { term, index: first }) && self.holds(Name { term, index: last })
         };
         self.holds(splice.prev) && splice.runs().all(held)
     }
 
+    /// Whether both logs reach `index` and are equal up to it.
     pub(crate) fn agrees(&self, other: &Names, index: Index) -> bool {
         let run = self.run_of(index);
         index == Index(0)
@@ -111,6 +118,7 @@ impl Names {
                 && self.runs[..run] == other.runs[..run])
     }
 
+    /// Truncates the log after `splice.prev`, then appends the entries.
     pub(crate) fn splice(&mut self, splice: &Splice) {
         self.truncate(splice.prev.index);
         for (term, _, last) in splice.runs() {

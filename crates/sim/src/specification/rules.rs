@@ -1,9 +1,11 @@
-//! One method per legal action, in the order of figure 2.
+//! The rules: one method for each legal action, in the order of figure 2.
 
 use super::*;
 use crate::world::queue::take_first;
 
+/// Storage.
 impl Specification {
+    /// Writes complete in order. A late completion changes nothing.
     pub(super) fn persists(&mut self, id: NodeId, write: WriteNumber, last: Name) -> Judgement {
         let member = self.member(id);
         let mut votes = Vec::new();
@@ -31,7 +33,8 @@ impl Specification {
         })
     }
 
-    /// Figure 2, "persistent state". The previous action has already changed the log.
+    /// Figure 2, "persistent state": the member writes every change and nothing else. The previous
+    /// action has already changed the log.
     pub(super) fn writes(&mut self, id: NodeId, write: Pending) -> Judgement {
         let member = self.member(id);
         let now = (member.now.term, member.now.vote);
@@ -42,6 +45,7 @@ impl Specification {
         Ok(())
     }
 
+    /// After a crash the disk holds its durable state and any number of the oldest pending writes.
     pub(super) fn recovers(
         &mut self,
         id: NodeId,
@@ -49,7 +53,8 @@ impl Specification {
         log: &Splice,
         commit: Index,
     ) -> Judgement {
-        // The driver resets the log if the state machine was ahead of it.
+        // The state machine may have been ahead of the log. The driver then resets the log to what
+        // the state machine has applied.
         let begun = log.first().is_none() && commit == log.prev.index;
         let begun = begun.then(|| self.committed_up_to(log.prev).ok()).flatten();
         self.restarts(id, (term, vote), commit, |disk| {
@@ -93,6 +98,7 @@ impl Specification {
     }
 }
 
+/// Elections (§5.2, §5.4.1).
 impl Specification {
     pub(super) fn raises_term(&mut self, id: NodeId, term: Term) -> Judgement {
         self.ends_reign(id);
@@ -164,7 +170,8 @@ impl Specification {
         self.is_past(term) || vote == Some(&candidate)
     }
 
-    /// Election safety and leader completeness (§5.4.3).
+    /// Election safety and leader completeness. Checks both the vote quorum and its consequence
+    /// (§5.4.3).
     pub(super) fn leads(&mut self, id: NodeId, term: Term) -> Judgement {
         let stands = self.member(id).role == Role::Candidate && self.member(id).now.term == term;
         self.member(id).role = Role::Leader;
@@ -211,6 +218,7 @@ impl Specification {
     }
 }
 
+/// The log (§5.3).
 impl Specification {
     pub(super) fn appends(&mut self, id: NodeId, splice: &Splice) -> Judgement {
         let member = self.member(id);
@@ -312,6 +320,7 @@ impl Specification {
     }
 }
 
+/// Commitment (§5.3, §5.4.2).
 impl Specification {
     /// Figure 2, last rule for leaders, and state machine safety (figure 3).
     pub(super) fn commits(&mut self, id: NodeId, index: Index) -> Judgement {
@@ -356,6 +365,7 @@ impl Specification {
         self.rises_commit(id, index)
     }
 
+    /// A follower or candidate commits only what the cluster has committed.
     pub(super) fn learns_commit(&mut self, id: NodeId, index: Index) -> Judgement {
         let equal = self.members[&id].now.log.agrees(&self.committed, index);
         require(
@@ -375,6 +385,7 @@ impl Specification {
     }
 }
 
+/// Reads (§8, thesis §6.4).
 impl Specification {
     pub(super) fn beats(
         &mut self,
@@ -402,7 +413,7 @@ impl Specification {
         )
     }
 
-    /// Only heartbeats sent after a read arrived confirm it.
+    /// Only responses to heartbeats that were sent after a read arrived confirm it.
     pub(super) fn queues_read(&mut self, id: NodeId, round: ReadRound) -> Judgement {
         let term = self.members[&id].now.term;
         let committed = self.committed.last().index;
@@ -471,7 +482,10 @@ impl Specification {
     }
 }
 
+/// The refinement.
 impl Specification {
+    /// Checks that the member's state is the result of its actions, and that it has requested every
+    /// write.
     pub(super) fn is(
         &mut self,
         id: NodeId,

@@ -1,12 +1,13 @@
 //! Snapshots (§7), and logs that have lost entries.
 //!
-//! The specification keeps whole logs, so a reset log holds the committed entries that the snapshot
-//! covers.
+//! The specification keeps whole logs. A log that is reset to a snapshot holds exactly the
+//! committed entries that it covers.
 
 use super::*;
 
 impl Specification {
-    /// Figure 13, rule 7.
+    /// Figure 13, rule 7: discards the whole log, and replaces it by the entries that the snapshot
+    /// covers.
     pub(super) fn begins(
         &mut self,
         id: NodeId,
@@ -32,7 +33,8 @@ impl Specification {
         self.writes(id, Pending { number: write, term, vote, splice: None, reset })
     }
 
-    /// Term and vote must survive, because no other member knows them.
+    /// Restarts a member with fewer entries than were durable. Its term and vote must survive,
+    /// because no other member knows them.
     pub(super) fn recovers_less(
         &mut self,
         id: NodeId,
@@ -43,8 +45,8 @@ impl Specification {
         let mut kept = self.committed_up_to(log.prev)?;
         kept.splice(log);
         self.restarts(id, hard_state, commit, |disk| {
-            // A log that finds no vote records one for the member itself, so that it grants none
-            // (`docs/log-format.md`).
+            // A log that finds no vote of its term records one for the member itself, so that the
+            // member gives none (`docs/log-format.md`).
             let abstains = (disk.term, disk.vote.or(Some(id))) == hard_state;
             let is_one = (disk.term, disk.vote) == hard_state || abstains;
             if is_one {
@@ -53,7 +55,8 @@ impl Specification {
             }
             is_one
         })?;
-        // It may have helped to commit any of these.
+        // The entries that the member may have helped to commit, as far as they are committed by
+        // now.
         self.member(id).owes = Some(self.committed.last().index);
         for reign in self.reigns() {
             reign.withheld.remove(&id);
@@ -61,6 +64,8 @@ impl Specification {
         Ok(())
     }
 
+    /// Checks that the member's log is complete again. Its acknowledgements since the restart then
+    /// count.
     pub(super) fn regains(&mut self, id: NodeId) -> Judgement {
         let member = &self.members[&id];
         let owes = member.owes.unwrap_or_default();
@@ -79,6 +84,7 @@ impl Specification {
         Ok(())
     }
 
+    /// Checks that no member votes or campaigns while it may have lost acknowledged entries.
     pub(super) fn owes_nothing(&self, id: NodeId) -> Judgement {
         let owes = self.members[&id].owes;
         require(owes.is_none(), "who is recovering gives no vote (§5.4.1)", || {

@@ -1,4 +1,4 @@
-//! Tests each rule with a step that only it rejects.
+//! For each rule of the specification there is a step that only this rule rejects.
 
 use jangada_raft::{LogId, LogIdRange};
 
@@ -35,6 +35,7 @@ impl Story {
         self
     }
 
+    /// `rule` is a prefix of the rule's name. The cluster stays unchanged.
     #[track_caller]
     fn illegal(&self, id: NodeId, fact: Fact, rule: &str) {
         let violation = self.cluster.clone().accept(id, &fact).expect_err("it is illegal");
@@ -75,6 +76,7 @@ impl Story {
         self.legal(id, Fact::GivesVote { term: Term(term), to: candidate })
     }
 
+    /// Wins an election with the vote of another member, and appends its no-op entry.
     fn elects(&mut self, id: NodeId, voter: NodeId, term: u64) -> &mut Story {
         self.stands(id, term).votes(voter, id, term).legal(id, Fact::Leads(Term(term)));
         self.appends(id, 1).persists(id)
@@ -86,6 +88,7 @@ impl Story {
         self.writes(id, Some(entries(last, term, last.index.0 + count)))
     }
 
+    /// Accepts the leader's entries after `prev`, persists and acknowledges them.
     fn takes(&mut self, id: NodeId, leader: NodeId, splice: Splice) -> &mut Story {
         let term = self.cluster.members[&leader].now.term;
         if self.cluster.members[&id].now.term < term {
@@ -97,6 +100,7 @@ impl Story {
     }
 }
 
+/// Member 1 leads term 1. Members 1 and 2 hold entries 1 and 2, and member 1 has committed them.
 fn quiet() -> Story {
     let mut story = Story::new();
     story.elects(ONE, TWO, 1).appends(ONE, 1).persists(ONE);
@@ -201,6 +205,7 @@ fn a_vote_is_given_once_durably_and_to_whom_is_up_to_date() {
     let asked = Some(name(0, 0));
     let vote = Fact::Votes { candidate: THREE, last: asked };
     story.illegal(TWO, vote.clone(), "one vote in a term");
+    // Member 3 campaigns in term 2 with an empty log.
     story.stands(THREE, 2).legal(TWO, Fact::RaisesTerm(Term(2)));
     story.illegal(TWO, vote, "only an up-to-date candidate gets a vote");
     let own_log = "votes go to a candidate that asked with its own log";
@@ -255,6 +260,7 @@ fn the_properties_of_figure_3_are_checked_in_every_state() {
     history.votes = BTreeMap::from([(TWO, THREE), (THREE, THREE)]);
     story.illegal(THREE, Fact::Leads(Term(1)), "election safety");
 
+    // The disk reports another vote than the recorded one.
     let mut story = quiet();
     story.legal(TWO, Fact::StepsDown).appends(ONE, 1).writes(TWO, Some(entries(name(1, 2), 1, 3)));
     story.cluster.terms.get_mut(&Term(1)).expect("it has begun").votes.insert(TWO, THREE);
@@ -307,10 +313,12 @@ fn a_follower_takes_what_its_leader_holds_where_it_fits() {
     story.illegal(THREE, take(&story, entries(name(0, 0), 2, 1)), held);
     story.illegal(THREE, take(&story, entries(name(1, 1), 1, 2)), "entries join the log");
     story.writes(THREE, Some(entries(name(0, 0), 1, 2)));
+    // A delayed request must not truncate the log to its own end.
     let late = entries(name(0, 0), 1, 1);
     story.illegal(THREE, take(&story, late), "entries are dropped from the first conflict only");
 
-    // The rules prevent these states, so the test sets them directly.
+    // Member 2's log differs from its leader's, so no append matches. Committed entries stay as
+    // well. The rules prevent both states, so the test sets them directly.
     let mut story = quiet();
     story.legal(TWO, Fact::Commits(Index(2)));
     let log = &mut story.cluster.members.get_mut(&TWO).expect("a member").now.log;
@@ -343,7 +351,8 @@ fn an_acknowledgement_is_durable_and_equal_to_the_leaders_log() {
     story.persists(THREE).legal(THREE, acknowledges(2, ONE));
 }
 
-/// A crash between the two pending writes leaves another entry at index 3.
+/// The disk holds entry 3 of term 1 again only after the third write. A crash after the second one
+/// leaves another entry there.
 #[test]
 fn entries_being_overwritten_are_not_durable() {
     let mut story = quiet();
@@ -359,7 +368,7 @@ fn entries_being_overwritten_are_not_durable() {
     story.legal(TWO, acknowledges);
 }
 
-/// Figure 8.
+/// Figure 8: member 1 leads term 3 with an entry of term 1 on a quorum.
 #[test]
 fn a_leader_counts_its_own_term_on_a_durable_quorum() {
     let mut story = Story::new();
@@ -371,6 +380,7 @@ fn a_leader_counts_its_own_term_on_a_durable_quorum() {
     story.illegal(ONE, Fact::Commits(Index(1)), "a leader counts its own term");
     story.illegal(ONE, Fact::Commits(Index(2)), "a commit is durable on a quorum");
     story.takes(TWO, ONE, entries(name(1, 1), 3, 3));
+    // Only member 2 has persisted entry 3, which is no quorum.
     story.illegal(ONE, Fact::Commits(Index(3)), "a commit is durable on a quorum");
     story.legal(ONE, Fact::Commits(Index(2))).persists(ONE).legal(ONE, Fact::Commits(Index(3)));
     story.illegal(ONE, Fact::Commits(Index(2)), "the commit index never falls");
@@ -423,6 +433,7 @@ fn reads_wait_for_a_round_that_opens_after_they_came() {
     story.illegal(ONE, serves(1, 0), "reads wait for a commit of the leader's term");
     story.illegal(ONE, serves(1, 3), "reads wait for a commit of the leader's term");
     story.legal(ONE, serves(1, 2));
+    // Responses to the previous round do not confirm the next one.
     story.legal(ONE, Fact::QueuesRead(ReadRound(2))).legal(ONE, beats(2, 2));
     story.illegal(ONE, serves(2, 2), "a quorum confirms a read round");
     story.legal(ONE, Fact::StepsDown);

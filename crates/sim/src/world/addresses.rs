@@ -1,10 +1,13 @@
-//! Member addresses, as the production [`Directory`](jangada::runtime::Directory) manages them.
+//! The addresses of members, which the production [`Directory`](jangada::runtime::Directory)
+//! manages.
 //!
-//! A member dials the listed addresses, then the advertised ones, then those in its flags.
+//! Like the transport, a member dials first the listed addresses, then the advertised ones, then
+//! those in its flags. Any member may answer there.
 //!
-//! 1. Peers that know only a member's former addresses cannot reach it until it dials them.
-//! 2. Once faults stop, the list has the current addresses, unless the operator changed it or a
-//!    member with a full disk moved repeatedly.
+//! 1. A member that has moved is unreachable for peers that know only its former addresses, until
+//!    it dials them.
+//! 2. Once faults have stopped, the list contains the current addresses, unless the operator has
+//!    changed it meanwhile or a member with a full disk has moved more than once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +28,14 @@ use crate::world::node::SimNode;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownPeers {
     listed: BTreeMap<NodeId, Vec<String>>,
+    /// The addresses that they have advertised.
     shown: BTreeMap<NodeId, Advertised>,
     seeds: Vec<String>,
+    /// Removed members, which are rejected.
     pub(crate) removed: BTreeSet<NodeId>,
+    /// What their handshakes have shown.
     pub(crate) met: BTreeMap<NodeId, KnownPeer>,
+    /// The process of each peer that dialled last.
     pub(crate) starts: BTreeMap<NodeId, MetStart>,
 }
 
@@ -54,6 +61,7 @@ pub(crate) fn first_address(id: NodeId) -> String {
 }
 
 impl<A: Application> World<A> {
+    /// The current address of each member, or that after its next restart.
     pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
         let present = self.nodes.values().filter(|node| !node.gone && node.is_known());
         present.map(|node| (node.id, node.address_next().clone())).collect()
@@ -64,6 +72,8 @@ impl<A: Application> World<A> {
         running.map(|running| running.directory.advertised()).unwrap_or_default()
     }
 
+    /// Applies a configuration's members and addresses. A disk error without an injected fault is a
+    /// violation.
     pub(crate) fn follows(&mut self, member: NodeId, told: &Peers) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = &mut node.running else { return Ok(()) };
@@ -80,7 +90,7 @@ impl<A: Application> World<A> {
         known.seeds = node.given.values().cloned().collect();
         let saved = unsaved.map_or(Ok(()), |addresses| running.save_addresses(&addresses));
         self.dials_all(member);
-        // As in the transport, a removed peer redials and learns why it is rejected.
+        // As the transport does: a removed peer dials again and learns why it is rejected.
         let left: Vec<NodeId> = left.iter().flat_map(|peer| self.machines_of(*peer)).collect();
         for machine in left {
             ConnectionClass::ALL
@@ -88,6 +98,7 @@ impl<A: Application> World<A> {
                 .for_each(|class| self.hang_up((machine, member, class)));
         }
         if replaces != replaced_before && replaces != 0 {
+            // As the transport does: peers then receive a new handshake.
             for machine in self.nodes.keys().copied().collect::<Vec<_>>() {
                 self.hang_up((member, machine, ConnectionClass::Snapshots));
             }
@@ -119,6 +130,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Whether a dialled address leads to the peer (addresses invariant 1).
     pub(crate) fn finds(&self, from: NodeId, to: NodeId) -> bool {
         let SimNode { id, address: listens, .. } = &self.nodes[&to];
         self.nodes[&from].peers.of(*id).any(|address| address == listens)

@@ -1,4 +1,7 @@
 //! Injects faults.
+//!
+//! Faults of messages and syncs are drawn when these happen. All others are drawn once in each
+//! [`FAULT_PERIOD`].
 
 use jangada::StateMachine;
 use jangada_raft::{Index, NodeId};
@@ -13,6 +16,7 @@ use crate::world::timeline::Who;
 use crate::world::topology::{Topology, pairs};
 use crate::world::{Death, FAULT_PERIOD, ScheduledEvent, World};
 
+/// From less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
@@ -23,16 +27,21 @@ const JUMP_MS: u64 = 3_600_000;
 
 const SLOW_US: (u64, u64) = (100_000, 6_000_000);
 
+/// Up to most of an election timeout.
 const SLOW_EXTRA_US: (u64, u64) = (1_000, 800_000);
 
+/// From the slowest normal sync to a hang that only a supervisor ends.
 const HUNG_US: (u64, u64) = (1_500_000, 60_000_000);
 
+/// How long a supervisor waits for a process whose disk hangs.
 const KEEPER_US: (u64, u64) = (1_500_000, 10_000_000);
 
-/// The largest clock drift, in parts per million. A virtual machine's clock can drift by some
-/// percent.
+/// The largest deviation of a clock's rate, in parts per million. A quartz clock deviates by at
+/// most a hundred. A virtual machine's clock can deviate by some percent while it is being
+/// corrected.
 pub const DRIFT: u64 = 50_000;
 
+/// A process crashes at most this many operations after a chosen moment.
 const BEHIND_MAX: u64 = 3;
 
 const WRITES_MAX: u64 = 40;
@@ -79,6 +88,7 @@ impl<A: Application> World<A> {
         if self.choices.below(2) == 0 { Death::Killed } else { Death::PowerLost }
     }
 
+    /// Does nothing if the network is already partitioned.
     fn partitions(&mut self) {
         if self.network.is_cut() {
             return;
@@ -116,6 +126,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Picks at least one member, but not all.
     fn some_of(&mut self, members: &[NodeId]) -> Vec<NodeId> {
         let chosen = self.choices.between(1, (1 << members.len()) - 2);
         let places = members.iter().enumerate();
@@ -127,6 +138,7 @@ impl<A: Application> World<A> {
         *self.choices.pick(&ways)
     }
 
+    /// The fault counts once it delays a message.
     fn slowness(&mut self) {
         let members = self.members();
         if members.len() < 2 || !self.should_inject(Fault::LinkSlow) {
@@ -179,6 +191,7 @@ impl<A: Application> World<A> {
         if self.should_inject(Fault::Paused) {
             self.counts.count(Fault::Paused);
             let until = now_us + self.choices.between(PAUSE_US.0, PAUSE_US.1);
+            // A member that is already paused continues after the later of both times.
             let until = until.max(self.nodes[&member].paused_until_us);
             self.note(format_args!("{member} is paused until {until}"));
             let seconds = until as f64 / 1e6;
@@ -211,6 +224,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Plans disk errors, which count when they happen.
     fn disk_ails(&mut self, member: NodeId) {
         if self.should_inject(Fault::SyncFailed) {
             let number = self.choices.between(1, SYNCS_MAX);
@@ -285,6 +299,7 @@ impl<A: Application> World<A> {
     fn corrupt_engine(&mut self, member: NodeId, fault: Fault, engine: &str) {
         let disk = &self.nodes[&member].disk;
         if fault == Fault::WriteMisdirected {
+            // Counted when there is such a write.
             let number = self.choices.between(1, WRITES_MAX);
             let lands = (self.choices.below(2) == 0).then(|| self.choices.below(1_000_000));
             disk.misdirect_write(number, lands);

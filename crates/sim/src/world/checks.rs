@@ -1,7 +1,11 @@
 //! Schedules the checks of the invariants.
 //!
-//! Most checks run after each step. Comparing logs and recovering a disk's copy are costly, so they
-//! run only periodically or after a change of role or term.
+//! Most run after each step of a member. The cost of two grows with the log, so they run every
+//! [`LOOK_PERIOD_US`] and after each change of role or term:
+//!
+//! * The cluster's invariants compare all members' logs. All but Log Matching are also checked for
+//!   each entry that commits.
+//! * The durability check recovers a member's log from a copy of its disk.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
 use jangada_raft::{LogId, NodeId, Raft, RoleKind, SoftState};
@@ -12,10 +16,13 @@ use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::{ScheduledEvent, World};
 
+/// A tenth of an election timeout.
 pub(crate) const LOOK_PERIOD_US: u64 = 100_000;
 
+/// Members check the member list for outdated addresses once in this many periods.
 const LOOKS_PER_CORRECTION: u64 = 10;
 
+/// The durability check reads one member's disk in this many periods, in turn.
 const LOOKS_PER_DISK: u64 = 10;
 
 impl<A: Application> World<A> {
@@ -69,7 +76,8 @@ impl<A: Application> World<A> {
         self.look_at_standing(member, soft_state)
     }
 
-    /// Must precede the checks of the leader's messages.
+    /// Records a leader's configuration, which must precede the checks of its messages. Fails if
+    /// the operator's change should have been rejected.
     pub(crate) fn look_at_members(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let raft = running.member.raft();
@@ -82,7 +90,8 @@ impl<A: Application> World<A> {
             let log_id = LogId { index, term };
             let is_new = self.invariants.configures(log_id, &configuration);
             if is_new && self.counts.of(Fault::MembershipRequested) > 0 {
-                // Pending voters come into force without another request.
+                // A target configuration counts as well. It comes into force without another
+                // request, once its learner has caught up.
                 for voters in [&configuration.voters, &configuration.pending_voters] {
                     if !voters.is_empty() {
                         self.ledger.expects(voters);
@@ -96,6 +105,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
+    /// Compares the logs after a change of role or term, which is when they can start to differ.
     fn look_at_standing(&mut self, member: NodeId, soft_state: SoftState) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let changed = (soft_state.role, soft_state.term);
@@ -105,6 +115,7 @@ impl<A: Application> World<A> {
         self.compare_logs()
     }
 
+    /// Checks the properties of figure 3 across all running members.
     fn compare_logs(&self) -> Result<(), Violation> {
         let nodes = self.nodes.values().filter(|node| node.given_up == self.is_past);
         let living = nodes.filter_map(|node| node.running.as_ref());
@@ -114,6 +125,7 @@ impl<A: Application> World<A> {
         judge(&rafts, |invariant| !are_copied || invariant.number != COMMITS_ARE_DURABLE)
     }
 
+    /// Checks that the disk would still hold all durable data after a power failure now.
     fn look_at_disk(&self, member: NodeId) -> Result<(), Violation> {
         let node = &self.nodes[&member];
         let Some(running) = node.running.as_ref().filter(|_| !self.ledger.is_marked(member)) else {
@@ -121,6 +133,7 @@ impl<A: Application> World<A> {
         };
         let raft = running.member.raft();
         let index = running.member.status().machine_durable;
+        // If the state machine is ahead of the log, the log is about to be reset.
         let Some(term) = raft.term_at(index) else { return Ok(()) };
         let Some(configuration) = raft.configuration_at(index).cloned() else { return Ok(()) };
         let last_applied = LastApplied { applied: LogId { index, term }, configuration };

@@ -1,19 +1,21 @@
-//! A member's wall clock and monotonic clock.
+//! A member's clocks: a wall clock that may be wrong, and a monotonic clock that may drift.
 //!
 //! 1. The monotonic clock never decreases while a process runs.
 
 use jangada::Now;
 
+/// The Unix time at time 0. Any plausible value will do.
 const WALL_MS: u64 = 1_767_225_600_000;
 
+/// Clock rates are in parts per million.
 const MILLION: u64 = 1_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Clocks {
-    /// The simulated time of the last adjustment.
+    /// The simulated time of the last adjustment, and what the monotonic clock showed then.
     base_us: u64,
     shown_us: u64,
-    /// Clock microseconds per simulated second.
+    /// Microseconds of the monotonic clock in a simulated second.
     pace: u64,
     wall_offset_ms: i64,
 }
@@ -30,6 +32,7 @@ impl Clocks {
         Now { monotonic_us: self.monotonic_us(now_us), wall_ms }
     }
 
+    /// The simulated time at which the monotonic clock shows this, at least `now_us`.
     pub(crate) fn when(&self, monotonic_us: u64, now_us: u64) -> u64 {
         let ahead = monotonic_us.saturating_sub(self.shown_us);
         let elapsed = u128::from(ahead) * u128::from(MILLION);
@@ -37,10 +40,12 @@ impl Clocks {
         self.base_us.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)).max(now_us)
     }
 
+    /// Starts the host. Its monotonic clock begins at any value.
     pub(crate) fn start(&mut self, now_us: u64, shown_us: u64) {
         (self.base_us, self.shown_us) = (now_us, shown_us);
     }
 
+    /// `pace` is in microseconds per simulated second.
     pub(crate) fn drift(&mut self, now_us: u64, pace: u64) {
         self.start(now_us, self.monotonic_us(now_us));
         self.pace = pace;

@@ -1,4 +1,4 @@
-//! Connects the members to the network.
+//! Connects the members to the simulated network.
 
 use jangada::Event;
 use jangada_net::{ConnectionClass, PeerMessage};
@@ -13,7 +13,8 @@ use crate::world::topology::Topology;
 use crate::world::{ScheduledEvent, World};
 
 impl<A: Application> World<A> {
-    /// Replaces any partition with this one, until it [heals](World::heal).
+    /// Partitions the network in this way, until it [heals](World::heal). Replaces any other
+    /// partition.
     pub fn shape(&mut self, topology: &Topology) {
         self.note(format_args!("the network: {topology}"));
         self.tell(Who::World, format_args!("the network is cut: {topology}"));

@@ -18,21 +18,25 @@ use crate::world::node::{Image, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
+/// In fault periods: every few seconds.
 const IMAGES_ONE_IN: u64 = 40;
 
+/// How long a clone runs before the operator removes it.
 const CLONE_US: (u64, u64) = (1_000_000, 20_000_000);
 
 pub(crate) const BOOTS_FILE: &str = "boots";
 
-/// Above the IDs of servers that join directly, and below those that join through the API.
+/// The first ID of a clone's node. Servers have lower IDs if they join without the API, and much
+/// higher ones if they join through it.
 const FIRST_CLONE: u64 = 1_000_000;
 
 impl<A: Application> World<A> {
+    /// The member that a host appears to be to its peers.
     pub(crate) fn plays(&self, machine: NodeId) -> NodeId {
         self.nodes[&machine].id
     }
 
-    /// The member's own host comes first.
+    /// The hosts that appear to be this member, the member's own host first.
     pub(crate) fn machines_of(&self, member: NodeId) -> impl Iterator<Item = NodeId> {
         let plays = move |(machine, node): &(&NodeId, &SimNode<A>)| {
             node.id == member && **machine != member && !node.gone
@@ -41,6 +45,7 @@ impl<A: Application> World<A> {
         std::iter::once(member).chain(clones)
     }
 
+    /// The host that a message to a member reaches: the first one to which its sender is connected.
     pub(crate) fn reached(&self, from: NodeId, to: NodeId, class: ConnectionClass) -> NodeId {
         let connected = |machine: &NodeId| self.network.is_connected(from, *machine, class);
         self.machines_of(to).find(connected).unwrap_or(to)
@@ -59,6 +64,8 @@ impl<A: Application> World<A> {
         clones.into_iter().for_each(|clone| self.retire(clone));
     }
 
+    /// Stops a member permanently after a peer has recognised its disk as a copy. It is a violation
+    /// if the disk is no copy.
     pub(crate) fn stays_a_copy(&mut self, machine: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&machine).expect("there is such a machine");
         node.disk.kill_process();
@@ -93,6 +100,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
+    /// Draws whether a member's host is cloned, or its disk restored from an older image.
     pub(crate) fn copies(&mut self, member: NodeId) {
         let now_us = self.now_us();
         let rolls_back = self.should_inject(Fault::DiskRolledBack);
@@ -129,8 +137,8 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("listed");
         if let Some(image) = &node.image {
             node.disk = image.disk.durable_copy();
-            // An image from before the first start has no start count. The next start sets one
-            // above all others.
+            // An image from before the first start has no count of starts. The next start resets it
+            // to a value above all others.
             let is_counted = image.disk.listing().iter().any(|(name, _)| name == BOOTS_FILE);
             node.forgotten = is_counted.then_some(image.taken_us..now_us);
             if image.has_diverged {
@@ -143,7 +151,7 @@ impl<A: Application> World<A> {
     fn clone_machine(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
         let is_cloned = self.machines_of(member).count() > 1;
-        // The ledger cannot track corruption that a clone copies.
+        // A clone would also copy the corruption, which the ledger tracks for one member only.
         let is_corrupted = self.ledger.is_marked(member);
         if node.running.is_none() || is_cloned || is_corrupted || !self.may_strike(member) {
             return;
@@ -154,7 +162,7 @@ impl<A: Application> World<A> {
         }
         self.counts.count(Fault::MemberCloned);
         self.note(format_args!("{member} is cloned"));
-        // Peers may reject the original as the clone.
+        // Peers may take the original for the clone and reject it permanently.
         self.ledger.mark(member);
         self.invariants.copied(member);
         self.tell(

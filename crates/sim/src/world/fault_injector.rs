@@ -1,6 +1,9 @@
-//! Draws faults, so that suppressing one occurrence changes a run as little as possible.
+//! Draws whether a fault happens, and suppresses single occurrences for the shrinker.
 //!
-//! 1. Each fault has its own sequence of decisions.
+//! A suppression must change the rest of the run as little as possible:
+//!
+//! 1. Each fault has its own sequence of decisions, independent of other faults and of the number
+//!    of other messages.
 //! 2. A suppressed occurrence is still drawn, so later ones keep their numbers.
 //! 3. While the seed has bytes left, these decide instead.
 
@@ -9,7 +12,7 @@ use std::collections::BTreeSet;
 use crate::choices::{Choices, MILLION, mix};
 use crate::faults::{FAULTS, Fault, FaultCounts, FaultRates};
 
-/// Each suppressed fault and its occurrence, from 1.
+/// Suppressed occurrences of a run: the fault and its number, from 1.
 pub type Suppressed = BTreeSet<(Fault, u64)>;
 
 /// Draws faults.
@@ -22,7 +25,7 @@ pub struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// `choices` seeds the injector's sequences.
+    /// An injector for one run. `choices` seeds its sequences.
     #[must_use]
     pub fn new(rates: FaultRates, suppressed: Suppressed, choices: &Choices) -> FaultInjector {
         FaultInjector {
@@ -50,7 +53,7 @@ impl FaultInjector {
         !self.suppressed.contains(&(fault, self.struck.of(fault)))
     }
 
-    /// The faults drawn, including suppressed ones.
+    /// How many occurrences were drawn so far, including suppressed ones.
     #[must_use]
     pub fn struck(&self) -> &FaultCounts {
         &self.struck
@@ -68,7 +71,7 @@ impl FaultInjector {
     }
 }
 
-/// By name, so that a new fault changes no other sequence.
+/// Derived from the name, so that a new fault changes no other sequence.
 fn label(fault: Fault) -> u64 {
     fault.name().bytes().fold(0, |label, byte| mix(label ^ u64::from(byte)))
 }

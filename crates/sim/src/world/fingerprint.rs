@@ -1,6 +1,8 @@
-//! Hashes events for the trace, identically on every host and build.
+//! Hashes events for the trace without formatting them, with the same result on every host and in
+//! every build.
 //!
-//! The matches name every field, so that the compiler reports new ones.
+//! A payload with a checksum is represented by that and its length. The matches name every field,
+//! so a new field does not compile until it is added here.
 
 use std::fmt::{self, Write};
 use std::hash::{Hash, Hasher};
@@ -11,6 +13,7 @@ use jangada_net::{ForwardRefusal, PeerMessage};
 
 use crate::choices::mix;
 
+/// An odd number with balanced, irregular bits: the fractional part of the golden ratio.
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +26,7 @@ impl Fingerprint {
         Fingerprint { state }
     }
 
+    /// Folds both halves of the product, so that high bits affect low ones.
     fn word(&mut self, word: u64) {
         let product = u128::from(self.state ^ word ^ MULTIPLIER) * u128::from(MULTIPLIER);
         self.state = (product as u64) ^ ((product >> 64) as u64).wrapping_add(self.state);
@@ -76,6 +80,7 @@ impl Hasher for Fingerprint {
     }
 }
 
+/// Hashes formatted text without allocating it.
 struct Words<'a> {
     into: &'a mut Fingerprint,
     word: u64,
@@ -155,6 +160,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
     }
 }
 
+/// Replies are hashed as text.
 pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) {
     std::mem::discriminant(effect).hash(into);
     match effect {
@@ -270,7 +276,8 @@ fn log_reader(reader: LogReader, into: &mut Fingerprint) {
 fn hash_entries(entries: &[Entry], into: &mut Fingerprint) {
     into.write_usize(entries.len());
     for entry in entries {
-        // The header includes the payload's checksum.
+        // The header contains the log ID, the proposal ID, and the length and checksum of the
+        // payload.
         into.write(&entry.bytes()[..HEADER_BYTES]);
     }
 }
@@ -311,7 +318,7 @@ mod tests {
 
     #[test]
     fn the_hash_never_changes() {
-        // Recorded trace hashes depend on this value.
+        // The hash must never change: recorded trace hashes depend on it.
         let hash = of(|into| {
             ("text", 3usize, Some(-4i64)).hash(into);
             into.text(format_args!("{:?}", [5]));

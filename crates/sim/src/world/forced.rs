@@ -1,9 +1,10 @@
-//! Quorum loss: the operator forces a new cluster from one survivor. Others may return with old
-//! data.
+//! Simulates a permanent loss of quorum: the operator forces a new cluster from one survivor. Some
+//! of the others return later with their old data.
 //!
-//! 1. Members that were given up are checked against `World::past`, and have no clients.
-//! 2. Such a member ends within `GIVEN_UP_TIMEOUTS_MAX` election timeouts of reaching the new
-//!    cluster.
+//! 1. The members that were given up form another cluster. Their messages are checked against
+//!    `World::past`, and no client asks them.
+//! 2. If such a member returns and reaches the new cluster, it ends within `GIVEN_UP_TIMEOUTS_MAX`
+//!    election timeouts.
 
 use jangada_raft::{Index, NodeId};
 
@@ -14,8 +15,10 @@ use crate::world::service::Service;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
+/// In election timeouts. The returning member has to dial the new cluster once.
 const GIVEN_UP_TIMEOUTS_MAX: u64 = 10;
 
+/// The delay until the other members return.
 const RETURN_US: (u64, u64) = (1_000, 20_000_000);
 
 /// What a forced cluster has kept of the old one.
@@ -23,12 +26,12 @@ const RETURN_US: (u64, u64) = (1_000, 20_000_000);
 pub struct Remains {
     /// Counts the forced clusters.
     pub number: u64,
-    /// The last index kept.
+    /// The last entry of the old cluster's log that the new cluster has.
     pub last: Index,
 }
 
 impl<A: Application> World<A> {
-    /// Powers off all members but one, which restarts as the only voter.
+    /// Cuts the power of all members but one, and restarts that one as the only voter.
     pub fn force_new_cluster(&mut self) {
         let members = self.members();
         let is_whole = |id: &NodeId| !self.nodes[id].refused && !self.ledger.is_struck(*id);
@@ -48,6 +51,7 @@ impl<A: Application> World<A> {
             format_args!("is the only survivor, and forms a new cluster"),
         );
         self.note(format_args!("{survivor} is to go on alone"));
+        // Members given up earlier stay away.
         let before = self.nodes.iter().filter(|(_, node)| node.given_up && !node.gone);
         let before: Vec<NodeId> = before.map(|(id, _)| *id).collect();
         self.lost = members.into_iter().filter(|member| *member != survivor).collect();
@@ -63,6 +67,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Prepares the invariants: the survivor has made itself the only voter and is about to run.
     pub(crate) fn goes_on_alone(&mut self, survivor: NodeId) {
         self.past = self.invariants.clone();
         let last = self.invariants.go_on_with(survivor);
@@ -82,12 +87,13 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// What the last forced cluster has kept.
+    /// What the last forced cluster has kept of the old one.
     #[must_use]
     pub fn remains(&self) -> Option<Remains> {
         self.remains
     }
 
+    /// Checks a member's action against its own cluster (forced invariant 1).
     pub(crate) fn in_its_cluster<T>(
         &mut self,
         member: NodeId,

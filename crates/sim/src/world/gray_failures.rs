@@ -1,11 +1,13 @@
-//! Injects stalled disks and state machine errors, and checks the reactions:
+//! Injects gray failures, which are stalled disks and state machine errors, and checks how members
+//! react:
 //!
-//! 1. A process aborts if and only if its disk has stalled for long enough. A leader steps down
-//!    long before that.
-//! 2. Only a state machine error leads to quarantine or to different hashes.
-//! 3. A diverged member's responses do not count. A quarantined member sends no snapshots, and no
-//!    member keeps a part that it sent before.
-//! 4. At the end no expected member has diverged.
+//! 1. A process aborts because of its disk if and only if the world has stalled that disk for long
+//!    enough. A leader steps down long before that.
+//! 2. A member is quarantined only if its state machine has made an error. When a leader reports
+//!    different hashes, at least one comes from such a member.
+//! 3. Responses of a diverged state machine do not count until its hash equals that of the others.
+//!    A quarantined member sends no snapshots, and no member may keep a part that it sent before.
+//! 4. At the end of a run no expected member has a diverged state.
 
 use std::collections::BTreeMap;
 
@@ -22,23 +24,27 @@ use crate::world::panics::Panic;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// Must match the store's panic message.
+/// The store's panic message.
 const UNREADABLE: &str = "the engine cannot be read while a command is applied";
 
+/// Most of an election timeout.
 const STALL_US_MIN: u64 = 500_000;
 
+/// How far a stall may exceed the stall timeout.
 const STALL_BEYOND_US: u64 = 4_000_000;
 
-/// The tolerance for a stall's duration: twice the longest time that a member counts between steps,
-/// plus a step.
+/// How much the member and the world may disagree about a stall's duration: twice the longest time
+/// that a member counts between two steps, plus a step.
 const ACCOUNT_US: u64 = 2_200_000;
 
-/// The delay until a quarantined member without snapshots is restarted.
+/// The delay until the operator restarts a quarantined member that has no snapshots and must replay
+/// its log.
 const RESTART_US: (u64, u64) = (10_000, 4_000_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stall {
     pub(crate) fault: Fault,
+    /// Whether it has delayed a write.
     pub(crate) felt: bool,
     pub(crate) since_us: u64,
     pub(crate) until_us: u64,
@@ -47,6 +53,7 @@ pub(crate) struct Stall {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PendingWrite {
     pub(crate) since_us: u64,
+    /// The same according to the member's clock.
     pub(crate) shown_us: u64,
     pub(crate) led: bool,
 }
@@ -73,6 +80,7 @@ impl<A: Application> World<A> {
             let patience_us = self.options.member.stall_abort_us;
             let longest_us = patience_us.saturating_add(STALL_BEYOND_US);
             let lasts_us = self.choices.between(STALL_US_MIN, longest_us);
+            // A stall affects a leader most.
             let leader = self.leader().filter(|_| self.choices.below(2) == 0);
             self.stall(leader.unwrap_or(member), Fault::DiskStalled, lasts_us);
         }
@@ -105,6 +113,7 @@ impl<A: Application> World<A> {
         let what = format_args!("has a disk that hangs until {seconds:.3} s");
         self.tell(Who::Member(member), what);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
+        // A stall that begins during another one extends it.
         let before = node.stall.filter(|stall| since_us < stall.until_us);
         let since_us = before.map_or(since_us, |stall| stall.since_us);
         node.stall = Some(Stall { fault, felt: false, since_us, until_us });
@@ -118,7 +127,7 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let (Some(running), Some(write)) = (&node.running, &mut node.write) else { return Ok(()) };
         let status = running.member.status();
-        // A paused process cannot react, and a full disk is no stall.
+        // A paused process cannot react, and a lack of space is no stall.
         let since_us = write.since_us.max(node.paused_until_us);
         if status.log_full {
             write.since_us = now_us;
@@ -131,7 +140,8 @@ impl<A: Application> World<A> {
             self.operator.deeds.stalled_leaders += 1;
         }
         let seen = |what: &str| format!("member {member} {what} after {lasts_us} us in one write");
-        // The leader waits longer unless other voters are faster, and forever if it is alone.
+        // The leader may wait four times as long unless other voters are faster, and forever if it
+        // is the only voter.
         let is_alone = status.configuration.voters == [member];
         if leads && !is_alone && 8 * timeout_us + ACCOUNT_US < lasts_us {
             return Err(Violation {
@@ -154,7 +164,7 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&member];
         let shown_us = node.clocks.now(now_us).monotonic_us;
         let stalls = node.stall.filter(|stall| {
-            // A paused process notices the end of a stall late.
+            // A paused process notices the end of a stall only when it continues.
             let unseen = node.paused_since_us <= stall.until_us;
             let seen_us = stall.until_us.max(if unseen { node.paused_until_us } else { 0 });
             now_us <= seen_us + ACCOUNT_US
@@ -186,7 +196,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// The storage engine has lost data, so a restart would fail again.
+    /// The storage engine has lost data that a command needs, so a restart would fail again.
     pub(crate) fn stops_for_good(&mut self, member: NodeId, panic: Panic) -> Result<(), Violation> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
@@ -212,12 +222,15 @@ impl<A: Application> World<A> {
         self.ledger.diverges(member);
     }
 
-    /// Whether a member's state may differ from what the log says.
+    /// Whether a member's state differs, or may differ, from what the log says (gray failure
+    /// invariant 3).
     #[must_use]
     pub fn has_diverged(&self, member: NodeId) -> bool {
         self.ledger.has_diverged(member)
     }
 
+    /// Records that a member has the correct hash again and has noticed it. A quarantined member
+    /// still does not vote.
     pub(crate) fn comes_back(&mut self, member: NodeId) {
         self.tell(Who::Member(member), format_args!("has the same state as the others again"));
         self.note(format_args!("{member} has not diverged any more"));
@@ -268,8 +281,9 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Kills a diverged sender before its last chunk. Otherwise a majority might hold wrong data,
-    /// and detection is guaranteed only for a minority.
+    /// A diverged member may send a part of its state undetected. The receiver must notice that
+    /// when a correct member sends the rest. The sender's process ends before the last chunk.
+    /// Otherwise a majority might hold wrong data, and detection is guaranteed only for a minority.
     pub(crate) fn says_of_snapshot(
         &mut self,
         member: NodeId,
@@ -278,6 +292,7 @@ impl<A: Application> World<A> {
     ) {
         let astray = self.has_diverged(member);
         match message {
+            // The most dangerous moment: the snapshot will contain the error.
             SnapshotMessage::Offer { .. } => self.may_err(member),
             SnapshotMessage::Chunk(chunk) if astray && chunk.is_last => {
                 self.tell(Who::Member(member), format_args!("would send {to} a wrong snapshot"));

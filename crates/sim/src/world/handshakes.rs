@@ -21,21 +21,26 @@ use crate::invariants::{Violation, require};
 use crate::world::World;
 use crate::world::node::CLUSTER;
 
-/// Both copies must dial the peer, and the original twice.
+/// In election timeouts. Both copies have to dial the peer, and the original again after the clone
+/// has replaced its connection.
 const COPIES_TIMEOUTS_MAX: u64 = 10;
 
+/// The last process of a peer that has dialled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MetStart {
     at_us: u64,
+    /// Whether the process has sent the number of its start.
     counted: bool,
-    /// When the previous dialler started.
+    /// The start of the process that had dialled before it.
     former_us: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Shaken {
     Connected,
+    /// One of the two has rejected the other.
     Refused,
+    /// The member already has such a connection to another host of the peer.
     Busy,
 }
 
@@ -92,13 +97,15 @@ impl<A: Application> World<A> {
             Ok(()) => Ok(Shaken::Connected),
             Err(refusal) => {
                 self.note(format_args!("{from} does not take {to}'s welcome: {refusal}"));
-                // The acceptor now knows the dialler's address, and will learn the reason there.
+                // The acceptor has seen the hello. It now knows the dialler's address and will
+                // learn the reason there.
                 self.shows_address(from, to);
                 Ok(Shaken::Refused)
             }
         }
     }
 
+    /// Whether a member already has such a connection to another host of the peer.
     fn is_taken(&self, (from, to, class): (NodeId, NodeId, ConnectionClass)) -> bool {
         let mut others = self.machines_of(self.plays(to)).filter(|machine| *machine != to);
         others.any(|other| self.network.is_connected(from, other, class))
@@ -143,6 +150,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Records an accepted connection (handshakes invariant 1).
     fn welcomes(
         &mut self,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
@@ -238,6 +246,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
+    /// Whether two hosts run without a pause and nothing delays their messages.
     pub(crate) fn is_met(&self, one: NodeId, other: NodeId) -> bool {
         let now_us = self.now_us();
         let works = |machine: NodeId| {

@@ -1,4 +1,5 @@
-//! The timing of log jobs, preallocation and the state machine's work.
+//! The timing of a process's background work: log jobs, preallocation and the state machine's work,
+//! also on a slow, stalled or full disk.
 
 use jangada::{Event, RepairResult};
 use jangada_raft::{NodeId, RoleKind};
@@ -21,11 +22,13 @@ pub(super) const WORK_US: u64 = 1_000;
 
 const PREPARE_US: (u64, u64) = (1_000, 50_000);
 
+/// How often to check whether a paused process continues.
 pub(super) const PAUSE_LOOK_US: u64 = 100_000;
 
 pub(super) const FULL_RETRY_US: u64 = 100_000;
 
 impl<A: Application> World<A> {
+    /// Does nothing while a job is in progress.
     pub(super) fn start_job(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -60,7 +63,7 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         if now_us < node.paused_until_us {
-            // Polls, because the calm phase may end a pause early.
+            // Checks repeatedly, because the calm phase may end a pause early.
             let until_us = node.paused_until_us.min(now_us + PAUSE_LOOK_US);
             self.queue.push(until_us, ScheduledEvent::LogDone { member, life });
             return Ok(());
@@ -136,6 +139,7 @@ impl<A: Application> World<A> {
         self.goes_on(member)?;
         self.log_space(member);
         self.start_preparation(member);
+        // Without space the log retries periodically.
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if node.retries_space() {
             self.queue.push(
@@ -183,6 +187,7 @@ impl<A: Application> World<A> {
         self.goes_on(member)
     }
 
+    /// Counts each hang once, when it delays work.
     pub(super) fn hangs(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(stall) = &mut node.stall else { return };
@@ -191,6 +196,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Checks that a process does not continue after a disk error.
     pub(super) fn goes_on(&self, member: NodeId) -> Result<(), Violation> {
         match self.nodes[&member].disk.failure() {
             Some(fault @ (Fault::SyncFailed | Fault::WriteFailed)) => Err(Violation {

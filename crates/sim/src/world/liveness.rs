@@ -1,6 +1,8 @@
-//! Checks liveness: after the last fault, members must elect a leader and finish all work.
+//! Checks liveness after the last fault: the members must soon have a leader, and then finish all
+//! pending work.
 //!
-//! Simulated time is deterministic, so this code may assert durations.
+//! Either all members take part, or only a majority. Simulated time is deterministic, so this code
+//! may assert durations.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +15,21 @@ use crate::world::node::SimNode;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// In election timeouts.
+/// A connected majority must have a leader within this many election timeouts.
 const LEADER_TIMEOUTS_MAX: u64 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeftOut {
     CutOff,
+    /// Its host stays without power.
     Down,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calm {
-    /// When the last expected member started; `None` before the calm phase.
+    /// When the last of the expected members started; `None` before the calm phase.
     since_us: Option<u64>,
+    /// The time from then on until they had a leader.
     leader_after_us: Option<u64>,
     left_out: BTreeMap<NodeId, LeftOut>,
 }
@@ -79,8 +83,8 @@ impl<A: Application> World<A> {
         self.leave_out_some();
     }
 
-    /// Whether all [standing](World::standing_members) members follow one leader and have finished
-    /// all work.
+    /// Whether all [standing](World::standing_members) members run, follow one leader, and have
+    /// applied and written everything.
     #[must_use]
     pub fn has_settled(&self) -> bool {
         let mut leaders = 0;
@@ -93,7 +97,8 @@ impl<A: Application> World<A> {
             {
                 return false;
             }
-            // After a simultaneous restart, logs briefly agree without a known commit index.
+            // After a simultaneous restart, members briefly agree on a log without a known commit
+            // index.
             if status.commit != status.last || status.applied_state.applied.index != status.last {
                 return false;
             }
@@ -124,13 +129,15 @@ impl<A: Application> World<A> {
         self.calm.left_out.len()
     }
 
-    /// The time from the end of faults, with all expected members running, until they had a leader.
+    /// The time until the expected members had a leader, in microseconds. It starts when faults
+    /// have stopped and all of them run. `None` before that.
     #[must_use]
     pub fn leader_after_us(&self) -> Option<u64> {
         self.calm.leader_after_us()
     }
 
-    /// In half of all runs a minority is left out, unless corruption may already have disabled one.
+    /// In half of all runs only a majority takes part in the calm phase. If a log was corrupted,
+    /// all members take part, because a minority may already be missing.
     pub(crate) fn leave_out_some(&mut self) {
         self.calm.since_us = Some(self.now_us());
         let members = self.members();
@@ -159,7 +166,8 @@ impl<A: Application> World<A> {
         self.cut_off_left_out();
     }
 
-    /// The end of a partition would reconnect the excluded members.
+    /// Disconnects the excluded members again, because the end of a partition would restore their
+    /// links.
     pub(crate) fn cut_off_left_out(&mut self) {
         let members = self.members();
         for (member, how) in &self.calm.left_out {

@@ -1,10 +1,12 @@
-//! A network with one connection per peer and [`ConnectionClass`], as in the real transport.
+//! A simulated network with one connection per peer and [`ConnectionClass`], as in the real
+//! transport. The caller queues its future events.
 //!
-//! 1. A connection keeps its order, unless a fault reorders it.
-//! 2. A lost message breaks its connection. The sender learns of that before any later message
+//! 1. On a connection messages arrive in order, unless a fault reorders them.
+//! 2. A lost message breaks its connection. The sender learns of the loss before any later message
 //!    arrives.
-//! 3. An ended process's messages may arrive, but not once its successor has connected.
-//! 4. Only messages whose receiver must tolerate repeats are duplicated.
+//! 3. Messages of an ended process may arrive, but not once its next process has connected.
+//! 4. A stream never repeats a message. The duplication fault affects only messages whose receiver
+//!    must tolerate that anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -16,18 +18,22 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
+/// The delay of a late message.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
 
-/// The transport allows the first attempt 50 ms.
+/// How long an attempt waits for a silent peer. The transport allows the first attempt 50 ms.
 const SILENCE_US: (u64, u64) = (50_000, 60_000);
 
-/// Pairs are the lowest and highest delay.
+/// The delays of a network in microseconds, most of them as the lowest and the highest value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     pub(crate) delay_us: (u64, u64),
+    /// The least time between two arrivals on a connection.
     pub(crate) gap_us: u64,
+    /// The delay before the first attempt to reconnect.
     pub(crate) reconnect_us: (u64, u64),
     pub(crate) retry_us: (u64, u64),
+    /// How long TCP retransmits before the connection fails.
     pub(crate) give_up_us: (u64, u64),
 }
 
@@ -46,7 +52,7 @@ pub struct Packet<M> {
     pub from: NodeId,
     /// The receiver.
     pub to: NodeId,
-    /// The connection class.
+    /// The class of its connection.
     pub class: ConnectionClass,
     /// The message.
     pub message: M,
@@ -56,17 +62,17 @@ pub struct Packet<M> {
 /// A future event.
 #[derive(Clone, Debug)]
 pub enum NetworkEvent<M> {
-    /// A message is due: [`SimNetwork::arrives`].
+    /// A message reaches the other end, if its connection still exists: [`SimNetwork::arrives`].
     Arrive(Packet<M>),
-    /// A connection attempt is due: [`SimNetwork::reconnect`].
+    /// An end tries to connect again: [`SimNetwork::reconnect`].
     Reconnect {
-        /// The dialler.
+        /// The member that connects.
         from: NodeId,
         /// The peer.
         to: NodeId,
-        /// The connection class.
+        /// The class of the connection.
         class: ConnectionClass,
-        /// Only the newest attempt counts.
+        /// Identifies the attempt. Only the newest one counts.
         epoch: u64,
     },
 }
@@ -76,11 +82,11 @@ pub enum NetworkEvent<M> {
 pub enum Notice {
     /// Messages on this connection may be lost.
     LaneLost(ConnectionClass),
-    /// The control connection broke, and reconnecting failed.
+    /// The control connection broke, and the first attempt to reconnect failed.
     PeerDown,
     /// The control connection is established.
     PeerUp,
-    /// The handshake succeeded.
+    /// A handshake on this connection has identified both ends.
     Connected(ConnectionClass),
 }
 
@@ -96,35 +102,39 @@ pub enum Repeat {
 /// How a process ends, as its peers see it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
-    /// The host refuses connections, so peers notice at once.
+    /// The host still runs and refuses connections, so peers notice at once.
     Refused,
-    /// The host does not respond.
+    /// The host is gone, so peers receive no response.
     Silent,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Connection {
-    /// Each break increments it and loses earlier messages.
+    /// Incremented by each break. Messages of an earlier epoch are lost.
     epoch: u64,
     connected: bool,
+    /// Whether a message was lost since the connection was last established.
     lost: bool,
+    /// Whether an attempt to reconnect is scheduled.
     pending: bool,
+    /// Failed attempts since the break.
     attempts: u32,
-    /// The last notification: up or down.
+    /// The last notification to this end: up or down.
     told_up: Option<bool>,
     last_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Slow {
+    /// A message is delayed by half to all of this.
     extra_us: u64,
     until_us: u64,
     counted: bool,
 }
 
-/// The context of a network operation.
+/// The time, the random decisions and the faults during an operation of the network.
 pub struct Weather<'a> {
-    /// The simulated time.
+    /// The simulated time in microseconds.
     pub now_us: u64,
     /// The source of random decisions.
     pub choices: &'a mut Choices,
@@ -157,12 +167,14 @@ pub struct SimNetwork<M> {
     alive: BTreeSet<NodeId>,
     cut: BTreeSet<(NodeId, NodeId)>,
     slow: BTreeMap<(NodeId, NodeId), Slow>,
+    /// The highest epoch of a connection that was added after the start.
     epoch_last: u64,
     pub(crate) timing: Timing,
-    /// Future events and their times, for the caller to queue.
+    /// Future events with their times in microseconds. The caller takes them.
     pub later: Vec<(u64, NetworkEvent<M>)>,
 }
 
+/// Connections that are added later start far above the epochs of the initial ones.
 const LATER_EPOCHS: u64 = 1 << 32;
 
 const CLASSES: [ConnectionClass; 3] = ConnectionClass::ALL;
@@ -172,7 +184,7 @@ fn between(weather: &mut Weather<'_>, range: (u64, u64)) -> u64 {
 }
 
 impl<M: Clone + Debug> SimNetwork<M> {
-    /// No member runs yet.
+    /// A network between these members, none of which runs yet.
     #[must_use]
     pub fn new(members: &[NodeId]) -> SimNetwork<M> {
         let mut connections = BTreeMap::new();
@@ -194,7 +206,8 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
-    /// Sets a member's peers. Messages to former peers are lost.
+    /// Sets the peers of a member, as its transport does after a membership change. Messages to
+    /// former peers are lost.
     pub fn follows(&mut self, weather: &mut Weather<'_>, member: NodeId, peers: &BTreeSet<NodeId>) {
         let dialled = |key: &&(NodeId, NodeId, ConnectionClass)| key.0 == member;
         let known: Vec<_> = self.connections.keys().filter(dialled).copied().collect();
@@ -207,7 +220,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
                 if self.connections.contains_key(&key) {
                     continue;
                 }
-                // No packet of an earlier connection has this epoch.
+                // An epoch that no packet of an earlier connection between the two can have.
                 self.epoch_last += 1 << 20;
                 let epoch = self.epoch_last;
                 self.connections.insert(key, Connection { epoch, ..Connection::default() });
@@ -227,7 +240,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.connections.get(&way).is_some_and(waits)
     }
 
-    /// Closes a connection at the receiver. The sender redials.
+    /// Closes a connection at the receiver. The sender notices and dials again at once.
     pub fn hang_up(&mut self, weather: &mut Weather<'_>, way: (NodeId, NodeId, ConnectionClass)) {
         if self.is_connected(way.0, way.1, way.2) {
             let at = between(weather, self.timing.reconnect_us);
@@ -235,7 +248,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
-    /// Retries an attempt later.
+    /// Lets the dialling end try again later.
     pub fn postpone(
         &mut self,
         weather: &mut Weather<'_>,
@@ -248,6 +261,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
+    /// Schedules an early attempt for each broken connection that could be established now.
     pub(crate) fn redial(&mut self, weather: &mut Weather<'_>) {
         for (&(from, to, class), &Connection { pending, epoch, .. }) in &self.connections {
             if pending && self.reaches(from, to) {
@@ -257,23 +271,25 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
+    /// Whether the connection on which a message was sent has not broken since.
     pub(crate) fn carries(&self, packet: &Packet<M>) -> bool {
         let connection = self.connections.get(&(packet.from, packet.to, packet.class));
         connection.is_some_and(|connection| connection.epoch == packet.epoch)
     }
 
+    /// Whether a partition blocks this direction.
     pub(crate) fn blocks(&self, from: NodeId, to: NodeId) -> bool {
         self.cut.contains(&(from, to))
     }
 
-    /// Whether a handshake would succeed.
+    /// Whether a handshake between these two would succeed now.
     #[must_use]
     pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
         let cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
         self.alive.contains(&from) && self.alive.contains(&to) && !cut
     }
 
-    /// Whether nothing delays messages in either direction.
+    /// Whether nothing delays messages between these two, in either direction.
     #[must_use]
     pub fn is_sound(&self, one: NodeId, other: NodeId, now_us: u64) -> bool {
         let slow = |way| self.slow.get(&way).is_some_and(|slow| now_us < slow.until_us);
@@ -281,7 +297,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         !ways.into_iter().any(|way| self.cut.contains(&way) || slow(way))
     }
 
-    /// Whether this connection is established.
+    /// Whether a member has a connection of this class to another one.
     #[must_use]
     pub fn is_connected(&self, from: NodeId, to: NodeId, class: ConnectionClass) -> bool {
         self.connections.get(&(from, to, class)).is_some_and(|connection| connection.connected)
@@ -293,7 +309,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.connections.contains_key(&(member, peer, ConnectionClass::Control))
     }
 
-    /// Sends a message, if the member dials the peer.
+    /// Sends a message. Drops it if the member does not connect to the peer.
     pub fn send(
         &mut self,
         weather: &mut Weather<'_>,
@@ -349,7 +365,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.later.push((at, NetworkEvent::Arrive(packet)));
     }
 
-    /// Whether a due message arrives. If not, its connection breaks.
+    /// Whether a message that is due reaches its receiver. If not, its connection breaks.
     pub fn arrives(&mut self, weather: &mut Weather<'_>, packet: &Packet<M>) -> bool {
         let key = (packet.from, packet.to, packet.class);
         let Some(connection) = self.connections.get(&key) else { return false };
@@ -366,7 +382,8 @@ impl<M: Clone + Debug> SimNetwork<M> {
         false
     }
 
-    /// Tries to connect. `finds` is whether a dialled address leads to the peer.
+    /// Tries to connect. `finds` is whether one of the dialled addresses leads to the other end.
+    /// Returns what the dialling end learns.
     pub fn reconnect(
         &mut self,
         weather: &mut Weather<'_>,
@@ -375,6 +392,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         finds: bool,
     ) -> Vec<Notice> {
         let key = (from, to, class);
+        // A handshake needs both directions.
         let cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
         let reachable = finds && self.alive.contains(&to) && !cut;
         let Some(connection) = self.connections.get_mut(&key) else { return Vec::new() };
@@ -399,7 +417,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             }
             return notices;
         }
-        // A silent peer counts as down only after the second attempt.
+        // A refused connection counts at once, a silent peer only after the second attempt.
         let refused = !self.cut.contains(&(from, to)) && !self.cut.contains(&(to, from));
         let certain = refused || connection.attempts > 1;
         if class == ConnectionClass::Control && certain && connection.told_up == Some(true) {
@@ -412,7 +430,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         notices
     }
 
-    /// Starts a process, which dials its peers.
+    /// Starts a member's process, which connects to all its peers.
     pub fn started(&mut self, weather: &mut Weather<'_>, member: NodeId) {
         self.alive.insert(member);
         for key in self.keys_of(member) {
@@ -424,6 +442,8 @@ impl<M: Clone + Debug> SimNetwork<M> {
                 self.disconnect(key, at);
                 self.connections.get_mut(&key).expect("listed").lost = false;
             } else if connection.connected {
+                // The peer has not noticed the end of the previous process, whose stream the new
+                // one does not know.
                 let at = between(weather, self.timing.reconnect_us);
                 self.disconnect(key, at);
             }
@@ -448,16 +468,17 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
-    /// Cuts a link in one direction.
+    /// Cuts the link from one member to another.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
     }
 
+    /// Restores the link from one member to another.
     pub(crate) fn restore(&mut self, from: NodeId, to: NodeId) {
         self.cut.remove(&(from, to));
     }
 
-    /// Delays a link's messages by up to `extra_us`.
+    /// Makes the link from one member to another slow. Each message takes up to `extra_us` longer.
     pub fn slow(&mut self, from: NodeId, to: NodeId, extra_us: u64, until_us: u64) {
         self.slow.insert((from, to), Slow { extra_us, until_us, counted: false });
     }
@@ -497,6 +518,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.connections.keys().filter(of_member).copied().collect()
     }
 
+    /// Loses the messages in flight. The next attempt is due at `at_us`.
     fn disconnect(&mut self, key: (NodeId, NodeId, ConnectionClass), at_us: u64) {
         let connection = self.connections.get_mut(&key).expect("both are members");
         connection.epoch += 1;

@@ -1,4 +1,4 @@
-//! Tests the simulated network.
+//! Tests each rule of the simulated network.
 
 use super::*;
 use crate::faults::FaultRates;

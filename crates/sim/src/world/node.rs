@@ -1,4 +1,7 @@
-//! A node: its disk and its current process.
+//! A node of the simulated world: its disk and its current process.
+//!
+//! Like the production log thread, it runs one job at a time while segments are preallocated in the
+//! background.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -31,8 +34,10 @@ use crate::world::gray_failures::{PendingWrite, Stall};
 use crate::world::programs::Program;
 use crate::world::workers::SimWorker;
 
+/// Segments are small, so that short runs start and purge some.
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 256 << 10);
 
+/// How often to check whether a hanging disk works again.
 const HUNG_LOOK_US: u64 = 100_000;
 
 /// About as many proposals as a member has in flight.
@@ -43,24 +48,29 @@ pub(crate) const CLUSTER: u64 = 0x6a61_6e67_6164_6121;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MemberOrigin {
     Founds,
+    /// It was added later, and starts without a configuration.
     Joins,
 }
 
 pub(crate) struct SimNode<A: Application> {
     pub(crate) id: NodeId,
-    /// The host's ID. Differs from `id` for a clone.
+    /// The host's ID, which differs from the member's for a clone.
     pub(crate) machine: NodeId,
     pub(crate) origin: MemberOrigin,
     pub(crate) program: Program,
-    /// Removed and stopped for good.
+    /// Whether the member was removed and has stopped. It never starts again.
     pub(crate) gone: bool,
-    /// Left out of a forced new cluster.
+    /// Whether the operator has given it up and forced a new cluster from another member.
     pub(crate) given_up: bool,
+    /// Whether it will start with the flag that makes it the only voter.
     pub(crate) forces: bool,
     pub(crate) address: String,
+    /// The address of the next process, if it differs.
     pub(crate) moves_to: Option<String>,
+    /// The members and their addresses in the flags.
     pub(crate) given: BTreeMap<NodeId, String>,
     pub(crate) peers: KnownPeers,
+    /// The limits and intervals in the flags, if the operator has changed them.
     pub(crate) flags: Option<jangada::Options>,
     pub(crate) stops: bool,
     pub(crate) rests_until_us: u64,
@@ -70,42 +80,52 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) was_copied: bool,
     /// It is a clone or has had one, so peers may make it stop.
     pub(crate) was_cloned: bool,
-    /// The start count was corrupted, so peers may take the disk for an older image.
+    /// Whether the file that counts its starts was corrupted. Peers may then take its disk for an
+    /// older image.
     pub(crate) is_miscounted: bool,
     pub(crate) image: Option<Image>,
-    /// The period that a rollback erased, until a process has run.
+    /// The period whose data the disk has lost by the restore of an older image. Cleared when a
+    /// process has run on it.
     pub(crate) forgotten: Option<Span<u64>>,
-    /// Since when both copies reach the same peer.
+    /// Since when this clone and its original both reach the same peer.
     pub(crate) meets_since_us: Option<u64>,
     pub(crate) incarnation: u64,
-    /// Counts ended processes, so that stale events are dropped.
+    /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) life: u64,
     pub(crate) running: Option<Running<A>>,
+    /// The sequence number of the last proposal of the previous process.
     pub(crate) sequence: u64,
     pub(crate) step_at_us: Option<u64>,
     pub(crate) work_at_us: Option<u64>,
+    /// The start and the end of the member's last pause.
     pub(crate) paused_since_us: u64,
     pub(crate) paused_until_us: u64,
+    /// Until when the disk is, or last was, full.
     pub(crate) full_until_us: Option<u64>,
     pub(crate) stall: Option<Stall>,
     pub(crate) write: Option<PendingWrite>,
     pub(crate) clocks: Clocks,
+    /// The bit to flip when the log is next opened.
     pub(crate) aim: Option<Aim>,
+    /// The flipped bit, until the ledger has recorded it.
     pub(crate) flipped: Option<Corruption>,
-    /// Has rejected its data and never starts again.
+    /// Whether the member has rejected the data on its disk. It never starts again.
     pub(crate) refused: bool,
-    /// Set if the last start may have appended an entry before the member ran.
+    /// The log as the last start found it, if that start may have appended an entry before the
+    /// member ran.
     pub(crate) opened: Option<Opened>,
+    /// The member's role and term when all logs were last compared.
     pub(crate) stood: Option<(RoleKind, Term)>,
 }
 
 pub(crate) struct Image {
     pub(crate) taken_us: u64,
     pub(crate) disk: SimDisk,
+    /// Whether the state in the image may differ from that of the other members.
     pub(crate) has_diverged: bool,
 }
 
-/// The recovered log, and the write that makes the member the only voter.
+/// The log as a start finds it, and the write that makes the member the only voter.
 pub(crate) struct Opened {
     pub(crate) hard_state: HardState,
     pub(crate) log: LogIdRange,
@@ -130,13 +150,13 @@ pub(crate) struct Running<A: Application> {
     pub(super) machine_worker: Option<SimWorker<A::StateMachine>>,
     pub(crate) boot_id: u64,
     pub(crate) since_us: u64,
-    /// `None` if the disk was full.
+    /// The number of starts on this disk; `None` if the disk was full.
     pub(crate) boots: Option<Boots>,
     /// The count in its handshakes; 0 if it has none.
     pub(crate) boot_count: u32,
     pub(crate) directory: Directory,
     pub(crate) moves: Moves,
-    /// The checksum of the addresses that its last handshakes replaced.
+    /// Which earlier addresses the member's last handshakes have replaced.
     pub(crate) replaces: u32,
     pub(crate) sequence: u64,
     pub(crate) batch: u64,
@@ -144,12 +164,17 @@ pub(crate) struct Running<A: Application> {
     pub(crate) inbox: Vec<Event>,
     pub(crate) effects: Vec<Effect<<A::StateMachine as StateMachine>::Reply>>,
     pub(crate) jobs: VecDeque<Job>,
+    /// Whether the first job is in progress.
     pub(crate) working: bool,
+    /// Whether the member knows that its log lacks space.
     log_full: bool,
+    /// Whether it has received a part of a diverged state, and has not rejected it yet.
     pub(crate) misled: bool,
     preallocation: Option<Preallocation>,
+    /// The contents of the log at the start.
     pub(crate) hard_state: HardState,
     pub(crate) log: LogIdRange,
+    /// The entry that was appended before the member ran.
     pub(crate) decided: Option<Written>,
     pub(crate) report: Report,
 }
@@ -165,10 +190,10 @@ pub(crate) enum Job {
 }
 
 pub(crate) enum LogOutcome {
-    /// The rest follows after the other jobs.
+    /// A part of it is done. The rest follows after the other jobs.
     More,
     Done(Event),
-    /// The job stays first in the queue.
+    /// The disk is full. The job stays first in the queue.
     Full,
 }
 
@@ -220,6 +245,7 @@ impl<A: Application> SimNode<A> {
         }
     }
 
+    /// Whether clients know the host: it is no clone and was not given up.
     pub(crate) fn is_known(&self) -> bool {
         !self.is_clone() && !self.given_up
     }
@@ -232,6 +258,7 @@ impl<A: Application> SimNode<A> {
         self.moves_to.as_ref().unwrap_or(&self.address)
     }
 
+    /// The ID of the next process, which is unique.
     pub(crate) fn next_process(&self) -> u64 {
         (self.machine.0 << 32) + self.life + 1
     }
@@ -294,7 +321,7 @@ impl<A: Application> SimNode<A> {
             directory,
             moves,
             replaces,
-            // Reuses numbers whose responses may still arrive.
+            // It reuses the numbers that were in flight, whose responses may still arrive.
             sequence: self.sequence.saturating_sub(REUSED_SEQUENCES),
             batch: 0,
             seen,
@@ -416,6 +443,8 @@ impl<A: Application> SimNode<A> {
         Ok(Wal::create(handle.clone(), options, identity, self.first(members))?)
     }
 
+    /// What the log would recover if it lost all unsynced data now, with the state machine at
+    /// `machine`. Uses a copy of the disk.
     pub(crate) fn read_back(
         &self,
         machine: &LastApplied,
@@ -425,6 +454,7 @@ impl<A: Application> SimNode<A> {
         Ok((recovered.hard_state, recovered.range))
     }
 
+    /// Until when the disk delays the current sync, if it does.
     pub(crate) fn held_up_until(&self, now_us: u64) -> Option<u64> {
         let until_us = self.stall.map_or(0, |stall| stall.until_us);
         (now_us < until_us).then(|| until_us.min(now_us + HUNG_LOOK_US))
@@ -442,6 +472,7 @@ impl<A: Application> SimNode<A> {
         changed.then_some(if is_full { Event::LogFull } else { Event::LogHasSpace })
     }
 
+    /// Whether the log should retry to create a segment although no write needs one.
     pub(crate) fn retries_space(&mut self) -> bool {
         let Some(running) = self.running.as_mut().filter(|running| running.log_full) else {
             return false;
@@ -492,6 +523,7 @@ impl<A: Application> SimNode<A> {
         let Some(running) = self.running.as_mut() else { return Ok(()) };
         if let Some(preallocation) = running.preallocation.take() {
             match running.wal.prepared(preallocation.run(&running.handle)) {
+                // Without space the log continues with its existing segments.
                 Ok(()) | Err(WalError::Full) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -505,7 +537,7 @@ impl<A: Application> Running<A> {
         addresses.save(&self.handle)
     }
 
-    /// If this fails, peers will recognise the copy again.
+    /// If marking the disk fails, the peers will recognise the copy again.
     pub(crate) fn mark_copy(&self, witness: NodeId) {
         if let Some(boots) = self.boots {
             let _ = boots.mark_copy(&self.handle, witness);
@@ -534,6 +566,7 @@ impl<A: Application> Running<A> {
         }
     }
 
+    /// The state machine, wherever it is.
     pub(crate) fn machine(&self) -> &A::StateMachine {
         let job = self.machine_worker.as_ref().and_then(|worker| worker.job.as_ref());
         job.map_or_else(|| self.member.machine(), |(work, _)| work.machine()).machine()

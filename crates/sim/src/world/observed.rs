@@ -8,6 +8,7 @@ use crate::world::World;
 use crate::world::observer::{Conditions, Observation, cut_links, emit, is_observed};
 
 impl<A: Application> World<A> {
+    /// Reports the inputs that the member's consensus module has received since the last call.
     pub(super) fn observe_steps(&mut self, member: NodeId) {
         if !is_observed() {
             return;

@@ -1,6 +1,6 @@
-//! Lets a debugger watch a run.
+//! Lets a debugger watch a run: each step of a consensus module, its messages, and the faults.
 //!
-//! An observer does not change the trace hash.
+//! An observer changes nothing, so an observed run has the same trace hash as any other.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,18 +13,18 @@ use crate::world::panics::caught;
 /// An event of a run.
 #[derive(Clone, Debug)]
 pub enum Observation {
-    /// A consensus module handled an input.
+    /// A consensus module has handled an input.
     Step(Box<Step>),
-    /// The state that a restart would find on a stopped member's disk.
+    /// A member's disk has changed while its process is down. A restart would find this state.
     Stored(Box<Raft>),
-    /// An election timer was reset.
+    /// A member's election timer was reset.
     ElectionTimer {
         /// The member.
         member: NodeId,
-        /// When it fires.
+        /// When the timer fires, in simulated microseconds.
         due_us: u64,
     },
-    /// A message was sent.
+    /// A message has left a member.
     Sent {
         /// The sender.
         from: NodeId,
@@ -32,9 +32,9 @@ pub enum Observation {
         to: NodeId,
         /// The message.
         message: Payload,
-        /// When it arrives, if known. Its arrival or loss is then reported.
+        /// When it arrives, if that is known. Its arrival or its loss is then reported.
         due_us: Option<u64>,
-        /// Whether it was dropped on a broken connection.
+        /// Whether its connection is known to be broken. The message is then never in flight.
         is_blocked: bool,
     },
     /// A message is no longer in flight.
@@ -43,37 +43,37 @@ pub enum Observation {
         from: NodeId,
         /// The receiver.
         to: NodeId,
-        /// Its position on the link, from 0.
+        /// How many older messages are in flight on the link.
         position: usize,
-        /// Whether it was lost.
+        /// Whether it was lost. Otherwise the receiver has it.
         is_lost: bool,
     },
-    /// The state of hosts and links, changed or not.
+    /// The current state of hosts and links. It may be the same as before.
     Conditions(Conditions),
     /// A line of the timeline.
     Note {
-        /// The member concerned.
+        /// The member that it concerns, if any.
         member: Option<NodeId>,
         /// A sentence.
         text: String,
     },
-    /// A timeline line about a client.
+    /// A line of the timeline about a client.
     Response {
-        /// The member called.
+        /// The member that the client has called.
         member: NodeId,
         /// A sentence.
         text: String,
     },
-    /// A failed check or a panic.
+    /// A check has failed, or a module has panicked.
     Violation(String),
 }
 
 /// What a message says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Payload {
-    /// A consensus message.
+    /// A message between consensus modules.
     Raft(Message),
-    /// The name of any other message.
+    /// The name of any other message between members, such as a forwarded proposal.
     Other(String),
 }
 
@@ -104,7 +104,7 @@ impl std::fmt::Display for Payload {
 /// One step of a consensus module.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// The host, which may be a clone.
+    /// The host. It differs from the module's ID if the host is a clone.
     pub member: NodeId,
     /// The module before the step.
     pub before: Raft,
@@ -116,22 +116,22 @@ pub struct Step {
     pub after: Raft,
 }
 
-/// The faults in effect.
+/// The faults that are in effect.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Conditions {
-    /// Stopped members.
+    /// Members whose process does not run.
     pub down: Vec<NodeId>,
-    /// Paused members.
+    /// Members whose process is paused.
     pub paused: Vec<NodeId>,
-    /// Members with a slow disk.
+    /// Members whose disk is known to be slow.
     pub slow: Vec<NodeId>,
-    /// Cut links, from sender to receiver.
+    /// The links that are cut, each from a sender to a receiver.
     pub cut: Vec<(NodeId, NodeId)>,
 }
 
 /// Receives the observations of a run.
 pub trait Observer {
-    /// Takes the next observation. `at_us` never decreases.
+    /// Takes the next observation. `at_us` is the simulated time, which never decreases.
     fn observe(&mut self, at_us: u64, observation: Observation);
 }
 
@@ -139,8 +139,8 @@ thread_local! {
     static OBSERVER: RefCell<Option<Rc<RefCell<dyn Observer>>>> = const { RefCell::new(None) };
 }
 
-/// Calls `run`, and passes this thread's observations to `observer`. Timeline lines need a plan
-/// that keeps lines.
+/// Calls `run`, and passes the events of the worlds that it runs on this thread to `observer`.
+/// Lines of the timeline are included only if the plan keeps lines.
 pub fn observed<T>(observer: Rc<RefCell<dyn Observer>>, run: impl FnOnce() -> T) -> T {
     let outer = OBSERVER.replace(Some(observer));
     let result = run();
@@ -152,6 +152,7 @@ pub(crate) fn is_observed() -> bool {
     OBSERVER.with_borrow(Option::is_some)
 }
 
+/// Calls `observation` only if the run is observed.
 pub(crate) fn emit(at_us: u64, observation: impl FnOnce() -> Observation) {
     if let Some(observer) = OBSERVER.with_borrow(Clone::clone) {
         observer.borrow_mut().observe(at_us, observation());
@@ -159,7 +160,8 @@ pub(crate) fn emit(at_us: u64, observation: impl FnOnce() -> Observation) {
 }
 
 impl Observation {
-    /// Steps a copy, which decides the same because the module is deterministic.
+    /// Steps a copy of a module. Equal modules return equal outputs for equal inputs, so the copy
+    /// decides what the original decides.
     pub(crate) fn step(member: NodeId, before: Raft, input: Input) -> Observation {
         let (mut after, mut outputs) = (before.clone(), Vec::new());
         match caught(|| after.step(input.clone(), &mut outputs)) {
@@ -175,12 +177,14 @@ impl Observation {
         }
     }
 
+    /// A message whose fate is not known yet.
     pub(crate) fn sent(from: NodeId, to: NodeId, message: Message) -> Observation {
         let message = Payload::Raft(message);
         Observation::Sent { from, to, message, due_us: None, is_blocked: false }
     }
 }
 
+/// The ordered pairs of `members` for which `is_cut` holds.
 pub(crate) fn cut_links(
     members: &[NodeId],
     is_cut: impl Fn(NodeId, NodeId) -> bool,

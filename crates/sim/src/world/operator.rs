@@ -1,8 +1,9 @@
-//! The operator: requests membership changes and transfers from any running member, valid or not.
+//! The operator: requests membership changes and leadership transfers, and starts and removes
+//! servers. It asks any running member, and leaves it to members to reject invalid requests.
 //!
 //! 1. A new server has an unused ID and an empty disk.
-//! 2. A new server starts when requested, or later. It is deleted only once its cluster has told it
-//!    to stop, or long after its removal.
+//! 2. A new server starts when it is requested, or later. The operator removes a server only once
+//!    its cluster has told it to stop, or long after its removal.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,10 +21,13 @@ use crate::world::{Death, ScheduledEvent, World};
 
 const OPERATOR_TICKETS: u64 = 1 << 32;
 
+/// Limits the servers of a run, so that it ends.
 const SERVERS_MAX: usize = 12;
 
+/// One more than the usual maximum of five.
 const VOTERS_MAX: usize = 6;
 
+/// The delay until a requested server starts.
 const START_US: (u64, u64) = (1_000, 1_500_000);
 
 #[derive(Debug, Default)]
@@ -32,7 +36,7 @@ pub(crate) struct Operator {
     pub(crate) deeds: OperatorActions,
 }
 
-/// Counts operator actions and reactions to faults.
+/// Counts the results of the operator's requests, and the members' reactions to faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OperatorActions {
     /// Completed membership changes.
@@ -43,31 +47,31 @@ pub struct OperatorActions {
     pub removed: u64,
     /// Installed snapshots.
     pub snapshots: u64,
-    /// Members that recovered their lost data.
+    /// Members that have recovered everything that their disks had lost.
     pub recovered: u64,
-    /// Aborts because of a stalled disk.
+    /// Processes that aborted because their disk had stalled.
     pub aborted: u64,
-    /// Step-downs during a disk stall.
+    /// Leaders that stepped down while their disk was stalled.
     pub stalled_leaders: u64,
     /// Members that entered quarantine.
     pub quarantined: u64,
-    /// Diverged members that became correct again.
+    /// Diverged members whose state became correct again.
     pub brought_back: u64,
-    /// Diverged snapshots that were rejected.
+    /// Members that received a part of a diverged state and rejected it.
     pub found_out: u64,
-    /// Restarts with a newer version.
+    /// Processes with a newer program version than the member's previous one.
     pub upgrades: u64,
-    /// Restarts with an older version.
+    /// Processes with an older program version than the member's previous one.
     pub downgrades: u64,
-    /// Processes too old for their cluster.
+    /// Processes that were too old for their cluster.
     pub too_old: u64,
-    /// How long the rule of service applied.
+    /// For how long the rule of service applied, in microseconds.
     pub service_due_us: u64,
     /// Processes that ended as recognised clones.
     pub copies_ended: u64,
     /// Members that learned of a rollback of their disk, and began to recover.
     pub rollbacks_noticed: u64,
-    /// Runs that an unrecognisable copy ended early.
+    /// Runs that ended early because a copy that peers could not recognise broke an invariant.
     pub copies_unrecognised: u64,
 }
 
@@ -116,7 +120,7 @@ impl fmt::Display for OperatorActions {
 }
 
 impl<A: Application> World<A> {
-    /// Operator actions and reactions to faults.
+    /// The results of the operator's requests, and the members' reactions to faults.
     #[must_use]
     pub fn deeds(&self) -> OperatorActions {
         self.operator.deeds
@@ -140,6 +144,7 @@ impl<A: Application> World<A> {
         let asked = *self.choices.pick(&living);
         let running = self.nodes[&asked].running.as_ref()?;
         let configuration = running.member.raft().configuration().clone();
+        // A server that has joined and has no configuration yet cannot answer.
         (!configuration.voters.is_empty()).then_some((asked, configuration))
     }
 
@@ -158,16 +163,19 @@ impl<A: Application> World<A> {
             2 if new => {
                 learners.insert(self.new_server());
             }
+            // Promotes a learner.
             3 if !learners.is_empty() => {
                 let listed: Vec<NodeId> = learners.iter().copied().collect();
                 let promoted = *self.choices.pick(&listed);
                 learners.remove(&promoted);
                 voters.insert(promoted);
             }
+            // Replaces all voters.
             4 if self.nodes.len() + voters.len() <= SERVERS_MAX => {
                 voters = voters.iter().map(|_| self.new_server()).collect();
                 learners.clear();
             }
+            // Replaces one voter.
             5 if new => {
                 self.lets_go(&mut voters);
                 voters.insert(self.new_server());
@@ -203,6 +211,7 @@ impl<A: Application> World<A> {
         let what = format_args!("is asked for the voters [{voters}] and the learners [{learners}]");
         self.tell(Who::Member(asked), what);
         let request_id = self.request_id();
+        // One request in four accepts any current configuration.
         let tag = match self.choices.below(4) {
             0 => ConfigurationTag::ANY,
             _ => ConfigurationTag::of(&known),
@@ -230,10 +239,11 @@ impl<A: Application> World<A> {
 
     pub(crate) fn request_id(&mut self) -> RequestId {
         self.operator.asked += 1;
-        // Servers' request IDs start from one.
+        // The operator's request IDs do not collide with those of servers, which start from one.
         RequestId(OPERATOR_TICKETS + self.operator.asked)
     }
 
+    /// Its flags contain the current addresses, as if it had fetched the member list.
     fn new_server(&mut self) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
@@ -270,6 +280,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Checks that a server which finds itself removed at its start is no member.
     pub(crate) fn stays_away(&mut self, member: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.disk.kill_process();
@@ -284,6 +295,7 @@ impl<A: Application> World<A> {
         })
     }
 
+    /// Removes a stopped server, which must no longer be a member.
     pub(crate) fn goes(
         &mut self,
         member: NodeId,

@@ -1,4 +1,4 @@
-//! Catches panics without printing them.
+//! Catches panics of the code under test and records their messages without printing them.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
@@ -11,11 +11,13 @@ pub(crate) struct Panic {
 }
 
 impl Panic {
+    /// The invariant and the reason of a [`Failure`](crate::Failure).
     pub(crate) fn into_failure(self) -> (String, String) {
         let Panic { place, said } = self;
         (format!("the assertion at {place}"), format!("a part stopped at {place}: {said}"))
     }
 
+    /// Resumes the panic, so that an outer [`caught`] returns it.
     pub(crate) fn goes_on(self) -> ! {
         CAUGHT.set(Some(self));
         panic::resume_unwind(Box::new(()))
@@ -29,6 +31,7 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
+/// Panics outside `act`, and those of other threads, are printed as usual.
 pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
     HOOK.call_once(|| {
         let usual = panic::take_hook();

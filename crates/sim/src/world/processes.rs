@@ -1,4 +1,4 @@
-//! Starts and ends the members' processes.
+//! Starts and ends the processes of members, and handles what happened to their disks.
 
 use jangada::{Placement, StateMachine};
 use jangada_raft::{LogId, NodeId};
@@ -62,7 +62,7 @@ impl<A: Application> World<A> {
         match started {
             Ok(running) => self.finish_start(member, running),
             Err(upset) => {
-                // It may have made itself the only voter before crashing.
+                // The process may have crashed after it had made its member the only voter.
                 if let Some(Opened { hard_state, log, decides }) = opened {
                     if self.ledger.is_marked(member) {
                         self.invariants.corrupted(member);
@@ -113,7 +113,8 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Spares a majority, because a member may reject its log permanently.
+    /// Draws a bit flip. At most a minority may be affected, because a member may reject its log
+    /// permanently.
     fn aim_at_log(&mut self, member: NodeId) {
         self.nodes.get_mut(&member).expect("there is such a member").aim = None;
         let may = !self.ledger.is_unread(member) && self.may_strike(member);
@@ -123,6 +124,8 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// A process starts again after a crash during recovery, but not after it rejected a corrupted
+    /// log.
     fn failed_to_start(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.trace.note(format_args!("{now_us} {member} cannot start: {upset}"));
@@ -189,7 +192,7 @@ impl<A: Application> World<A> {
         self.note(format_args!("{member} ends: {death:?}"));
         self.tell_end(member, death, &running);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        // Disables the disk first, so that destructors cannot change it.
+        // Disables the disk first, so that destructors of the process cannot change it.
         let ending = match death {
             Death::Killed => {
                 node.disk.kill_process();
@@ -260,7 +263,7 @@ impl<A: Application> World<A> {
         for fault in struck {
             self.counts.count(fault);
             if fault == Fault::WriteShort {
-                // The member assumes a full disk until it checks again.
+                // The member assumes that its disk is full until it checks again.
                 let now_us = self.now_us();
                 let node = self.nodes.get_mut(&member).expect("there is such a member");
                 node.full_until_us = node.full_until_us.max(Some(now_us));
@@ -271,6 +274,7 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Records a corruption of a member's disk.
     pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
         self.note(format_args!("{member}'s disk is corrupt, {corruption}"));
         self.tell(Who::Member(member), format_args!("has a corrupt disk: {corruption}"));

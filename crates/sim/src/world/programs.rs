@@ -1,7 +1,7 @@
-//! Mixed versions, as in a rolling upgrade.
+//! Members with different program versions, as in a rolling upgrade or downgrade.
 //!
 //! 1. A message uses the newest version that both ends support.
-//! 2. A process too old for its cluster does not start. A newer one does.
+//! 2. A process that is too old for its cluster does not start. A newer one does.
 
 use jangada_net::PeerMessage;
 use jangada_net::wire::{decode_as, encode_as};
@@ -14,9 +14,9 @@ use crate::world::{ScheduledEvent, World};
 /// A program version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Program {
-    /// The newest wire format version.
+    /// The newest wire format version that it supports.
     pub wire: u16,
-    /// The encoded [`jangada::Versions`].
+    /// The encoded [`jangada::Versions`] that it supports.
     pub level: u16,
 }
 
@@ -32,6 +32,7 @@ impl<A: Application> World<A> {
         node.program = program;
     }
 
+    /// Replaces a process that was too old for the cluster.
     pub(crate) fn starts_newer(&mut self, member: NodeId) {
         self.operator.deeds.too_old += 1;
         self.tell(Who::Member(member), format_args!("is too old for the cluster"));
@@ -39,6 +40,7 @@ impl<A: Application> World<A> {
         self.queue.push(self.now_us(), ScheduledEvent::Start(member));
     }
 
+    /// Encodes and decodes a message in the newest version that both ends support.
     pub(crate) fn carried(&self, from: NodeId, to: NodeId, message: PeerMessage) -> PeerMessage {
         if self.options.programs.is_empty() {
             return message;

@@ -1,17 +1,17 @@
 //! The event queue and simulated time.
 //!
-//! 1. Events happen in order of time, then of insertion.
+//! 1. Events happen in the order of their times, and at equal times in the order of insertion.
 //! 2. Time never decreases.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-/// The future events and the current time.
+/// The future events, and the current time in microseconds.
 #[derive(Clone, Debug)]
 pub struct Queue<E> {
     now_us: u64,
     pushed: u64,
-    /// Time, number and slot. The heap moves these instead of the events.
+    /// The time, the number and the slot of each event. The heap moves these instead of the events.
     times: BinaryHeap<Reverse<(u64, u64, usize)>>,
     places: Vec<Option<E>>,
     free: Vec<usize>,
@@ -36,7 +36,7 @@ impl<E> Queue<E> {
         Queue::default()
     }
 
-    /// The current time.
+    /// The current time in microseconds.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.now_us
@@ -54,11 +54,12 @@ impl<E> Queue<E> {
         self.times.is_empty()
     }
 
+    /// The time of the next event.
     pub(crate) fn next_us(&self) -> Option<u64> {
         self.times.peek().map(|Reverse((at_us, ..))| *at_us)
     }
 
-    /// Schedules an event, no earlier than now.
+    /// Schedules an event; at the current time if `at_us` has passed.
     pub fn push(&mut self, at_us: u64, event: E) {
         self.pushed += 1;
         let place = self.free.pop().unwrap_or(self.places.len());
@@ -69,7 +70,7 @@ impl<E> Queue<E> {
         self.times.push(Reverse((at_us.max(self.now_us), self.pushed, place)));
     }
 
-    /// Returns the next event due by `end_us`. Advances the time to that event, or to `end_us`.
+    /// The next event if it is due by `end_us`. Advances the time to that event, or to `end_us`.
     pub fn pop_until(&mut self, end_us: u64) -> Option<E> {
         let next = self.times.peek().filter(|Reverse((at_us, ..))| *at_us <= end_us);
         let Some(Reverse((at_us, _, place))) = next.copied() else {

@@ -1,4 +1,4 @@
-//! Client requests and their responses.
+//! Delivers client requests to members, and their responses.
 
 use bytes::Bytes;
 use jangada::{
@@ -14,7 +14,7 @@ use crate::world::{ScheduledEvent, World};
 /// An event for clients.
 #[derive(Debug)]
 pub enum Happened<R> {
-    /// A proposal was applied by the member that received it.
+    /// The member that received a proposal has applied it.
     Replied {
         /// The proposal.
         proposal_id: ProposalId,
@@ -28,9 +28,10 @@ pub enum Happened<R> {
         /// Why.
         reason: ProposeError,
     },
-    /// This process's unanswered proposals are in doubt, up to a sequence number.
+    /// The outcome is in doubt for all unanswered proposals of this process up to this sequence
+    /// number.
     Doubtful {
-        /// The process.
+        /// The process that received the proposals.
         boot_id: u64,
         /// The highest sequence number.
         sequence_max: u64,
@@ -49,23 +50,23 @@ pub enum Happened<R> {
         /// The read.
         batch: ReadBatch,
     },
-    /// The leader has received an application's call.
+    /// The leader's process has received a call from a member's application.
     LeaderCalled {
         /// The leader's process.
         boot_id: u64,
         /// The call.
         call: LeaderCall,
     },
-    /// A call to the leader has returned.
+    /// A call to the leader's application has returned.
     LeaderResponded {
-        /// The calling process.
+        /// The process that made the call.
         boot_id: u64,
-        /// The call's ID.
+        /// The ID of the call.
         request_id: RequestId,
         /// The response.
         outcome: Result<Bytes, LeaderCallError>,
     },
-    /// A process has started.
+    /// A process of this member has started.
     Started {
         /// The member.
         member: NodeId,
@@ -77,12 +78,12 @@ pub enum Happened<R> {
         /// The process.
         boot_id: u64,
     },
-    /// The caller's timer fired.
+    /// A timer that the caller has set.
     Timer(u64),
 }
 
 impl<A: Application> World<A> {
-    /// Proposes a command; `None` if the member is down.
+    /// Proposes a command to a member; `None` if its process does not run.
     pub fn propose(&mut self, member: NodeId, command: &[u8], version: u16) -> Option<ProposalId> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let running = node.running.as_mut()?;
@@ -95,7 +96,7 @@ impl<A: Application> World<A> {
         Some(proposal_id)
     }
 
-    /// Starts a linearizable read; `None` if the member is down.
+    /// Starts a linearizable read at a member; `None` if its process does not run.
     pub fn read(&mut self, member: NodeId) -> Option<ReadBatch> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let running = node.running.as_mut()?;
@@ -105,12 +106,14 @@ impl<A: Application> World<A> {
         Some(batch)
     }
 
-    /// Delivers an event to a member, if it runs. The caller tracks its own requests.
+    /// Delivers a client's event to a member, as its runtime does. Intended for callers that manage
+    /// the pending requests of its process themselves. The event is lost if the process does not
+    /// run.
     pub fn submit(&mut self, member: NodeId, event: Event) {
         self.deliver(member, event);
     }
 
-    /// The unique ID of a member's running process.
+    /// The unique ID of a member's process; `None` if none runs.
     #[must_use]
     pub fn process(&self, member: NodeId) -> Option<u64> {
         // A configuration can list a member before its server exists.
@@ -132,13 +135,13 @@ impl<A: Application> World<A> {
         self.new_commands.get_or_insert_default();
     }
 
-    /// The next command applied anywhere, in log order.
+    /// The next command in log order that at least one member has applied.
     pub fn new_command(&mut self) -> Option<AppliedCommand> {
         self.new_commands.as_mut()?.pop_front()
     }
 }
 
-/// A unique number with padding.
+/// A payload that is unique within a run: a number and padding.
 #[must_use]
 pub fn unique_payload(number: u64, bytes: usize) -> Bytes {
     let mut payload = vec![b'.'; bytes.max(8)];

@@ -1,4 +1,5 @@
-//! Restores a backup in place of all members. Only then may clients see the revision decrease.
+//! Restores a backup in place of all members, and drops all observations of the old cluster. Only
+//! after this operation may clients see a lower revision than before.
 
 use jangada_raft::{Configuration, Index, NodeId};
 

@@ -1,11 +1,14 @@
-//! The rule of service: writes succeed while a quorum is healthy and connected.
+//! The rule of service: while a quorum of healthy, connected members exists, writes succeed.
+//! Clients report their writes here.
 //!
-//! 1. A healthy member runs, has a writable disk and intact data, and is not slow. A restart
-//!    interrupts its health.
-//! 2. Each voter of a quorum that is healthy and connected for [`TIMEOUTS_MAX`] election timeouts
-//!    must complete a write in that time.
-//! 3. An accepted membership change leaves a running quorum, if there was one. Members that just
-//!    ended count as running.
+//! 1. A member is healthy while its process runs, its disk accepts writes, its data is intact, and
+//!    its state machine is not slow. A process that ends leaves the quorum, even if it restarts at
+//!    once.
+//! 2. Each voter of a quorum that has been healthy and connected for [`TIMEOUTS_MAX`] election
+//!    timeouts must complete a write in that time.
+//! 3. A membership change that passes the server's checks leaves a quorum of running members, if
+//!    there was one. Members that ended a moment ago count as running, because the server may not
+//!    have noticed yet.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +20,24 @@ use crate::invariants::Violation;
 use crate::world::World;
 use crate::world::timeline::Who;
 
-/// In election timeouts.
+/// In election timeouts: one for the election, the rest for further elections and reconnections.
 const TIMEOUTS_MAX: u64 = 10;
 
-/// How long a server may take to notice that a member has ended.
+/// The time to notice that a member has ended: the transport's timeouts, plus the time for which a
+/// server ignores a lost connection.
 const NOTICED_US: u64 = 7_000_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Service {
-    /// Members healthy and connected since `since_us`, with their processes.
+    /// The members that have been healthy and connected since `since_us`, with their processes.
     steady: BTreeMap<NodeId, u64>,
     since_us: u64,
-    /// Each member's oldest write since its last success.
+    /// The members with unfinished writes, and the time of the first one since the last success.
     unserved: BTreeMap<NodeId, u64>,
 }
 
 impl<A: Application> World<A> {
-    /// Records a write that a healthy cluster must complete.
+    /// Records that a client sends a member a write that a healthy cluster completes.
     pub fn write_asked(&mut self, member: NodeId) {
         let now_us = self.now_us();
         self.service.unserved.entry(member).or_insert(now_us);
@@ -44,11 +48,12 @@ impl<A: Application> World<A> {
         self.service.unserved.clear();
     }
 
-    /// Records a completed write.
+    /// Records that a member has completed a client's write.
     pub fn write_succeeded(&mut self, member: NodeId) {
         self.service.unserved.remove(&member);
     }
 
+    /// The process of a healthy member (service invariant 1).
     fn healthy(&self, member: NodeId) -> Option<u64> {
         let node = &self.nodes[&member];
         let running = node.running.as_ref()?;
@@ -64,6 +69,7 @@ impl<A: Application> World<A> {
         healthy.then_some(running.boot_id)
     }
 
+    /// Fails if a member of a healthy, connected quorum completes no write.
     pub(crate) fn look_at_service(&mut self) -> Result<(), Violation> {
         if self.calm.has_begun() {
             return Ok(()); // Clients ask for nothing new.
@@ -112,7 +118,8 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// `None` checks every configuration that may be in force.
+    /// Whether the members that run, or ran a moment ago, form a quorum of this configuration.
+    /// Without one, of all that may be in force.
     pub(crate) fn run_a_quorum(&self, of: Option<&Configuration>) -> bool {
         let now_us = self.now_us();
         let runs = |member: NodeId| {
@@ -142,6 +149,7 @@ impl<A: Application> World<A> {
         })
     }
 
+    /// The quorum must hold in every configuration that may be in force.
     fn is_connected_quorum(&self, members: &BTreeMap<NodeId, u64>) -> bool {
         let reach = |one: &NodeId| {
             members

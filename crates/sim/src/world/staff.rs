@@ -1,4 +1,5 @@
-//! Operator actions on servers: restarts, new addresses and full disks.
+//! The operator's work on servers: restarts with other flags, new addresses, and full disks.
+//! `service.rs` defines what clients may expect meanwhile.
 
 use jangada::Event;
 use jangada_raft::NodeId;
@@ -10,20 +11,26 @@ use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// Longer than writes may fail.
+/// A disk stays full for longer than writes may fail.
 const FILLED_US: (u64, u64) = (5_000_000, 40_000_000);
 
+/// Long enough for the others to consider the member down.
 const STOPPED_US: (u64, u64) = (5_000_000, 60_000_000);
 
+/// The delay until an added member's server starts.
 const START_US: (u64, u64) = (1_000, 5_000_000);
 
+/// The most servers at the same time, and in a whole run.
 const SERVERS_MAX: usize = 7;
 const SERVERS_EVER: usize = 40;
 
+/// How often a restart kills the process instead of stopping it gracefully.
 const KILLS_ONE_IN: u64 = 4;
 
+/// The number of addresses through which each member rotates.
 const PLACES: u64 = 3;
 
+/// The free space that remains on a filled disk.
 const ROOM_BYTES: u64 = 1 << 16;
 
 impl<A: Application> World<A> {
@@ -50,6 +57,8 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Fills the disk of one member, of the leader, or of several members that share their storage.
+    /// The operator may restart a member to repair that.
     fn fill_disks(&mut self, member: NodeId) {
         let members = self.members();
         let filled = match self.choices.below(4) {
@@ -65,7 +74,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Stops a process, gracefully or not. It restarts later.
+    /// Stops a process gracefully, as with SIGTERM, or kills it. It restarts later.
     pub fn restart(&mut self, member: NodeId) {
         let Some(node) = self.nodes.get_mut(&member).filter(|node| node.running.is_some()) else {
             return;
@@ -79,6 +88,7 @@ impl<A: Application> World<A> {
         self.submit(member, Event::LeaveLeadership);
     }
 
+    /// Ends a process that should stop, once it no longer leads.
     pub(crate) fn stops(&mut self, member: NodeId) {
         if self.nodes[&member].stops {
             self.end(member, Death::Killed);
@@ -108,7 +118,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Restarts a server at an address that the cluster already knows.
+    /// Restarts a member's server at its new address, which the cluster already knows.
     pub fn move_server(&mut self, member: NodeId, address: String) {
         let Some(node) = self.nodes.get_mut(&member) else { return };
         node.moves_to = Some(address);
@@ -117,7 +127,7 @@ impl<A: Application> World<A> {
         self.restart(member);
     }
 
-    /// Counts an action through the API.
+    /// Counts an action of the operator through the API.
     pub fn count(&mut self, fault: Fault) {
         self.counts.count(fault);
     }
@@ -132,6 +142,8 @@ impl<A: Application> World<A> {
         options
     }
 
+    /// Members that move restart with all new addresses in their flags, while the others keep their
+    /// flags. Every third move leads back to the initial addresses.
     fn change_addresses(&mut self) {
         let members = self.members();
         let moving: Vec<NodeId> = match self.choices.below(3) {

@@ -1,4 +1,4 @@
-//! Steps members and carries out their effects, as the runtimes do.
+//! Delivers events to members, steps them, and carries out their effects, as the runtimes do.
 
 use std::hash::Hash;
 
@@ -20,6 +20,7 @@ use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 /// Events that arrive within this delay share a step.
 const STEP_US: (u64, u64) = (1, 60);
 
+/// How late a timer can fire.
 const TIMER_LATE_US: (u64, u64) = (0, 1_000);
 
 impl<A: Application> World<A> {
@@ -104,6 +105,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
+    /// Checks the commands that the state machine has applied since the last call.
     pub(super) fn look_at_applied(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let sight = take(&running.seen);
@@ -164,6 +166,7 @@ impl<A: Application> World<A> {
             Effect::ChangeAnswered { outcome, .. } => self.change_answered(member, &outcome),
             Effect::TransferAnswered { outcome, .. } => self.transfer_answered(member, &outcome),
             Effect::Stop(ended) => self.goes(member, ended)?,
+            // The world reads the members' status directly.
             Effect::SoftStateChanged(_) => {}
             Effect::LeftLeadership => self.stops(member),
             Effect::LeaderCalled(call) => {

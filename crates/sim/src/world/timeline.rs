@@ -1,4 +1,7 @@
-//! The timeline of a failed run: leader changes, faults and responses.
+//! The timeline of a failed run for human readers: changes of leadership, faults, and responses.
+//! The [`Trace`](crate::Trace) contains all events.
+//!
+//! Client responses would displace everything else, so their newest lines are kept separately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -9,13 +12,14 @@ use jangada_raft::{NodeId, RoleKind, SoftState, Term};
 use crate::faults::{FAULTS, Fault, FaultCounts};
 use crate::world::observer::{Observation, emit};
 
+/// A few minutes of a run with many faults.
 const LINES_MAX: usize = 2_000;
 
 const CLIENT_LINES_MAX: usize = 40;
 
 const SHOWN_MAX: usize = 72;
 
-/// A line's subject.
+/// The subject of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Who {
     /// The whole cluster, or the network.
@@ -29,11 +33,11 @@ pub enum Who {
 /// One line of a timeline.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Line {
-    /// Simulated time.
+    /// When, in simulated microseconds.
     pub at_us: u64,
     /// The subject.
     pub who: Who,
-    /// The event.
+    /// Describes the event.
     pub text: String,
     number: u64,
 }
@@ -47,7 +51,9 @@ pub struct Timeline {
     numbered: u64,
     standing: BTreeMap<NodeId, (RoleKind, Term)>,
     proposed: BTreeMap<(u64, u64), (u64, String)>,
+    /// The faults that already have a line, or wait in `small`.
     counted: FaultCounts,
+    /// Faults of single messages and syncs since the last line. They share one line.
     small: FaultCounts,
 }
 
@@ -73,7 +79,7 @@ pub fn shortened(text: &str) -> String {
 }
 
 impl Timeline {
-    /// Records nothing unless `is_kept` is set.
+    /// An empty timeline. It stays empty unless `is_kept` is set.
     #[must_use]
     pub fn new(is_kept: bool) -> Timeline {
         Timeline {
@@ -109,6 +115,7 @@ impl Timeline {
         self.push(at_us, who, what.to_string());
     }
 
+    /// A change of role adds a line.
     pub(crate) fn stands(&mut self, at_us: u64, member: NodeId, soft_state: &SoftState) {
         if !self.is_kept {
             return;
@@ -134,6 +141,7 @@ impl Timeline {
         }
     }
 
+    /// The next process begins as a follower.
     pub(crate) fn ended(&mut self, member: NodeId) {
         self.standing.remove(&member);
     }
@@ -169,6 +177,8 @@ impl Timeline {
         }
     }
 
+    /// Records the faults so far. Faults without a line of their own get their sentence. Those of
+    /// single messages and syncs share a line before the next one.
     pub(crate) fn counts(&mut self, at_us: u64, counts: &FaultCounts) {
         if !self.is_kept || self.counted == *counts {
             return;
@@ -216,8 +226,11 @@ impl Timeline {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
+    /// The code that injects it adds a line.
     Told,
+    /// In one line with others of its type.
     Small,
+    /// With its sentence.
     Large,
 }
 

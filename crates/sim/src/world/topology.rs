@@ -1,4 +1,4 @@
-//! Network partitions; see `docs/partitions.md`.
+//! Named types of network partitions. `docs/partitions.md` describes which of them Raft survives.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use jangada_raft::NodeId;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Topology {
-    /// These members are cut off from the rest.
+    /// These members reach each other, and so do all others. No member reaches the other side.
     Sides(Vec<NodeId>),
     /// Messages from the first member do not reach the second.
     OneWay(NodeId, NodeId),
@@ -23,11 +23,11 @@ pub enum Topology {
     },
     /// Each member reaches only its neighbours in this list.
     Chain(Vec<NodeId>),
-    /// All members reach only this one: the quorum-loss scenario of the OmniPaxos paper (Ng et al.,
-    /// EuroSys '23).
+    /// All members reach only this one. If another one leads, this is the quorum-loss scenario of
+    /// the OmniPaxos paper (Ng et al., EuroSys '23).
     Star(NodeId),
-    /// As [`Topology::Star`], while `alone` is disconnected: the same paper's constrained-election
-    /// scenario.
+    /// As [`Topology::Star`], while `alone` is disconnected. This is the constrained-election
+    /// scenario of the same paper, in which `alone` was the leader and `middle` lags.
     StarWithout {
         /// The member that all others reach.
         middle: NodeId,
@@ -37,7 +37,7 @@ pub enum Topology {
 }
 
 impl Topology {
-    /// The links that are cut.
+    /// The links between these members that are cut.
     #[must_use]
     pub fn cut(&self, members: &[NodeId]) -> Vec<(NodeId, NodeId)> {
         pairs(members).filter(|(from, to)| !self.passes(*from, *to)).collect()

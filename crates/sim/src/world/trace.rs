@@ -1,4 +1,7 @@
-//! The trace of a run, which exposes non-determinism.
+//! The trace of a run: a hash over all events and effects, and the last lines before a failure.
+//!
+//! If a repeated run has another hash, it has read a clock, a hash map's order or an uninitialised
+//! value.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -6,7 +9,7 @@ use std::hash::Hasher;
 
 use crate::world::fingerprint::Fingerprint;
 
-/// A hash over all events, and the newest lines.
+/// The running hash over all events, and the newest lines.
 #[derive(Clone, Debug)]
 pub struct Trace {
     hash: u64,
@@ -16,18 +19,19 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Keeps the newest `kept_max` lines.
+    /// An empty trace that keeps the newest `kept_max` lines as text. With 0 it is faster.
     #[must_use]
     pub fn new(kept_max: usize) -> Trace {
         Trace { hash: 0, events: 0, kept_max, kept: VecDeque::new() }
     }
 
-    /// Adds an event.
+    /// Adds an event, identified by its text.
     pub fn note(&mut self, event: fmt::Arguments<'_>) {
         self.chain(|into| into.text(event), event);
     }
 
-    /// Formats `line` only if lines are kept, because formatting would dominate the run time.
+    /// Calls `line` only if lines are kept, because formatting costs more than the rest of the
+    /// simulation.
     pub(crate) fn chain(&mut self, fill: impl FnOnce(&mut Fingerprint), line: fmt::Arguments<'_>) {
         self.events += 1;
         let mut fingerprint = Fingerprint::from(self.hash.wrapping_add(self.events));
@@ -42,13 +46,13 @@ impl Trace {
         self.kept.push_back(line.to_string());
     }
 
-    /// The hash so far.
+    /// The hash over all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// The number of events.
+    /// The number of events so far.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.events

@@ -1,4 +1,5 @@
-//! The timing of a state machine on a worker. A job runs all waiting queries, then one task.
+//! The timing of a state machine on a worker. As in the runtimes, a job runs all waiting queries
+//! and then one task. Each of the two takes drawn time, during which the member continues.
 
 use std::fmt::Debug;
 
@@ -13,18 +14,24 @@ use crate::world::panics::caught;
 use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World};
 
-/// Overlaps the range of a sync, so that either may end first.
+/// From a thread switch to the longest normal sync, so that either may end first.
 const TASK_US: (u64, u64) = (5, 2_000);
 
+/// From half an election timeout to several.
 const SLOW_US: (u64, u64) = (500_000, 6_000_000);
 
+/// Tasks for snapshots are rare, so they are slow this many times as often.
 const SNAPSHOT_TIMES: u32 = 400;
 
-/// Local queries need no read index, so they keep even a lagging member's worker busy.
+/// In runs with slow state machines, a local query of no simulated client waits after one step in
+/// this many. It needs no read index, so it also keeps the worker of a lagging member busy.
 const LOCAL_QUERY_ONE_IN: u64 = 4;
 
+/// The worker of a process.
 pub(crate) struct SimWorker<M: StateMachine<Reply: Debug>> {
+    /// Reads that are ready, and wait for the state machine.
     pub(crate) waiting: Vec<ReadBatch>,
+    /// The job in progress, and its reads that have not run yet.
     pub(crate) job: Option<(MachineWork<Witness<M>>, Vec<ReadBatch>)>,
     pub(crate) slow_until_us: u64,
 }
@@ -36,6 +43,7 @@ impl<M: StateMachine<Reply: Debug>> SimWorker<M> {
 }
 
 impl<A: Application> World<A> {
+    /// Follows each step.
     pub(super) fn lend_machine(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -53,6 +61,7 @@ impl<A: Application> World<A> {
         self.draw_time(member);
     }
 
+    /// Schedules the end of the job's queries, or of its task if they have run.
     fn draw_time(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let worker = node.running.as_mut().and_then(|running| running.machine_worker.as_mut());
@@ -92,6 +101,7 @@ impl<A: Application> World<A> {
         let worker = running.machine_worker.as_mut().expect("it has a job");
         let (work, reads) = worker.job.as_mut().expect("it has a job");
         if !reads.is_empty() {
+            // The clients look at the state machine after this event, and before the task runs.
             std::mem::take(reads).into_iter().for_each(|batch| self.read_runs(member, batch));
             self.draw_time(member);
             return Ok(());
@@ -107,7 +117,8 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Must run before the member can lend the state machine again.
+    /// Checks an effect for which the state machine must be at rest, or its state durable in the
+    /// log. Called before the member can lend the state machine again.
     pub(super) fn look_at_snapshot<R>(
         &self,
         member: NodeId,

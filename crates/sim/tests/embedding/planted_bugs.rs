@@ -1,4 +1,5 @@
-//! Plants bugs in a state machine, which the simulator must find.
+//! Plants the usual bugs in an application's state machine. The simulator must find each, and
+//! describe it in the application's own words.
 
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "these are the bugs")]
 
@@ -24,13 +25,16 @@ enum Bug {
     Random,
     FieldNotSaved,
     Panic,
+    /// Strikes too late for the checks of the state machine alone.
     LateRandom,
     MarkNotStored,
     MarkStoredApart,
 }
 
+/// A queue of tickets for each of 256 desks. A command names a desk.
 struct Desks {
     bug: Bug,
+    /// The last ticket of each desk, and when it was issued.
     tickets: BTreeMap<u8, (u64, u64)>,
     issued: u64,
 }
@@ -40,7 +44,7 @@ impl Desks {
         Desks { bug, tickets: BTreeMap::new(), issued: 0 }
     }
 
-    /// The digest is constant, so that only the simulator's comparisons can find a bug.
+    /// The digest is constant, so that only the simulator's own comparisons can find a bug.
     fn issue(&mut self, command: &Entry) -> ApplyResult<u64> {
         let desk = command.payload()[0];
         assert!(self.bug != Bug::Panic || desk < 250, "there is no such desk");
@@ -97,6 +101,7 @@ impl StateMachine for Desks {
     }
 }
 
+/// The same in a file, which holds the length of the mark, the mark and the desks.
 struct DesksOnDisk {
     desks: Desks,
     file: PathBuf,
@@ -167,6 +172,7 @@ impl DurableStateMachine for DesksOnDisk {
 }
 
 fn command(choices: &mut Choices, _: u64) -> Vec<u8> {
+    // The padding fills the logs, so that members need snapshots.
     vec![choices.below(256) as u8; 1_000]
 }
 
