@@ -1,4 +1,4 @@
-//! Entry points for `jangada-fuzz`. Not a public API.
+//! Entry points into private code for `jangada-fuzz`. They are not part of the crate's interface.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,7 +1,10 @@
 //! The key-value state machine: etcd's semantics, deterministic, in memory, with a storage engine.
 //!
 //! Commands enter through a [`WriteHandle`], in the order of the log. Readers on any thread use a
-//! [`ReadHandle`]. The crate knows neither consensus nor network nor wire formats.
+//! [`ReadHandle`]. The crate knows neither consensus nor the network. It does know two parts of
+//! etcd's wire format: a row is etcd's `mvccpb.KeyValue`, and watch events and the keys of a list
+//! are encoded here as fields of etcd's responses. So stored bytes reach clients without being
+//! decoded and encoded again. `docs/store-format.md` specifies the commands and the rows.
 //!
 //! ```text
 //!  CommittedCommand ─ command.rs: decode ─ apply.rs: execute ─┬─ ApplyResult (reply, digest)
@@ -12,9 +15,9 @@
 //! ```
 //!
 //! All keys are in memory, and their newest values up to a limit. Of a superseded version, memory
-//! keeps only twelve bytes. What memory lacks is read from the engine by revision.
+//! keeps only the revision, in four or twelve bytes. What memory lacks is read from the engine.
 //!
-//! Each folder imports only from those below it in this table:
+//! The folders are layers, the highest first:
 //!
 //! | folder | what it holds |
 //! |---|---|

@@ -9,9 +9,11 @@ use crate::data::api::KvError;
 use crate::data::auth::{AuthCommand, PasswordHash, Permission, TokenKey};
 use crate::data::interval::Interval;
 
+/// The rows that a command changes, or why it is rejected.
 type AuthRows = Result<Vec<AuthRow>, KvError>;
 
 impl Auth {
+    /// Checks a command, and returns the rows that it changes without applying them.
     pub(crate) fn notes_of(&self, command: AuthCommand) -> AuthRows {
         let settings = self.settings;
         match command {
@@ -38,7 +40,8 @@ impl Auth {
         }
     }
 
-    /// Keeps the auth revision, as etcd does. A new key invalidates earlier tokens.
+    /// Enables authentication, and keeps the auth revision, as etcd does. The new key invalidates
+    /// all earlier tokens.
     fn enable(&self, key: TokenKey) -> AuthRows {
         let settings = self.settings;
         if settings.enabled && settings.key.is_some() {
@@ -138,8 +141,8 @@ impl Auth {
         Ok(notes)
     }
 
-    /// Replaces the permission for the same range. etcd checks only the first range with that key,
-    /// and may miss it.
+    /// Grants a permission, replacing the role's permission for the same range. etcd compares only
+    /// the first range with the same key, so there a second one may keep what was to be replaced.
     fn role_grant_permission(&self, role: String, permission: Permission) -> AuthRows {
         let Permission { key, range_end, .. } = &permission;
         let holds_none = matches!(Interval::new(key, range_end), Interval::Empty);
@@ -187,6 +190,7 @@ impl Auth {
     }
 }
 
+/// The settings at the next auth revision (auth invariant 1).
 fn raised(settings: Settings) -> AuthRow {
     AuthRow::Settings(Settings { revision: settings.revision + 1, ..settings })
 }

@@ -1,4 +1,4 @@
-//! All authorisation decisions.
+//! The only place that decides which user may do what.
 //!
 //! Commands are checked when applied, so all members decide alike. The rules are etcd's, including
 //! its fixes for nested transactions (CVE-2026-33343) and for compaction and member status
@@ -37,6 +37,8 @@ pub enum Access<'a> {
     Role(&'a str),
 }
 
+/// The state that authorisation depends on. Leases belong to it, because ending one deletes its
+/// keys.
 #[derive(Clone, Copy)]
 pub(crate) struct AccessControl<'a> {
     pub(crate) auth: &'a Auth,
@@ -50,7 +52,8 @@ enum Verb {
 }
 
 impl AccessControl<'_> {
-    /// Fails with [`KvError::AuthOldRevision`] if permissions changed after the token was issued.
+    /// Checks an operation. It always succeeds while authentication is disabled, and fails with
+    /// [`KvError::AuthOldRevision`] if permissions changed after the token was issued.
     pub(crate) fn permit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         let auth = self.auth;
         if !auth.is_enabled() {
@@ -74,8 +77,8 @@ impl AccessControl<'_> {
         }
     }
 
-    /// Checks a request on arrival, and also that its user exists. Applying a command must skip
-    /// that extra check: older builds lack it, and members would diverge.
+    /// Checks a request before a member proposes or serves it. Unlike [`AccessControl::permit`], it
+    /// demands that the user exists even if the operation needs no permission.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         if let Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_) =
             access
@@ -90,7 +93,8 @@ impl AccessControl<'_> {
         self.permit(auth_info, access)
     }
 
-    /// Members' own commands name no user.
+    /// Checks a command when it is applied. Commands that members propose by themselves, such as
+    /// the expiry of leases, name no user.
     pub(crate) fn permit_command(
         &self,
         auth_info: Option<&AuthInfo>,
@@ -124,6 +128,7 @@ impl AccessControl<'_> {
         }
     }
 
+    /// Checks both branches at every depth, whichever will run.
     fn permit_txn(&self, auth_info: &AuthInfo, txn: &TxnRequest) -> Result<(), KvError> {
         for compare in &txn.compare {
             self.auth.permit_range(auth_info, Verb::Read, &compare.key, &compare.range_end)?;
@@ -165,6 +170,7 @@ impl AccessControl<'_> {
         keys.try_for_each(|keys| self.auth.permit_keys(auth_info, Verb::Read, keys))
     }
 
+    /// Checks the permission for all keys of a lease. A missing lease has no keys.
     fn permit_lease(&self, auth_info: &AuthInfo, verb: Verb, id: i64) -> Result<(), KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
@@ -219,7 +225,7 @@ impl Auth {
         }
     }
 
-    /// `None` if there is no restriction.
+    /// The ranges that a caller may read or write; `None` if there is no restriction.
     fn spans_of(&self, auth_info: &AuthInfo, verb: Verb) -> Result<Option<&Spans>, KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);

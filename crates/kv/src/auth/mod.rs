@@ -1,4 +1,4 @@
-//! etcd's Auth service as replicated state.
+//! Users, roles and permissions: etcd's Auth service as replicated state.
 //!
 //! Hashing passwords and issuing tokens happen elsewhere, since they need a clock and randomness.
 //!
@@ -65,9 +65,11 @@ pub struct Auth {
     settings: Settings,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
+    /// The merged ranges by user (invariant 2). Users without a role have no entry.
     permissions: BTreeMap<String, RangePermissions>,
 }
 
+/// The keys that a user may read and write, merged so that a check is one binary search.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct RangePermissions {
     read: Spans,
@@ -87,6 +89,7 @@ impl Auth {
         self.settings.revision
     }
 
+    /// The auth revision, or 0 while authentication is disabled.
     pub(crate) fn version(&self) -> u64 {
         if self.settings.enabled { self.settings.revision } else { 0 }
     }
@@ -98,7 +101,7 @@ impl Auth {
         user.is_some_and(|user| user.generation <= auth_info.revision)
     }
 
-    /// The key that signs tokens, if any.
+    /// The key that signs tokens; `None` until authentication is first enabled.
     #[must_use]
     pub fn token_key(&self) -> Option<&TokenKey> {
         self.settings.key.as_ref()
@@ -116,6 +119,7 @@ impl Auth {
         &self.roles
     }
 
+    /// Applies a changed row, and recomputes the ranges of the users that it affects (invariant 2).
     pub(crate) fn take(&mut self, auth_row: &AuthRow) {
         match auth_row {
             AuthRow::Settings(settings) => {
@@ -141,12 +145,14 @@ impl Auth {
         }
     }
 
+    /// Recomputes the ranges of all users who have this role.
     fn grant_all_with(&mut self, role: &str) {
         let with = self.users.iter().filter(|(_, user)| user.roles.contains(role));
         let names: Vec<String> = with.map(|(name, _)| name.clone()).collect();
         names.iter().for_each(|name| self.grant(name));
     }
 
+    /// Recomputes a user's ranges from the user's roles.
     fn grant(&mut self, name: &str) {
         let Some(user) = self.users.get(name).filter(|user| !user.roles.is_empty()) else {
             self.permissions.remove(name);

@@ -1,4 +1,4 @@
-//! Validates imported users and roles.
+//! Validates users and roles that come from another store, such as a snapshot of etcd.
 
 use std::collections::BTreeMap;
 

@@ -11,9 +11,10 @@ use super::{Auth, Role, User};
 use crate::data::auth::{PasswordHash, Permission, TokenKey};
 use crate::data::command::{COMMAND_VERSION, DecodeError, Reader, field, unsigned};
 
-/// As in etcd.
+/// The auth revision before any change, as in etcd.
 const FIRST_REVISION: u64 = 1;
 
+/// Whether authentication is enabled, the auth revision, and the key that signs tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Settings {
     pub(crate) enabled: bool,
@@ -27,6 +28,7 @@ impl Default for Settings {
     }
 }
 
+/// A change of one row, as the engine, snapshots and the running hash take it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum AuthRow {
     Settings(Settings),
@@ -36,10 +38,12 @@ pub(crate) enum AuthRow {
     RoleGone(String),
 }
 
+// The first byte of a row's key. A user's or role's name follows it.
 const SETTINGS: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
+/// The flag in a user's row that says that the user has no password.
 const NO_PASSWORD: u8 = 1;
 
 impl AuthRow {
@@ -55,7 +59,7 @@ impl AuthRow {
         key.freeze()
     }
 
-    /// `None` if the row is deleted.
+    /// The row's bytes; `None` if the row is deleted.
     pub(crate) fn row(&self) -> Option<Bytes> {
         let mut row = BytesMut::new();
         match self {
@@ -80,6 +84,7 @@ impl AuthRow {
         Some(row.freeze())
     }
 
+    /// What this change adds to the running hash.
     pub(crate) fn digest(&self) -> u64 {
         let row = self.row();
         let row = row.as_ref().map_or(u64::MAX, |row| u64::from(crc32c::crc32c(row)));
@@ -131,7 +136,7 @@ impl Auth {
         std::iter::once(AuthRow::Settings(self.settings)).chain(roles).chain(users)
     }
 
-    /// The rows may come in any order.
+    /// Builds the state from its rows, which may come in any order.
     pub(crate) fn of_rows<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Auth, DecodeError> {

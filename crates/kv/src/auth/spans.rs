@@ -1,5 +1,8 @@
 //! A normalised union of key ranges.
 //!
+//! A request may cover keys that different permissions grant, so a user's ranges are merged before
+//! they are checked.
+//!
 //! Invariants:
 //! 1. Spans ascend, are not empty, and do not touch.
 
@@ -13,7 +16,7 @@ use crate::data::interval::Interval;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Spans(Vec<Span>);
 
-/// `end` is exclusive; `None` means no end.
+/// A range of keys. `end` is exclusive, and `None` means no end.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
@@ -36,7 +39,8 @@ impl Spans {
         Spans(merged)
     }
 
-    /// An empty range counts as its first key, as in etcd.
+    /// Whether the spans contain every key of a range. An empty range counts as its first key, as
+    /// in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         let behind = self.0.partition_point(|span| span.start[..] <= *key);
         let Some(Span { end, .. }) = behind.checked_sub(1).and_then(|at| self.0.get(at)) else {
@@ -51,7 +55,8 @@ impl Spans {
         last <= &end[..]
     }
 
-    /// Checks only the first key in each span, since there may be a million.
+    /// Whether the spans contain all these keys. There may be a million, so it looks only at the
+    /// first one in each span.
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
@@ -70,6 +75,7 @@ impl Spans {
 }
 
 impl Span {
+    /// The span of a permission; `None` if it contains no key.
     fn of(key: &Bytes, range_end: &Bytes) -> Option<Span> {
         // Old etcd versions accepted permissions without a key, which permit nothing.
         if key.is_empty() {
@@ -83,6 +89,7 @@ impl Span {
         Some(Span { start: key.clone(), end })
     }
 
+    /// Whether no key lies between this span and a later one that begins at `start`.
     fn reaches(&self, start: &Bytes) -> bool {
         self.end.as_ref().is_none_or(|end| start <= end)
     }
@@ -97,6 +104,7 @@ impl Span {
     }
 }
 
+/// The next key in byte order.
 fn behind(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);

@@ -1,17 +1,17 @@
-//! The store's requests and responses, as in etcd's `rpc.proto`.
+//! The store's requests and responses. Their fields have the meanings of etcd's `rpc.proto`.
 
 use bytes::Bytes;
 
-/// A key-value pair.
+/// One version of a key: its value, its revisions and its lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyValue {
     /// The key; never empty.
     pub key: Bytes,
-    /// The revision of the key's last creation.
+    /// The revision that created the key, since it was last deleted.
     pub create_revision: i64,
     /// The revision of the last change.
     pub mod_revision: i64,
-    /// Counts changes since creation, from 1.
+    /// The number of puts since the key was created, starting at 1.
     pub version: i64,
     /// The value.
     pub value: Bytes,
@@ -66,24 +66,24 @@ pub struct RangeRequest {
     pub keys_only: bool,
     /// Return only the count.
     pub count_only: bool,
-    /// Inclusive; 0 for no bound.
+    /// Omits keys last changed before this revision; 0 for no bound.
     pub min_mod_revision: i64,
-    /// Inclusive; 0 for no bound.
+    /// Omits keys last changed after this revision; 0 for no bound.
     pub max_mod_revision: i64,
-    /// Inclusive; 0 for no bound.
+    /// Omits keys created before this revision; 0 for no bound.
     pub min_create_revision: i64,
-    /// Inclusive; 0 for no bound.
+    /// Omits keys created after this revision; 0 for no bound.
     pub max_create_revision: i64,
 }
 
-/// A read's result.
+/// The response to a [`RangeRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeResponse {
     /// The keys, at most `limit`.
     pub kvs: Vec<KeyValue>,
     /// Whether the limit omitted keys.
     pub more: bool,
-    /// The keys in range, ignoring limit and filters.
+    /// The number of keys in the range, before the limit and the revision filters are applied.
     pub count: i64,
 }
 
@@ -98,13 +98,13 @@ pub struct PutRequest {
     pub lease: i64,
     /// Return the previous pair.
     pub prev_kv: bool,
-    /// Keep the value.
+    /// Keep the key's present value. The key must exist, and `value` must be empty.
     pub ignore_value: bool,
-    /// Keep the lease.
+    /// Keep the key's present lease. The key must exist, and `lease` must be 0.
     pub ignore_lease: bool,
 }
 
-/// A write's result.
+/// The response to a [`PutRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PutResponse {
     /// The previous pair, if requested.
@@ -122,7 +122,7 @@ pub struct DeleteRangeRequest {
     pub prev_kv: bool,
 }
 
-/// A deletion's result.
+/// The response to a [`DeleteRangeRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DeleteRangeResponse {
     /// The number of keys deleted.
@@ -145,7 +145,7 @@ pub enum CompareResult {
     NotEqual,
 }
 
-/// The compared field and its operand.
+/// Which field of a key is compared, and with which operand.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CompareTarget {
     /// The version.
@@ -189,11 +189,11 @@ pub enum RequestOp {
 /// Runs `success` if all comparisons hold, else `failure`, in one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TxnRequest {
-    /// The conditions.
+    /// The conditions. An empty list counts as true.
     pub compare: Vec<Compare>,
-    /// Runs if they hold.
+    /// The operations that run if all conditions hold.
     pub success: Vec<RequestOp>,
-    /// Runs otherwise.
+    /// The operations that run otherwise.
     pub failure: Vec<RequestOp>,
 }
 
@@ -210,16 +210,16 @@ pub enum ResponseOp {
     Txn(TxnResponse),
 }
 
-/// A transaction's result.
+/// The response to a [`TxnRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TxnResponse {
     /// Whether the compares held.
     pub succeeded: bool,
-    /// One per executed operation.
+    /// One response for each operation of the branch that ran.
     pub responses: Vec<ResponseOp>,
 }
 
-/// Why a request was rejected. All members agree on it.
+/// Why a request was rejected. For a command in the log, every member returns the same error.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum KvError {
     /// A required key is empty.
@@ -248,9 +248,9 @@ pub enum KvError {
     LeaseExists,
     /// The TTL is too long, or not positive.
     LeaseTtlTooLarge,
-    /// There is no user `root`.
+    /// Authentication cannot be enabled, because there is no user `root`.
     RootUserNotExist,
-    /// The user `root` lacks the role `root`.
+    /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
     RootRoleNotExist,
     /// The user exists.
     UserAlreadyExists,
@@ -274,7 +274,7 @@ pub enum KvError {
     InvalidAuthManagement,
     /// Permissions changed after the token was issued.
     AuthOldRevision,
-    /// A standby rejects clients' changes.
+    /// The store is a standby, whose keys and leases clients cannot change.
     Standby,
 }
 

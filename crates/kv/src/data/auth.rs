@@ -1,4 +1,5 @@
-//! Auth commands and their encoding (`docs/store-format.md`).
+//! Auth commands, the header that names a command's caller, and their encoding
+//! (`docs/store-format.md`).
 
 use std::fmt;
 
@@ -6,14 +7,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{Command, DecodeError, Reader, field, unsigned};
 
-/// The length of a token key.
+/// The length of the key that signs tokens, in bytes.
 pub const TOKEN_KEY_BYTES: usize = 32;
 
-/// A bcrypt hash. Never printed.
+/// The bcrypt hash of a user's password. `Debug` hides it, so that it never reaches a log.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct PasswordHash(pub Bytes);
 
-/// The key that signs tokens. Never printed.
+/// The key that signs the cluster's tokens. `Debug` hides it, so that it never reaches a log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TokenKey(pub [u8; TOKEN_KEY_BYTES]);
 
@@ -45,7 +46,8 @@ pub struct Permission {
 pub struct AuthInfo {
     /// The user's name; empty if anonymous.
     pub user: String,
-    /// The auth revision at which the token was issued.
+    /// The auth revision at which the caller's token was issued. The token gives no access to keys
+    /// once permissions have changed since.
     pub revision: u64,
 }
 
@@ -136,10 +138,13 @@ pub enum AuthCommand {
     },
 }
 
-/// Names a command's caller. Present only if authentication was enabled at proposal time.
+/// A prefix of an encoded command that names its caller. A command has at most one, and only if
+/// authentication was enabled when a member proposed it.
 #[derive(Debug)]
 pub struct RequestHeader;
 
+// The first byte of each encoded command. `command.rs`, `lease.rs` and `standby.rs` have the
+// others.
 const TAG_REQUEST_HEADER: u8 = 24;
 const TAG_ENABLE: u8 = 25;
 const TAG_DISABLE: u8 = 26;
@@ -173,6 +178,7 @@ impl RequestHeader {
         unsigned(buffer, auth_info.revision);
     }
 
+    /// Reads the caller from the header, if the command has one.
     pub(crate) fn open<'a, T, F: Fn(&'a [u8]) -> T>(
         reader: &mut Reader<'a, F>,
     ) -> Result<Option<AuthInfo>, DecodeError> {
@@ -243,6 +249,7 @@ impl AuthCommand {
         }
     }
 
+    /// Reads the command that follows a tag for which [`AuthCommand::has_tag`] holds.
     pub(crate) fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
         tag: u8,
         reader: &mut Reader<'a, F>,

@@ -1,4 +1,4 @@
-//! Commands and their encoding (`docs/store-format.md`).
+//! The commands in the log, and their encoding (`docs/store-format.md`).
 //!
 //! An unknown version or tag must stop the process: skipping the command would make members
 //! diverge.
@@ -74,7 +74,7 @@ pub struct CommittedCommand<'a> {
     pub index: u64,
     /// Its entry's term.
     pub term: u64,
-    /// The cluster's Unix time.
+    /// The cluster's time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The encoding version.
     pub version: u16,
@@ -99,7 +99,8 @@ pub enum AlarmKind {
     NoSpace = 1,
     /// Members' data differ, so changes are rejected.
     Corrupt = 2,
-    /// Marks a standby, with its epoch in place of a member. Alarm commands and lists never see it.
+    /// Marks a standby, with its epoch in place of a member. The mark is stored like an alarm, but
+    /// no alarm command can name it, and no list of alarms shows it.
     Standby = 3,
 }
 
@@ -113,6 +114,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
+    /// The mark of a standby in this epoch.
     pub(crate) fn standby(epoch: u64) -> Alarm {
         Alarm { kind: AlarmKind::Standby, member: epoch }
     }
@@ -184,13 +186,14 @@ impl std::error::Error for DecodeError {}
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PutFlags(u8);
 
+// The first byte of each encoded command. `lease.rs`, `auth.rs` and `standby.rs` have the others.
 const TAG_PUT: u8 = 1;
 const TAG_DELETE_RANGE: u8 = 2;
 const TAG_TXN: u8 = 3;
 const TAG_COMPACT: u8 = 4;
 const TAG_ALARM: u8 = 5;
 const TAG_MEMBER: u8 = 6;
-/// Only inside a transaction.
+/// A range is no command of its own, and occurs only inside a transaction.
 const TAG_RANGE: u8 = 7;
 const TAG_REMOVE_MEMBER_ATTRIBUTES: u8 = 8;
 const TAG_BUMP_REVISION: u8 = 9;
@@ -202,7 +205,7 @@ impl PutFlags {
     pub const IGNORE_VALUE: PutFlags = PutFlags(2);
     /// [`PutRequest::ignore_lease`].
     pub const IGNORE_LEASE: PutFlags = PutFlags(4);
-    /// A lease follows.
+    /// Set by the encoder if a lease ID follows the flags.
     const LEASE: PutFlags = PutFlags(8);
 
     /// The flags of a request.
@@ -232,7 +235,7 @@ impl PutFlags {
     }
 }
 
-/// A borrowed put, which avoids reference counting.
+/// A put that borrows from its payload, so that the most frequent command costs no reference count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PutView<'a> {
     pub(crate) key: &'a [u8],
@@ -321,13 +324,15 @@ impl Command {
         reader.command()
     }
 
-    /// Copies, so that the store never pins a receive buffer.
+    /// Decodes a command and copies its keys and values, so that the store never keeps a whole
+    /// receive buffer in memory.
     pub(crate) fn decode_copied(payload: &[u8], version: u16) -> Result<Command, DecodeError> {
         let reader = Reader::new(payload, version, Bytes::copy_from_slice)?;
         reader.command()
     }
 }
 
+/// Reads a put in place; `None` if the payload holds another command.
 pub(crate) fn view_put(payload: &[u8], version: u16) -> Result<Option<PutView<'_>>, DecodeError> {
     if payload.first() != Some(&TAG_PUT) {
         return Ok(None);
@@ -339,6 +344,7 @@ pub(crate) fn view_put(payload: &[u8], version: u16) -> Result<Option<PutView<'_
     Ok(Some(put))
 }
 
+/// Appends a member's attributes, in the form that commands, rows and snapshots share.
 pub(crate) fn member_body(buffer: &mut BytesMut, member: &MemberAttributes) {
     unsigned(buffer, member.id);
     field(buffer, member.name.as_bytes());
@@ -459,7 +465,7 @@ fn op_body(buffer: &mut BytesMut, op: &RequestOp) {
     }
 }
 
-/// LEB128.
+/// Appends a number in LEB128: seven bits per byte, the lowest first.
 pub(crate) fn unsigned(buffer: &mut BytesMut, mut number: u64) {
     while number >= 0x80 {
         buffer.put_u8((number as u8) | 0x80);
@@ -468,17 +474,21 @@ pub(crate) fn unsigned(buffer: &mut BytesMut, mut number: u64) {
     buffer.put_u8(number as u8);
 }
 
+/// Appends a number in zigzag encoding, so that small negative numbers are short too.
 pub(crate) fn signed(buffer: &mut BytesMut, number: i64) {
     unsigned(buffer, ((number << 1) ^ (number >> 63)) as u64);
 }
 
+/// Appends bytes, preceded by their length.
 pub(crate) fn field(buffer: &mut BytesMut, bytes: &[u8]) {
     unsigned(buffer, bytes.len() as u64);
     buffer.put_slice(bytes);
 }
 
+/// Reads fields from the front of a payload.
 pub(crate) struct Reader<'a, F> {
     rest: &'a [u8],
+    /// Converts a borrowed field into the type that the command holds, by sharing or copying it.
     keep: F,
 }
 
@@ -512,6 +522,7 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
         Ok(first)
     }
 
+    /// Reads a byte of flags, and rejects any bit outside `known`.
     pub(crate) fn bits(&mut self, known: u8) -> Result<u8, DecodeError> {
         let bits = self.byte()?;
         if bits & !known == 0 { Ok(bits) } else { Err(DecodeError::Tag(bits)) }
@@ -560,7 +571,8 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
         std::str::from_utf8(slice).map(str::to_owned).map_err(|_| DecodeError::Text)
     }
 
-    /// Each item takes at least one byte, which bounds the count (invariant 1).
+    /// Reads the number of items that follow. Each takes at least one byte, so the remaining length
+    /// bounds the count and with it the allocation (invariant 1).
     pub(crate) fn count(&mut self) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.unsigned()?).map_err(|_| DecodeError::Short)?;
         if count > self.rest.len() { Err(DecodeError::Short) } else { Ok(count) }
@@ -681,6 +693,7 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
         })
     }
 
+    /// Reads a transaction at the nesting level `depth`, which starts at 1.
     fn txn(&mut self, depth: usize) -> Result<TxnRequest, DecodeError> {
         if depth > TXN_DEPTH_MAX {
             return Err(DecodeError::Depth);
@@ -724,6 +737,7 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
 }
 
 impl AlarmKind {
+    /// Like [`AlarmKind::of`], but for stored state, which may also hold a standby's mark.
     pub(crate) fn of_stored(number: u8) -> Result<AlarmKind, DecodeError> {
         if number == AlarmKind::Standby as u8 {
             Ok(AlarmKind::Standby)

@@ -4,13 +4,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{DecodeError, Reader, signed, unsigned};
 
-/// A lease's cost towards the quota, as in etcd.
+/// The bytes that a lease counts towards the quota, as in etcd.
 pub const LEASE_BYTES: u64 = 64;
 
 /// The longest TTL in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// Identifies a lease; never reused.
+/// Identifies one lease for good. The ID alone would not, because a client may grant it again while
+/// a proposal about the earlier lease is still under way.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LeaseUid {
     /// The clients' ID, which can be reused.
@@ -26,7 +27,7 @@ pub struct Lease {
     pub uid: LeaseUid,
     /// The granted TTL, in seconds.
     pub ttl: i64,
-    /// The remaining seconds, from which a new leader counts down.
+    /// The seconds that remained at the last checkpoint. A new leader counts down from here.
     pub remaining: i64,
 }
 
@@ -48,7 +49,7 @@ pub enum LeaseCommand {
     Grant {
         /// Its ID; not 0.
         id: i64,
-        /// In seconds.
+        /// The time to live, in seconds.
         ttl: i64,
     },
     /// Revokes a lease.
@@ -56,14 +57,15 @@ pub enum LeaseCommand {
         /// Its id.
         id: i64,
     },
-    /// Ends expired leases.
+    /// Ends expired leases. The lessor on the leader proposes it.
     Expire {
         /// The lessor's term; the command is ignored in any other.
         term: u64,
         /// The leases.
         leases: Vec<LeaseUid>,
     },
-    /// Stores the remaining seconds of leases.
+    /// Stores the remaining seconds of leases, so that a new leader does not start again from their
+    /// full TTL. The lessor proposes it.
     Checkpoint {
         /// The lessor's term; the command is ignored in any other.
         term: u64,

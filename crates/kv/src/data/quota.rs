@@ -3,11 +3,11 @@
 //! Applying a command checks only the replicated NOSPACE alarm. The member that receives a request
 //! checks the quota and proposes the alarm. The leader proposes to clear it.
 
-/// The leader clears the alarm once the store has stayed below this part of the quota for
-/// [`LOW_WATERMARK_MS`].
+/// The leader clears the alarm once the store has stayed below this percentage of the quota for
+/// [`LOW_WATERMARK_MS`]. The margin keeps the alarm from changing with every write.
 pub const LOW_WATERMARK_PERCENT: u64 = 90;
 
-/// How long the store must stay below [`LOW_WATERMARK_PERCENT`].
+/// How long the store must stay below [`LOW_WATERMARK_PERCENT`] of the quota, in milliseconds.
 pub const LOW_WATERMARK_MS: u64 = 60_000;
 
 /// The store's size limit.
@@ -18,13 +18,14 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Whether a command with this [cost](crate::cost) fits. Cost 0 always does.
+    /// Whether a command with this [cost](crate::cost) may be proposed while the store has `size`
+    /// bytes. A command that costs nothing is always admitted, so that a full store can be emptied.
     #[must_use]
     pub fn admits(self, size: u64, cost: u64) -> bool {
         cost == 0 || self.bytes.is_none_or(|bytes| size.saturating_add(cost) < bytes)
     }
 
-    /// Whether this size allows clearing the alarm.
+    /// Whether a store of `size` bytes is far enough below the quota to clear the alarm.
     #[must_use]
     pub fn is_below_low_watermark(self, size: u64) -> bool {
         self.bytes.is_none_or(|bytes| size < bytes / 100 * LOW_WATERMARK_PERCENT)

@@ -40,7 +40,7 @@ pub enum CommandResponse {
 pub struct Reply {
     /// The store's revision after the command.
     pub revision: i64,
-    /// A rejected command has changed nothing.
+    /// The response, or why the command was rejected. A rejected command has changed nothing.
     pub result: Result<CommandResponse, KvError>,
 }
 

@@ -8,15 +8,18 @@
 
 use bytes::BufMut;
 
-/// The key of a tombstone has one more byte.
+/// The length of a row's key: the main revision, `_` and the sub-revision, as in etcd. The key of a
+/// tombstone has one more byte.
 pub(crate) const ROW_KEY_BYTES: usize = 17;
 
+/// The length of the checksum after a row's message. A message with its checksum is called
+/// *sealed*.
 pub(crate) const ROW_CRC_BYTES: usize = 4;
 
 /// Bounds sub-revisions, so that the index can mark tombstones with this bit.
 pub(crate) const SUB_END: u32 = 1 << 31;
 
-/// Identifies a change.
+/// Identifies a change of one key: the store's revision, and the position within it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Revision {
     /// The store's revision.
@@ -32,23 +35,27 @@ impl Revision {
     }
 }
 
+/// A row's key in the engine: its revision, and whether it is a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RowKey {
     bytes: [u8; ROW_KEY_BYTES + 1],
     tombstone: bool,
 }
 
-/// A borrowed `KeyValue` message.
+/// A row's message, borrowed: `KeyValue` of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RowView<'a> {
     pub(crate) key: &'a [u8],
+    /// The key's create revision.
     pub(crate) create: i64,
+    /// The key's mod revision; 0 in the row of a deletion.
     pub(crate) main: i64,
     pub(crate) version: i64,
     pub(crate) value: &'a [u8],
     pub(crate) lease: i64,
 }
 
+/// Why bytes are not a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RowError {
     Key,
@@ -80,11 +87,12 @@ impl RowKey {
         &self.bytes[..ROW_KEY_BYTES + usize::from(self.tombstone)]
     }
 
+    /// The bytes by which row keys are sorted. They do not depend on the tombstone mark.
     pub(crate) fn order(&self) -> &[u8; ROW_KEY_BYTES + 1] {
         &self.bytes
     }
 
-    /// The flag marks a tombstone.
+    /// Returns the row's revision, and whether it is a tombstone.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Revision, bool), RowError> {
         let (number, tombstone) = match bytes.len() {
             ROW_KEY_BYTES => (bytes, false),
@@ -112,7 +120,7 @@ impl RowView<'_> {
         number_field(buffer, 6, self.lease);
     }
 
-    /// Also appends and returns the checksum.
+    /// Appends the message and its checksum, and returns the checksum.
     pub(crate) fn encode_sealed(&self, row_key: &RowKey, buffer: &mut Vec<u8>) -> u32 {
         let start = buffer.len();
         self.encode(buffer);
@@ -122,6 +130,7 @@ impl RowView<'_> {
     }
 }
 
+/// Verifies a sealed row, and returns its message.
 pub(crate) fn unseal<'a>(row_key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], RowError> {
     let length = sealed.len().checked_sub(ROW_CRC_BYTES).ok_or(RowError::Checksum)?;
     let (message, crc) = sealed.split_at(length);
@@ -148,6 +157,7 @@ pub(crate) fn decode_message(mut rest: &[u8]) -> Result<RowView<'_>, RowError> {
     if row.key.is_empty() { Err(RowError::Message) } else { Ok(row) }
 }
 
+/// Appends an encoded message and its checksum.
 pub(crate) fn seal(row_key: &[u8], message: &[u8], buffer: &mut Vec<u8>) {
     buffer.extend_from_slice(message);
     buffer.put_u32_le(row_crc(row_key, message));
@@ -158,6 +168,7 @@ pub(crate) fn checksum(sealed: &[u8]) -> u32 {
     sealed.last_chunk::<ROW_CRC_BYTES>().map_or(0, |crc| u32::from_le_bytes(*crc))
 }
 
+/// A row's checksum. It covers the key too, so that a row under the wrong key is noticed.
 pub(crate) fn row_crc(row_key: &[u8], message: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(row_key), message)
 }

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{DecodeError, Reader, field, signed, unsigned};
 
-/// A migration step, which affects only a standby.
+/// A step of a migration. It has no effect in a cluster that is not a standby.
 ///
 /// Propose it only to a known standby: other clusters may run builds that cannot decode it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,20 +18,20 @@ pub enum StandbyCommand {
     },
     /// Repeats the source's compaction at this revision.
     Compact(i64),
-    /// Begins the next epoch.
+    /// Begins the next epoch, so that commands that name an earlier one have no effect.
     Fence,
     /// Creates, changes and removes leases.
     SetLeases {
-        /// The required epoch.
+        /// The command takes effect only in this epoch.
         epoch: u64,
         /// IDs and TTLs. A TTL of 0 removes the lease, unless it has keys.
         leases: Vec<(i64, i64)>,
     },
     /// Ends the standby mode for good.
     Open {
-        /// The required epoch.
+        /// The command takes effect only in this epoch.
         epoch: u64,
-        /// The required revision.
+        /// The command takes effect only if the store is at this revision.
         revision: i64,
     },
     /// Tells how far the source is.

@@ -18,11 +18,11 @@ use super::standby::{KeyChange, StandbyCommand};
 /// The deepest nesting of transactions, which bounds recursion.
 pub const TXN_DEPTH_MAX: usize = 128;
 
-/// A whole transaction may have this many times one level's limit. etcd's rule alone lets nesting
-/// exceed any bound.
+/// All levels of a transaction together may have this many times the operations allowed at one
+/// level. etcd limits only each level, so nesting alone would allow almost any number.
 pub const TXN_OPS_FACTOR: usize = 64;
 
-/// etcd's overhead per put.
+/// What a put counts towards the quota in addition to its key and value, as in etcd.
 const PUT_COST_BYTES: u64 = 256;
 
 /// Checks a read.
@@ -56,7 +56,8 @@ pub fn check_delete(delete: &DeleteRangeRequest) -> Result<(), KvError> {
     check_key(&delete.key)
 }
 
-/// Checks a transaction.
+/// Checks a transaction: the number of operations, then each operation, then that no key is written
+/// twice. `max_ops` is the limit for one level.
 ///
 /// # Errors
 /// [`KvError::TooManyOps`], the errors of the operations, [`KvError::DuplicateKey`].
@@ -71,13 +72,14 @@ pub fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Whether both branches contain only ranges. A nested transaction counts as a write, as in etcd.
+/// Whether the transaction needs no log entry, because both branches contain only ranges. A nested
+/// transaction counts as a write, as in etcd.
 #[must_use]
 pub fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, RequestOp::Range(_)))
 }
 
-/// The command's cost towards the quota, as in etcd.
+/// The bytes that a command counts towards the quota before it is proposed, as in etcd.
 #[must_use]
 pub fn cost(command: &Command) -> u64 {
     match command {
@@ -97,6 +99,7 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
+/// Whether a transaction contains a put, at any depth.
 pub(crate) fn contains_put(txn: &TxnRequest) -> bool {
     txn_cost(txn) > 0
 }
@@ -117,6 +120,7 @@ fn replay_cost(revisions: &[Vec<KeyChange>]) -> u64 {
     revisions.iter().flatten().map(cost).sum()
 }
 
+/// The cost of the more expensive branch.
 fn txn_cost(txn: &TxnRequest) -> u64 {
     let branch_cost = |branch: &[RequestOp]| -> u64 {
         branch
@@ -135,6 +139,8 @@ fn check_key(key: &[u8]) -> Result<(), KvError> {
     if key.is_empty() { Err(KvError::EmptyKey) } else { Ok(()) }
 }
 
+/// Checks one level and those below it. As in etcd, a nested level gets what its parent leaves of
+/// `max_ops`.
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), KvError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if ops > max_ops || depth > TXN_DEPTH_MAX {
@@ -214,8 +220,10 @@ impl<'a> Written<'a> {
     }
 }
 
+/// A union of key intervals, none of which overlap.
 #[derive(Default)]
 struct Intervals<'a> {
+    /// Maps the first key of each interval to its end.
     ends: BTreeMap<&'a [u8], IntervalEnd<'a>>,
 }
 
@@ -227,6 +235,7 @@ enum IntervalEnd<'a> {
 }
 
 impl<'a> Intervals<'a> {
+    /// Adds an interval, and merges it with those that it touches. An empty `end` names one key.
     fn insert(&mut self, start: &'a [u8], end: &'a [u8]) {
         if end.is_empty() {
             if !self.contain(start) {

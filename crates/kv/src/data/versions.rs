@@ -5,8 +5,8 @@
 
 use super::command::{COMMAND_VERSION, Command};
 
-/// Each command version, and the lowest cluster version that allows it. A new command version needs
-/// a cluster version that no earlier build has.
+/// Each command version, and the lowest cluster version at which it may be proposed. A new command
+/// version needs a new line here, with a cluster version that no build without it supports.
 pub const COMMAND_VERSIONS: &[(u16, u32)] = &[(1, 1)];
 
 /// The highest cluster version that this crate knows.

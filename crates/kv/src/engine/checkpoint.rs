@@ -1,5 +1,8 @@
 //! The files that hold checkpoints of the index (`docs/store-format.md`).
 //!
+//! A checkpoint saves a start from reading every row to rebuild the index. `machine/checkpoint.rs`
+//! decides when one is written.
+//!
 //! Invariants:
 //! 1. A file and its name are durable before a commit names it.
 //! 2. A start without the file reads all rows instead. So removing it is always safe.
@@ -14,6 +17,7 @@ use redb::StorageBackend;
 use super::value_log::{BLOCK_BYTES, Folder, failed_sync};
 use super::{EngineError, io_error};
 
+/// The beginning of a checkpoint's file name. Its number follows in hexadecimal.
 pub(super) const PREFIX: &str = "index-";
 
 /// A complete file, as the metadata name it.
@@ -31,14 +35,15 @@ impl Checkpoint {
         name_of(self.number)
     }
 
-    /// Also takes the store's commit count and the size of its rows.
+    /// The entry in the metadata. It also holds the store's commit count, and the size of its rows.
     pub(super) fn encode(self, commits: u64, row_bytes: u64) -> Vec<u8> {
         let Checkpoint { number, revision, bytes, crc } = self;
         let numbers = [commits, row_bytes, number, revision as u64, bytes, crc.into()];
         numbers.map(u64::to_le_bytes).concat()
     }
 
-    /// `None` if an earlier build has committed since: it ignores checkpoints.
+    /// Returns the checkpoint and the size of the rows. `None` if the entry is malformed, or was
+    /// not written by commit number `commits`, so that it may be out of date.
     pub(super) fn decode(mut stored: &[u8], commits: u64) -> Option<(Checkpoint, u64)> {
         let [noted, row_bytes, number, revision, bytes, crc] =
             [(); 6].map(|()| stored.try_get_u64_le().ok());
@@ -48,6 +53,7 @@ impl Checkpoint {
     }
 }
 
+/// The checkpoints in a store's folder.
 pub(crate) struct CheckpointFiles {
     folder: Arc<dyn Folder>,
     state: Mutex<State>,
@@ -57,6 +63,7 @@ pub(crate) struct CheckpointFiles {
 struct State {
     files: BTreeMap<u64, File>,
     last_number: u64,
+    /// Whether the store has shown corruption or an I/O error. No checkpoint is kept from then on.
     is_suspect: bool,
 }
 
@@ -95,7 +102,7 @@ impl CheckpointFiles {
         self.lock().files.values().map(|file| file.bytes).sum()
     }
 
-    /// `None` if the file is missing, unreadable or corrupt (invariant 2).
+    /// A checkpoint's bytes; `None` if its file is missing, unreadable or corrupt (invariant 2).
     pub(crate) fn read(&self, checkpoint: Checkpoint) -> Option<Bytes> {
         let file = self.lock().files.get(&checkpoint.number).cloned();
         let file = file.filter(|file| file.bytes == checkpoint.bytes)?;
@@ -127,7 +134,8 @@ impl CheckpointFiles {
         Ok(())
     }
 
-    /// Keeps none once the store has shown corruption or an I/O error.
+    /// Removes the files that are not used, or all once the store has shown corruption or an I/O
+    /// error.
     pub(crate) fn retain(&self, is_used: impl Fn(u64) -> bool) {
         let mut state = self.lock();
         let is_intact = !state.is_suspect;
@@ -138,7 +146,8 @@ impl CheckpointFiles {
         unused.keys().for_each(|number| self.folder.remove(&name_of(*number)));
     }
 
-    /// The next start then verifies all pages and rows, and so can repair the member.
+    /// Removes all checkpoints after corruption or an I/O error. The next start then verifies all
+    /// pages and rows, and so can repair the member.
     pub(crate) fn remove_if_suspect(&self, error: &EngineError) {
         // An unreadable sector would otherwise stop the member soon after every start.
         if error.is_corruption() || matches!(error, EngineError::Io(_)) {
@@ -153,7 +162,7 @@ impl CheckpointFiles {
 }
 
 impl CheckpointFile {
-    /// Takes whole blocks of the disk from the buffer.
+    /// Writes as many whole disk blocks as the buffer has, and leaves the rest in it.
     pub(crate) fn append(&mut self, buffer: &mut impl Buf) -> Result<(), EngineError> {
         let bytes = buffer.chunk().len() / BLOCK_BYTES as usize * BLOCK_BYTES as usize;
         self.write(&buffer.chunk()[..bytes])?;

@@ -9,12 +9,14 @@ use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-/// Beyond this many waiting files, the owner closes its own.
+/// The most files that wait for the thread. Beyond this, a file's owner closes it itself.
 const FILES_MAX: usize = 256;
 
-/// Discards delay the log's syncs. A pause of this many times their duration follows each file.
+/// After each file, the thread pauses for this many times as long as closing took, because discards
+/// delay the log's syncs.
 const PAUSE_FACTOR: u32 = 3;
 
+/// The longest pause after one file.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Files that have waited this long are closed without pauses, since they still take space.
@@ -37,12 +39,14 @@ fn close((file, queued): (Arc<File>, Instant)) {
     }
 }
 
-/// Must be dropped after the file's other handles.
+/// A handle that passes a removed file to the closing thread. It must be dropped after the file's
+/// other handles.
 #[derive(Debug, Default)]
 pub(super) struct LastHandle(pub(super) Option<Arc<File>>);
 
 impl LastHandle {
-    /// A file that still has a name is closed at once, since it may be locked.
+    /// Takes the file if it has no name left. Any other file is closed at once, since it may be
+    /// locked.
     fn take_if_removed(&mut self) -> Option<Arc<File>> {
         self.0.take_if(|file| file.metadata().is_ok_and(|it| it.nlink() == 0))
     }

@@ -1,4 +1,4 @@
-//! The engine's files. The caller must ensure that only one process opens them.
+//! The engine's files on a real disk. The caller must ensure that only one process opens them.
 
 use std::fs::File;
 use std::io;
@@ -60,11 +60,13 @@ pub fn request_verification(path: &Path) -> io::Result<()> {
     File::create(folder.join(SUSPECT)).map(drop)
 }
 
-/// Without a checkpoint, a start reads all pages, which compactions scatter over the file.
+/// Asks the system to read the whole file into its cache. Without a checkpoint, a start reads all
+/// pages, and compactions have scattered them over the file.
 #[cfg(target_os = "linux")]
 fn read_ahead(path: &Path) -> io::Result<()> {
     use rustix::fs::{Advice, fadvise};
-    /// Linux shortens a request to the disk's read-ahead window, by default this.
+    /// The length of one request. Linux shortens a longer one to the disk's read-ahead window,
+    /// which has this size by default.
     const WINDOW_BYTES: u64 = 128 << 10;
     let file = File::open(path)?;
     for offset in (0..file.metadata()?.len()).step_by(WINDOW_BYTES as usize) {
@@ -73,7 +75,8 @@ fn read_ahead(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Holds the folder open, so that it never touches another store that takes its path.
+/// The value log's folder. It is held open, so that this store never touches another one that takes
+/// its path.
 struct OpenFolder(File);
 
 impl OpenFolder {
@@ -123,6 +126,7 @@ impl Folder for OpenFolder {
     }
 }
 
+/// A segment or a checkpoint. Unlike redb's own backend, it takes no lock.
 #[derive(Debug)]
 struct PlainFile(Arc<File>);
 
@@ -148,8 +152,9 @@ impl StorageBackend for PlainFile {
     }
 }
 
-/// Opens or creates the engine's file. A new file is renamed into place once complete, so that a
-/// crash cannot leave half a file.
+/// Opens the engine's file, or creates it with access for its owner only. A new file gets its name
+/// once it is complete. Otherwise a crash could leave half a file, which the next start would take
+/// for a corrupt one.
 ///
 /// # Errors
 /// The file cannot be opened or created.
@@ -199,7 +204,8 @@ pub struct ReplacementFile {
 }
 
 impl ReplacementFile {
-    /// Takes the path of the engine's file.
+    /// The replacement for the engine's file at `engine`. It has the same name, with the extension
+    /// `defrag`.
     #[must_use]
     pub fn of(engine: &Path) -> ReplacementFile {
         ReplacementFile { engine: engine.to_owned(), path: engine.with_extension("defrag") }
@@ -253,20 +259,23 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
 /// would delay every client.
 const PIECE_TIME: Duration = Duration::from_millis(4);
 
-/// Each sync also costs CPU time.
+/// The smallest piece. Each sync also costs CPU time, so even a slow disk gets this much at a time.
 const PIECE_BYTES_MIN: u64 = 256 << 10;
 
+/// The largest piece, into which an ordinary commit fits.
 const PIECE_BYTES_MAX: u64 = 4 << 20;
 
-/// A sync of less shows the disk's latency.
+/// A sync of at most this many bytes measures the disk's latency rather than its rate.
 const SMALL_SYNC_BYTES: u64 = 16 << 10;
 
-/// Smaller pieces do not shorten the latency. It is an estimate, so it may only explain so much.
+/// The part of a sync's time that smaller pieces would shorten, which excludes the disk's latency.
+/// The latency is only an estimate, so a quarter of the time always counts.
 fn transfer_time(took: Duration, latency: Duration) -> Duration {
     took.saturating_sub(latency).max(took / 4)
 }
 
-/// Rises at once but falls slowly: a sync also seems slow if its thread was descheduled.
+/// The size of the next piece, after a sync of `bytes`. It rises at once but falls slowly, because
+/// a sync also seems slow if its thread was descheduled.
 fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
     let fits = bytes as f64 * PIECE_TIME.div_duration_f64(took);
     (fits as u64).max(piece_bytes - piece_bytes / 32).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
@@ -277,14 +286,22 @@ pub fn in_smallest_pieces(backend: impl StorageBackend) -> Box<dyn StorageBacken
     Box::new(InPieces::new(backend, PIECE_BYTES_MIN))
 }
 
+/// A file that syncs a large commit in pieces.
+///
+/// A sync of the Raft log waits for everything else that the disk has to write. If a commit were
+/// synced at once, every client would wait for all of it. So the file is synced whenever it has
+/// taken about [`PIECE_TIME`] worth of bytes, at the rate that earlier syncs have shown.
 #[derive(Debug)]
 struct InPieces<B> {
     backend: B,
+    /// The bytes written since the last sync.
     unsynced: AtomicU64,
+    /// The value of `unsynced` that causes a sync.
     piece_bytes: AtomicU64,
     piece_bytes_max: u64,
+    /// A moving average of the time that small syncs take, in microseconds.
     latency_us: AtomicU64,
-    /// Dropped after `backend`.
+    /// Declared last, because it must be dropped after `backend`.
     _file: LastHandle,
 }
 
@@ -360,6 +377,7 @@ pub fn rename_corrupt_file(path: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
+/// Renames a file durably.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
     sync_folder(to)
@@ -371,7 +389,8 @@ fn sync_folder(file: &Path) -> io::Result<()> {
     synced.map_err(failed_folder_sync)
 }
 
-/// Never reports a full disk, because a failed sync must not be retried.
+/// The error of a failed sync. It never reports a full disk, because the caller would then retry,
+/// and a failed sync must not be retried.
 fn failed_folder_sync(error: io::Error) -> io::Error {
     io::Error::other(format!("the sync of the directory failed: {error}"))
 }

@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::EngineError;
 use super::page_checksums::{Purpose, reading_for};
 
+/// Runs a call of the engine, and reports a panic as corruption.
 pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
         if let Some(error) = panic.downcast_ref::<EngineError>() {
@@ -26,6 +27,7 @@ pub(crate) fn verified<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Resul
     reading_for(Purpose::Commit, || guarded(act))
 }
 
+/// A part of the engine that is safe to drop even if dropping it panics on a corrupt page.
 pub(crate) struct Guarded<T> {
     part: Option<T>,
 }

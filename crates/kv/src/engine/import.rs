@@ -20,11 +20,13 @@ use crate::data::command::Alarm;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
 use crate::data::row::{Revision, RowKey, decode_message, seal};
 
+/// Rows are written to the transaction once this many bytes are collected.
 const SLICE_BYTES: usize = 1 << 20;
 
-/// Bounds the memory that a commit takes.
+/// The transaction is committed after this many bytes, which bounds the memory that it takes.
 const COMMIT_BYTES: usize = 32 << 20;
 
+/// The revision of an empty store, as in etcd.
 const FIRST_REVISION: i64 = 1;
 
 /// Why an import failed.
@@ -77,14 +79,17 @@ impl From<EngineError> for ImportError {
 pub struct Import {
     engine: RedbEngine,
     transaction: Option<Box<dyn Transaction>>,
+    /// The bytes of rows in the open transaction.
     committing_bytes: usize,
-    /// Each row's key, and where its sealed value ends.
+    /// The collected rows: each one's key, and where it ends in `sealed`.
     gathered: Vec<(RowKey, usize)>,
     sealed: Vec<u8>,
     stats: TableStats,
+    /// The revision of the last stored row, which the next one must follow.
     last: Revision,
-    /// Includes rows that only raise the revision.
+    /// The newest revision, including those of rows that exist only to raise it.
     revision: i64,
+    /// The lease of each existing key that has one (invariant 2).
     leased: BTreeMap<Bytes, i64>,
 }
 
@@ -119,7 +124,7 @@ pub struct Imported {
     pub revision: i64,
     /// The number of rows.
     pub rows: u64,
-    /// Missing leases that were created.
+    /// How many leases were created because a key named one that was missing.
     pub leases_recreated: usize,
 }
 
@@ -256,6 +261,7 @@ impl Import {
         }
     }
 
+    /// Writes the collected rows to the staged table, and commits if the transaction is full.
     fn bring_in(&mut self) -> Result<(), ImportError> {
         let mut transaction = self.open()?;
         let mut start = 0;

@@ -13,23 +13,30 @@ use std::ops::Range;
 
 use twox_hash::XxHash3_128;
 
+/// The version of redb's file format that this module understands.
 const FILE_FORMAT: u8 = 3;
 
+// The file's header. Names that end in `_AT` are byte offsets.
 const HEADER_BYTES: usize = 320;
 const FLAGS_AT: usize = 9;
 const PRIMARY_SLOT: u8 = 1;
 const TWO_PHASE_COMMIT: u8 = 4;
+/// The offsets of the three fields of a [`Geometry`].
 const GEOMETRY_AT: [usize; 3] = [12, 16, 20];
+/// The offsets of the two commit slots. A flag says which one is current.
 const SLOTS_AT: [usize; 2] = [64, 192];
 
-/// In a slot, for the user's and the system's tables: a flag and the root.
+/// The roots in a slot, for the user's and the system's tables: the offset of a flag that says
+/// whether the root exists, and that of the root.
 const SLOT_ROOTS_AT: [(usize, usize); 2] = [(1, 8), (2, 40)];
 
-/// In a table's definition. Each field follows a flag that says whether it is present.
+/// The offset of the root in a table's definition. It and the two widths each follow a flag that
+/// says whether the field is present.
 const TABLE_ROOT_AT: usize = 10;
 const KEY_WIDTH_AT: usize = 43;
 const VALUE_WIDTH_AT: usize = 48;
 
+// A page of a B-tree. Its first byte is its type.
 const LEAF: u8 = 1;
 const LEAF_HEAD_BYTES: usize = 4;
 const BRANCH_HEAD_BYTES: usize = 8;
@@ -43,6 +50,7 @@ const CHECKSUM_BYTES: usize = 16;
 const INDEX_BITS: u32 = 20;
 const ORDER_SHIFT: u32 = 59;
 
+/// The checksums that the pages not read so far must have.
 #[derive(Default)]
 pub(super) struct MerkleTree {
     has_read_header: bool,
@@ -51,6 +59,7 @@ pub(super) struct MerkleTree {
     expected: BTreeMap<u64, Expected>,
 }
 
+/// The sizes that turn a page number into an offset in the file.
 #[derive(Clone, Copy)]
 struct Geometry {
     page_bytes: u64,
@@ -58,28 +67,32 @@ struct Geometry {
     region_data_pages: u64,
 }
 
+/// What a parent says about a page.
 #[derive(Clone, Copy)]
 struct Expected {
-    /// The low bits, which save memory.
+    /// The low 32 bits of redb's checksum. The others are dropped to save memory.
     checksum: u32,
     layout: Layout,
 }
 
-/// A width is `None` if it varies. The page then lists where each key or value ends.
+/// The shape of a B-tree's pages. A width is `None` if it varies, and the page then lists where
+/// each key or value ends.
 #[derive(Clone, Copy)]
 struct Layout {
     key_width: Option<u16>,
     value_width: Option<u16>,
+    /// Whether the values are definitions of tables, which lead to further trees.
     holds_tables: bool,
 }
 
 impl MerkleTree {
-    /// False if the header has an unknown format, or redb may roll its last commit back.
+    /// Whether pages can be verified. They cannot if the header has an unknown format, or redb may
+    /// roll its last commit back.
     pub(super) fn has_roots(&self) -> bool {
         self.geometry.is_some()
     }
 
-    /// Returns whether it verified the page.
+    /// Verifies a page if this is its first read, and returns whether it did.
     pub(super) fn read(&mut self, offset: u64, page: &[u8]) -> io::Result<bool> {
         if offset == 0 && page.len() >= HEADER_BYTES && !self.has_read_header {
             self.has_read_header = true;
@@ -94,14 +107,15 @@ impl MerkleTree {
         Ok(true)
     }
 
-    /// redb may free a page and reuse its space without reading it.
+    /// Forgets the checksums of overwritten pages. redb may free a page and reuse its space without
+    /// ever reading it.
     pub(super) fn write(&mut self, bytes: Range<u64>) {
         while let Some((&offset, _)) = self.expected.range(bytes.clone()).next() {
             self.expected.remove(&offset);
         }
     }
 
-    /// redb verifies the slot.
+    /// Takes the roots' checksums from the current slot, which redb itself verifies.
     fn expect_roots(&mut self, header: &[u8]) -> Option<()> {
         let flags = header[FLAGS_AT];
         let slot = &header[SLOTS_AT[usize::from(flags & PRIMARY_SLOT)]..];
@@ -119,6 +133,7 @@ impl MerkleTree {
         roots.try_for_each(|(_, at)| self.expect(slot, at, at + PAGE_NUMBER_BYTES, layout))
     }
 
+    /// Checks a page against its checksum, and records those of its children. `None` if it fails.
     fn verify(&mut self, page: &[u8], Expected { checksum, layout }: Expected) -> Option<()> {
         let count = usize::from(u16::from_le_bytes(*page.get(COUNT_AT..)?.first_chunk()?));
         let check = |end| (XxHash3_128::oneshot(page.get(..end)?) as u32 == checksum).then_some(());
@@ -147,6 +162,7 @@ impl MerkleTree {
         Some(())
     }
 
+    /// Records the checksum of a table's root, if the table has one.
     fn expect_table(&mut self, definition: &[u8]) -> Option<()> {
         let is_present = |at: usize| definition.get(at - 1).is_some_and(|flag| *flag != 0);
         let [key_width, value_width] = [KEY_WIDTH_AT, VALUE_WIDTH_AT]
@@ -158,6 +174,7 @@ impl MerkleTree {
         Some(())
     }
 
+    /// Records the checksum that `parent` holds for one child.
     fn expect(
         &mut self,
         parent: &[u8],
@@ -173,7 +190,7 @@ impl MerkleTree {
 }
 
 impl Geometry {
-    /// The regions follow the header's page.
+    /// The offset of a page in the file. The regions follow the header's page.
     fn offset_of(self, number: u64) -> Option<u64> {
         let (order, mask) = (number >> ORDER_SHIFT, (1 << INDEX_BITS) - 1);
         let (region, index) = (number >> INDEX_BITS & mask, number << order & mask);

@@ -1,4 +1,8 @@
-//! The storage engine's interface.
+//! The storage engine's interface: snapshots to read from, and transactions to write in.
+//!
+//! `redb_engine.rs` implements it with a B-tree of rows, and `value_log.rs` holds the rows with
+//! large values. A [`Snapshot`] here is a read transaction, not the snapshot that one member sends
+//! to another.
 
 pub(crate) mod checkpoint;
 mod closer;
@@ -44,31 +48,40 @@ impl std::fmt::Debug for Storage {
     }
 }
 
-/// The metadata as of the last commit.
+/// The metadata that the engine stores next to the rows, as of one commit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Meta {
-    /// Shows whether a failed commit took effect after all.
+    /// The number of commits. It shows whether a failed commit took effect after all.
     pub(crate) commits: u64,
+    /// The last log index whose effects are stored.
     pub(crate) applied: u64,
+    /// The node's record as of that index.
     pub(crate) record: Bytes,
+    /// The store's revision as of that index.
     pub(crate) revision: i64,
+    /// The last requested compaction.
     pub(crate) compact_scheduled: Option<i64>,
+    /// The last compaction whose rows are all removed.
     pub(crate) compact_finished: Option<i64>,
+    /// The number of rows, and the sum over their checksums.
     pub(crate) stats: TableStats,
+    /// The checkpoint of the index that the next start loads.
     pub(crate) checkpoint: Option<Checkpoint>,
     /// The size of all rows. It is stored only with a checkpoint.
     pub(crate) row_bytes: u64,
     pub(crate) members: Vec<MemberAttributes>,
     pub(crate) alarms: Vec<Alarm>,
-    /// Ordered by ID. Omitted from the writer's copy.
+    /// The leases, ordered by ID. The copy that the writer keeps between commits omits them.
     pub(crate) leases: Vec<Lease>,
-    /// Omitted from the writer's copy.
+    /// The users and roles. The writer's copy omits them too.
     pub(crate) auth: Auth,
 }
 
+/// An open store on disk, shared by its writer and its readers.
 pub(crate) trait Engine: Send + Sync {
+    /// The committed state, which later commits do not change.
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError>;
-    /// At most one transaction exists at a time.
+    /// Starts a transaction. At most one exists at a time.
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError>;
     /// Reopens the file for reading after the disk has filled up.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
@@ -76,19 +89,24 @@ pub(crate) trait Engine: Send + Sync {
     /// Whether large values go to the value log. A file of format 2 has none.
     fn has_value_log(&self) -> bool;
     fn file_bytes(&self) -> u64;
-    /// The file, the value log and the checkpoints.
+    /// The bytes of the file, the value log and the checkpoints.
     fn size(&self) -> u64;
     /// What the committed rows use of the value log.
     fn usage(&self) -> Usage;
-    /// No transaction may be open, on this engine or another.
+    /// Removes the segments of the value log that no row points to. No transaction may be open, on
+    /// this engine or another, because its rows are not counted yet.
     fn remove_unused_segments(&self);
+    /// Whether any of its snapshots still exists.
     fn has_snapshots(&self) -> bool;
-    /// Stops all writes, since closing would otherwise commit.
+    /// Stops all writes to a file that is corrupt or no longer needed. Closing it would otherwise
+    /// commit.
     fn discard(&self);
 }
 
+/// Called with the key and the stored bytes of each row.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Next, EngineError> + 'a;
 
+/// Whether a visitor wants another row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
     Go,
@@ -97,19 +115,23 @@ pub(crate) enum Next {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Table {
+    /// The rows of the present state.
     Rows,
     /// A received state that is not installed yet.
     Staged,
 }
 
+/// A row that was looked up by its revision.
 pub(crate) enum FoundRow {
-    /// Verified.
+    /// The row's message, which has passed its checksum.
     Message(Vec<u8>),
+    /// The row is in the value log, and is not read yet.
     Stored(StoredRow),
 }
 
+/// A consistent view of the engine. The file keeps its pages for as long as it exists.
 pub(crate) trait Snapshot: Send {
-    /// Finds versions that are no deletions, without reading the value log.
+    /// Finds the rows of puts by their revisions, without reading the value log.
     fn find(
         &self,
         revisions: &mut dyn Iterator<Item = Revision>,
@@ -121,7 +143,7 @@ pub(crate) trait Snapshot: Send {
         after: Option<&RowKey>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
-    /// Replaces the buffer's contents with the sealed row.
+    /// Reads the sealed row that a pointer names, and replaces the buffer's contents with it.
     fn follow(
         &self,
         row_key: &[u8],
@@ -148,29 +170,31 @@ pub(crate) trait Snapshot: Send {
     }
     /// Makes the next start verify everything, if the error is corruption.
     fn report(&self, error: &EngineError);
-    /// `None` in a new engine.
+    /// The metadata; `None` in a new engine.
     fn meta(&self) -> Result<Option<Meta>, EngineError>;
-    /// Counted even before there is any metadata.
+    /// The number of commits, which is counted even before there is any metadata.
     fn commits(&self) -> Result<u64, EngineError>;
 }
 
+/// Writes that become durable together.
 pub(crate) trait Transaction: Send {
-    /// Takes sealed rows or pointers. They must ascend by revision, also across transactions.
+    /// Appends sealed rows or pointers. They must ascend by revision, also across transactions.
     fn append(
         &mut self,
         table: Table,
         rows: &mut dyn Iterator<Item = (RowKey, &[u8])>,
     ) -> Result<(), EngineError>;
-    /// A missing row means corruption, unless it is before the revision `compacted`.
+    /// Removes rows. A missing row means corruption, unless it is before the revision `compacted`:
+    /// an index from a checkpoint may still name rows that a compaction has removed.
     fn remove(
         &mut self,
         table: Table,
         rows: &[RowKey],
         compacted: Option<i64>,
     ) -> Result<Removed, EngineError>;
-    /// Also drops the rows that a staged state replaced.
+    /// Drops the staged rows, and the rows that a staged state has replaced.
     fn drop_staged(&mut self) -> Result<(), EngineError>;
-    /// Replaces the rows with the staged ones.
+    /// Replaces the rows with the staged ones, and the metadata with `meta`.
     fn install_staged(&mut self, meta: &Meta) -> Result<(), EngineError>;
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError>;
     fn remove_member(&mut self, id: u64) -> Result<(), EngineError>;
@@ -178,9 +202,10 @@ pub(crate) trait Transaction: Send {
     /// Applies the changes in order; `None` removes a lease.
     fn set_leases(&mut self, leases: &[(i64, Option<Lease>)]) -> Result<(), EngineError>;
     fn set_auth(&mut self, auth_row: &AuthRow) -> Result<(), EngineError>;
-    /// Stores the remaining metadata; only the commit count if nothing is applied yet.
+    /// Stores the metadata that has no method of its own. Before anything is applied, that is only
+    /// the number of commits.
     fn set_meta(&mut self, meta: &Meta) -> Result<(), EngineError>;
-    /// The tables must be empty.
+    /// Stores all metadata, in tables that must be empty.
     fn set_all(&mut self, meta: &Meta) -> Result<(), EngineError> {
         meta.members.iter().try_for_each(|member| self.set_member(member))?;
         meta.alarms.iter().try_for_each(|alarm| self.set_alarm(*alarm, true))?;
@@ -189,11 +214,14 @@ pub(crate) trait Transaction: Send {
         meta.auth.rows().try_for_each(|auth_row| self.set_auth(&auth_row))?;
         self.set_meta(meta)
     }
+    /// Makes the transaction durable.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }
 
+/// The totals of some removed rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removed {
+    /// What the rows counted towards the quota.
     pub(crate) bytes: u64,
     /// What the rows took in the table, where a large one has only its pointer.
     pub(crate) table_bytes: usize,
@@ -265,7 +293,8 @@ pub(crate) fn io_error(error: io::Error) -> EngineError {
     }
 }
 
-/// Must not suggest copying another member's directory, which would clone that member.
+/// The advice for corruption. It must not suggest copying another member's directory, which would
+/// clone that member.
 const REMEDY: &str =
     "a member with peers repairs this when it starts, and a single member needs a backup";
 
@@ -334,6 +363,7 @@ impl PartialEq for IoCause {
 
 impl Eq for IoCause {}
 
+/// Stands in for a failed engine that cannot even be read, until the file is open again.
 pub(crate) struct Unavailable;
 
 impl Engine for Unavailable {

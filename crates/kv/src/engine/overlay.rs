@@ -14,19 +14,24 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use redb::StorageBackend;
 
+/// Writes are kept in blocks of this size. The engine's pages are not smaller.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Opening writes only a few pages per gigabyte.
+/// The most blocks kept in memory. Opening writes only a header and the allocator's tables, which
+/// are a few pages per gigabyte.
 const BLOCKS_MAX: usize = 16 << 10;
 
+/// A file whose writes stay in memory.
 pub(crate) struct Overlay {
     file: Arc<dyn StorageBackend>,
+    /// Whether the file may still be read. Each read holds the lock, so that closing waits for it.
     open: RwLock<bool>,
     changes: Mutex<Changes>,
 }
 
 struct Changes {
     length: u64,
+    /// The written blocks by number, each of [`BLOCK_BYTES`].
     blocks: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -36,7 +41,7 @@ impl Overlay {
         Ok(Overlay { file, open: RwLock::new(true), changes: Mutex::new(changes) })
     }
 
-    /// Bytes past the end are zeros.
+    /// Reads the file without the changes. Bytes past its end are zeros.
     fn read_file(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if !*open {
@@ -58,7 +63,8 @@ pub(crate) fn is_closed(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotConnected
 }
 
-/// Yields each block's number, the offset within it, and its part of the range.
+/// Splits a range into blocks. Yields each block's number, the offset within it, and its part of
+/// the range.
 fn parts(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

@@ -18,8 +18,9 @@ const PAGE_BYTES: usize = 4096;
 /// Why this thread reads pages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Also opening and closing.
+    /// It commits, or opens or closes the file. Every page is verified.
     Commit,
+    /// It reads through a snapshot. An error must not reach redb.
     Snapshot,
     Other,
 }
@@ -28,7 +29,7 @@ thread_local! {
     static PURPOSE: Cell<Purpose> = const { Cell::new(Purpose::Other) };
 }
 
-/// `act` must not unwind.
+/// Runs `act` with this purpose for the thread's reads. `act` must not unwind.
 pub(super) fn reading_for<T>(purpose: Purpose, act: impl FnOnce() -> T) -> T {
     let outer = PURPOSE.replace(purpose);
     let result = act();
@@ -36,8 +37,8 @@ pub(super) fn reading_for<T>(purpose: Purpose, act: impl FnOnce() -> T) -> T {
     result
 }
 
-/// redb refuses all I/O after an error. So a snapshot's error unwinds past it, to the snapshot's
-/// guard.
+/// Keeps a snapshot's read error from redb, which refuses all further I/O after an error. The error
+/// unwinds past redb to the snapshot's guard. Any other error is returned.
 pub(super) fn unwind_in_snapshot(error: io::Error) -> io::Error {
     if PURPOSE.get() == Purpose::Snapshot {
         std::panic::resume_unwind(Box::new(super::io_error(error)));
@@ -45,13 +46,14 @@ pub(super) fn unwind_in_snapshot(error: io::Error) -> io::Error {
     error
 }
 
-/// Each page's checksum, as last written or first verified: 1 MiB per GiB.
+/// Each page's checksum, as last written or first verified. It takes 1 MiB per GiB of the file.
 #[derive(Default)]
 pub(crate) struct PageChecksums {
     by_page: Mutex<Vec<u32>>,
     tree: Mutex<MerkleTree>,
 }
 
+/// Stands for a page that was neither written nor verified. No checksum has this value.
 const UNKNOWN: u32 = 0;
 
 fn checksum(page: &[u8]) -> u32 {
@@ -79,7 +81,8 @@ impl PageChecksums {
         Ok(())
     }
 
-    /// May precede the write: redb never reads back a page that it failed to write.
+    /// Records the checksums of written pages. It may precede the write, because redb never reads
+    /// back a page that it failed to write.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) {
         self.tree().write(offset..offset + bytes.len() as u64);
         let mut by_page = self.covering(offset, bytes);
@@ -104,6 +107,7 @@ impl PageChecksums {
         self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks the list of checksums, and extends it to include these bytes.
     fn covering(&self, offset: u64, bytes: &[u8]) -> MutexGuard<'_, Vec<u32>> {
         let mut by_page = self.lock();
         let pages = by_page.len().max(end_page(offset, bytes));
@@ -116,6 +120,7 @@ impl PageChecksums {
     }
 }
 
+/// The number of the first page; `None` unless the bytes are whole pages.
 fn first_page(offset: u64, bytes: &[u8]) -> Option<usize> {
     let offset = offset as usize;
     let is_whole = offset.is_multiple_of(PAGE_BYTES) && bytes.len().is_multiple_of(PAGE_BYTES);

@@ -7,18 +7,22 @@ use bytes::{Buf, BufMut};
 use super::EngineError;
 use crate::data::row::{RowError, RowKey, RowView, checksum, decode_message, row_crc, unseal};
 
-/// No protobuf message starts with it.
+/// The first byte of a pointer. No protobuf message starts with it, so it tells a pointer from a
+/// row.
 const TAG: u8 = 0;
 
+/// The bytes before a pointer's message: the tag, the location, the value's length and the
+/// checksum.
 const HEAD_BYTES: usize = 25;
 
 /// A row as it lies in a table.
 pub(crate) enum Stored<'a> {
-    /// Sealed, and not verified yet.
+    /// The whole row, sealed and not verified yet.
     Row(&'a [u8]),
     Pointer(Pointer<'a>),
 }
 
+/// Where a row is in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
@@ -27,6 +31,7 @@ pub(crate) struct Location {
     pub(crate) bytes: u32,
 }
 
+/// Stands in the table for a row that is in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Pointer<'a> {
     pub(crate) location: Location,
@@ -67,7 +72,7 @@ impl<'a> Pointer<'a> {
         Pointer { location, checksum, value_bytes, row: RowView { value: &[], ..row } }
     }
 
-    /// Replaces the buffer's contents.
+    /// Replaces the buffer's contents with the pointer and its own checksum.
     pub(crate) fn encode_sealed(&self, row_key: &RowKey, buffer: &mut Vec<u8>) {
         buffer.clear();
         buffer.put_u8(TAG);

@@ -34,26 +34,31 @@ use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, me
 use crate::data::lease::{Lease, LeaseUid};
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message, unseal};
 
+/// The version of the tables and their contents.
 pub(crate) const FORMAT_VERSION: u64 = 3;
 
 /// The format without a value log. Only a requested defragmentation converts it.
 pub(crate) const INLINE_FORMAT_VERSION: u64 = 2;
 
-/// Few pages are hot, since rows are only appended. Half of it must hold a commit's pages, or redb
-/// writes them twice.
+/// The size of redb's page cache. It is small, because rows are only appended, so that few pages
+/// are hot. Half of it must hold a commit's pages, or redb writes them twice.
 const CACHE_BYTES: usize = 6 << 20;
 
+/// The rows, by row key. The name is etcd's.
 const KEY: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("key");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const MEMBERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("members");
+/// The rows of a snapshot or an import, until it is complete.
 const STAGED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("staged");
+/// The rows that a staged state has replaced, until they are dropped.
 const REPLACED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("replaced");
-/// Alarm kind and member.
+/// The raised alarms, by kind and member.
 const ALARM: TableDefinition<'_, (u8, u64), ()> = TableDefinition::new("alarm");
 
 const LEASE: TableDefinition<'_, i64, &[u8]> = TableDefinition::new("lease");
 const AUTH: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("auth");
 
+// The keys of the table `meta`.
 const META_FORMAT: &str = "format";
 const META_COMMITS: &str = "commits";
 const META_APPLIED: &str = "applied_index";
@@ -70,7 +75,7 @@ pub(crate) struct RedbEngine {
     database: Guarded<Database>,
     file: Arc<dyn StorageBackend>,
     state: Arc<FileState>,
-    /// Each snapshot holds a clone.
+    /// Counts the snapshots, each of which holds a clone.
     snapshots: Arc<()>,
     access: Access,
     has_value_log: bool,
@@ -83,6 +88,7 @@ struct Values {
     committed: Mutex<Committed>,
 }
 
+/// The state of the value log as of the last commit.
 #[derive(Default)]
 struct Committed {
     /// All segments that a new snapshot may need.
@@ -92,15 +98,18 @@ struct Committed {
     head: Option<u64>,
 }
 
+/// What each table of rows uses of the value log.
 #[derive(Clone, Default)]
 struct TableUsage {
     rows: Usage,
-    /// Not stored, since opening drops the staged rows.
+    /// This is not persisted, since opening the file drops the staged rows.
     staged: Usage,
 }
 
+/// What the engine and its backend both know about the file.
 struct FileState {
     size: AtomicU64,
+    /// Whether all writes are refused. See [`Engine::discard`].
     is_discarded: AtomicBool,
     checksums: PageChecksums,
 }
@@ -111,6 +120,7 @@ enum Access {
     Read,
 }
 
+/// The backend that redb gets. It keeps the [`FileState`] up to date, and verifies pages.
 struct Sized {
     backend: Arc<dyn StorageBackend>,
     state: Arc<FileState>,
@@ -119,6 +129,7 @@ struct Sized {
 struct RedbSnapshot {
     transaction: Guarded<ReadTransaction>,
     log: Arc<ValueLog>,
+    /// Keeps the segments open that the transaction's rows point into.
     segments: Segments,
     read_ahead: RefCell<ReadAhead>,
     _counted: Arc<()>,
@@ -127,7 +138,7 @@ struct RedbSnapshot {
 struct RedbTransaction {
     transaction: Guarded<WriteTransaction>,
     values: Arc<Values>,
-    /// `None` without a value log.
+    /// Writes large rows; `None` without a value log.
     appender: Option<Appender>,
     usage: TableUsage,
 }
@@ -140,6 +151,7 @@ pub(crate) enum Verify {
 }
 
 impl RedbEngine {
+    /// Opens the file at a start, or creates the tables in an empty one.
     pub(crate) fn open(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
@@ -159,7 +171,8 @@ impl RedbEngine {
         Ok(engine)
     }
 
-    /// For a new file, which gets `format`, or a file that this process has opened before.
+    /// Opens a file without verifying all its pages first. That is for a new file, which gets
+    /// `format`, or a file that this process has opened before.
     pub(crate) fn open_unchecked(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
@@ -176,6 +189,7 @@ impl RedbEngine {
         })
     }
 
+    /// Opens the file if it passes `check`, and if the value log has all that its rows point to.
     fn open_if(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
@@ -204,6 +218,7 @@ impl RedbEngine {
         })
     }
 
+    /// Opens the file behind an [`Overlay`], which needs no space on the disk.
     pub(crate) fn open_read_only(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
@@ -226,7 +241,9 @@ impl RedbEngine {
     }
 }
 
-/// Returns the file's format, and what its rows use of the value log.
+/// Creates the tables of a new file. In an existing one, checks the format and drops any staged
+/// rows, which cannot be resumed. Returns the file's format, and what its rows use of the value
+/// log.
 fn prepare(database: &Database, format_if_new: u64) -> Result<(u64, Usage), EngineError> {
     let transaction = begin_write(database)?;
     {
@@ -264,6 +281,7 @@ fn stored_usage(
     usage.ok_or_else(|| EngineError::Meta("the list of segments is corrupt".to_owned()))
 }
 
+/// Starts a durable transaction. With quick repair, redb need not rebuild anything after a crash.
 fn begin_write(database: &Database) -> Result<WriteTransaction, EngineError> {
     let mut transaction = database.begin_write().map_err(transaction_error)?;
     transaction
@@ -280,7 +298,8 @@ impl Values {
         Arc::new(Values { log, committed })
     }
 
-    /// Call it before a commit that adds segments, and after removing any.
+    /// Gives new snapshots the present list of segments. Call it before a commit that adds
+    /// segments, and after removing any.
     fn publish_segments(&self) {
         self.lock().segments = self.log.segments();
     }
@@ -725,6 +744,7 @@ impl Transaction for RedbTransaction {
 
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
         let RedbTransaction { transaction, values, mut appender, usage } = *self;
+        // The value log is durable before a commit points into it (value log invariant 1).
         if let Some(appender) = &mut appender {
             appender.sync()?;
         }
@@ -743,7 +763,8 @@ impl Transaction for RedbTransaction {
     }
 }
 
-/// Appends a row to the value log if its value is large. Returns a pointer as it is.
+/// Appends a row to the value log if its value is large, and returns the pointer to it. A pointer
+/// is returned as it is. `None` means that the row stays in the table.
 #[inline]
 fn separate<'a>(
     appender: &mut Appender,
@@ -772,7 +793,7 @@ fn insert(
     Ok(())
 }
 
-/// An installed state may lack a value that the replaced one had.
+/// Stores a value, or removes it: an installed state may lack a value that the replaced one had.
 fn insert_or_remove(
     table: &mut redb::Table<'_, &'static str, &'static [u8]>,
     name: &str,
@@ -792,7 +813,7 @@ fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static 
     }
 }
 
-/// Returns whether there was anything to drop.
+/// Drops the staged and the replaced rows. Returns whether there were any.
 fn drop_staged(transaction: &WriteTransaction) -> Result<bool, EngineError> {
     let staged = transaction.delete_table(STAGED).map_err(table_error)?;
     let replaced = transaction.delete_table(REPLACED).map_err(table_error)?;
@@ -820,12 +841,14 @@ fn seal(mut row: Vec<u8>) -> Vec<u8> {
     row
 }
 
+/// A row of metadata without its checksum, if the checksum matches.
 fn unsealed(sealed: &[u8]) -> Option<&[u8]> {
     let (row, crc) = sealed.split_at_checked(sealed.len().checked_sub(4)?)?;
     (crc32c::crc32c(row).to_le_bytes() == *crc).then_some(row)
 }
 
-/// Granting index, TTL and remaining seconds.
+/// The bytes of a lease before its checksum: the index of its grant, its TTL and its remaining
+/// seconds.
 const LEASE_BODY_BYTES: usize = 24;
 
 fn sealed_lease(lease: &Lease) -> [u8; LEASE_BODY_BYTES + ROW_CRC_BYTES] {

@@ -10,6 +10,7 @@ use crate::data::row::checksum;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TableStats {
     pub(crate) rows: u64,
+    /// The sum of the rows' checksums, each [`spread`] over 64 bits.
     pub(crate) sum: u64,
 }
 
@@ -23,6 +24,7 @@ impl TableStats {
         self.sum = self.sum.wrapping_add(spread(checksum));
     }
 
+    /// Fails unless these totals, which were counted, equal those `noted` in the metadata.
     pub(crate) fn check(self, noted: TableStats) -> Result<(), EngineError> {
         if self == noted {
             return Ok(());
@@ -48,6 +50,8 @@ fn spread(checksum: u32) -> u64 {
     number ^ (number >> 32)
 }
 
+/// Two odd factors with well-mixed bits: the fractions of the golden ratio and of the square root
+/// of three.
 const SPREAD: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xbb67_ae85_84ca_a73b];
 
 #[cfg(test)]

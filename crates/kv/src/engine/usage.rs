@@ -1,4 +1,7 @@
 //! How much of each segment of the value log a table points to.
+//!
+//! The counts are stored with each commit. They tell without a scan which segments can be removed,
+//! and which are worth rewriting.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +10,12 @@ use bytes::{Buf, BufMut};
 use super::EngineError;
 use super::pointer::Location;
 
+/// The encoded length of one segment's number and usage.
 const SEGMENT_BYTES: usize = 4 * size_of::<u64>();
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct SegmentUsage {
+    /// The bytes of the segment's rows that the table still points to.
     pub(crate) row_bytes: u64,
     /// What the pointers take in the table.
     pub(crate) pointer_bytes: u64,
@@ -18,7 +23,7 @@ pub(crate) struct SegmentUsage {
     pub(crate) end: u64,
 }
 
-/// By segment. Those without a pointer are absent.
+/// The usage by segment number. Segments without a pointer are absent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Usage(pub(crate) BTreeMap<u64, SegmentUsage>);
 

@@ -1,5 +1,8 @@
 //! Holds rows with large values in append-only segments (`docs/adr/018-value-log.md`).
 //!
+//! In the B-tree, a large row would take up to twice its size, because page sizes are powers of
+//! two, and every start and defragmentation would read it. So the tree holds only a pointer.
+//!
 //! Invariants:
 //! 1. A row and its segment's name are durable before a commit points to them.
 //! 2. No block is written again once a commit points into it.
@@ -24,20 +27,25 @@ use crate::index::key_index::Content;
 /// The empty file that asks the next start to read all rows.
 pub(super) const SUSPECT: &str = "verify";
 
-/// A power failure may destroy the whole block that is being written.
+/// Each commit is padded to a multiple of this size, because a power failure may destroy the whole
+/// block that is being written (invariant 2).
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
+/// Appended rows are buffered up to this size, so that they share a system call.
 const WRITE_BYTES: usize = 128 << 10;
 
-/// Larger reads save few system calls, and leave the CPU's cache.
+/// The longest read of a scan. Longer ones would save few system calls, and not fit the CPU's
+/// cache.
 const READ_AHEAD_BYTES_MAX: usize = 128 << 10;
 
 /// A scan counts as sequential across this much garbage, which costs less to copy than to skip.
 const GAP_BYTES_MAX: u64 = 8 << 10;
 
-/// Segments grow with the log, so that few files are open.
+/// A segment ends at the log's size divided by this number. So segments grow with the log, and few
+/// files are open.
 const SEGMENT_PART: u64 = 32;
 
+/// No segment takes further rows beyond this size, which keeps offsets well within 32 bits.
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 
 /// The files of the value log, and the index's checkpoints. Writing past a file's end extends it.
@@ -87,6 +95,7 @@ impl ValueLogOptions {
         ValueLogOptions { value_bytes_min: 512, segment_bytes_min: 8 << 20 };
 }
 
+/// An open file of the value log, and its length.
 pub(crate) struct Segment {
     file: Box<dyn StorageBackend>,
     bytes: AtomicU64,
@@ -106,8 +115,9 @@ pub(crate) struct ReadAhead {
     segment: u64,
     /// The bytes of the last read. If it was for a single row, `filled` is 0.
     span: Range<u64>,
-    /// Never shrinks, so that it is zeroed only once.
+    /// The buffer. It never shrinks, so that it is zeroed only once.
     window: Vec<u8>,
+    /// How many bytes of `window` are valid.
     filled: usize,
 }
 
@@ -194,14 +204,14 @@ impl StoredRow {
         self.log.folder.read_ahead(&name_of(segment), offset.into(), bytes.into());
     }
 
-    /// Whether [`ReadAhead`] joins the reads of both.
+    /// Whether this row lies so closely after `earlier` that [`ReadAhead`] joins their reads.
     pub(crate) fn follows(&self, earlier: &StoredRow) -> bool {
         let end = earlier.end();
         self.location.segment == earlier.location.segment
             && (end..=end + GAP_BYTES_MAX).contains(&self.location.offset.into())
     }
 
-    /// Fills `sealed`, which has the row's length.
+    /// Reads and verifies the row. `sealed` must have the row's length.
     pub(crate) fn read(&self, ahead: &mut ReadAhead, sealed: &mut [u8]) -> Result<(), EngineError> {
         let StoredRow { log, segment, row_key, location, crc, .. } = self;
         log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)
@@ -249,17 +259,21 @@ impl StoredRow {
 /// The open segments by number.
 pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
 
-/// Shared by all engines of a store: the current one, its copy, and those that were replaced.
+/// The segments of a store. All its engines share them: the current one, its copy, and those that
+/// were replaced.
 pub(crate) struct ValueLog {
     folder: Arc<dyn Folder>,
-    /// They share the folder.
+    /// The index's checkpoints, which are in the same folder.
     pub(crate) checkpoints: CheckpointFiles,
     pub(crate) options: ValueLogOptions,
     segments: Mutex<Segments>,
-    /// Removed, but still open. Freeing a file takes long, so no reader should close it.
+    /// Segments that are removed, but still open. Freeing a file takes long, so the writer closes
+    /// them and no reader does.
     retired: Mutex<Vec<Arc<Segment>>>,
+    /// The number of the newest segment.
     last_number: AtomicU64,
     bytes: AtomicU64,
+    /// Whether a read has failed, now or before the start, so that [`SUSPECT`] should exist.
     is_suspect: AtomicBool,
 }
 
@@ -320,7 +334,8 @@ impl ValueLog {
         }
     }
 
-    /// Fills `sealed`, which has the row's length.
+    /// Reads a row, and verifies it against its own checksum and the pointer's. `sealed` must have
+    /// the row's length.
     pub(crate) fn read(
         &self,
         segment: Option<&Arc<Segment>>,
@@ -347,7 +362,7 @@ impl ValueLog {
         read
     }
 
-    /// Invariant 3.
+    /// Removes the segments that are not used. Readers keep them open (invariant 3).
     pub(crate) fn retain(&self, is_used: impl Fn(u64) -> bool) {
         for (&number, segment) in self.segments().iter().filter(|(number, _)| !is_used(**number)) {
             Arc::make_mut(&mut self.lock()).remove(&number);
@@ -357,6 +372,7 @@ impl ValueLog {
         }
     }
 
+    /// Closes the removed segments that no reader holds any more.
     pub(crate) fn close_retired(&self) {
         self.retired().retain(|segment| Arc::strong_count(segment) > 1);
     }
@@ -377,6 +393,7 @@ impl ValueLog {
         Ok((number, segment))
     }
 
+    /// The length at which the next segment begins.
     fn segment_bytes(&self) -> u64 {
         (self.bytes() / SEGMENT_PART).max(self.options.segment_bytes_min).min(SEGMENT_BYTES_MAX)
     }
@@ -386,7 +403,8 @@ impl ValueLog {
     }
 }
 
-/// Never retried, even if the disk was only full.
+/// The error of a failed sync. It never reports a full disk, because the caller would then retry,
+/// and a failed sync leaves the disk's state unknown.
 pub(super) fn failed_sync(error: io::Error) -> EngineError {
     io_error(io::Error::other(format!("the sync failed: {error}")))
 }
@@ -401,10 +419,12 @@ fn incomplete(number: u64) -> EngineError {
 /// Appends the rows of one transaction.
 pub(crate) struct Appender {
     log: Arc<ValueLog>,
+    /// The segment that is being filled, and its number.
     head: Option<(u64, Arc<Segment>)>,
     /// Where `buffer` goes in the head segment.
     offset: u64,
     buffer: Vec<u8>,
+    /// Whether rows were appended since the last sync.
     is_dirty: bool,
 }
 
@@ -441,7 +461,7 @@ impl Appender {
         Ok(Location { segment, offset, bytes })
     }
 
-    /// Invariants 1 and 2.
+    /// Pads the appended rows to a whole block, and makes them durable (invariants 1 and 2).
     pub(crate) fn sync(&mut self) -> Result<(), EngineError> {
         if !std::mem::take(&mut self.is_dirty) {
             return Ok(());

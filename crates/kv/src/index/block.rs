@@ -7,22 +7,28 @@ use super::key_index::{KeyIndex, VersionId};
 use crate::data::command::{COMMAND_VERSION, DecodeError, Reader, field, signed, unsigned};
 use crate::data::row::{Revision, RowView};
 
-/// Three quarters of a chunk, so that later keys fit.
+/// The most keys in a block. Each block becomes a chunk of the index, and fills three quarters of
+/// it, so that keys added later fit without a split.
 const BLOCK_KEYS: usize = 192;
 
-/// Keys with many versions end a block early, since encoding it holds the store's lock.
+/// A block ends early at this size, because the store's lock is held while it is encoded. Keys with
+/// many versions would otherwise make that long.
 const BLOCK_BYTES: usize = 32 << 10;
 
 /// What a start needs to know about a block without decoding it.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Summary {
+    /// The number of keys, including deleted ones.
     pub(crate) keys: u64,
+    /// The number of keys that exist.
     pub(crate) live: u64,
+    /// The number of keys that have a lease.
     pub(crate) leased: u64,
-    /// The newest revision.
+    /// The newest revision of any of the keys.
     pub(crate) changed: i64,
 }
 
+/// A block that has been split off a checkpoint. Its keys are still encoded.
 pub(crate) struct Block {
     pub(crate) summary: Summary,
     pub(crate) first_key: Bytes,
@@ -90,6 +96,7 @@ impl Block {
         Ok(Block { summary, first_key, records, evicted_bytes_min })
     }
 
+    /// Appends the block's keys to `records`.
     pub(crate) fn decode(&self, records: &mut Vec<KeyIndex>) -> Result<(), DecodeError> {
         let mut reader = Reader::new(&self.records, COMMAND_VERSION, |_| ())?;
         let (mut key, mut versions) = (Vec::new(), Vec::new());
@@ -114,6 +121,7 @@ impl Block {
     }
 }
 
+/// Appends version IDs, each main revision as the difference from the previous one.
 fn encode_versions(versions: &[VersionId], out: &mut BytesMut) {
     unsigned(out, versions.len() as u64);
     let mut previous = 0;

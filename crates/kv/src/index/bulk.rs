@@ -10,17 +10,25 @@ use super::key_index::{KeyIndex, VersionId};
 use super::mvcc_index::MvccIndex;
 use crate::data::row::RowView;
 
+/// Rows are collected up to at least this many bytes before a merge. That keeps the number of
+/// merges low, and is little memory for a store with so many rows.
 const GATHERED_BYTES_MIN: usize = 32 << 20;
 
-/// Each merge moves all keys, so the size of merges must grow with the index.
+/// Rows are merged once they amount to the merged bytes divided by this number. Each merge moves
+/// all keys, so the size of merges must grow with the index.
 const GATHERED_PART: usize = 4;
 
+/// Runs of up to this many rows are sorted by their whole keys.
 const SHORT_RUN: usize = 16;
 
+/// Rows that wait to be merged into the index.
 #[derive(Default)]
 pub(crate) struct Bulk {
+    /// One record per row, in revision order.
     rows: Vec<KeyIndex>,
+    /// The memory that `rows` take.
     bytes: usize,
+    /// The sum of `bytes` over all earlier merges.
     merged_bytes: usize,
 }
 
@@ -32,6 +40,7 @@ impl Bulk {
             .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
+    /// Adds a put without its value, which has `value_bytes` bytes.
     pub(crate) fn add_evicted(
         &mut self,
         version_id: VersionId,
@@ -46,7 +55,7 @@ impl Bulk {
         self.bytes >= GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART)
     }
 
-    /// The collected rows must be newer than all versions in the index.
+    /// Moves the collected rows into the index. They must be newer than all versions in it.
     pub(crate) fn merge<const MAX: usize>(&mut self, keys: &mut MvccIndex<MAX>) {
         self.merged_bytes += std::mem::take(&mut self.bytes);
         let order = order(&self.rows);
@@ -63,7 +72,10 @@ impl Bulk {
     }
 }
 
-/// Row numbers, stably sorted by key (invariant 1).
+/// Returns the row numbers, stably sorted by key (invariant 1).
+///
+/// Comparing whole keys would miss the cache each time. So the sort compares eight bytes of each
+/// key, stored next to the row's number, and reads further bytes only for keys that tie.
 fn order(rows: &[KeyIndex]) -> Vec<usize> {
     let mut words: Vec<(u64, u32)> = Vec::with_capacity(rows.len());
     words.extend((0..rows.len()).map(|at| (0, u32::try_from(at).expect("rows fit in memory"))));

@@ -1,5 +1,8 @@
 //! Fields that few keys have: a lease and older versions.
 //!
+//! They are packed into one allocation of 32-bit words, so that a key without them pays only for a
+//! pointer.
+//!
 //! ```text
 //!  lease: two words | number of IDs | high word, or WIDE | an ID | ... | room
 //! ```
@@ -13,26 +16,31 @@
 use super::key_index::{VersionId, pack_sub, unpack};
 use crate::data::row::Revision;
 
+/// The number of words before the first version ID.
 const HEAD: usize = 4;
 
+/// The position of the word that counts the version IDs.
 const COUNT: usize = 2;
 
+/// The position of the high word that all narrow IDs share, or of [`WIDE`].
 const HIGH: usize = 3;
 
-/// No revision has this high word, since none is negative.
+/// Marks a list of wide IDs. No revision has this high word, since none is negative.
 const WIDE: u32 = u32::MAX;
 
 const WIDE_WORDS: usize = 3;
 
+/// A [`VersionId`] in its wide form.
 type Packed = [u32; WIDE_WORDS];
 
+/// A key's lease, and the IDs of its older versions.
 #[derive(Debug, Default)]
 pub(crate) struct ColdFields {
     words: Box<[u32]>,
 }
 
 impl ColdFields {
-    /// 0 for none.
+    /// The ID of the key's lease, or 0.
     pub(crate) fn lease(&self) -> i64 {
         if self.words.is_empty() { 0 } else { join(self.words[0], self.words[1]) }
     }
@@ -47,6 +55,7 @@ impl ColdFields {
         (self.words[0], self.words[1]) = halves(lease);
     }
 
+    /// The older versions, the oldest first.
     pub(crate) fn version_ids(&self) -> impl DoubleEndedIterator<Item = VersionId> + '_ {
         (0..self.count()).map(|at| version_id(self.packed(at)))
     }
@@ -61,7 +70,7 @@ impl ColdFields {
         Some(version_id(self.packed(end.checked_sub(1)?)))
     }
 
-    /// The ID must be newer than all others.
+    /// Appends an ID, which must be newer than all others.
     pub(crate) fn push(&mut self, version_id: VersionId) {
         let (count, sub) = (self.count(), pack_sub(version_id));
         let (high, low) = halves(version_id.revision.main);
@@ -84,6 +93,7 @@ impl ColdFields {
         self.words[COUNT] += 1;
     }
 
+    /// Removes this many IDs, the oldest first.
     pub(crate) fn forget(&mut self, version_ids: usize) {
         if version_ids == 0 {
             return;
@@ -103,7 +113,7 @@ impl ColdFields {
         self.words.get(COUNT).map_or(0, |count| *count as usize)
     }
 
-    /// The words of an ID.
+    /// The number of words that each ID takes.
     fn width(&self) -> usize {
         if self.words.get(HIGH) == Some(&WIDE) { WIDE_WORDS } else { 1 }
     }
@@ -115,11 +125,13 @@ impl ColdFields {
         }
     }
 
+    /// Converts all IDs to the wide form.
     fn widen(&mut self) {
         let ids = (0..self.count()).flat_map(|at| self.packed(at));
         self.words = self.words[..HIGH].iter().copied().chain([WIDE]).chain(ids).collect();
     }
 
+    /// Makes room for exactly this many IDs.
     fn resize(&mut self, version_ids: usize) {
         let length = HEAD + version_ids * self.width();
         let mut words = std::mem::take(&mut self.words).into_vec();

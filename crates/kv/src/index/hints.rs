@@ -7,16 +7,21 @@
 //! 1. There is one word for each key, in the order of the keys, and words never decrease.
 //! 2. Every key begins with `prefix`.
 
+/// How many words are compared one by one to find equal ones: as many as fit into a cache line.
 const NEARBY: usize = 8;
 
+/// The step of the first pass of a search: the square root of the number of keys in a full chunk.
 const STRIDE: usize = 16;
 
+/// One word for each key of a sorted list. The owner holds the keys themselves.
 #[derive(Default)]
 pub(crate) struct Hints {
     prefix: Box<[u8]>,
     words: Vec<u64>,
 }
 
+/// The eight bytes of a key after its first `skip`, padded with zeros. If a key is not above
+/// another, neither is its word.
 pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     let rest = &key[skip..];
     match rest.first_chunk() {
@@ -25,8 +30,8 @@ pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     }
 }
 
-/// Unlike in a binary search, the loads of each pass are independent, so their cache misses
-/// overlap.
+/// Counts the ascending words below `word`. Each step of a binary search waits for its own cache
+/// miss. The loads of each of these two passes are independent, so their misses overlap.
 fn count_below(words: &[u64], word: u64) -> usize {
     if words.len() > STRIDE * STRIDE {
         return words.partition_point(|other| *other < word);
@@ -36,12 +41,13 @@ fn count_below(words: &[u64], word: u64) -> usize {
     strides * STRIDE + rest.filter(|other| **other < word).count()
 }
 
+/// The length of the common prefix.
 pub(crate) fn shared(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl Hints {
-    /// The keys must ascend.
+    /// Builds the hints for keys in ascending order.
     pub(crate) fn of<'a>(mut keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Hints {
         let all = keys.clone();
         let Some(first) = keys.next() else { return Hints::default() };
@@ -49,6 +55,7 @@ impl Hints {
         Hints { prefix: first[..skip].into(), words: all.map(|key| word(key, skip)).collect() }
     }
 
+    /// The position of a key, or where it would be inserted. `at` returns the key at a position.
     pub(crate) fn find<'a>(
         &self,
         key: &[u8],
@@ -77,7 +84,8 @@ impl Hints {
         Err(low)
     }
 
-    /// Returns `false` if the caller must rebuild the hints.
+    /// Adds the word of a new key. Returns `false` if there are no words yet or the key lacks the
+    /// shared prefix. The caller must then rebuild the hints.
     #[must_use]
     pub(crate) fn insert(&mut self, place: usize, key: &[u8]) -> bool {
         if self.words.is_empty() || !key.starts_with(&self.prefix) {

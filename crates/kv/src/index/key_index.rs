@@ -13,6 +13,7 @@ use super::cold_fields::ColdFields;
 use crate::data::api::KeyValue;
 use crate::data::row::{Revision, RowView, SUB_END};
 
+/// What a version of a key holds, apart from the key and its revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Content {
     pub(crate) create: i64,
@@ -21,25 +22,31 @@ pub(crate) struct Content {
     pub(crate) lease: i64,
 }
 
+/// Identifies a version: its revision, and whether it is a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct VersionId {
     pub(crate) revision: Revision,
     pub(crate) tombstone: bool,
 }
 
+/// One key with its newest version, and the IDs of its older ones. `store/history.rs` finds the
+/// content of those.
 #[derive(Debug, Default)]
 pub(crate) struct KeyIndex {
+    /// The main revision of the newest version.
     main: i64,
+    /// The key's create revision.
     create: i64,
     version: i64,
     pair: Pair,
+    /// The length of the newest value, even if it is evicted.
     value_bytes: u32,
     /// The sub-revision and the tombstone bit.
     sub: u32,
     cold: ColdFields,
 }
 
-/// The key, then the newest value.
+/// The key followed by the newest value, in one allocation.
 #[derive(Debug)]
 enum Pair {
     Resident(Bytes),
@@ -65,7 +72,8 @@ impl Pair {
         }
     }
 
-    /// Empty if the value was evicted. The caller must fill it.
+    /// The buffer for key and value. It is empty if the value was evicted, and the caller must fill
+    /// it.
     fn slot(&mut self) -> &mut Bytes {
         match self {
             Pair::Resident(pair) => pair,
@@ -74,13 +82,18 @@ impl Pair {
     }
 }
 
+/// The version that a key had at some revision.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Found<'a> {
+    /// The newest version, whose value is in memory.
     Newest(&'a KeyIndex),
+    /// The newest version, whose value must be looked up.
     Evicted(&'a KeyIndex),
+    /// An older version, whose whole content must be looked up.
     Older(Revision),
 }
 
+/// Packs the sub-revision and the tombstone bit into one word.
 pub(crate) fn pack_sub(version_id: VersionId) -> u32 {
     assert!(version_id.revision.sub < SUB_END, "record: a revision has fewer than 2^31 changes");
     version_id.revision.sub | if version_id.tombstone { SUB_END } else { 0 }
@@ -104,6 +117,7 @@ impl KeyIndex {
         }
     }
 
+    /// A record whose value, of `value_bytes` bytes, is not loaded.
     pub(crate) fn evicted(
         version_id: VersionId,
         row: &RowView<'_>,
@@ -115,7 +129,8 @@ impl KeyIndex {
         record
     }
 
-    /// Keeps the value only if `row` has it, and it is too short for the value cache.
+    /// A record that adds nothing to the value cache. It keeps the value only if `row` has it, and
+    /// it is too short to count there.
     pub(crate) fn uncached(
         version_id: VersionId,
         row: &RowView<'_>,
@@ -138,6 +153,7 @@ impl KeyIndex {
         self.pair.loaded().is_none()
     }
 
+    /// Frees the newest value.
     pub(crate) fn evict(&mut self) {
         match &mut self.pair {
             Pair::Evictable { loaded, .. } => *loaded = None,
@@ -147,6 +163,7 @@ impl KeyIndex {
         }
     }
 
+    /// Puts the evicted value back.
     pub(crate) fn load(&mut self, value: &[u8]) {
         assert!(self.is_evicted() && self.value_bytes() == value.len(), "record: another value");
         *self.pair.slot() = [self.key(), value].concat().into();
@@ -160,6 +177,7 @@ impl KeyIndex {
         unpack(self.main, self.sub)
     }
 
+    /// Whether the key exists at the newest revision.
     pub(crate) fn is_live(&self) -> bool {
         self.sub & SUB_END == 0
     }
@@ -172,6 +190,7 @@ impl KeyIndex {
         self.version
     }
 
+    /// The newest value; `None` if it is evicted.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         self.pair.loaded().map(|pair| &pair[pair.len() - self.value_bytes()..])
     }
@@ -201,7 +220,8 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the superseded content, without an evicted value.
+    /// Adds a version. Returns the content of the superseded one, without its value if that is
+    /// evicted.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
         let (create, version, lease) = (self.create, self.version, self.lease());
         let mut value = std::mem::take(self.pair.slot());
@@ -210,6 +230,8 @@ impl KeyIndex {
         Content { create, version, value, lease }
     }
 
+    /// Like [`KeyIndex::push`], but discards the superseded content, so that its buffer can be
+    /// reused.
     pub(crate) fn overwrite(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.supersede(version_id);
         self.replace(version_id, row);
@@ -228,6 +250,7 @@ impl KeyIndex {
         self.cold.push(newest);
     }
 
+    /// Adds a tombstone. Returns the same as [`KeyIndex::push`].
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
         let before = self.push(version_id, &RowView { key: &key, ..RowView::default() });
@@ -249,6 +272,7 @@ impl KeyIndex {
         *self = KeyIndex { cold, ..later };
     }
 
+    /// Sets the newest version. Reuses the buffer if its length fits and no reader shares it.
     fn replace(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.set_fields(version_id, row, row.value.len());
         let pair = self.pair.slot();
@@ -282,11 +306,13 @@ impl KeyIndex {
         (!version_id.tombstone).then_some(Found::Older(version_id.revision))
     }
 
+    /// All versions, the oldest first.
     pub(crate) fn version_ids(&self) -> impl Iterator<Item = VersionId> + '_ {
         self.cold.version_ids().chain(std::iter::once(self.newest()))
     }
 
-    /// The version at or before `revision` that a compaction keeps.
+    /// The version at or before `revision` that a compaction keeps: the newest one, but a deletion
+    /// only if it is exactly at `revision`.
     pub(crate) fn kept(&self, revision: i64) -> Option<VersionId> {
         let version_id = self
             .version_ids()
@@ -295,8 +321,11 @@ impl KeyIndex {
         (!version_id.tombstone || version_id.revision.main == revision).then_some(version_id)
     }
 
-    /// A version exactly at `revision` stays even if its own transaction replaced it: a watcher may
-    /// start there.
+    /// Removes the versions that a compaction at `revision` does not keep: the oldest first, and at
+    /// most `versions_max`. Appends their IDs to `removed`, and returns what is left of the key.
+    ///
+    /// A version exactly at `revision` stays even if its own transaction replaced it, because a
+    /// watcher may start at this revision and must receive it.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -350,7 +379,8 @@ impl KeyIndex {
         content.key_value(self.shared_key(), self.main)
     }
 
-    /// The result pins the newest value in memory.
+    /// The key without a copy. The result keeps the newest value in memory, so copy it to keep it
+    /// long.
     pub(crate) fn shared_key(&self) -> Bytes {
         match self.pair.loaded() {
             Some(pair) => pair.slice(..pair.len() - self.value_bytes()),
@@ -359,11 +389,14 @@ impl KeyIndex {
     }
 }
 
+/// What a step of a compaction leaves of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remainder {
+    /// At least one version, and none that must be removed.
     Some,
     /// More versions remain to be removed.
     More,
+    /// No version, so the key must leave the index.
     Nothing,
 }
 

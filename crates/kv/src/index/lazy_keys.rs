@@ -1,4 +1,7 @@
 //! The keys of a chunk. After a start from a checkpoint, their first use decodes them.
+//!
+//! Decoding all keys before the member serves would make a start take time in proportion to their
+//! number. The engine's writer decodes the unused chunks in the background.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -7,6 +10,7 @@ use super::block::Block;
 use super::hints::Hints;
 use super::key_index::KeyIndex;
 
+/// The sorted records of a chunk, and the hints for searching them.
 pub(super) struct Keys {
     pub(super) records: Vec<KeyIndex>,
     pub(super) hints: Hints,
@@ -18,10 +22,12 @@ impl Keys {
     }
 }
 
+/// [`Keys`] that are decoded on first access, even through a shared reference.
 pub(super) struct LazyKeys {
     decoded: OnceLock<Keys>,
     encoded: Mutex<Option<Box<Encoded>>>,
-    /// An upper bound, since a deleted key that was created again counts twice.
+    /// The number of keys while they are encoded. It is an upper bound, since a deleted key that
+    /// was created again counts twice.
     encoded_len: usize,
 }
 
@@ -46,7 +52,7 @@ impl LazyKeys {
         self.decoded.get()
     }
 
-    /// Exact only once the keys are decoded.
+    /// An upper bound on the number of keys, which is exact once they are decoded.
     pub(super) fn len_max(&self) -> usize {
         self.if_decoded().map_or(self.encoded_len, |keys| keys.records.len())
     }
@@ -58,6 +64,7 @@ impl LazyKeys {
         encoded.as_mut().expect("keys: only encoded keys defer a row").tail.push(row);
     }
 
+    /// The keys, decoded now if necessary.
     #[inline]
     pub(super) fn force(&self) -> &Keys {
         self.decoded.get_or_init(|| self.decode())

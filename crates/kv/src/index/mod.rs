@@ -1,4 +1,8 @@
 //! The keys and their versions in memory.
+//!
+//! `mvcc_index.rs` is the ordered map, and `key_index.rs` one key in it, also called a *record*.
+//! The other files make the map small (`cold_fields.rs`), fast to search (`hints.rs`) and fast to
+//! load at a start (`block.rs`, `bulk.rs`, `lazy_keys.rs`).
 
 pub(crate) mod block;
 pub(crate) mod bulk;

@@ -23,25 +23,36 @@ use super::lazy_keys::LazyKeys;
 use crate::data::interval::Bounds;
 use crate::data::row::Revision;
 
-/// Larger chunks make counting faster and inserting slower.
+/// The most keys in a chunk. Larger chunks make counting faster, because an unchanged chunk is
+/// counted without visiting its keys. They make inserting slower, because it moves half a chunk.
 const CHUNK_KEYS: usize = 256;
 
+/// A full vector grows by a chunk's maximum divided by this number. Doubling would leave much of
+/// the memory unused.
 const GROWTH: usize = 8;
 
+/// All keys in order, including deleted ones that are not compacted yet. `MAX` is the most keys in
+/// a chunk, which tests lower.
 pub(crate) struct MvccIndex<const MAX: usize = CHUNK_KEYS> {
     chunks: Vec<Chunk>,
+    /// The lower bound of each chunk's keys (invariant 2).
     separators: Vec<Box<[u8]>>,
-    /// Omits the first separator, which may be out of order.
+    /// Hints for all separators but the first, which may be out of order.
     separator_hints: Hints,
 }
 
 struct Chunk {
     keys: LazyKeys,
+    /// The number of keys that exist at the newest revision.
     live: u64,
+    /// No key has changed after this revision.
     changed: i64,
+    /// The value of `changed` when the chunk last had no value to evict. It lets eviction skip the
+    /// chunk (invariant 5).
     evicted_at: Option<i64>,
 }
 
+/// A position in the index: at, or just before, this record of this chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Cursor {
     chunk: usize,
@@ -53,7 +64,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         MvccIndex { chunks: Vec::new(), separators: Vec::new(), separator_hints: Hints::default() }
     }
 
-    /// The blocks must ascend.
+    /// An index of a checkpoint's blocks, which must ascend.
     pub(crate) fn of_blocks(blocks: Vec<Block>) -> MvccIndex<MAX> {
         let separators: Vec<Box<[u8]>> = blocks.iter().map(|it| it.first_key[..].into()).collect();
         let separator_hints = Hints::of(separators.iter().skip(1).map(|separator| &**separator));
@@ -85,7 +96,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.chunks.get(chunk).map(|chunk| chunk.keys.force()).is_some()
     }
 
-    /// Includes all keys with a lease or a cached value (invariant 6).
+    /// The records of all decoded chunks. They include every key with a lease or a cached value
+    /// (invariant 6).
     pub(crate) fn decoded(&self) -> impl Iterator<Item = &KeyIndex> {
         self.chunks.iter().filter_map(|chunk| chunk.keys.if_decoded()).flat_map(|it| &it.records)
     }
@@ -95,6 +107,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         Some(&self.chunks[cursor.chunk].keys.records[cursor.record])
     }
 
+    /// Changes the record at a position where it was found, and updates its chunk's counts.
     pub(crate) fn change<T>(
         &mut self,
         cursor: Cursor,
@@ -109,6 +122,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         result
     }
 
+    /// Gives a key its evicted value back.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) {
         let cursor = self.find(key).expect("keys: a key with an evicted value is in the index");
         let chunk = &mut self.chunks[cursor.chunk];
@@ -116,8 +130,9 @@ impl<const MAX: usize> MvccIndex<MAX> {
         chunk.evicted_at = None;
     }
 
-    /// Calls `evict` on keys from `hand` on, wrapping around, until it returns true. A stale hand
-    /// is harmless.
+    /// Calls `evict` on keys from `hand` on, wrapping around, until it returns true or has seen
+    /// them all. The hand may date from before a change of the keys, since its exact position does
+    /// not matter.
     pub(crate) fn evict(
         &mut self,
         hand: &mut Cursor,
@@ -143,6 +158,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
+    /// Inserts a record at the position where [`MvccIndex::find`] did not find its key.
     pub(crate) fn insert(&mut self, mut cursor: Cursor, record: KeyIndex) {
         if self.chunks.is_empty() {
             self.add_chunk(0, record.key(), Vec::new());
@@ -161,7 +177,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// The keys must ascend, and their versions must be newer than the existing ones.
+    /// Merges records into the index in one walk. Their keys must ascend, and their versions must
+    /// be newer than the existing ones.
     pub(crate) fn merge(&mut self, records: Vec<KeyIndex>) {
         let mut coming = records.into_iter();
         let mut chunks = std::mem::take(&mut self.chunks);
@@ -202,6 +219,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
     }
 
+    /// Appends records after all others: as one chunk or, if there are too many, as several that
+    /// are about three quarters full.
     fn push_merged(&mut self, records: Vec<KeyIndex>, separator: &[u8]) {
         let pieces = if records.len() <= MAX { 1 } else { records.len().div_ceil(MAX * 3 / 4) };
         let length = records.len().div_ceil(pieces);
@@ -249,6 +268,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
+    /// The number of keys in a range that existed after the change `revision`.
     pub(crate) fn count(&self, bounds: Bounds<'_>, revision: Revision) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
@@ -266,7 +286,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         count
     }
 
-    /// May count too many while chunks are encoded.
+    /// The number of records in a range, including deleted keys. It may be too high while chunks
+    /// are encoded.
     pub(crate) fn records(&self, bounds: Bounds<'_>) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
@@ -275,11 +296,12 @@ impl<const MAX: usize> MvccIndex<MAX> {
         parts.map(|(from, to)| (to - from) as u64).sum()
     }
 
-    /// May count too many while chunks are encoded.
+    /// The number of records, including deleted keys. It may be too high while chunks are encoded.
     pub(crate) fn len(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.keys.len_max() as u64).sum()
     }
 
+    /// The number of keys that exist at the newest revision.
     pub(crate) fn live(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.live).sum()
     }
@@ -300,8 +322,9 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Visits whole chunks, until it has seen `keys` keys or a key has more versions to remove.
-    /// Returns the key to continue from.
+    /// Calls `keep` on the keys of whole chunks from `start` on, and removes those of which it
+    /// leaves nothing. Stops once it has seen `keys` keys, or a key has more versions to remove.
+    /// Returns the key to continue from, or `None` at the end.
     pub(crate) fn sweep(
         &mut self,
         start: Option<&[u8]>,
@@ -334,6 +357,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         next
     }
 
+    /// Among the chunks `first..end`, removes empty ones and merges small ones into their
+    /// predecessors.
     fn join(&mut self, first: usize, end: usize) {
         for at in (first..end).rev() {
             let length = self.chunks[at].keys.records.len();
@@ -358,6 +383,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
+    /// Makes room for `key` in a full chunk, and returns the key's new position.
     fn split(&mut self, cursor: Cursor, key: &[u8]) -> Cursor {
         let Cursor { chunk: at, record } = cursor;
         if at + 1 == self.chunks.len() && record == MAX {
@@ -397,7 +423,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// The cursor is valid until the next insertion.
+    /// The position of a key, or where it would be inserted. It is valid until the next insertion.
     pub(crate) fn find(&self, key: &[u8]) -> Result<Cursor, Cursor> {
         let at = self.chunk_of(key);
         let Some(chunk) = self.chunks.get(at) else {
@@ -408,6 +434,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         found.map(cursor).map_err(cursor)
     }
 
+    /// The positions before the first key of a range and after its last.
     fn cursors(&self, (from, to): Bounds<'_>) -> (Cursor, Cursor) {
         let either = |found: Result<Cursor, Cursor>| found.unwrap_or_else(|cursor| cursor);
         let behind = |found: Result<Cursor, Cursor>| match found {
@@ -457,17 +484,20 @@ impl Chunk {
         self.keys.hints = Hints::of(self.keys.records.iter().map(KeyIndex::key));
     }
 
+    /// Updates `live` and `changed` after one key has changed at the revision `main`.
     fn note(&mut self, was_live: bool, is_live: bool, main: i64) {
         self.live = self.live + u64::from(is_live) - u64::from(was_live);
         self.changed = self.changed.max(main);
     }
 
+    /// The records of this chunk, whose number is `at`, that lie between two positions.
     fn part(&self, at: usize, start: Cursor, end: Cursor) -> &[KeyIndex] {
         let (from, to) = cut(self.keys.records.len(), at, start, end);
         &self.keys.records[from..to]
     }
 }
 
+/// The start and end of the records of chunk `at` that lie between two positions.
 fn cut(length: usize, at: usize, start: Cursor, end: Cursor) -> (usize, usize) {
     let from = if at == start.chunk { start.record } else { 0 };
     let to = if at == end.chunk { end.record.min(length) } else { length };

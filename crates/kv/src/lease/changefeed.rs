@@ -1,9 +1,11 @@
-//! Reports lease changes to the lessor. Not replicated.
+//! Reports changes of leases to the lessor, which counts their time and would otherwise have to
+//! scan them all. This is not part of the replicated state.
 
 use super::Leases;
 use crate::data::lease::Lease;
 
-/// A lessor that lags by more must read all leases again.
+/// The most changes kept for the lessor, which take some megabytes. A lessor that lags by more must
+/// read all leases again.
 const CHANGES_MAX: usize = 1 << 16;
 
 /// A change of a lease.
@@ -17,8 +19,10 @@ pub enum LeaseChange {
 
 #[derive(Debug, Default)]
 pub(super) enum LeaseChangefeed {
+    /// No lessor follows the leases, or it has fallen too far behind.
     #[default]
     Idle,
+    /// The changes since the lessor last asked, in order.
     Since(Vec<LeaseChange>),
 }
 
@@ -43,11 +47,13 @@ impl LeaseChangefeed {
 }
 
 impl Leases {
+    /// Returns all leases, ordered by ID, and records their changes from now on.
     pub(crate) fn subscribe(&mut self) -> Vec<Lease> {
         *self.changefeed() = LeaseChangefeed::Since(Vec::new());
         self.iter().collect()
     }
 
+    /// The changes since the last call, in order; `None` if they are not known.
     pub(crate) fn take_changes(&mut self) -> Option<Vec<LeaseChange>> {
         self.changefeed().take()
     }

@@ -1,4 +1,5 @@
-//! The replicated state of leases.
+//! Leases: keys that live as long as a client renews their lease. This folder holds their
+//! replicated state, and `store/leases.rs` executes their commands.
 //!
 //! No clock is read here. The leader's lessor counts the time and proposes expiries and
 //! checkpoints. A new leader continues from the checkpointed remaining time.

@@ -1,4 +1,4 @@
-//! Leases and their keys.
+//! The table of leases, and the index from a lease to its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,7 @@ struct Held {
 }
 
 impl Leases {
+    /// The leases of a stored state. The caller attaches their keys.
     pub(crate) fn restored(leases: &[Lease]) -> Leases {
         let held = |lease: &Lease| Held { lease: *lease, keys: LeaseKeys::new() };
         let mut by_id = BTreeMap::new();
@@ -53,6 +54,7 @@ impl Leases {
         self.by_id.len()
     }
 
+    /// The bytes that the leases count towards the quota.
     pub(crate) fn bytes(&self) -> u64 {
         self.by_id.len() as u64 * LEASE_BYTES
     }
@@ -61,7 +63,7 @@ impl Leases {
         &mut self.changefeed
     }
 
-    /// Lease 0 stands for none.
+    /// Moves a key from one lease to another. Lease 0 stands for none.
     pub(crate) fn moved(&mut self, key: &[u8], from: i64, to: i64) {
         self.detach(key, from);
         if to != 0 {
@@ -69,13 +71,14 @@ impl Leases {
         }
     }
 
-    /// Returns whether the lease exists.
+    /// Attaches a key to a lease. Returns whether the lease exists.
     pub(crate) fn attach(&mut self, key: Bytes, id: i64) -> bool {
         let held = self.by_id.get_mut(&id);
         held.map(|held| held.keys.insert(key)).is_some()
     }
 
-    /// A lease that ends is removed before its keys.
+    /// Detaches a key from its lease. The lease may be gone, because an ending lease is removed
+    /// before its keys.
     pub(crate) fn detach(&mut self, key: &[u8], id: i64) {
         if id != 0
             && let Some(held) = self.by_id.get_mut(&id)
@@ -84,6 +87,7 @@ impl Leases {
         }
     }
 
+    /// Adds a lease. Returns `false` if its ID is in use.
     pub(crate) fn add(&mut self, lease: Lease) -> bool {
         if self.contains(lease.uid.id) {
             return false;
@@ -93,12 +97,15 @@ impl Leases {
         true
     }
 
+    /// Adds a lease, or replaces the one with its ID and keeps the keys.
     pub(crate) fn set(&mut self, lease: Lease) {
         let new = Held { lease, keys: LeaseKeys::new() };
         self.by_id.entry(lease.uid.id).or_insert(new).lease = lease;
         self.changefeed.note(LeaseChange::Updated(lease));
     }
 
+    /// Removes a lease and returns its keys. `None` if it has ended, even if its ID was granted
+    /// again.
     pub(crate) fn remove(&mut self, uid: LeaseUid) -> Option<LeaseKeys> {
         let held = self.by_id.get(&uid.id);
         let known = held.is_some_and(|held| held.lease.uid == uid);
@@ -110,6 +117,7 @@ impl Leases {
         Some(held.keys)
     }
 
+    /// Sets the remaining seconds. Returns the lease if this changes it.
     pub(crate) fn set_remaining(&mut self, uid: LeaseUid, remaining: i64) -> Option<Lease> {
         let held = self.by_id.get_mut(&uid.id).filter(|held| held.lease.uid == uid)?;
         let remaining = remaining.clamp(1, held.lease.ttl); // lease invariant 2

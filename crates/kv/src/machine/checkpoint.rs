@@ -1,5 +1,8 @@
 //! Writes checkpoints of the index while commands go on (`docs/adr/019-index-checkpoints.md`).
 //!
+//! Without a checkpoint, a start reads every row to rebuild the index, so its time grows with the
+//! store. With one, it reads that file and the rows after it.
+//!
 //! Invariants:
 //! 1. A checkpoint has a version for every row up to its revision. So no compaction runs while it
 //!    is written. It may also have versions whose rows a compaction removes later.
@@ -16,12 +19,15 @@ use crate::engine::EngineError;
 use crate::engine::checkpoint::CheckpointFile;
 use crate::index::block::Block;
 
-/// Checkpoints write at most this much for each changed row, so large ones are rarer.
+/// The bytes of checkpoint that each changed row pays for. The next checkpoint waits until the last
+/// one is paid, so large ones are rarer.
 const BYTES_PER_ROW: u64 = 256;
 
-/// About 64 KiB, or a millisecond. Each block takes the store's lock on its own.
+/// The blocks written or decoded in one step: about 64 KiB, or a millisecond. Each block takes the
+/// store's lock on its own.
 const SLICE_BLOCKS: usize = 16;
 
+/// The writer's state for checkpoints.
 #[derive(Default)]
 pub(crate) struct Checkpointer {
     /// Rows that were added or removed since the last checkpoint began.
@@ -30,14 +36,17 @@ pub(crate) struct Checkpointer {
     pub(crate) compacted: Option<i64>,
     /// After a start, the next chunk to decode.
     encoded_from: Option<usize>,
-    /// The disk lacks room. The next commit ends the pause.
+    /// Whether the disk lacked room for a checkpoint. The next commit ends the pause.
     pub(crate) is_paused: bool,
     writing: Option<Writing>,
 }
 
+/// A checkpoint that no commit names yet.
 struct Writing {
     file: CheckpointFile,
+    /// The keys that are still to be written begin here.
     after: Bound<Vec<u8>>,
+    /// Encoded blocks that are not in the file yet.
     buffer: BytesMut,
     /// The store's revision when the file was complete.
     ended_at: Option<i64>,
@@ -66,6 +75,7 @@ impl EngineWriter {
         self.checkpointer.is_busy() || self.is_checkpoint_due() || self.is_checkpoint_needless()
     }
 
+    /// Does one step: decodes chunks after a start, or begins, writes or publishes a checkpoint.
     /// Returns whether it did any work. On a full disk, the store goes on without the checkpoint.
     pub(crate) fn checkpoint_slice(&mut self) -> Result<bool, EngineError> {
         if let Some(first) = self.checkpointer.encoded_from {
@@ -92,7 +102,8 @@ impl EngineWriter {
         Ok(true)
     }
 
-    /// Invariant 3. Call it before a compaction removes rows.
+    /// Gives up a checkpoint whose later rows a compaction may remove (invariant 3). Call it before
+    /// the compaction removes any.
     pub(crate) fn drop_overtaken_checkpoint(&mut self) {
         if self.is_checkpoint_overtaken() {
             self.next.checkpoint = None;
@@ -111,6 +122,7 @@ impl EngineWriter {
         self.log.checkpoints.retain(|number| used.iter().flatten().any(|it| it.number == number));
     }
 
+    /// Whether the store has so few rows that a start can read them all.
     fn is_small(&self) -> bool {
         self.next.stats.rows < self.options.checkpoint_rows.max(1)
     }
@@ -119,6 +131,7 @@ impl EngineWriter {
         self.is_small() && self.next.checkpoint.is_some()
     }
 
+    /// Whether a pending compaction reaches beyond the checkpoint's revision.
     fn is_checkpoint_overtaken(&self) -> bool {
         let both = self.next.checkpoint.zip(self.sweep.as_ref());
         both.is_some_and(|(checkpoint, sweep)| checkpoint.revision < sweep.revision())

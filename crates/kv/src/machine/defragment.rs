@@ -1,5 +1,8 @@
-//! Copies the rows into a new file, which replaces the engine's. Commands, commits and reads
-//! continue meanwhile. Of the value log, it copies only the rows in sparse segments.
+//! Returns unused space to the file system. Compactions free pages inside the engine's file, but
+//! the file hardly shrinks, and a segment of the value log stays as long as one row in it is used.
+//!
+//! So a defragmentation copies the rows into a new file, which replaces the engine's. Of the value
+//! log, it copies only the rows in sparse segments. Commands, commits and reads continue meanwhile.
 //!
 //! ```text
 //!  file         ─ commit ─ commit ─ commit ─┐ serves its remaining readers, then is closed
@@ -33,33 +36,40 @@ use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table, Transactio
 use crate::snapshot::stream::checked;
 use crate::store::effects::Batch;
 
+/// A slice of the copy has a commit's bytes divided by this number, so that batches do not wait
+/// long.
 const SLICES_PER_COMMIT: usize = 8;
 
+/// The copy is committed once it has this many times the bytes of an ordinary commit. Nothing waits
+/// for these commits, and each costs syncs.
 const COMMITS_JOINED: usize = 4;
 
 /// Bytes copied per byte that the table grows, so that a copy ends under any load.
 const COPY_PACE: u64 = 2;
 
-/// New large values need no copy, so a busy member copies only this part of their bytes.
+/// A busy member copies at least the bytes that it commits divided by this number. A small share is
+/// enough, because new large values need no copy.
 const COPY_PART: u64 = 8;
 
-/// The same after large deletions, whose space an operator expects back.
+/// Replaces [`COPY_PART`] after large deletions, whose space an operator expects back soon.
 const COPY_PART_AFTER_DELETIONS: u64 = 1;
 
-/// A waiting compaction's garbage counts towards the quota. So a copy speeds up, at most to the
-/// pace of the writes. It aims to end before the store grows by this part, or halfway to its quota.
+/// While a compaction waits for a copy, its garbage counts towards the quota. So the copy speeds
+/// up, at most to the pace of the writes. It aims to end before the store has grown by its size
+/// divided by this number, or halfway to its quota.
 const GROWTH_PART: u64 = 4;
 
-/// A row takes up to twice its size, since page sizes are powers of two.
+/// A row takes up to this many times its size in the file, since page sizes are powers of two.
 const PAGE_OVERHEAD: u64 = 2;
 
-/// The file grows by doubling.
+/// A file without garbage is at most this many times as long as its rows, since it also grows by
+/// doubling.
 const FILE_OVERHEAD: u64 = 2 * PAGE_OVERHEAD;
 
-/// A segment is sparse if its rows take less than this share of it.
+/// A segment is sparse, and so is rewritten, if its rows take less than this percentage of it.
 const SPARSE_PERCENT: u64 = 50;
 
-/// The same for a requested defragmentation.
+/// Replaces [`SPARSE_PERCENT`] in a defragmentation that an operator has requested.
 const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
 /// Garbage in the value log may stay while it is below this many times the bytes written during the
@@ -116,15 +126,18 @@ impl Defragmentation {
     }
 }
 
+/// What the engine's writer shares with those who request a defragmentation.
 #[derive(Default)]
 pub(crate) struct DefragmentRequests(Mutex<Requests>);
 
 #[derive(Default)]
 struct Requests {
+    /// Whether the store has a [`Replacement`].
     is_supported: bool,
     /// The numbers of the last request made and the last one served.
     requested: u64,
     served: u64,
+    /// The log index that the engine must persist before the copy starts.
     applied: u64,
     status: DefragmentStatus,
 }
@@ -135,23 +148,28 @@ impl DefragmentRequests {
     }
 }
 
+/// The writer's state for defragmentation.
 #[derive(Default)]
 pub(crate) struct Defragmenter {
     replacement: Option<Box<dyn Replacement>>,
     /// The most bytes of rows that the file has had room for.
     peak_bytes: u64,
+    /// The file's length when it was last measured.
     file_bytes: u64,
-    /// As of the last commit.
+    /// The bytes of rows and pointers in the file, as of the last commit.
     table_bytes: u64,
-    /// Committed since `fragmented_since_ms`.
+    /// The bytes committed since `fragmented_since_ms`.
     regrown_bytes: u64,
+    /// Whether writes are so heavy that the automatic copy is put off. See [`REGROWTH_FACTOR`].
     is_regrowing: bool,
     /// What compactions have removed since the last copy began, or none was needed.
     removed: RemovedRows,
+    /// Whether a copy would free at least as much as it writes.
     is_fragmented: bool,
+    /// When the delay before an automatic copy began, by the caller's clock.
     fragmented_since_ms: Option<u64>,
     copy: Option<Copying>,
-    /// Closing a replaced engine would fail its remaining readers.
+    /// Replaced engines that still have readers. Closing one would fail their reads.
     retired: Vec<Arc<dyn Engine>>,
 }
 
@@ -169,27 +187,34 @@ impl RemovedRows {
     }
 }
 
+/// A defragmentation in progress.
 struct Copying {
-    /// The part of a busy member's writes that it copies.
+    /// [`COPY_PART`] or [`COPY_PART_AFTER_DELETIONS`].
     part: u64,
     /// The last request that this copy serves. Later requests may follow a later compaction.
     serves: u64,
     transaction: Option<Box<dyn Transaction>>,
+    /// The engine on the new file.
     engine: RedbEngine,
     file: Arc<dyn StorageBackend>,
+    /// The segments whose rows are moved.
     sparse: SparseSegments,
     /// Replaces `sparse` if the member stalls while a compaction waits. A request has none.
     sparsest: Option<SparseSegments>,
+    /// The last row that was copied.
     after: Option<RowKey>,
+    /// Covers the copied rows, and must match the metadata at the end.
     stats: TableStats,
     uncommitted_bytes: usize,
-    /// To be copied before the next batch.
+    /// The bytes that must be copied before the writer takes the next batch.
     owed_bytes: usize,
+    /// Whether the last slice reached the end of the committed rows.
     has_caught_up: bool,
     /// In a conversion, the last row that was read back, and all up to it.
     verified: Option<(Option<RowKey>, TableStats)>,
 }
 
+/// Rows on their way to the new file: each one's key, and its place in `sealed`.
 struct Slice {
     rows: Vec<(RowKey, Range<usize>)>,
     sealed: Vec<u8>,
@@ -200,7 +225,7 @@ struct Pressure {
     /// What the commit has added to the store, and to its table.
     committed_bytes: u64,
     grown_bytes: u64,
-    /// Applying waited for the commit. Such a member falls behind its cluster.
+    /// Whether applying has waited for the commit. Such a member falls behind its cluster.
     has_stalled: bool,
     compaction_waits: bool,
     /// What the store may grow by while a compaction waits.
@@ -220,6 +245,7 @@ impl Defragmenter {
         self.copy.is_some()
     }
 
+    /// Whether the writer must be called again, even if no batch arrives.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_fragmented || !self.retired.is_empty()
     }
@@ -254,7 +280,8 @@ impl EngineWriter {
         self.measure_fragmentation(0);
     }
 
-    /// Runs before each transaction. Returns whether it did any work.
+    /// Does the work that comes before the next transaction: begins a due copy, or copies what is
+    /// owed. Returns whether it did any.
     pub(crate) fn defragment_first(&mut self, now_ms: u64) -> Result<bool, EngineError> {
         self.defragmenter.tick(now_ms, self.options.defragment_after_ms);
         // Freeing a large file takes long, so this thread drops the last reference.
@@ -273,6 +300,7 @@ impl EngineWriter {
         }
     }
 
+    /// Whether a copy can begin or end once the open transaction is committed.
     pub(crate) fn defragment_awaits_commit(&self, now_ms: u64) -> bool {
         match &self.defragmenter.copy {
             Some(copy) => copy.has_caught_up,
@@ -280,7 +308,7 @@ impl EngineWriter {
         }
     }
 
-    /// Returns whether it did any work.
+    /// Copies some rows, and replaces the file after the last. Returns whether it did any work.
     pub(crate) fn defragment_slice(&mut self) -> Result<bool, EngineError> {
         let is_open = self.is_open();
         let Some(copy) = &mut self.defragmenter.copy else { return Ok(false) };
@@ -306,6 +334,8 @@ impl EngineWriter {
         Ok(true)
     }
 
+    /// Decides whether the store is worth an automatic copy, and paces a running one. It is called
+    /// after each commit, which has added `committed_bytes`.
     pub(crate) fn measure_fragmentation(&mut self, committed_bytes: usize) {
         if self.defragmenter.replacement.is_none() {
             return;
@@ -347,6 +377,7 @@ impl EngineWriter {
             !follows_deletions && shrunk_bytes < cost_bytes && freed_bytes < garbage_bytes_max;
     }
 
+    /// Whether deletions, as opposed to overwrites, have left enough garbage for a copy.
     fn follows_deletions(&self) -> bool {
         self.defragmenter.removed.deleted_bytes() > self.options.defragment_bytes_min
     }
@@ -372,6 +403,7 @@ impl EngineWriter {
         guard.size_in_use().saturating_sub(waiting.map(Batch::row_bytes).sum())
     }
 
+    /// Drops the copy. Its requests stay pending.
     pub(crate) fn abandon_copy(&mut self) {
         let Some(copy) = self.defragmenter.copy.take() else { return };
         copy.engine.discard();
@@ -381,6 +413,7 @@ impl EngineWriter {
         self.reader.defragment_requests().lock().status.is_running = false;
     }
 
+    /// Drops the copy, and fails all pending requests.
     pub(crate) fn fail_defragmentation(&mut self, error: EngineError) {
         let Requests { requested, served, .. } = *self.reader.defragment_requests().lock();
         if self.defragmenter.is_copying() || served < requested {
@@ -400,6 +433,8 @@ impl EngineWriter {
             || self.defragmenter.is_overdue(now_ms, self.options.defragment_after_ms)
     }
 
+    /// Creates the new file. If there is no room for it, the defragmentation fails and the store
+    /// goes on.
     fn begin_copy(&mut self) -> Result<(), EngineError> {
         let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
         let serves = if applied <= self.durable.applied { requested } else { served };
@@ -446,6 +481,7 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Gives the complete copy the engine's name, and moves the writer and new readers to it.
     fn replace_file(&mut self) -> Result<(), EngineError> {
         // Invariant 3.
         self.replacement().install().map_err(io_error)?;
@@ -462,6 +498,8 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Reports the result to the requests up to `served`. An automatic copy then waits its whole
+    /// delay again.
     fn end_defragmentation(&mut self, served: u64, error: Option<EngineError>) {
         self.defragmenter.fragmented_since_ms = None;
         let mut requests = self.reader.defragment_requests().lock();
@@ -476,6 +514,8 @@ impl EngineWriter {
 }
 
 impl Copying {
+    /// Reads the next slice. A pointer into a sparse segment is replaced by its row, so that
+    /// appending it moves the row.
     fn read(
         &mut self,
         snapshot: &dyn Snapshot,
@@ -510,7 +550,8 @@ impl Copying {
         Ok(Slice { rows, sealed })
     }
 
-    /// Sets the work before the next batch.
+    /// Adds to what must be copied before the next batch, so that the copy ends under any load but
+    /// slows the writes no more than necessary.
     fn pace(&mut self, pressure: &Pressure, table_bytes: u64) {
         let Pressure { committed_bytes, grown_bytes, has_stalled, .. } = *pressure;
         let mut share = if has_stalled { 0 } else { committed_bytes / self.part };

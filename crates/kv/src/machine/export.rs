@@ -1,4 +1,4 @@
-//! Exports the store in etcd's format.
+//! Exports one state of the store in etcd's format, for snapshot files that etcd's tools can read.
 //!
 //! Invariants:
 //! 1. All data comes from one read transaction and the batches after it. An export writes nothing,
@@ -32,7 +32,7 @@ use crate::store::memory::MemoryRow;
 pub struct Export {
     meta: Meta,
     rows: Rows,
-    /// Receives read errors, which stop the member.
+    /// Receives read errors, so that they stop the member as after any other read.
     reader: Option<ReadHandle>,
 }
 
@@ -52,9 +52,10 @@ enum Rows {
     Engine {
         snapshot: Box<dyn Snapshot>,
         batches: Vec<Arc<Batch>>,
-        /// Invariant 3.
+        /// Keeps a read-only engine open, and the writer from reopening its file (invariant 3).
         _read_only: Option<(Arc<dyn Engine>, Arc<()>)>,
     },
+    /// The keys and messages of a store without an engine.
     Memory(Vec<(RowKey, Vec<u8>)>),
 }
 
@@ -114,6 +115,7 @@ impl ReadHandle {
     }
 }
 
+/// Changes the metadata as a commit of these batches would.
 fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let Some(last) = batches.last() else { return };
     (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
@@ -214,6 +216,7 @@ impl Export {
         self.visit_rows(Values::Skip, visit)
     }
 
+    /// Visits the engine's rows, then those of the batches that it had not committed.
     fn visit_rows<E: From<EngineError>>(
         &self,
         values: Values,

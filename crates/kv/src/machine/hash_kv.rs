@@ -5,7 +5,8 @@ use crate::data::api::KvError;
 use crate::store::hash::{HashKv, HashPlan, SLICE_KEYS};
 use crate::store::range::ReadError;
 
-/// After this many restarts, a walk holds the lock until its end.
+/// How often a walk begins before it holds the lock until its end. Each compaction restarts it, so
+/// frequent ones could otherwise starve it.
 const BEGINNINGS_MAX: usize = 8;
 
 impl ReadHandle {
@@ -21,6 +22,7 @@ impl ReadHandle {
         plan.finish().map_err(|error| self.fail(error))
     }
 
+    /// Walks over the keys, `slice` at a time, to find the rows that count.
     fn plan_hash(&self, revision: i64, slice: usize) -> Result<HashPlan, ReadError> {
         let mut walk = self.read().store().begin_hash(revision)?;
         let mut beginnings = 1;

@@ -12,16 +12,22 @@ use crate::data::interval::Interval;
 use crate::index::key_index::KeyIndex;
 use crate::store::range::{Direction, direction, has_filter, needs_sort, needs_values};
 
+/// A transaction may always examine this many keys, which is some hundred milliseconds of work.
 const KEYS_EXAMINED_MIN: u64 = 1 << 20;
 
+/// This many keys cost as much as one if they are only counted. At the newest revision, the index
+/// counts whole chunks, which have roughly this size.
 const COUNTED_AT_ONCE: u64 = 128;
 
-/// This many bytes count as one key.
+/// This many bytes count as much as one key, because they are copied or compared.
 const COPIED_BYTES: u64 = 2 << 10;
 
+/// Outside a transaction, the sizes of at most this many keys are added up. A longer range is
+/// expensive whatever its sizes are.
 const WEIGHED_KEYS_MAX: u64 = 4096;
 
-/// How much larger than the average the copied versions may be.
+/// The sizes of older versions are not in memory. Each is assumed to have at most this many times
+/// the average size.
 const SKEW: u64 = 64;
 
 /// The largest size that counts for a version: what fits into a request.
@@ -38,7 +44,9 @@ impl ReadGuard<'_> {
         within(KEYS_EXAMINED_MIN).or_else(|| within(KEYS_EXAMINED_MIN.max(whole())))
     }
 
-    /// `visits` limits the work of the estimate itself.
+    /// What remains of the allowance `left` after the transaction's more expensive branch; `None`
+    /// if it is exceeded. `visits` limits the keys that the estimate itself visits, in all branches
+    /// together.
     fn left_after(&self, txn: &TxnRequest, left: u64, visits: &Cell<u64>) -> Option<u64> {
         let visit = |keys: u64| visits.get().checked_sub(keys).map(|rest| visits.set(rest));
         let compared = txn.compare.iter().try_fold(left, |left, compare| {
@@ -72,6 +80,8 @@ impl ReadGuard<'_> {
         self.examined(range, WEIGHED_KEYS_MAX)
     }
 
+    /// The cost of a range, in keys. Sizes are ignored above `weighed_max` keys, since each key
+    /// must be visited to learn its size.
     fn examined(&self, range: &RangeRequest, weighed_max: u64) -> u64 {
         let keys = self.keys_in(&range.key, &range.range_end);
         let answered = match u64::try_from(range.limit) {
@@ -92,6 +102,7 @@ impl ReadGuard<'_> {
         keys + answered.max((passes * copied).min(in_use) / COPIED_BYTES)
     }
 
+    /// What the sizes of a range's first `count` keys add to its cost.
     fn weight(&self, range: &RangeRequest, count: u64) -> u64 {
         let (keys, with_values) = (self.store().keys(), needs_values(range));
         let bounds = match Interval::new(&range.key, &range.range_end) {
@@ -123,6 +134,7 @@ impl ReadGuard<'_> {
         self.store().keys().get(key).map_or(0, |record| record.value_bytes() as u64)
     }
 
+    /// The number of keys in an interval, including deleted ones that are not compacted.
     fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
         match Interval::new(key, range_end) {
             Interval::One(_) => 1,

@@ -1,5 +1,8 @@
 //! Parts of a list, whose values stay in the value log until they are sent.
 //!
+//! A list can be far larger than the memory. A part holds only the locations of its large values,
+//! so the length of the response is known before any of them is read.
+//!
 //! Invariants:
 //! 1. A part's length is known before it is read.
 //! 2. A part stays readable whatever happens to the store: it keeps its segments open.
@@ -23,8 +26,9 @@ const FIELD_MAX: u8 = 15;
 pub struct ListPart {
     rows: Vec<ListedRow>,
     encoded_bytes: usize,
+    /// The bytes of the messages that are still in the value log.
     stored_bytes: usize,
-    /// The values that it shares with the value cache.
+    /// The bytes of the values that it shares with the value cache.
     shared_bytes: usize,
     /// The cache generation, if the stored values should be cached.
     caches_in: Option<u64>,
@@ -45,7 +49,8 @@ impl From<Vec<KeyValue>> for ListPart {
 }
 
 impl ListPart {
-    /// The lengths of older versions are unknown to a slice, so it may need several parts.
+    /// Appends the rows of a slice to `parts`. A slice does not know the lengths of older versions,
+    /// so it may need several parts.
     pub(crate) fn split(rows: Vec<ListedRow>, caches_in: Option<u64>, parts: &mut Vec<ListPart>) {
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {

@@ -1,4 +1,7 @@
-//! The writer's side of the state machine.
+//! The writer's side of the state machine: it applies commands, and ends batches.
+//!
+//! Commands change only the store in memory. The [`EngineWriter`] persists their effects later,
+//! many at a time, because the Raft log already makes them durable.
 //!
 //! Invariants:
 //! 1. Indexes never fall, and no entry is applied twice. Only installing a snapshot starts at
@@ -48,41 +51,52 @@ use recovery::{Recovered, recover};
 use signal::Signal;
 use writer::{EngineWriter, StepResult};
 
+/// The keys that a store without an engine visits for a compaction with each batch. Few, so that no
+/// batch is delayed.
 const FORGET_KEYS: usize = 1024;
 
 /// The smallest budget for [`Options::within`], in bytes.
 pub const MEMORY_BUDGET_MIN: u64 = 64 << 20;
 
-/// The engine's cache and open transaction, and the same for a defragmentation.
+/// The part of a memory budget for the engine's cache and open transaction, and for those of a
+/// defragmentation.
 const ENGINE_BYTES: u64 = 16 << 20;
 
+/// The batches that wait for the engine get a memory budget divided by this number.
 const LAG_PART: u64 = 4;
 
-/// Commands that are already in the log may exceed the engine's lag by this part.
+/// Applying pauses once the engine's lag exceeds its limit by the limit divided by this number. The
+/// margin is for commands that were already in the log when the leader began to hold new ones back.
 const IN_FLIGHT_PART: u64 = 8;
 
 /// Commit, defragmentation and memory settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Commit once this many bytes are pending. They take memory twice: here and in the engine.
-    /// Large rows count a quarter, if `engine_lag_bytes_max` leaves room.
+    /// A commit is due once this many bytes wait, so that many rows share its syncs. They take
+    /// memory twice: in batches and in the engine's pages. Large rows count a quarter, if
+    /// `engine_lag_bytes_max` leaves room.
     pub commit_bytes: usize,
-    /// Commit once a change has waited this long. Limits replay after a restart.
+    /// A commit is due once a change has waited this many milliseconds. This limits how much a
+    /// restart replays, and how far the purge of the log lags.
     pub commit_after_ms: u64,
-    /// Above this many pending bytes, a leader should hold new commands back.
+    /// Above this many waiting bytes, a leader should hold new commands back. It is the memory that
+    /// a slow disk may cost.
     pub engine_lag_bytes_max: u64,
     /// Write a checkpoint of the index after at least this many changed rows. A start reads only
     /// the later ones. A store with fewer rows has no checkpoint.
     pub checkpoint_rows: u64,
-    /// Defragment once compactions have removed half of the rows and at least this many bytes.
+    /// The least that an automatic defragmentation must free, in bytes; less is not worth a copy.
+    /// It must also free at least as much as it copies.
     pub defragment_bytes_min: u64,
-    /// The delay before an automatic defragmentation. A busy store soon reuses the space.
+    /// The delay before an automatic defragmentation, in milliseconds. A busy store soon reuses the
+    /// space.
     pub defragment_after_ms: u64,
     /// The store's quota, or `u64::MAX`. It only paces defragmentation, and refuses no write.
     pub quota_bytes: u64,
-    /// The memory for the keys' newest values.
+    /// The memory for the keys' newest values, in bytes. The others are read from the engine.
     pub value_cache_bytes: u64,
-    /// Shorter values stay in memory and do not count.
+    /// Shorter values always stay in memory and do not count, because evicting one would save
+    /// little beside what its key takes in the index.
     pub evicted_value_bytes_min: usize,
     /// The memory for evicted values that are read ahead for a batch of commands. A command that
     /// compares or keeps more of them reads the rest one by one, mostly from the page cache.
@@ -157,11 +171,15 @@ impl std::error::Error for ApplyError {
 /// The state machine for its single writer.
 pub struct WriteHandle {
     pub(crate) reader: ReadHandle,
+    /// Wakes the engine's thread.
     pub(crate) signal: Arc<Signal>,
+    /// The node's record as of the start, or of the last installed snapshot.
     pub(crate) recovered: Option<Bytes>,
+    /// The last log index that was applied.
     pub(crate) applied: u64,
     pub(crate) keeping: HistoryStorage,
     options: Options,
+    /// The engine's writer; `None` without an engine, or once it is taken.
     writer: Option<EngineWriter>,
     prefetch_rounds: prefetch::Rounds,
     rows_read: u64,
@@ -174,13 +192,19 @@ impl std::fmt::Debug for WriteHandle {
     }
 }
 
+/// Where superseded versions are kept, and so who removes them.
 pub(crate) enum HistoryStorage {
+    /// In memory. The [`WriteHandle`] removes them itself, and keeps the record and the index of
+    /// the last batch for snapshots.
     Memory { forgetting: CompactionProgress, record: Bytes, ended: u64 },
+    /// In the engine, whose writer removes them.
     Engine,
 }
 
+/// The progress of a compaction in a store without an engine.
 pub(crate) enum CompactionProgress {
     Nothing,
+    /// The compacted revision, and the key to continue from.
     From(i64, Option<Bytes>),
 }
 
@@ -239,7 +263,7 @@ impl WriteHandle {
         }
     }
 
-    /// Enables defragmentation.
+    /// Enables defragmentation. Without it, the engine's file reuses its space but hardly shrinks.
     ///
     /// # Panics
     /// If there is no engine, or its [writer](WriteHandle::take_writer) is taken.
@@ -369,7 +393,8 @@ impl WriteHandle {
         }
     }
 
-    /// Reports that the local log is durable up to `index`.
+    /// Reports that this member's log is durable up to `index`. The engine persists nothing beyond
+    /// it, because after a crash it would be ahead of the log.
     pub fn log_durable(&mut self, index: u64) {
         let before = self.reader.gauges().log_durable.fetch_max(index, Ordering::AcqRel);
         if before < index {
@@ -406,6 +431,7 @@ impl WriteHandle {
 }
 
 impl CompactionProgress {
+    /// The unfinished compaction of an installed state.
     pub(crate) fn due(meta: &Meta) -> CompactionProgress {
         match meta.compact_scheduled {
             Some(revision) if meta.compact_finished != Some(revision) => {
@@ -415,6 +441,8 @@ impl CompactionProgress {
         }
     }
 
+    /// Closes the open batch, and removes some of the versions that the last compaction does not
+    /// keep.
     fn advance(&mut self, store: &mut Store) {
         // Hash invariant 1. Not sliced, since a store without an engine is small.
         while let Some(hash) = hash_of_compaction(store) {

@@ -1,5 +1,8 @@
 //! Reads the rows that a batch of commands needs before it is applied, without the store's lock.
 //!
+//! A command that compares or keeps an evicted value would otherwise wait for the disk under the
+//! write lock, one row at a time, and every reader would wait with it.
+//!
 //! Invariants:
 //! 1. No result depends on a prefetch: a row never changes, unless a snapshot replaces the store.
 //! 2. After at most [`ROUNDS_MAX`] prefetches, at least one command is ready.
@@ -17,16 +20,18 @@ use crate::store::Store;
 use crate::store::prefetch::PREDICTED_ROWS_MAX;
 use crate::store::range::fetch_all;
 
-/// Above this, a prefetch starts no more reads for later commands.
+/// Once a prefetch has read this many bytes, it starts no more reads for later commands.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 
-/// Each level of conditions that needs the disk takes a round, and each round scans again.
+/// The most prefetches for one batch. Each level of conditions that needs the disk takes a round,
+/// and each round scans the command's keys again.
 const ROUNDS_MAX: usize = 4;
 
-/// Limits the planning that is wasted if the batch ends early.
+/// A prefetch includes later commands up to this many rows. That limits the planning that is wasted
+/// if the batch ends early.
 const PLANNED_ROWS: usize = 256;
 
-/// The reads that the disk may work on side by side.
+/// The number of reads that the disk may work on side by side.
 const QUEUE_DEPTH: usize = 16;
 
 /// What must happen before the next commands are applied.
@@ -52,14 +57,16 @@ pub struct Prefetch {
     snapshot: Box<dyn Snapshot>,
     /// Receives read errors, which stop the member.
     reader: ReadHandle,
-    /// In the order of their commands.
+    /// The rows to read, in the order of their commands.
     rows: Vec<Revision>,
-    /// The number of the first command's rows.
+    /// How many of `rows` belong to the first command, which cannot be applied without them.
     required: usize,
     /// The bytes of earlier rounds.
     bytes: usize,
     /// Rows beyond this many bytes are only brought into the system's cache.
     held_bytes_max: usize,
+    /// The value cache's generation. The rows are dropped if a snapshot replaces the store
+    /// meanwhile.
     generation: u64,
 }
 
@@ -122,7 +129,8 @@ impl WriteHandle {
     }
 }
 
-/// `None` if the command must begin a batch, or cannot be decoded.
+/// The rows that a command would read from the engine. `None` if it must begin a batch, or cannot
+/// be decoded.
 #[inline]
 fn cold_rows(
     store: &Store,
@@ -171,6 +179,7 @@ impl Prefetch {
         prefetched
     }
 
+    /// Reads all rows of the first command, and those of later ones up to [`BATCH_BYTES`].
     fn read_into(
         &self,
         Prefetched { rows, bytes, .. }: &mut Prefetched,

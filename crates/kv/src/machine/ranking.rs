@@ -11,12 +11,13 @@ use bytes::Bytes;
 
 use crate::data::api::{KeyValue, SortOrder, SortTarget};
 
+/// The best keys of a sorted range so far.
 pub(super) struct Ranking {
     target: SortTarget,
     order: SortOrder,
     /// The most keys to return.
     limit: usize,
-    /// Among equals, the smaller key comes first.
+    /// The keys that may still be returned. Among equals, the smaller key comes first.
     candidates: Vec<KeyValue>,
     /// Whether a key has fallen behind the limit.
     has_dropped: bool,
@@ -45,7 +46,8 @@ impl Ranking {
         (self.candidates.drain(..).map(|kv| kv.key).collect(), self.has_dropped)
     }
 
-    /// The sort is stable, so ties stay in key order, in either direction.
+    /// Sorts the candidates, and drops those beyond the limit. The sort is stable, so ties stay in
+    /// key order, in either direction.
     fn keep_best(&mut self) {
         let Ranking { target, order, .. } = *self;
         self.candidates.sort_by(|a, b| match order {

@@ -25,10 +25,12 @@ use crate::store::range::{ReadError, is_plain};
 use crate::store::value_cache::{CacheReservations, ValueCache};
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
-/// etcd reports a similar size for an empty store, and tools take 0 for a missing field.
+/// The size in use of an empty store: one page for each of four tables. etcd reports a similar
+/// size, and tools take 0 for a missing field.
 const EMPTY_BYTES: u64 = 4 * 4096;
 
-/// Larger values are copied, to keep the lock short.
+/// The largest value that [`ReadHandle::with_latest`] lends out. The caller encodes it under the
+/// lock, so a larger one would delay commands.
 const LENT_BYTES_MAX: usize = 32 << 10;
 
 /// A shared handle for readers on any thread.
@@ -53,19 +55,26 @@ struct Inner {
     signal: Arc<Signal>,
 }
 
+/// Numbers that the threads of a store exchange without its lock.
 #[derive(Default)]
 pub(crate) struct Gauges {
+    /// The last index that this member's log holds durably.
     pub(crate) log_durable: AtomicU64,
+    /// The last index that the engine has persisted.
     pub(crate) durable: AtomicU64,
+    /// The bytes of the batches that the engine has not persisted.
     pub(crate) lag_bytes: AtomicU64,
+    /// Whether the engine waits for disk space.
     pub(crate) no_space: AtomicBool,
     /// See [`ReadHandle::apply_bytes_peak`].
     pub(crate) apply_bytes_peak: AtomicU64,
+    /// See [`ReadHandle::auth_version`].
     auth_version: AtomicU64,
+    /// The engine should commit up to this index without waiting for more.
     pub(crate) wanted: AtomicU64,
-    /// Each export from a read-only engine holds a clone.
+    /// Counts the exports from a read-only engine, each of which holds a clone.
     pub(crate) read_only_exports: Arc<()>,
-    /// While this is set, no export begins.
+    /// Whether the writer waits for those exports to reopen the file. No new one begins meanwhile.
     pub(crate) awaits_exports: AtomicBool,
 }
 
@@ -108,7 +117,7 @@ impl ReadHandle {
         ReadGuard { store: self.store_lock().read(), reader: self }
     }
 
-    /// For buffers that share the memory of the value cache.
+    /// Lets the caller charge its own buffers to the value cache's memory.
     #[must_use]
     pub fn cache_reservations(&self) -> CacheReservations {
         self.read().store.cache.reservations.clone()
@@ -227,7 +236,8 @@ impl ReadHandle {
         self.store_lock().write()
     }
 
-    /// Needs the write lock. If it returns true, wake the watch streams after unlocking.
+    /// Publishes the auth version, under the write lock. If it returns true, the version has
+    /// changed, and the caller must wake the watch streams after unlocking.
     pub(crate) fn gauge_auth(&self, store: &Store) -> bool {
         let version = store.auth().version();
         self.inner.gauges.auth_version.swap(version, Ordering::AcqRel) != version
@@ -253,7 +263,8 @@ impl ReadHandle {
         &self.inner.watchable.registry
     }
 
-    /// Returns the old state. Wake the watch streams after unlocking.
+    /// Installs another store, and returns the old one. The caller must wake the watch streams
+    /// after unlocking.
     pub(crate) fn replace(&self, present: &mut Store, mut store: Store) -> Store {
         store.cache.succeed(&present.cache);
         store.set_interest(self.watch_registry().interest());
@@ -265,6 +276,7 @@ impl ReadHandle {
         self.store_lock().fail(error)
     }
 
+    /// Offers rows that a read has fetched to the value cache, if `generation` is set.
     pub(crate) fn cache<'a>(
         &self,
         generation: Option<u64>,
@@ -368,7 +380,7 @@ impl ReadGuard<'_> {
         EMPTY_BYTES + self.store.bytes() + self.store.leases().bytes()
     }
 
-    /// The bytes of the engine's file or, without one, of the rows.
+    /// The bytes of the engine's files or, without an engine, of the rows.
     #[must_use]
     pub fn size(&self) -> u64 {
         match self.store.history() {
@@ -397,7 +409,8 @@ impl ReadGuard<'_> {
         ValueCacheMetrics { bytes, bytes_max, evictions }
     }
 
-    /// The most that values yield to [reservations](ReadHandle::cache_reservations).
+    /// The most bytes that [reservations](ReadHandle::cache_reservations) take from the value
+    /// cache.
     #[must_use]
     pub fn reservable_cache_bytes(&self) -> u64 {
         self.store.cache.reservable_bytes()
@@ -424,6 +437,7 @@ impl ReadGuard<'_> {
         &self.store
     }
 
+    /// The batches that the engine has not persisted, the oldest first.
     pub(crate) fn waiting_batches(&self) -> impl Iterator<Item = &Arc<Batch>> {
         let queue = match self.store.history() {
             History::Memory(_) => None,
@@ -432,7 +446,9 @@ impl ReadGuard<'_> {
         queue.into_iter().flatten()
     }
 
-    /// As in etcd, the CORRUPT alarm does not reject reads: most members have the right state.
+    /// Fails once a read of this member's engine has failed. The CORRUPT alarm alone does not
+    /// reject reads, as in etcd: one member raises it for all, and most members have the right
+    /// state.
     pub(super) fn refuse_while_unreadable(&self) -> Result<(), KvError> {
         if self.reader.store_lock().is_unreadable() { Err(KvError::Corrupt) } else { Ok(()) }
     }

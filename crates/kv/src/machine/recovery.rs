@@ -20,12 +20,15 @@ use crate::store::value_cache::ValueCache;
 
 pub(super) struct Recovered {
     pub(super) store: Store,
-    /// In a new store, only the commit count is set.
+    /// The metadata to continue from. In a new store, only the commit count is set.
     pub(super) meta: Meta,
     pub(super) checkpointer: Checkpointer,
+    /// The file name of a checkpoint that the metadata name, but that was not used.
     pub(super) lost_checkpoint: Option<String>,
 }
 
+/// Opens the engine, and builds the store. Any doubt about the checkpoint leads to the slow way,
+/// which verifies every page and row.
 pub(super) fn recover(
     file: &Arc<dyn StorageBackend>,
     log: &Arc<ValueLog>,
@@ -53,6 +56,7 @@ pub(super) fn recover(
     Ok((engine, recovered))
 }
 
+/// Loads the checkpoint and the rows after it; `None` if there is no usable checkpoint.
 fn from_checkpoint(
     mut rebuild: Rebuild,
     engine: &dyn Engine,
@@ -70,6 +74,8 @@ fn from_checkpoint(
     Ok(Some(Recovered { store: rebuild.finish(&meta)?, meta, checkpointer, lost_checkpoint: None }))
 }
 
+/// Reads all rows, and compares their totals with the metadata. It reads the value log only if an
+/// earlier read of it has failed.
 fn from_all_rows(
     mut rebuild: Rebuild,
     engine: &dyn Engine,

@@ -1,4 +1,5 @@
-//! Sends and receives snapshots.
+//! Sends and receives snapshots. `snapshot/chunk.rs` defines their chunks, `snapshot/restore.rs`
+//! decides which are accepted, and `stage.rs` installs them in an engine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,8 +109,10 @@ impl WriteHandle {
 pub struct Restoration {
     reader: ReadHandle,
     signal: Arc<Signal>,
+    /// Tells this restoration from earlier and later ones.
     number: u64,
     incoming: Incoming,
+    /// The new store, if the state machine has no engine.
     rebuild: Option<Rebuild>,
 }
 
@@ -139,7 +142,7 @@ impl Restoration {
         Ok(())
     }
 
-    /// Whether the engine is ready for another chunk.
+    /// Whether the engine keeps up with the chunks. If not, wait before pushing the next one.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.reader.staging().has_room()
@@ -191,6 +194,7 @@ impl Restoration {
     }
 }
 
+/// Completes a store without an engine, and checks that its rows are those of the sender's state.
 fn compared(rebuild: Rebuild, arrived: Arrived) -> Result<(Store, Meta), RestoreError> {
     let mut store = guarded(|| rebuild.finish(&arrived.meta)).map_err(foreign)?;
     let mut rows = arrived.taken;

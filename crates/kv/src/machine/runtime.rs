@@ -1,4 +1,5 @@
-//! Runs the engine's writer.
+//! Runs the engine's writer with a thread and a clock. The writer itself has neither, so that the
+//! simulator can step it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,9 +14,11 @@ use super::signal::Signal;
 use super::writer::{EngineWriter, StepResult};
 use crate::engine::{EngineError, io_error};
 
+/// The pause before the file is opened again after the disk was full.
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 
-/// Readers of a removed segment do not say when they are done.
+/// How often an idle writer checks whether it can close a removed segment. The segment's readers do
+/// not say when they are done.
 const RETIRED_RETRY: Duration = Duration::from_secs(1);
 
 /// Reopens the engine's file after the disk was full. `StorageFull` is retried.
@@ -97,6 +100,7 @@ impl Drop for EngineThread {
     }
 }
 
+/// What the engine's thread owns.
 struct Run {
     writer: EngineWriter,
     reader: ReadHandle,
@@ -107,6 +111,8 @@ struct Run {
 }
 
 impl Run {
+    /// Steps the writer until it is stopped, then commits what is left. A full disk is no error
+    /// then, because the log still holds those entries.
     fn run(mut self) -> Result<(), EngineError> {
         // It paces the engine and does not affect the state.
         #[allow(clippy::disallowed_methods)]
@@ -135,6 +141,7 @@ impl Run {
         self.stop.load(Ordering::SeqCst)
     }
 
+    /// Steps the writer once. If the disk is full, waits and opens the file again.
     fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         match self.timed(|writer| writer.step(now_ms)) {
             Err(EngineError::NoSpace(_) | EngineError::Unavailable) => {
@@ -146,6 +153,7 @@ impl Run {
         }
     }
 
+    /// Calls the writer, and reports how long that took if it has persisted more than before.
     fn timed<T>(
         &mut self,
         work: impl FnOnce(&mut EngineWriter) -> Result<T, EngineError>,
@@ -160,6 +168,7 @@ impl Run {
         Ok(done)
     }
 
+    /// Opens the file again. If the disk is still full, the next step fails and leads back here.
     fn try_reopen(&mut self) -> Result<(), EngineError> {
         match (self.reopen)().map_err(io_error).and_then(|file| self.writer.reopen(file)) {
             Err(EngineError::NoSpace(_)) => Ok(()),

@@ -1,5 +1,8 @@
 //! Checks the engine's rows for corruption in the background.
 //!
+//! A row that nobody reads could otherwise stay corrupt until it is needed, when the other copies
+//! may be gone too.
+//!
 //! Recently read rows may come from the page cache instead of the disk.
 
 use super::read_handle::ReadHandle;
@@ -38,19 +41,24 @@ impl std::fmt::Debug for Scrub {
     }
 }
 
+/// One pass over all rows. The first five fields describe the store at its beginning.
 struct Round {
-    /// As of the round's beginning.
+    /// The engine's commit count. The totals are compared only if it is unchanged at the end.
     commits: u64,
     revision: i64,
+    /// The totals that the metadata claim.
     noted: TableStats,
     compact_finished: Option<i64>,
     generation: u64,
+    /// The last row that was checked.
     after: Option<RowKey>,
+    /// The totals of the rows checked so far.
     stats: TableStats,
 }
 
 impl Round {
-    /// Checkpoints would carry an error in the index across restarts.
+    /// Checks that the index agrees with a row. Checkpoints would otherwise carry an error in the
+    /// index across restarts.
     fn check_index(
         &self,
         store: &Store,
@@ -100,6 +108,7 @@ impl Scrub {
         }
     }
 
+    /// Checks the next rows in a new snapshot, and the totals after the last.
     fn walk(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
         let guard = self.reader.read();
         let snapshot = guard.store().history().engine().map(|it| it.snapshot());

@@ -7,25 +7,28 @@ use std::time::Duration;
 /// A wake-up that costs one load while the thread is awake.
 #[derive(Default)]
 pub(crate) struct Signal {
+    /// Whether the thread sleeps until it is woken, or is about to.
     idle: AtomicBool,
     woken: Mutex<bool>,
     condition: Condvar,
 }
 
 impl Signal {
+    /// Wakes the thread if it is idle.
     pub(crate) fn wake(&self) {
         if self.idle.load(Ordering::SeqCst) {
             self.wake_always();
         }
     }
 
-    /// Also interrupts a sleep with a timeout.
+    /// Wakes the thread, even from a sleep with a timeout.
     pub(crate) fn wake_always(&self) {
         *self.woken.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.condition.notify_one();
     }
 
-    /// Check for work again before sleeping: earlier work sent no wake-up.
+    /// Asks to be woken from now on. The thread must look for work once more before it sleeps,
+    /// because earlier work sent no wake-up.
     pub(crate) fn announce_idle(&self) {
         self.idle.store(true, Ordering::SeqCst);
     }

@@ -41,9 +41,11 @@ pub struct RangeSlices {
     pin: Option<Pin>,
     /// The newest revision when the first slice was read, or 0 before that.
     revision: i64,
+    /// The response's `count`, as far as it is known.
     count: i64,
     /// The keys that the present pass may still take; `None` for all.
     left: Option<usize>,
+    /// The response's `more`, as far as it is known.
     more: bool,
     /// A slice that [`RangeSlices::next_in_memory`] could not finish.
     planned: Option<Slice>,
@@ -198,6 +200,7 @@ impl RangeSlices {
         None
     }
 
+    /// Plans the next slice, and completes it with `finish`.
     fn next_with<T>(
         &mut self,
         reader: &ReadHandle,

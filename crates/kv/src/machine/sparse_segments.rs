@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+/// The occupancy of each sparse segment, by its number.
 #[derive(Default)]
 pub(super) struct SparseSegments(BTreeMap<u64, Occupancy>);
 

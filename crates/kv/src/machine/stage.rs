@@ -1,5 +1,8 @@
 //! Installs a snapshot in the engine.
 //!
+//! A snapshot can be larger than the memory and can fail halfway, so its rows first go to a table
+//! of their own while the present state goes on serving.
+//!
 //! ```text
 //!  chunks ─► table "staged" ─ several commits ─► read back ─► a second store in memory
 //!                                                                 │ compacted and compared
@@ -28,24 +31,33 @@ use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
 use crate::store::sweep::Sweep;
 
+/// The staged rows that are read back in one step, so that other work does not wait long.
 const SLICE_ROWS: usize = 2048;
 
-/// A commit takes this many times the bytes of large rows. None of them waits in memory for it.
+/// Large staged rows count their bytes divided by this number towards a commit. They go straight to
+/// the value log, so none of them waits in memory for the commit.
 const LARGE_ROW_FACTOR: usize = 16;
 
+/// How far the writer is with a snapshot. `number` identifies the restoration.
 pub(crate) enum Stage {
     Nothing,
+    /// The tables may hold rows of a failed restoration or a replaced state, which must be dropped.
     Leftover,
-    /// What remains if the engine call in progress fails.
+    /// A call of the engine is in progress. If it fails, this stage remains, and fails the
+    /// restoration.
     Lost {
         number: u64,
     },
+    /// Rows are being staged.
     ChunkBuilder {
         number: u64,
         stats: TableStats,
     },
+    /// All rows are staged durably, and are read back into a second store.
     ReadingBack(Box<ReadingBack>),
+    /// Rows that the sender has compacted since it sent them are being removed.
     Sweeping(Box<Sweeping>),
+    /// The transaction that replaces the state is being committed.
     Changing {
         number: u64,
         store: Box<Store>,
@@ -66,10 +78,12 @@ pub(crate) struct Sweeping {
     store: Store,
     arrived: Arrived,
     sweep: Sweep,
+    /// The totals of the staged rows that are not removed.
     left: TableStats,
 }
 
 impl EngineWriter {
+    /// Does one step of an installation. Returns whether it did any work.
     pub(crate) fn stage_slice(&mut self) -> Result<bool, EngineError> {
         if let Some((number, command)) = self.reader.staging().pop() {
             self.follow(number, command)?;
@@ -96,6 +110,7 @@ impl EngineWriter {
         }
     }
 
+    /// Carries out one command of the restoration `number`.
     fn follow(&mut self, number: u64, command: StageCommand) -> Result<(), EngineError> {
         // defragment invariant 1
         self.abandon_copy();
@@ -145,6 +160,7 @@ impl EngineWriter {
         self.open()?.live()?.drop_staged()
     }
 
+    /// Reads a slice of the staged rows back. After the last, goes on to compact or compare them.
     fn read_back(&mut self, mut reading: ReadingBack) -> Result<(), EngineError> {
         self.stage = Stage::Lost { number: reading.number };
         let mut left = SLICE_ROWS;
@@ -191,6 +207,8 @@ impl EngineWriter {
         }
     }
 
+    /// Removes a slice of the rows that the sender's state no longer has. After the last, compares
+    /// the rest.
     fn sweep_staged(&mut self, mut sweeping: Sweeping) -> Result<(), EngineError> {
         self.stage = Stage::Lost { number: sweeping.number };
         let Sweeping { store, sweep, left, .. } = &mut sweeping;
@@ -216,6 +234,7 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Replaces the state if `rows` are the totals of the sender's state.
     fn compare(
         &mut self,
         number: u64,
@@ -237,7 +256,7 @@ impl EngineWriter {
         self.reader.staging().end(number, Err(error));
     }
 
-    /// Readers stay locked out until both engine and memory have changed.
+    /// Replaces the state. Readers stay locked out until both engine and memory have changed.
     fn change(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
         meta.commits = self.durable.commits + 1;
         meta.row_bytes = store.bytes();
@@ -254,6 +273,7 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Installs in memory the state that the engine has committed, and returns the previous store.
     fn changed(&mut self, present: &mut Store) -> Option<Store> {
         let stage = std::mem::replace(&mut self.stage, Stage::Leftover);
         let Stage::Changing { number, mut store, meta } = stage else {
@@ -273,7 +293,8 @@ impl EngineWriter {
         Some(replaced)
     }
 
-    /// Returns whether the interrupted transaction replaced the state.
+    /// Settles an installation after the file was reopened, which drops staged rows. `happened`
+    /// says that the interrupted transaction was committed. Returns whether it replaced the state.
     pub(crate) fn stage_reopened(&mut self, happened: bool) -> bool {
         match &self.stage {
             Stage::Changing { .. } if happened => {

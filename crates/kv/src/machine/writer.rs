@@ -1,5 +1,9 @@
 //! Writes batches to the engine, without a thread or a clock.
 //!
+//! Each [`EngineWriter::step`] does one slice of work, so that a compaction, a checkpoint or a
+//! defragmentation never keeps batches waiting for long. The transaction is committed once enough
+//! bytes have accumulated, or after some time.
+//!
 //! Invariants:
 //! 1. The engine receives a batch only once the log holds its last entry durably.
 //! 2. A commit contains a prefix of the log: all effects up to one index, and none after it.
@@ -28,19 +32,24 @@ use crate::store::hash::CompactionHash;
 use crate::store::history::History;
 use crate::store::sweep::Sweep;
 
+/// The most rows written in one step, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 512;
 
+/// Rows are written to the transaction once this many bytes wait, rather than one by one.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// Keeps slices small while rows wait.
+/// The longest pause between two steps while rows wait, in milliseconds. They are then written in
+/// small slices, and not all just before the commit.
 const SLICE_WAIT_MS: u64 = 100;
 
-/// Compaction slices per committed slice. Each row is hashed, found and removed once, so a
-/// compaction ends under any load.
+/// For each slice of rows that is committed, a compaction gets this many slices before the next
+/// batch. It hashes, finds and removes each row once, so it ends under any load.
 const SWEEP_PACE: usize = 4;
 
-/// Rows from this mean size on put little into the engine's pages, so a commit takes more of them.
+/// Rows count as large from this mean size on. They put little into the engine's pages, so a commit
+/// takes more of them.
 pub(super) const LARGE_ROW_BYTES: usize = 1 << 10;
+/// Large rows count their bytes divided by this number towards a commit.
 const LARGE_ROW_FACTOR: usize = 4;
 
 /// How long a compaction waits for deferred responses before it removes the versions that they
@@ -63,18 +72,26 @@ pub enum StepResult {
 pub struct EngineWriter {
     pub(crate) reader: ReadHandle,
     pub(crate) engine: Arc<dyn Engine>,
+    /// The engine's file, kept so that it can be read after the engine has failed.
     pub(crate) file: Arc<dyn StorageBackend>,
     pub(crate) log: Arc<ValueLog>,
+    /// Whether the engine has failed, and is not open again yet.
     pub(crate) is_closed: bool,
     pub(crate) options: Options,
+    /// The metadata of the last commit.
     pub(crate) durable: Meta,
+    /// The metadata that the open transaction will commit.
     pub(crate) next: Meta,
     transaction: Option<Open>,
+    /// When the oldest uncommitted work was first seen, by the caller's clock.
     since_ms: Option<u64>,
+    /// The compaction in progress.
     pub(crate) sweep: Option<Sweep>,
+    /// The slices of compaction that come before the next batch.
     sweep_slices_owed: usize,
     /// Since when a compaction has waited for deferred responses.
     pinned_since_ms: Option<u64>,
+    /// The hash that is being computed before a compaction removes rows.
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
     pub(crate) defragmenter: Defragmenter,
@@ -87,28 +104,35 @@ impl std::fmt::Debug for EngineWriter {
     }
 }
 
+/// The open transaction, with what is needed to repeat it after a failure.
 pub(crate) struct Open {
-    /// `None` once it has failed.
+    /// The engine's transaction; `None` once it has failed.
     transaction: Option<Box<dyn Transaction>>,
-    /// A prefix of the queue. The last batch may be partly written.
+    /// The batches in it, which are a prefix of the queue. The last may be partly written.
     batches: Vec<Arc<Batch>>,
+    /// What is written next of the last batch.
     part: Part,
+    /// What it counts towards [`Options::commit_bytes`].
     pub(crate) bytes: usize,
-    /// Kept in case the transaction must be repeated.
+    /// The rows that it removes, in case it must be repeated.
     removed: Vec<RowKey>,
     removed_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
+    /// The rows from this position on.
     Rows(usize),
+    /// The changes of metadata.
     Notes,
     Done,
 }
 
+/// The waiting batches that the log allows to write (invariant 1).
 struct Ready {
     first: Option<Arc<Batch>>,
     bytes: usize,
+    /// What they count towards [`Options::commit_bytes`].
     weight: usize,
     has_compaction: bool,
 }
@@ -151,6 +175,9 @@ impl EngineWriter {
         self.work(now_ms).inspect_err(|error| self.log.checkpoints.remove_if_suspect(error))
     }
 
+    /// Does the most urgent slice of work. A batch that is partly written and a snapshot come
+    /// first, then what is owed to a defragmentation or a compaction, then new batches and the
+    /// commit. Background work takes the time that is left.
     fn work(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
@@ -319,6 +346,7 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Gives the readers a read-only engine, if the file can be opened that way.
     fn read_while_full(&mut self, store: &mut Store) {
         let opened = RedbEngine::open_read_only(Arc::clone(&self.file), Arc::clone(&self.log));
         if let Ok(aside) = opened.map_err(|error| self.reader.fail(error)) {
@@ -326,6 +354,7 @@ impl EngineWriter {
         }
     }
 
+    /// Replaces the engine of both the writer and the readers.
     pub(crate) fn set_engine(&mut self, store: &mut Store, engine: Arc<dyn Engine>) {
         if let History::Engine { engine: of_readers, .. } = store.history_mut() {
             *of_readers = Arc::clone(&engine);
@@ -333,8 +362,8 @@ impl EngineWriter {
         self.engine = engine;
     }
 
-    /// The lost transaction's batches are still queued. The rows that it removed are back in the
-    /// engine, but not in the index.
+    /// Prepares to redo a lost transaction. Its batches are still queued. The rows that it removed
+    /// are back in the engine but not in the index, so the compaction must be given them again.
     fn repeat(&mut self, removed: Vec<RowKey>) {
         let scheduled = self.next.compact_scheduled;
         let finished = self.next.compact_finished != self.durable.compact_finished;
@@ -365,7 +394,8 @@ impl EngineWriter {
         ready
     }
 
-    /// What a batch counts towards `commit_bytes`. A commit must be due well below the lag's limit.
+    /// What a batch counts towards `commit_bytes`. Large rows count less, but only if a commit is
+    /// then still due well below the lag's limit.
     fn weight(&self, batch: &Batch) -> usize {
         let Options { commit_bytes, engine_lag_bytes_max, .. } = self.options;
         let has_room = commit_bytes as u64 <= engine_lag_bytes_max / (2 * LARGE_ROW_FACTOR as u64);
@@ -374,6 +404,7 @@ impl EngineWriter {
         batch.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 }
     }
 
+    /// The open transaction, which is begun if necessary.
     pub(crate) fn open(&mut self) -> Result<&mut Open, EngineError> {
         if self.transaction.is_none() {
             self.transaction = Some(Open {
@@ -388,6 +419,7 @@ impl EngineWriter {
         Ok(self.transaction.as_mut().expect("writer: the transaction was just begun"))
     }
 
+    /// Adds the next batch to the transaction. Later steps write it.
     fn take(&mut self, batch: Arc<Batch>) -> Result<(), EngineError> {
         assert!(self.next.applied <= batch.applied, "writer invariant 2");
         let weight = self.weight(&batch);
@@ -399,6 +431,7 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Writes the next part of the last batch. Returns whether there was one.
     fn append_slice(&mut self) -> Result<bool, EngineError> {
         let Some(open) = &mut self.transaction else {
             return Ok(false);
@@ -431,6 +464,7 @@ impl EngineWriter {
         Ok(true)
     }
 
+    /// Writes what a batch changes apart from its rows, once these are written.
     fn note(&mut self, batch: &Batch) -> Result<(), EngineError> {
         for note in &batch.metadata_changes {
             match note {
@@ -457,7 +491,8 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Works on a checkpoint, or else on a compaction.
+    /// Does one slice of a checkpoint, or else of a compaction: first its hash, then the walk over
+    /// the keys and the removal of rows. Returns whether it did any work.
     fn sweep_slice(&mut self) -> Result<bool, EngineError> {
         if self.checkpoint_slice()? {
             return Ok(true);
@@ -499,6 +534,7 @@ impl EngineWriter {
         done
     }
 
+    /// Does one slice of a compaction's hash. Returns whether one was due.
     fn hash_slice(&mut self) -> Result<bool, EngineError> {
         if self.hashing.is_none() {
             self.hashing = CompactionHash::begin(self.reader.read().store());
@@ -511,6 +547,7 @@ impl EngineWriter {
         Ok(true)
     }
 
+    /// Removes compacted rows in the open transaction.
     fn remove(&mut self, rows: &[RowKey]) -> Result<(), EngineError> {
         let compacted = self.checkpointer.compacted;
         let open = self.open()?;
@@ -540,6 +577,7 @@ impl EngineWriter {
         self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.bytes)
     }
 
+    /// Continues from a recovered or installed state, and discards all work on the previous one.
     pub(crate) fn begin_from(&mut self, meta: &Meta, checkpointer: Checkpointer) {
         self.transaction = None;
         self.since_ms = None;
@@ -561,12 +599,14 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// After a failure, the commit count of the reopened file tells whether it took effect.
+    /// Commits the engine's transaction. After a failure, the commit count of the reopened file
+    /// tells whether it took effect.
     pub(crate) fn commit_open(&mut self) -> Result<(), EngineError> {
         let transaction = self.open()?.transaction.take().ok_or(EngineError::Unavailable)?;
         transaction.commit()
     }
 
+    /// Releases the committed batches, publishes the durable index, and removes unused files.
     fn committed(&mut self, batches: Vec<Arc<Batch>>, removed_bytes: u64) {
         self.durable = self.next.clone();
         self.since_ms = None;
@@ -587,7 +627,7 @@ impl EngineWriter {
         self.measure_fragmentation(bytes);
     }
 
-    /// Does nothing while uncommitted rows may use them.
+    /// Removes unused segments of the value log, except while uncommitted rows may point into them.
     pub(crate) fn remove_unused_segments(&self) {
         if !self.is_open() && !self.is_closed && !self.defragmenter.is_copying() {
             self.engine.remove_unused_segments();
@@ -619,6 +659,7 @@ fn read_slice<'a>(
 }
 
 impl Open {
+    /// The engine's transaction, unless it has failed.
     pub(crate) fn live(&mut self) -> Result<&mut dyn Transaction, EngineError> {
         match &mut self.transaction {
             Some(transaction) => Ok(transaction.as_mut()),

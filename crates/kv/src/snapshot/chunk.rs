@@ -1,4 +1,5 @@
-//! Snapshot chunks (`docs/store-format.md`).
+//! The encoding of a snapshot's chunks (`docs/store-format.md`). A stream has chunks of rows, then
+//! chunks of leases, then one with the remaining metadata.
 //!
 //! Invariants:
 //! 1. Decoding never panics, and allocates in proportion to the chunk's length.
@@ -16,50 +17,62 @@ use crate::data::row::{RowKey, decode_message, unseal};
 use crate::engine::Meta;
 use crate::engine::table_stats::TableStats;
 
+/// The version of the chunks, and of the rows in them.
 const FORMAT: u8 = 2;
 
 const KIND_ROWS: u8 = 1;
 const KIND_END: u8 = 2;
 const KIND_LEASES: u8 = 3;
 
-/// ID, granting index, granted seconds, remaining seconds.
+/// The length of a lease: its ID, the index of its grant, its granted and its remaining seconds.
 const LEASE_BYTES: usize = 32;
 
-/// Format, type, length of the key of the followed row, zero; number of rows; state.
+/// The length of a chunk's header: format, kind, length of the followed row's key and a zero, one
+/// byte each; the number of items; the state.
 const HEADER_BYTES: usize = 8 + STATE_BYTES;
 
-/// An index, two revisions, a number of rows and a sum.
+/// The length of a [`State`]: an index, two revisions, a number of rows and a sum.
 const STATE_BYTES: usize = 40;
 
 const CRC_BYTES: usize = 4;
 
+/// The bytes before each row: the lengths of its key and of its sealed message.
 const ROW_HEADER_BYTES: usize = 5;
 
+/// Stands for a revision that does not exist.
 const NONE: i64 = -1;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) state: State,
+    /// The row that this chunk follows; `None` at the beginning.
     pub(crate) after: Option<RowKey>,
     pub(crate) content: Content,
 }
 
+/// Identifies the sender's state, to tell whether rows from another one fit into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
     pub(crate) applied: u64,
+    /// The last requested compaction.
     pub(crate) scheduled: Option<i64>,
+    /// The last compaction whose rows are all removed.
     pub(crate) finished: Option<i64>,
-    /// A compaction can remove rows without changing the index.
+    /// The totals of the rows. They are needed because a compaction removes rows without changing
+    /// `applied`.
     pub(crate) stats: TableStats,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
     Rows(Rows),
+    /// Leases in the order of their IDs, after `before` others. No more rows follow.
     Leases { before: usize, leases: Vec<Lease> },
+    /// The remaining metadata, and the number of leases that were sent. Nothing follows.
     End { meta: Box<Meta>, leases: usize },
 }
 
+/// The rows of a chunk in revision order: each one's key, and its place in `bytes`.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows {
     bytes: Bytes,
@@ -102,6 +115,7 @@ impl std::fmt::Display for ChunkError {
 
 impl std::error::Error for ChunkError {}
 
+/// Encodes a chunk of rows.
 pub(crate) struct ChunkBuilder {
     buffer: BytesMut,
     rows: u32,
@@ -118,6 +132,7 @@ impl ChunkBuilder {
         self.rows == 0
     }
 
+    /// Whether a row keeps the chunk within `bytes_max`. The first row always fits.
     pub(crate) fn has_room_for(&self, row_key: &[u8], sealed: &[u8], bytes_max: usize) -> bool {
         let row = ROW_HEADER_BYTES + row_key.len() + sealed.len();
         self.is_empty() || self.buffer.len() + row + CRC_BYTES <= bytes_max
@@ -137,11 +152,13 @@ impl ChunkBuilder {
     }
 }
 
+/// How many leases fit into a chunk of this size; at least one.
 pub(crate) fn leases_max(bytes_max: usize) -> usize {
     let head = HEADER_BYTES + crate::data::row::ROW_KEY_BYTES + 1 + size_of::<u32>() + CRC_BYTES;
     (bytes_max.saturating_sub(head) / LEASE_BYTES).max(1)
 }
 
+/// Encodes a chunk of leases that follows `before` other leases.
 pub(crate) fn leases(token: ResumeToken, before: usize, leases: &[Lease]) -> Bytes {
     let mut buffer = BytesMut::new();
     header(&mut buffer, KIND_LEASES, token);
@@ -156,6 +173,7 @@ pub(crate) fn leases(token: ResumeToken, before: usize, leases: &[Lease]) -> Byt
     seal(buffer)
 }
 
+/// Encodes the last chunk, with all metadata but the leases.
 pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
     let mut buffer = BytesMut::new();
     header(&mut buffer, KIND_END, ResumeToken { state: State::of(meta), after });
@@ -199,6 +217,7 @@ fn seal(mut buffer: BytesMut) -> Bytes {
     buffer.freeze()
 }
 
+/// Verifies and decodes a chunk. Its rows share the chunk's memory.
 pub(crate) fn decode(bytes: &Bytes) -> Result<Chunk, ChunkError> {
     let length = bytes.len().checked_sub(CRC_BYTES).ok_or(ChunkError::Length)?;
     let body = bytes.slice(..length);
@@ -234,6 +253,7 @@ fn row_key(bytes: &[u8]) -> Result<RowKey, ChunkError> {
     Ok(RowKey::new(revision, tombstone))
 }
 
+/// Decodes `count` rows from `offset` on, and checks invariants 2 and 3.
 fn decode_rows(
     body: &Bytes,
     offset: usize,
@@ -345,6 +365,7 @@ impl Rows {
     }
 }
 
+/// A position in a stream of chunks: after a row, in a state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ResumeToken {
     pub(crate) state: State,
@@ -415,6 +436,7 @@ impl ResumeToken {
         self.state.applied <= state.applied && known && (within || untouched)
     }
 
+    /// The token's bytes, which are empty at the beginning of a stream.
     pub(crate) fn encode(&self) -> Bytes {
         let mut buffer = BytesMut::new();
         if let Some(after) = &self.after {

@@ -1,4 +1,5 @@
-//! Receives a snapshot chunk by chunk.
+//! Receives a snapshot chunk by chunk. The caller decides whose state to take. Reads, commands and
+//! restarts use the present state until it is replaced atomically.
 //!
 //! Invariants:
 //! 1. Each chunk follows the last accepted one, in the same state or in one in which the stream can
@@ -86,24 +87,34 @@ pub enum RestoreState {
     Failed(RestoreError),
 }
 
+/// What has arrived of a snapshot, apart from the rows themselves.
 #[derive(Default)]
 pub(crate) struct Incoming {
+    /// Where the next chunk must begin.
     token: ResumeToken,
+    /// The totals of the accepted rows.
     stats: TableStats,
+    /// The leases so far, all from the stream's present state.
     leases: Vec<Lease>,
+    /// The metadata, once the last chunk has arrived.
     end: Option<Meta>,
 }
 
+/// A snapshot whose last chunk has arrived.
 pub(crate) struct Arrived {
     pub(crate) meta: Meta,
+    /// The totals of the received rows. Some may come from an older state than `meta`.
     pub(crate) taken: TableStats,
 }
 
 impl Arrived {
+    /// The compaction to carry out on the received rows before they are compared; `None` if they
+    /// already match.
     pub(crate) fn compaction(&self) -> Option<i64> {
         self.meta.compact_scheduled.filter(|_| self.taken != self.meta.stats)
     }
 
+    /// Returns the metadata if `rows` are the totals that the sender counts (invariant 2).
     pub(crate) fn compare(mut self, rows: TableStats) -> Result<Meta, RestoreError> {
         let TableStats { rows: expected, sum } = self.meta.stats;
         if rows != self.meta.stats {
@@ -117,7 +128,8 @@ impl Arrived {
     }
 }
 
-/// Intact rows that do not form a state mean divergence.
+/// Translates an error of building a store from received rows. They have passed their checksums, so
+/// if they do not form a state, a sender has diverged.
 pub(crate) fn foreign(error: EngineError) -> RestoreError {
     match error {
         EngineError::Meta(reason) | EngineError::Corrupted(reason) => {
@@ -136,6 +148,7 @@ impl Incoming {
         self.token
     }
 
+    /// Accepts the next chunk (invariant 1), and returns its rows if it has any.
     pub(crate) fn take(&mut self, bytes: &Bytes) -> Result<Option<Rows>, RestoreError> {
         let Chunk { state, after, content } = decode(bytes)?;
         let another = state != self.token.state;

@@ -8,19 +8,24 @@ use super::chunk::Rows;
 use super::restore::{Arrived, RestoreError, RestoreState};
 use crate::engine::Meta;
 
-/// Enough that the disk never waits for the network.
+/// The most bytes that wait for the writer. Sixteen chunks take little memory, and are enough for
+/// the disk never to wait for the network.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) enum StageCommand {
+    /// Drop any staged rows, and start again.
     Begin,
     Rows(Rows),
+    /// The last chunk has arrived, so install the state if its rows match.
     Finish(Box<Arrived>),
+    /// Drop the staged rows.
     Abandon,
 }
 
 #[derive(Default)]
 pub(crate) struct Staging {
-    /// Separate, because it is read with every batch.
+    /// Whether a state is being installed, or is not yet taken by the state machine. It is outside
+    /// the lock, because every batch reads it.
     finishing: AtomicBool,
     inner: Mutex<Inner>,
 }
@@ -41,6 +46,7 @@ impl Staging {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Starts another restoration, and returns its number.
     pub(crate) fn restart(&self, command: Option<StageCommand>) -> u64 {
         let mut inner = self.inner();
         let number = inner.number + 1;
@@ -68,6 +74,7 @@ impl Staging {
         self.finishing.load(Ordering::Acquire)
     }
 
+    /// The next command, and the number of its restoration.
     pub(crate) fn pop(&self) -> Option<(u64, StageCommand)> {
         let mut inner = self.inner();
         let command = inner.commands.pop_front()?;
@@ -75,6 +82,7 @@ impl Staging {
         Some((inner.number, command))
     }
 
+    /// Records the result of a restoration, unless it already has one or was replaced.
     pub(crate) fn end(&self, number: u64, outcome: Result<Meta, RestoreError>) {
         let mut inner = self.inner();
         if inner.number != number || inner.outcome.is_some() {

@@ -14,7 +14,8 @@ use crate::engine::table_stats::TableStats;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
 use crate::store::memory::MemoryRow;
 
-/// The default chunk size. Small, so that urgent messages do not wait long.
+/// The default size of a chunk. It takes a few milliseconds on a gigabit link, so that more urgent
+/// messages do not wait long.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 /// A snapshot, read in chunks.
@@ -23,7 +24,9 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 pub struct SnapshotStream {
     meta: Meta,
     source: Source,
+    /// The position after the last chunk of rows.
     token: ResumeToken,
+    /// How many leases were sent.
     leases: usize,
     ended: bool,
 }
@@ -37,13 +40,15 @@ impl std::fmt::Debug for SnapshotStream {
 enum Source {
     Engine {
         snapshot: Box<dyn Snapshot>,
-        /// Closing the engine would end the snapshot.
+        /// Keeps the engine open, because closing it would end the snapshot.
         _engine: Arc<dyn Engine>,
     },
+    /// The remaining rows of a store without an engine.
     Memory(std::vec::IntoIter<MemoryRow>),
 }
 
 impl SnapshotStream {
+    /// Streams the engine's committed state; `None` if it has none yet.
     pub(crate) fn of_engine(
         engine: Arc<dyn Engine>,
         resume: ResumeToken,
@@ -165,11 +170,13 @@ pub(crate) fn stats(rows: &[MemoryRow]) -> TableStats {
     stats
 }
 
+/// Where to start in the state `meta`: at `resume` if that is safe, and otherwise at the beginning.
 fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
     let state = State::of(meta);
     ResumeToken { state, after: resume.after.filter(|_| resume.goes_on_in(&state)) }
 }
 
+/// The key of a row, if the row passes its checksum.
 pub(crate) fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
     let (revision, tombstone) =
         RowKey::decode(key).map_err(|error| EngineError::corrupted(Revision::default(), error))?;

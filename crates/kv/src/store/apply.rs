@@ -44,6 +44,7 @@ impl Reads {
 }
 
 impl Store {
+    /// Executes one command. Fails only if it cannot be decoded; a rejection is part of the result.
     pub(crate) fn apply(
         &mut self,
         entry: &CommittedCommand<'_>,
@@ -81,6 +82,8 @@ impl Store {
         Ok(self.response(CommandResponse::Txn(outline), reads))
     }
 
+    /// The outline itself if no read is deferred. Otherwise a deferred response, with a pin on the
+    /// history.
     fn response(&self, outline: CommandResponse, reads: Reads) -> CommandResponse {
         if reads.deferred.is_empty() {
             return outline;
@@ -89,7 +92,8 @@ impl Store {
         CommandResponse::Deferred(Box::new(deferred))
     }
 
-    /// As in etcd, an alarm is reported even to callers without permission.
+    /// Checks the caller's permissions, then executes the command. As in etcd, alarms come first,
+    /// so they are reported even to callers without permission.
     fn execute_for(
         &mut self,
         changes: &mut Changes,
@@ -108,6 +112,7 @@ impl Store {
         self.execute(changes, reads, command, entry)
     }
 
+    /// Executes a command whose caller is permitted to run it.
     fn execute(
         &mut self,
         changes: &mut Changes,
@@ -156,6 +161,7 @@ impl Store {
         }
     }
 
+    /// Executes a put, the most frequent command, without building a request.
     fn apply_put(
         &mut self,
         changes: &mut Changes,
@@ -230,6 +236,8 @@ impl Store {
         self.check_put(put)
     }
 
+    /// Checks a put against the state. `keeps` says that it keeps the value or the lease, so that
+    /// the key must exist.
     fn check_put_fields(&self, key: &[u8], lease: i64, keeps: bool) -> Result<(), KvError> {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
@@ -243,6 +251,7 @@ impl Store {
         Ok(())
     }
 
+    /// Fails if an alarm forbids a command with this need.
     fn refuse_while_raised(&self, need: Need) -> Result<(), KvError> {
         if self.alarms().is_empty() || need == Need::Nothing {
             return Ok(());
@@ -264,6 +273,7 @@ impl Store {
         Ok(())
     }
 
+    /// Chooses the branches, checks all their operations, and only then runs them.
     fn apply_txn(
         &mut self,
         changes: &mut Changes,
@@ -280,7 +290,8 @@ impl Store {
         Ok(self.run(changes, reads, txn, &mut path.into_iter()))
     }
 
-    /// Chooses all branches up front: nested conditions do not see the transaction's writes.
+    /// Appends the branch of each level to `path`, depth first. All are chosen before any operation
+    /// runs, because nested conditions must not see the transaction's own writes.
     fn choose(&self, txn: &TxnRequest, path: &mut Vec<Branch>) -> Result<(), EngineError> {
         let mut branch = Branch::Success;
         for compare in &txn.compare {
@@ -298,7 +309,8 @@ impl Store {
         Ok(())
     }
 
-    /// Puts are checked before ranges, as in etcd.
+    /// Checks one kind of operation in the branches of `path`. Puts are checked before ranges, as
+    /// in etcd.
     fn check_branch<'p>(
         &self,
         txn: &TxnRequest,
@@ -327,6 +339,7 @@ impl Store {
         }
     }
 
+    /// Runs the operations in the branches of `path`, which have passed their checks.
     fn run(
         &mut self,
         changes: &mut Changes,
@@ -355,8 +368,9 @@ impl Store {
         TxnResponse { succeeded, responses }
     }
 
-    /// Every member must get the same result, so a failed read stops the process. On a full disk,
-    /// it first retries read-only.
+    /// Runs a read that may need the engine. Every member must get the same result, so a failed
+    /// read stops the process. If the engine has failed on a full disk, its file is first reopened
+    /// read-only.
     pub(super) fn read_for_command<T>(
         &mut self,
         mut read: impl FnMut(&Store) -> Result<T, EngineError>,
@@ -442,6 +456,7 @@ fn unreadable(error: &EngineError) -> ! {
     panic!("the engine cannot be read while a command is applied: {error}")
 }
 
+/// What a command needs of the store, which decides the alarms that reject it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,

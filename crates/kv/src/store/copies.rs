@@ -79,6 +79,7 @@ impl Copies {
     }
 }
 
+/// A snapshot of the engine that also finds the copies that wait for it.
 struct WithCopies {
     engine: Box<dyn Snapshot>,
     copies: Copies,
@@ -99,6 +100,7 @@ impl WithCopies {
         Ok((!is_committed).then_some(copy))
     }
 
+    /// The copy's whole message, with the value of the first source that the engine has.
     fn message(&self, copy: &CopiedRow) -> Result<Vec<u8>, EngineError> {
         let mut source = copy.source;
         while let Some(earlier) = self.waiting(source)? {

@@ -7,10 +7,11 @@ use crate::data::api::{KvError, ResponseOp, TxnResponse};
 use crate::data::lease::LeaseResponse;
 use crate::data::reply::CommandResponse;
 
-/// Detects accidents, not malice.
+/// A 64-bit hash that members compare to notice divergence. It detects accidents, not malice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Digest(u64);
 
+/// The fractional part of the golden ratio. It is odd, so multiplying by it loses no bit.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Digest {
@@ -27,6 +28,8 @@ impl Digest {
         self.0
     }
 
+    /// Adds a command's outcome. All members must compute the same, so the numbers here cannot
+    /// change.
     pub(crate) fn mix_result(&mut self, revision: i64, result: &Result<CommandResponse, KvError>) {
         self.mix(revision as u64);
         match result {

@@ -1,4 +1,8 @@
-//! Batches of changes, in the engine's format.
+//! Batches: what a run of commands has changed, in the engine's format.
+//!
+//! The engine commits far less often than commands are applied, so their changes wait in batches.
+//! Reads and watchers find recent rows there. Small rows share one buffer, so that a put costs one
+//! copy and no allocation of its own.
 //!
 //! Invariants:
 //! 1. Rows ascend by revision, within a batch and from batch to batch.
@@ -20,43 +24,53 @@ use crate::data::row::{
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, VersionId};
 
-/// Batches are joined up to this size. Small, because a batch reaches the engine only once its last
-/// entry is durable.
+/// Batches are joined up to this size, so that a single client does not leave many tiny buffers.
+/// The limit is small, because a batch reaches the engine only once its last entry is durable.
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// From this length on, a value's row has its own allocation. Buffers of up to megabytes would be
 /// copied as they grow, and would not fit between the keys in the heap.
 const LARGE_VALUE_BYTES: usize = 1 << 10;
 
+/// A change of anything but a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetadataChange {
     Member(MemberAttributes),
+    /// The attributes of the member with this ID were removed.
     Retracted(u64),
     Raised(Alarm),
     Cleared(Alarm),
+    /// A compaction up to this revision was requested.
     Compacted(i64),
+    /// A lease was granted or has changed.
     Lease(Lease),
     LeaseGone(i64),
     Auth(AuthRow),
 }
 
+/// The effects of consecutive log entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
+    /// The last log index covered.
     pub(crate) applied: u64,
+    /// The node's record as of that index.
     pub(crate) record: Bytes,
+    /// The store's revision as of that index.
     pub(crate) revision: i64,
     /// The store's revision before the batch.
     pub(crate) since: i64,
+    /// The small rows, sealed, one after the other.
     rows: Vec<u8>,
-    /// By position. They take no bytes of `rows`.
+    /// The large rows, each with its position in the batch. They take no bytes of `rows`.
     large_rows: Vec<(usize, Vec<u8>)>,
-    /// By revision. They take no bytes of `rows`, either.
+    /// The rows without a value of their own, by revision. They take no bytes of `rows`, either.
     copies: Vec<Arc<CopiedRow>>,
     /// The length of the large rows and of the copies, as the engine will store them.
     large_bytes: usize,
+    /// One for each row, of whichever kind.
     entries: Vec<Entry>,
     pub(crate) metadata_changes: Vec<MetadataChange>,
-    /// Kept only while a watcher wants previous values.
+    /// The versions that the rows have replaced. Kept only while a watcher wants previous values.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
 }
@@ -111,10 +125,12 @@ fn decode_sealed(sealed: &[u8]) -> RowView<'_> {
     decode_message(message).expect("effects: a row is what it was encoded as")
 }
 
+/// The version that a row has replaced.
 #[derive(Clone, Debug)]
 pub(crate) struct Replaced {
     /// The row's position in its batch.
     pub(crate) at: usize,
+    /// The mod revision of the replaced version.
     pub(crate) revision: i64,
     pub(crate) content: Content,
 }
@@ -122,16 +138,18 @@ pub(crate) struct Replaced {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     version_id: VersionId,
+    /// The offset in `rows` after this row. A large row or a copy ends where its predecessor does.
     end: usize,
 }
 
 impl Batch {
+    /// An empty batch with room for as many rows, so that its buffer need not grow.
     pub(crate) fn empty_of_same_size(&self) -> Batch {
         let capacity = self.rows.len().next_power_of_two().min(2 * JOIN_BYTES_MAX);
         Batch { rows: Vec::with_capacity(capacity), ..Batch::default() }
     }
 
-    /// Returns the row's checksum and size.
+    /// Adds a row. Returns its checksum, and the bytes that it counts towards the quota.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> (u32, u64) {
         if let Some(last) = self.entries.last() {
             assert!(last.version_id.revision < version_id.revision, "effects invariant 1");
@@ -185,7 +203,8 @@ impl Batch {
         self.rows.len() + self.large_bytes
     }
 
-    /// Excludes the record, which may shrink: joining must not make a batch smaller.
+    /// The bytes that the batch counts in the engine's queue. The record is left out, because it
+    /// may shrink, and joining must not make a batch smaller.
     pub(crate) fn bytes(&self) -> usize {
         self.sealed_bytes()
             + self.entries.len() * size_of::<Entry>()
@@ -198,6 +217,7 @@ impl Batch {
         (self.sealed_bytes() + self.entries.len() * (ROW_KEY_BYTES - ROW_CRC_BYTES)) as u64
     }
 
+    /// Keeps the version that the last row has replaced.
     pub(crate) fn keep_replaced(&mut self, revision: i64, content: Content) {
         let at = self.entries.len().checked_sub(1).expect("effects: a row was added");
         self.replaced_bytes += content.value.len() + size_of::<Replaced>();
@@ -208,6 +228,7 @@ impl Batch {
         &self.replaced
     }
 
+    /// The position of the first row after the main revision `revision`.
     pub(crate) fn position_after(&self, revision: i64) -> usize {
         self.entries.partition_point(|entry| entry.version_id.revision.main <= revision)
     }
@@ -233,6 +254,7 @@ impl Batch {
         (RowKey::new(revision, tombstone), row)
     }
 
+    /// The last change in the batch or, without rows, the end of the store's revision.
     pub(crate) fn end(&self) -> Revision {
         let end = Revision { main: self.revision, sub: u32::MAX };
         self.entries.last().map_or(end, |entry| entry.version_id.revision)
@@ -252,6 +274,7 @@ impl Batch {
         self.bytes() + next.bytes() <= JOIN_BYTES_MAX
     }
 
+    /// Appends the following batch, and empties it.
     pub(crate) fn join(&mut self, next: &mut Batch) {
         assert!(self.applied <= next.applied, "effects invariant 2");
         assert!(self.revision == next.since, "effects invariant 3");
@@ -271,6 +294,7 @@ impl Batch {
         self.record = std::mem::take(&mut next.record);
     }
 
+    /// The changed leases by ID, in order; `None` for a lease that has ended.
     pub(crate) fn leases(&self) -> Vec<(i64, Option<Lease>)> {
         let leases = self.metadata_changes.iter().filter_map(|change| match change {
             MetadataChange::Lease(lease) => Some((lease.uid.id, Some(*lease))),
@@ -280,6 +304,7 @@ impl Batch {
         leases.collect()
     }
 
+    /// The last compaction in the batch.
     pub(crate) fn compacted(&self) -> Option<i64> {
         self.metadata_changes.iter().rev().find_map(|change| match change {
             MetadataChange::Compacted(revision) => Some(*revision),
@@ -287,6 +312,7 @@ impl Batch {
         })
     }
 
+    /// Empties the batch, and keeps its buffers.
     pub(crate) fn clear(&mut self) {
         self.rows.clear();
         self.large_rows.clear();

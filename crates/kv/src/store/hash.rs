@@ -40,19 +40,25 @@ pub struct HashKv {
     pub revision: i64,
 }
 
+/// The keys visited while the store's lock is held: a fraction of a millisecond of work.
 pub(crate) const SLICE_KEYS: usize = 2048;
 
-/// As in etcd.
+/// How many hashes of compactions are remembered, as in etcd. It also bounds the compactions that
+/// wait for their hash.
 const REMEMBERED_MAX: usize = 10;
 
+/// The rows hashed in one step of the engine's writer, so that batches do not wait long.
 const SLICE_ROWS: usize = 512;
 
+/// A compaction that is not hashed yet, so that its rows still exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unhashed {
     pub(crate) revision: i64,
+    /// The compacted revision before it.
     pub(crate) before: i64,
 }
 
+/// The last compactions, the oldest first: those that wait for their hash, and those that have one.
 #[derive(Default)]
 pub(crate) struct CompactionHashes {
     unhashed: VecDeque<Unhashed>,
@@ -60,7 +66,7 @@ pub(crate) struct CompactionHashes {
 }
 
 impl CompactionHashes {
-    /// Drops the oldest compaction if too many wait.
+    /// Queues a compaction for hashing. If too many wait, the oldest is never hashed.
     pub(crate) fn compacted(&mut self, compaction: Unhashed) {
         // Hashing revision 0 would mean the newest one.
         if compaction.revision <= 0 {
@@ -93,31 +99,44 @@ impl CompactionHashes {
     }
 }
 
-/// Finds the rows up to the compacted revision that count.
+/// The first phase of a hash: a walk over all keys, which finds the rows up to the compacted
+/// revision that count.
 pub(crate) struct HashWalk {
     answer: HashKv,
+    /// Whether `answer` is a remembered hash, so that nothing needs to be computed.
     is_known: bool,
+    /// The compaction that is being hashed, if any.
     compaction: Option<Unhashed>,
+    /// Where to continue; `None` at the end.
     next: Option<Bound<Bytes>>,
+    /// Whether any key so far exists at the hashed revision.
     any: bool,
+    /// The rows up to the compacted revision that a compaction at the hashed revision would keep.
     kept: VersionSet,
-    /// If a compaction at the hashed revision would keep nothing, etcd counts the rows that the
-    /// last one kept.
+    /// The rows that the last compaction kept. etcd counts these if a compaction at the hashed
+    /// revision would keep nothing.
     kept_last: VersionSet,
 }
 
+/// The second phase of a hash, which reads the rows without the store's lock.
 pub(crate) struct HashPlan {
     answer: HashKv,
     is_known: bool,
     kept: VersionSet,
+    /// The engine's rows, until all are hashed.
     snapshot: Option<Box<dyn Snapshot>>,
     /// The rows in memory, each with its checksum and the bytes that this covers.
     rows: Vec<(RowKey, u32, usize)>,
+    /// The hash so far.
     hash: u32,
+    /// The last row that was visited.
     last: Option<RowKey>,
+    /// Whether large values are read from the value log. Otherwise their pointers' checksums stand
+    /// in.
     reads_values: bool,
 }
 
+/// Hashes a compaction in slices, before its rows are removed.
 pub(crate) struct CompactionHash {
     compaction: Unhashed,
     state: Hashing,
@@ -135,6 +154,7 @@ impl CompactionHash {
         Some(CompactionHash { compaction, state })
     }
 
+    /// Does one slice of work, and returns the hash after the last.
     pub(crate) fn step(&mut self, lock: &StoreLock) -> Result<Option<HashKv>, EngineError> {
         match &mut self.state {
             Hashing::Rows(plan) => plan.step(SLICE_ROWS),
@@ -151,6 +171,7 @@ impl CompactionHash {
     }
 }
 
+/// Computes the next due hash at once, for a store without an engine.
 pub(crate) fn hash_of_compaction(store: &Store) -> Option<HashKv> {
     let mut walk = store.begin_hash_of(store.hashes().due()?);
     while !walk.go_on(store, usize::MAX) {}
@@ -166,6 +187,8 @@ impl HashWalk {
         HashWalk { answer, is_known: false, compaction: None, next, any: false, kept, kept_last }
     }
 
+    /// Whether the walk is still valid. A compaction or a snapshot may have changed which rows
+    /// count.
     pub(crate) fn is_of(&self, store: &Store) -> bool {
         let same = match self.compaction {
             _ if self.is_known => true,
@@ -175,7 +198,7 @@ impl HashWalk {
         same && self.answer.revision <= store.revision()
     }
 
-    /// Returns whether the walk is complete.
+    /// Visits `slice` more keys. Returns whether the walk is complete.
     pub(crate) fn go_on(&mut self, store: &Store, slice: usize) -> bool {
         let Some(next) = self.next.take() else { return true };
         let HashKv { compact_revision, hash_revision, .. } = self.answer;
@@ -202,6 +225,7 @@ impl HashWalk {
 }
 
 impl Store {
+    /// Starts to hash the rows up to `revision`, or up to the newest one for 0.
     pub(crate) fn begin_hash(&self, revision: i64) -> Result<HashWalk, ReadError> {
         if let Some(known) = self.hashes().known(revision) {
             let answer = HashKv { revision: self.revision(), ..known };
@@ -232,6 +256,8 @@ impl Store {
         HashWalk { compaction: Some(compaction), ..HashWalk::new(answer) }
     }
 
+    /// Ends a complete walk: takes a snapshot of the engine, and the checksums of the rows in
+    /// memory.
     pub(crate) fn end_hash(&self, walk: HashWalk) -> Result<HashPlan, EngineError> {
         let HashWalk { answer, is_known, compaction, any, kept, kept_last, .. } = walk;
         let hash = crc32c::crc32c(b"key");
@@ -287,6 +313,8 @@ impl HashPlan {
         }
     }
 
+    /// Hashes up to `rows_max` rows of the engine. After the last, adds the rows in memory and
+    /// returns the hash.
     fn step(&mut self, rows_max: usize) -> Result<Option<HashKv>, EngineError> {
         if self.is_known {
             return Ok(Some(self.answer));
@@ -330,7 +358,7 @@ impl HashPlan {
         Ok(Some(HashKv { hash: self.hash, ..self.answer }))
     }
 
-    /// Returns whether the row is part of the hash.
+    /// Moves past a row, and returns whether it is part of the hash.
     fn advance(&mut self, row_key: RowKey) -> bool {
         let (revision, tombstone) = revision_of(&row_key);
         // The engine may already have a batch that still waits in memory.

@@ -1,5 +1,7 @@
 //! Finds superseded versions and evicted values.
 //!
+//! The index keeps only the IDs of these, so that memory does not grow with the history's values.
+//!
 //! Invariants:
 //! 1. Each indexed version is in the open batch, a waiting batch or the engine, searched in this
 //!    order. A [copy](super::copies) counts as being in the engine, whose snapshots find it.
@@ -14,7 +16,9 @@ use crate::data::row::{Revision, RowView};
 use crate::engine::{Engine, EngineError, Snapshot};
 use crate::index::key_index::Content;
 
+/// Where the contents of versions are kept.
 pub(crate) enum History {
+    /// A store without an engine keeps all superseded versions here.
     Memory(BTreeMap<Revision, Content>),
     /// `queue` holds the unpersisted batches, oldest first.
     Engine {
@@ -25,6 +29,7 @@ pub(crate) enum History {
     },
 }
 
+/// The content of a version, or the news that the engine must be read for it.
 pub(crate) enum Lookup {
     Here(Content),
     Engine,
@@ -35,6 +40,7 @@ impl History {
         History::Engine { engine, queue: VecDeque::new(), copies: Copies::default() }
     }
 
+    /// Finds a version that is not in the open batch.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
         match self {
             History::Memory(contents) => {
@@ -58,13 +64,15 @@ impl History {
         matches!(self, History::Engine { copies, .. } if !copies.is_empty())
     }
 
+    /// Keeps the content of a superseded version, unless a batch or the engine has it.
     pub(crate) fn keep(&mut self, revision: Revision, content: &Content) {
         if let History::Memory(contents) = self {
             contents.insert(revision, content.clone());
         }
     }
 
-    /// Falls back to a read-only engine until the writer reopens the file.
+    /// Replaces an engine that has failed on a full disk with a read-only one, until the writer
+    /// reopens the file.
     pub(crate) fn read_while_full(&mut self) -> Result<(), EngineError> {
         if let History::Engine { engine, .. } = self {
             let aside = engine.read_only()?;
@@ -80,6 +88,7 @@ impl History {
         }
     }
 
+    /// A snapshot of the engine that also finds the waiting copies.
     pub(crate) fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         match self {
             History::Memory(_) => unreachable!("history invariant 1: memory holds all of it"),

@@ -43,7 +43,8 @@ impl Store {
         Ok(CommandResponse::Lease(answer))
     }
 
-    /// Lease invariant 3.
+    /// Whether the log has the lessor's proposal in the term in which it was made. A deposed leader
+    /// has missed renewals, so it must not end leases (lease invariant 3).
     fn in_term(&self, term: u64, entry: &CommittedCommand<'_>) -> bool {
         term == entry.term
     }

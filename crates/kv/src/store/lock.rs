@@ -1,4 +1,6 @@
-//! The store's lock and its read fault.
+//! The store behind a lock, for one writer and for readers on any thread.
+//!
+//! It also keeps the reason why the engine could not be read, because such a read holds no lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,7 +11,9 @@ use crate::engine::EngineError;
 
 pub(crate) struct StoreLock {
     store: RwLock<Store>,
+    /// The first failed read of the engine.
     fault: Mutex<Option<EngineError>>,
+    /// Whether `fault` is set. Every read checks this, so it needs no lock.
     unreadable: AtomicBool,
 }
 
@@ -28,6 +32,7 @@ impl StoreLock {
         self.store.write().expect("the state machine stopped while applying")
     }
 
+    /// Like [`StoreLock::write`], but `None` instead of a panic if a writer has panicked.
     pub(crate) fn write_if_sound(&self) -> Option<RwLockWriteGuard<'_, Store>> {
         self.store.write().ok()
     }
@@ -36,7 +41,8 @@ impl StoreLock {
         self.store.try_write().ok()
     }
 
-    /// Any failure other than a full disk is recorded, and reported as corruption.
+    /// Translates a failed read of the engine into a client's error. A full disk passes. Any other
+    /// failure is recorded, and reported as corruption.
     pub(crate) fn fail(&self, error: EngineError) -> KvError {
         if matches!(error, EngineError::NoSpace(_) | EngineError::Unavailable) {
             return KvError::NoSpace;

@@ -1,4 +1,5 @@
-//! The rows of a store without an engine.
+//! The rows of a store without an engine, rebuilt from its index for snapshots, hashes and
+//! watchers.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ pub(crate) struct MemoryRow {
 }
 
 impl MemoryRow {
+    /// Replaces the buffer's contents with the sealed row, and returns the row's key.
     pub(crate) fn seal(&self, sealed: &mut Vec<u8>) -> RowKey {
         let row_key = RowKey::new(self.version_id.revision, self.version_id.tombstone);
         sealed.clear();
@@ -24,6 +26,7 @@ impl MemoryRow {
 }
 
 impl Store {
+    /// All rows in revision order. `contents` holds the superseded versions.
     pub(crate) fn memory_rows(&self, contents: &BTreeMap<Revision, Content>) -> Vec<MemoryRow> {
         let mut rows = Vec::new();
         for record in self.keys().iter() {

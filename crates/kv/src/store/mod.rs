@@ -1,4 +1,8 @@
-//! The replicated state.
+//! The replicated state: an ordered map from keys to their versions, and some smaller tables.
+//!
+//! This file defines the state and its single changes. `apply.rs` executes commands, and `range.rs`
+//! reads. Changes collect in the *open* batch, which is *closed* after a run of commands and then
+//! waits for the engine.
 //!
 //! Invariants:
 //! 1. The revision never falls. A command raises it by at most one, unless it ends several leases
@@ -47,48 +51,63 @@ use hash::{CompactionHashes, Unhashed};
 use history::{History, Lookup};
 use value_cache::ValueCache;
 
-/// The first change is revision 2, as in etcd.
+/// The revision of an empty store. The first change is revision 2, as in etcd.
 const FIRST_REVISION: i64 = 1;
 
-/// As in etcd.
+/// The compacted revision before any compaction, as etcd reports it.
 const NEVER_COMPACTED: i64 = -1;
 
+/// A member's whole key-value state in memory.
 pub(crate) struct Store {
     keys: MvccIndex,
     pub(crate) cache: ValueCache,
     /// Rows of the engine that were read for the open batch.
     pub(crate) prefetched: BTreeMap<Revision, Content>,
+    /// The newest revision.
     revision: i64,
+    /// The oldest revision that can be read.
     compact_revision: i64,
     /// Deferred responses that still read the history.
     pub(crate) pins: Pins,
+    /// The size of all rows that are not removed yet, as it counts towards the quota.
     bytes: u64,
     alarms: BTreeSet<Alarm>,
+    /// What each member has published about itself, by ID.
     members: BTreeMap<u64, MemberAttributes>,
     leases: Leases,
     auth: Auth,
+    /// Where superseded versions and evicted values are.
     history: History,
+    /// The changes since the last batch was closed.
     open: Batch,
-    /// The newest revision that watchers see.
+    /// The revision of the last closed batch, which is the newest one that watchers see.
     last_closed: i64,
     interest: Interest,
+    /// The last batches of a store without an engine, kept while there are watchers.
     recent: VecDeque<Arc<Batch>>,
     hashes: CompactionHashes,
+    /// What a standby last learnt about its source. It is not persisted.
     pub(crate) source_report: Option<SourceReport>,
 }
 
+/// What the store must keep for watchers. Without any, writes skip that work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Interest {
+    /// Whether there is a watch stream.
     pub(crate) events: bool,
+    /// Whether a watcher wants previous values.
     pub(crate) prev_kv: bool,
 }
 
-/// A watcher that lags by more batches reads the rows instead.
+/// The most batches that a store without an engine keeps for watchers. That is enough for those
+/// that are woken at once. For a watcher that lags further, events are rebuilt from the rows.
 const RECENT_BATCHES_MAX: usize = 1024;
 
-/// Once the open batch has this many bytes, a put with `ignore_value` adds no further value to it.
+/// Once the open batch has this many bytes, a put with `ignore_value` adds only a [copy](copies) to
+/// it. Otherwise a small command could fill the memory with repeated values.
 const REPEATED_BYTES_MAX: usize = 1 << 20;
 
+/// The progress of the running command: the revision that its next change gets, and its digest.
 pub(crate) struct Changes {
     main: i64,
     sub: u32,
@@ -108,6 +127,7 @@ impl Changes {
     }
 }
 
+/// A put that has passed its checks.
 pub(crate) struct Write<'a> {
     pub(crate) key: &'a [u8],
     /// `None` keeps the value.
@@ -159,6 +179,7 @@ impl Store {
         }
     }
 
+    /// The closed batches that are still in memory, the oldest first.
     pub(crate) fn closed_batches(&self) -> &VecDeque<Arc<Batch>> {
         match &self.history {
             History::Memory(_) => &self.recent,
@@ -230,6 +251,7 @@ impl Store {
         self.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
+    /// Finds the content of a version in memory, or tells that only the engine has it.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
         if let Some(content) = self.prefetched.get(&revision) {
             return Lookup::Here(content.clone());
@@ -242,10 +264,12 @@ impl Store {
         }
     }
 
+    /// Starts a command.
     pub(crate) fn begin(&self) -> Changes {
         Changes { main: self.revision + 1, sub: 0, digest: Digest::new() }
     }
 
+    /// The newest revision, including what the running command has changed so far.
     pub(crate) fn revision_within(&self, changes: &Changes) -> i64 {
         if changes.sub == 0 { self.revision } else { changes.main }
     }
@@ -258,15 +282,18 @@ impl Store {
         }
     }
 
+    /// Ends a command. All its changes count as one revision.
     pub(crate) fn end(&mut self, changes: &Changes) {
         self.revision = self.revision_within(changes);
     }
 
+    /// Ends a part of a command that counts as a revision of its own.
     pub(crate) fn end_part(&mut self, changes: &mut Changes) {
         self.end(changes);
         (changes.main, changes.sub) = (self.revision + 1, 0);
     }
 
+    /// Writes a key.
     pub(crate) fn put(&mut self, changes: &mut Changes, write: Write<'_>) {
         let source = write.value.is_none().then(|| self.source_of_copy(write.key)).flatten();
         self.put_whole_row(changes, write);
@@ -289,6 +316,8 @@ impl Store {
         (!is_waiting && !is_cheap).then_some(source)
     }
 
+    /// Writes a key's row, with its value, to the open batch. Updates the index, the value cache
+    /// and the key's lease, and keeps the superseded version for those who need it.
     fn put_whole_row(&mut self, changes: &mut Changes, write: Write<'_>) {
         let version_id = VersionId { revision: changes.next(), tombstone: false };
         let main = version_id.revision.main;
@@ -353,7 +382,7 @@ impl Store {
         }
     }
 
-    /// Returns the number of deleted keys. It reads no evicted value.
+    /// Deletes the keys of an interval, and returns their number. It reads no evicted value.
     pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
         let mut deleted = 0;
@@ -383,7 +412,8 @@ impl Store {
         deleted
     }
 
-    /// Reads respect the compaction at once. Rows are removed later.
+    /// Records a compaction. Reads respect it at once, and its versions are removed later, in
+    /// slices.
     pub(crate) fn compact_to(&mut self, revision: i64) {
         assert!(self.compact_revision < revision, "store invariant 2");
         assert!(revision <= self.revision, "store invariant 2");
@@ -393,7 +423,8 @@ impl Store {
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
     }
 
-    /// No row has the new revision, so a restart learns it from the compaction.
+    /// Raises the revision without a change of keys, and compacts up to it. No row has the new
+    /// revision, so a restart learns it from the compaction.
     pub(crate) fn bump_revision(&mut self, amount: u64) {
         let revision = self.revision.saturating_add_unsigned(amount).min(REVISION_MAX);
         if self.revision < revision && self.standby_epoch().is_none() {
@@ -402,7 +433,9 @@ impl Store {
         }
     }
 
-    /// Returns the key to continue from, or `None` at the end.
+    /// Removes from memory the versions that a compaction at `revision` does not keep, and appends
+    /// their IDs to `removed`. Visits about `keys_max` keys from `start` on, and removes at most
+    /// `versions_max` versions. Returns the key to continue from, or `None` at the end.
     pub(crate) fn forget(
         &mut self,
         revision: i64,
@@ -427,7 +460,7 @@ impl Store {
         })
     }
 
-    /// Returns the bytes added to the engine's queue.
+    /// Queues the open batch for the engine, and returns the bytes that this adds to the queue.
     pub(crate) fn close_batch(&mut self, applied: u64, record: Bytes) -> u64 {
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
@@ -453,6 +486,7 @@ impl Store {
         bytes
     }
 
+    /// Ends the open batch of a store without an engine. Only watchers need it afterwards.
     pub(crate) fn close(&mut self) {
         self.open.revision = self.revision;
         self.open.since = std::mem::replace(&mut self.last_closed, self.revision);
@@ -466,7 +500,8 @@ impl Store {
         }
     }
 
-    /// Returns the batches, to be freed outside the lock.
+    /// Takes the first `batches` off the queue after a commit, which has also removed
+    /// `removed_bytes` of rows. Returns them, so that they are freed outside the lock.
     pub(crate) fn release(&mut self, batches: usize, removed_bytes: u64) -> Vec<Arc<Batch>> {
         self.bytes -= removed_bytes;
         match &mut self.history {
@@ -479,7 +514,7 @@ impl Store {
         }
     }
 
-    /// Returns whether the alarm is new.
+    /// Raises an alarm. Returns whether it is new.
     pub(crate) fn raise(&mut self, alarm: Alarm) -> bool {
         let new = self.alarms.insert(alarm);
         if new {
@@ -488,7 +523,7 @@ impl Store {
         new
     }
 
-    /// Returns whether the alarm was raised.
+    /// Clears an alarm. Returns whether it was raised.
     pub(crate) fn clear(&mut self, alarm: Alarm) -> bool {
         let raised = self.alarms.remove(&alarm);
         if raised {
@@ -505,7 +540,7 @@ impl Store {
         self.members.insert(member.id, member);
     }
 
-    /// Returns whether the member had published anything.
+    /// Removes a member's attributes. Returns whether it had published any.
     pub(crate) fn retract(&mut self, id: u64) -> bool {
         let known = self.members.remove(&id).is_some();
         if known {
@@ -519,7 +554,8 @@ impl Store {
         self.open.metadata_changes.push(MetadataChange::Auth(row));
     }
 
-    /// Rows must come in revision order.
+    /// Adds a stored row to a store that is being rebuilt. Rows must come in revision order, and
+    /// take effect with [`Store::restore_rest`].
     pub(crate) fn restore_row(
         &mut self,
         bulk: &mut Bulk,
@@ -566,7 +602,7 @@ impl Store {
         }
     }
 
-    /// Completes the restore.
+    /// Completes a rebuilt store with the last rows and the engine's metadata.
     ///
     /// # Errors
     /// The ID of a key's missing lease.
@@ -599,6 +635,7 @@ impl Store {
     }
 }
 
+/// The bytes that a row counts towards the quota: those of its key and its message.
 pub(crate) fn row_bytes(version_id: VersionId, row: &RowView<'_>) -> u64 {
     (ROW_KEY_BYTES + usize::from(version_id.tombstone) + row.encoded_bytes()) as u64
 }

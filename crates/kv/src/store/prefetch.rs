@@ -86,7 +86,8 @@ impl ValueReads {
 }
 
 impl Store {
-    /// Neither scans intervals nor waits for the disk.
+    /// Adds the keys whose evicted values a transaction would read if it ran now. It neither scans
+    /// intervals nor waits for the disk.
     pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
         let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_evicted(it);
         self.visit_value_reads(txn, &is_open, &mut |ValueRead { key, .. }| {
@@ -146,7 +147,9 @@ impl Store {
         revisions.filter(|revision| matches!(self.lookup(*revision), Lookup::Engine))
     }
 
-    /// Visits no branch while the condition `is_open` (invariant 1).
+    /// Visits the reads of a transaction's conditions, and of the branch that they choose.
+    /// `is_open` tells which conditions cannot be evaluated yet; no branch is visited behind them
+    /// (invariant 1).
     fn visit_value_reads(
         &self,
         txn: &TxnRequest,

@@ -34,6 +34,7 @@ pub(crate) struct Slice {
     snapshot: Option<Box<dyn Snapshot>>,
     /// The cache generation, if fetched values should be cached.
     pub(crate) caches_in: Option<u64>,
+    /// The first key after the slice; `None` at the end of the range.
     next: Option<Bytes>,
 }
 
@@ -59,6 +60,7 @@ pub(crate) enum Direction {
     Backward,
 }
 
+/// Why a read failed: through the request, or through the engine.
 #[derive(Debug)]
 pub(crate) enum ReadError {
     Kv(KvError),
@@ -132,6 +134,7 @@ impl<'a> Walk<'a> {
         Walk { store, range, at, keys_max, slice, loaded_bytes: 0, evicted_bytes: 0 }
     }
 
+    /// Visits records until the slice is full, and takes a snapshot if step two needs the engine.
     fn over(mut self, records: impl Iterator<Item = &'a KeyIndex>) -> Result<Slice, EngineError> {
         for (seen, record) in records.enumerate() {
             let is_full = self.slice.kvs.len() == self.keys_max
@@ -170,6 +173,7 @@ impl<'a> Walk<'a> {
         self.slice.kvs.push(kv);
     }
 
+    /// The key of an evicted value. The value is left for step two, unless a batch still has it.
     #[cold]
     fn evicted(&mut self, record: &KeyIndex) -> KeyValue {
         let mut kv = record.key_without_value();
@@ -182,7 +186,7 @@ impl<'a> Walk<'a> {
         kv
     }
 
-    /// `None` if the version is left for step two.
+    /// The content for the next key of the slice; `None` if it is left for step two.
     fn look_up(&mut self, revision: Revision) -> Option<Content> {
         match self.store.lookup(revision) {
             Lookup::Here(content) => Some(content),
@@ -327,6 +331,7 @@ pub(crate) fn is_plain(range: &RangeRequest) -> bool {
     range.range_end.is_empty() && range.revision <= 0 && is_whole
 }
 
+/// Whether a key passes the range's revision filters.
 fn passes(range: &RangeRequest, kv: &KeyValue) -> bool {
     let within = |min: i64, number: i64, max: i64| {
         (min == 0 || min <= number) && (max == 0 || number <= max)

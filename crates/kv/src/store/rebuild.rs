@@ -15,10 +15,13 @@ use crate::index::bulk::Bulk;
 use crate::index::key_index::{KeyIndex, VersionId};
 use crate::index::mvcc_index::MvccIndex;
 
+/// A store that is being filled with rows.
 pub(crate) struct Rebuild {
     store: Store,
     bulk: Bulk,
+    /// The revision of the last row, which the next one must follow.
     last: Revision,
+    /// Covers the rows added so far.
     stats: TableStats,
     has_checkpoint: bool,
 }
@@ -34,12 +37,14 @@ impl Rebuild {
         }
     }
 
+    /// Limits the values that are loaded with their keys. Only for a store with an engine.
     pub(crate) fn with_cache(mut self, cache: ValueCache) -> Rebuild {
         self.store.cache = cache;
         self
     }
 
-    /// Only the rows after `revision` must follow. `row_bytes` includes them.
+    /// Loads the index from a checkpoint at `revision`, so that only later rows need to follow.
+    /// `row_bytes` is the size of all rows, including those.
     pub(crate) fn load_checkpoint(
         &mut self,
         mut file: Bytes,
@@ -79,6 +84,7 @@ impl Rebuild {
         self.stored(row_key, Stored::Row(sealed))
     }
 
+    /// Verifies the next row or pointer, and adds it.
     pub(crate) fn stored(&mut self, row_key: &[u8], stored: Stored<'_>) -> Result<(), EngineError> {
         let (revision, tombstone) =
             RowKey::decode(row_key).map_err(|error| EngineError::corrupted(self.last, error))?;
@@ -108,10 +114,12 @@ impl Rebuild {
         Ok(())
     }
 
+    /// Fails if a row is missing or extra, compared with what the metadata say.
     pub(crate) fn check_stats(&self, noted: TableStats) -> Result<(), EngineError> {
         self.stats.check(noted)
     }
 
+    /// Completes the store, and checks that its rows fit the metadata.
     pub(crate) fn finish(self, meta: &Meta) -> Result<Store, EngineError> {
         let Rebuild { mut store, bulk, .. } = self;
         store.restore_rest(bulk, meta).map_err(|lease| {
@@ -127,6 +135,7 @@ impl Rebuild {
         Ok(store)
     }
 
+    /// The store of an engine that has no metadata yet, and so must have no rows.
     pub(crate) fn finish_empty(self) -> Result<Store, EngineError> {
         if self.stats != TableStats::default() {
             return Err(EngineError::Meta("there are rows and no metadata".to_owned()));

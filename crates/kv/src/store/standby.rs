@@ -17,11 +17,13 @@ use crate::data::reply::CommandResponse;
 use crate::data::standby::{KeyChange, StandbyCommand};
 
 impl Store {
+    /// The epoch; `None` if the store is not a standby.
     pub(crate) fn standby_epoch(&self) -> Option<u64> {
         let mark = self.alarms().iter().find(|alarm| alarm.kind == AlarmKind::Standby);
         mark.map(|mark| mark.member)
     }
 
+    /// Executes the standby command of the log entry at `index`.
     #[cold]
     pub(crate) fn apply_standby(
         &mut self,
@@ -71,8 +73,8 @@ impl Store {
         Ok(CommandResponse::Standby(self.standby_epoch()))
     }
 
-    /// A watch reports neither grants nor revocations, so a lease lives as long as its keys until
-    /// `SetLeases` arrives.
+    /// Repeats one change of the source. A watch reports neither grants nor revocations, so a lease
+    /// comes with its first key and goes with its last, until `SetLeases` brings the source's list.
     fn replay(&mut self, changes: &mut Changes, change: &KeyChange, index: u64) {
         let record = change.key().and_then(|key| self.keys().get(key));
         let previous_lease = record.map_or(0, |record| record.lease());
@@ -109,6 +111,7 @@ impl Store {
         self.put(changes, Write { key, value, lease: Some(lease) });
     }
 
+    /// Creates or changes a lease. A `ttl` of 0 removes it, unless it still has keys.
     fn set_lease(&mut self, changes: &mut Changes, id: i64, ttl: i64, index: u64) {
         if id == 0 {
             return;

@@ -15,11 +15,13 @@ use crate::data::row::RowKey;
 use crate::engine::Meta;
 use crate::index::key_index::{VersionId, pack_sub, unpack};
 
+/// The keys visited at a time: few enough that readers hardly notice that the store is locked.
 const SLICE_KEYS: usize = 1024;
 
-/// Versions per slice: a single key may have very many.
+/// The most versions removed from memory at a time, because a single key may have very many.
 pub(crate) const SLICE_NAMES: usize = 32 << 10;
 
+/// The rows removed from the engine at a time, so that other work does not wait long.
 const SLICE_ROWS: usize = 512;
 
 /// Limits a [`VersionSet`] to about 3 MB, which hold up to four million versions.
@@ -28,17 +30,22 @@ const WORDS_MAX: usize = 1 << 16;
 /// The revisions in one word of a [`VersionSet`].
 const WORD_REVISIONS: i64 = u64::BITS as i64;
 
+/// A compaction whose rows are being removed.
 pub(crate) struct Sweep {
     revision: i64,
+    /// The progress of the walk over the keys.
     walk: Walk,
-    /// Until then, the index has a version for every row.
+    /// Whether versions may have left the index. Until then, it has a version for every row, so a
+    /// checkpoint can still be written.
     pub(crate) has_begun: bool,
+    /// Versions that have left the index, and whose rows are still in the engine.
     forgotten: VersionSet,
     /// The next rows to remove. The walk pauses until these and `forgotten` are removed.
     pending: VecDeque<RowKey>,
 }
 
-/// A sparse bitmap. A word's key is its first main revision, and the packed sub-revision.
+/// A set of versions, as a sparse bitmap. A word's key is its first main revision, and the packed
+/// sub-revision.
 #[derive(Default)]
 pub(super) struct VersionSet(BTreeMap<(i64, u32), u64>);
 
@@ -54,12 +61,15 @@ impl Sweep {
         Sweep { revision, walk: Walk::Start, has_begun: false, forgotten, pending }
     }
 
+    /// The unfinished compaction of a stored state, if any.
     pub(crate) fn due(meta: &Meta) -> Option<Sweep> {
         let due =
             meta.compact_scheduled.filter(|_| meta.compact_scheduled != meta.compact_finished);
         due.map(Sweep::new)
     }
 
+    /// A compaction that has finished its walk, but must remove these rows again after a lost
+    /// commit.
     pub(crate) fn again(revision: i64, rows: Vec<RowKey>) -> Sweep {
         Sweep { walk: Walk::Done, has_begun: true, pending: rows.into(), ..Sweep::new(revision) }
     }
@@ -68,6 +78,7 @@ impl Sweep {
         self.revision
     }
 
+    /// Continues with a later compaction, for which the walk starts again.
     pub(crate) fn raise(&mut self, revision: i64) {
         if self.revision < revision {
             self.revision = revision;
@@ -77,6 +88,7 @@ impl Sweep {
         }
     }
 
+    /// Queues rows again, because the transaction that removed them was lost.
     pub(crate) fn put_back(&mut self, rows: Vec<RowKey>) {
         self.has_begun = true;
         rows.into_iter().rev().for_each(|row_key| self.pending.push_front(row_key));
@@ -86,18 +98,21 @@ impl Sweep {
         self.pending.is_empty() && matches!(self.walk, Walk::Done)
     }
 
-    /// Empty until more keys are [visited](Sweep::look).
+    /// The next rows to remove, in order. If there are none, more keys must be
+    /// [visited](Sweep::look).
     pub(crate) fn rows(&self) -> Vec<RowKey> {
         let mut rows: Vec<RowKey> = self.pending.iter().take(SLICE_ROWS).copied().collect();
         rows.sort_unstable_by_key(|row_key| *row_key.order());
         rows
     }
 
+    /// Reports that the last result of [`Sweep::rows`], which had this length, is removed.
     pub(crate) fn removed(&mut self, rows: usize) {
         self.pending.drain(..rows);
         self.refill();
     }
 
+    /// Visits the next keys, and removes from memory what the compaction does not keep.
     pub(crate) fn look(&mut self, store: &mut Store) {
         self.has_begun = true;
         let start = match &self.walk {

@@ -1,5 +1,8 @@
 //! Limits the newest values in memory (`docs/adr/017-values-on-disk.md`).
 //!
+//! Without a limit, the store could be no larger than the memory. An evicted value is found like a
+//! superseded one: by its revision, in a batch or in the engine.
+//!
 //! Eviction visits the keys in a circle, so reads record nothing. Even a hot value is evicted once
 //! per round.
 //!
@@ -24,7 +27,8 @@ use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
 use crate::index::mvcc_index::Cursor;
 
-/// While values are pinned, readers may add this much. The end of the batch evicts the excess.
+/// How far readers may exceed the limit while values are pinned, because they cannot evict then.
+/// The end of the batch evicts the excess.
 const PINNED_EXCESS_BYTES: u64 = 256 << 10;
 
 /// Charges other buffers to the value cache, so that one budget covers both.
@@ -32,7 +36,8 @@ const PINNED_EXCESS_BYTES: u64 = 256 << 10;
 pub struct CacheReservations(Arc<AtomicU64>);
 
 impl CacheReservations {
-    /// Values make room at the next write, or the next read of an evicted key.
+    /// Takes `bytes` from the cache's limit until the result is dropped. Values make room at the
+    /// next write, or the next read of an evicted key.
     #[must_use]
     pub fn reserve(&self, bytes: usize) -> CacheReservation {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -59,16 +64,21 @@ impl Drop for CacheReservation {
     }
 }
 
+/// The limit and the accounts of the memory for values. The values themselves are in the index.
 #[derive(Debug)]
 pub(crate) struct ValueCache {
     pub(crate) reservations: CacheReservations,
     pub(crate) bytes_max: u64,
     /// Shorter values stay in memory and do not count.
     pub(crate) value_bytes_min: usize,
+    /// The size of the values in memory that count (invariant 2).
     pub(crate) bytes: u64,
+    /// How often a value was evicted, or not loaded with its key.
     pub(crate) evictions: u64,
+    /// Where the next eviction starts.
     hand: Cursor,
-    /// A planned batch relies on the values that are in memory.
+    /// Whether readers must not evict, because a planned batch relies on the values that are in
+    /// memory.
     is_pinned: AtomicBool,
     /// Counts installed snapshots, which may have other values at the same revision.
     pub(crate) generation: u64,
@@ -88,15 +98,17 @@ impl ValueCache {
         }
     }
 
-    /// Invariant 3.
+    /// The cache of a store without an engine, which evicts nothing (invariant 3).
     pub(crate) fn unlimited() -> ValueCache {
         ValueCache::new(u64::MAX, usize::MAX)
     }
 
+    /// An empty cache for a second store, within the room that this one leaves.
     pub(crate) fn remainder(&self) -> ValueCache {
         ValueCache::new(self.unreserved_bytes().saturating_sub(self.bytes), self.value_bytes_min)
     }
 
+    /// Takes over the limit and the reservations from the cache of a replaced store.
     pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
         self.bytes_max = replaced.bytes_max;
         self.reservations = replaced.reservations.clone();
@@ -108,6 +120,7 @@ impl ValueCache {
         self.is_pinned.store(is_pinned, Ordering::Relaxed);
     }
 
+    /// The bytes that a value of this length counts towards the limit.
     pub(crate) fn weight(&self, value_bytes: usize) -> u64 {
         if value_bytes < self.value_bytes_min { 0 } else { value_bytes as u64 }
     }
@@ -144,7 +157,8 @@ impl ValueCache {
         self.bytes_max - self.reservations.bytes().min(self.reservable_bytes())
     }
 
-    /// A client that does not read its responses must not empty the cache.
+    /// The most that reservations take from the limit. It is half, so that a client that does not
+    /// read its responses cannot empty the cache.
     pub(crate) fn reservable_bytes(&self) -> u64 {
         self.bytes_max / 2
     }
@@ -155,6 +169,7 @@ impl ValueCache {
     }
 }
 
+/// Reads evicted values, and reuses one snapshot of the engine for all of them.
 pub(crate) struct ValueReader<'a> {
     store: &'a Store,
     snapshot: Option<Box<dyn Snapshot>>,
@@ -165,7 +180,7 @@ impl ValueReader<'_> {
         ValueReader { store, snapshot: None }
     }
 
-    /// May wait for the disk.
+    /// The newest value of a key whose value is evicted. It may wait for the disk.
     #[cold]
     pub(crate) fn evicted(&mut self, record: &KeyIndex) -> Result<Bytes, EngineError> {
         let revision = record.newest().revision;
@@ -181,6 +196,7 @@ impl ValueReader<'_> {
 }
 
 impl Store {
+    /// Evicts values until the others fit.
     pub(crate) fn evict(&mut self) {
         let Store { keys, cache, .. } = self;
         let bytes_max = cache.unreserved_bytes();
@@ -201,6 +217,8 @@ impl Store {
         assert!(cache.bytes <= bytes_max, "value cache invariant 2");
     }
 
+    /// Keeps values that a read has fetched, unless their keys have changed or a snapshot has
+    /// replaced the store since.
     pub(crate) fn cache_values<'a>(
         &mut self,
         generation: u64,
@@ -248,6 +266,7 @@ impl Store {
         self.cache.bytes = values.map(|value| self.cache.weight(value.len())).sum();
     }
 
+    /// Whether a condition compares a value that is evicted.
     pub(crate) fn compares_evicted(&self, compare: &Compare) -> bool {
         let Compare { key, range_end, target: CompareTarget::Value(_), .. } = compare else {
             return false;

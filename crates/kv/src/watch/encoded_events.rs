@@ -24,9 +24,13 @@ use crate::store::effects::{Batch, Replaced};
 use crate::store::history::Lookup;
 use crate::store::range::fetch_all;
 
+/// The protobuf tag of `WatchResponse.events`.
 const EVENTS_TAG: u8 = 11 << 3 | 2;
+/// The field `Event.type` with the value `DELETE`. A put omits the field.
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
+/// The protobuf tag of `Event.kv`.
 const KV_TAG: u8 = 2 << 3 | 2;
+/// The protobuf tag of `Event.prev_kv`.
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
 /// The most that the tags, lengths and numbers of a previous value take.
@@ -46,15 +50,19 @@ pub struct Events {
     first: i64,
     last: i64,
     entries: Vec<Entry>,
+    /// The encoded events without previous values, one after the other.
     bytes: Bytes,
+    /// The previous values that the batches kept. The others are looked up when they are needed.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
+    /// The same events with their previous values, encoded when a watcher first wants them.
     full: OnceLock<Full>,
 }
 
+/// Where an event lies in the encoded bytes, and what watchers filter it by.
 struct Entry {
     revision: i64,
-    /// The offset after the tag and length.
+    /// The offset of the event's own message, after its tag and length.
     body: usize,
     key: Range<usize>,
     end: usize,
@@ -63,11 +71,13 @@ struct Entry {
     replaces: bool,
 }
 
+/// Events with their previous values, and the offset at which each ends.
 struct Full {
     bytes: Bytes,
     ends: Vec<usize>,
 }
 
+/// Encodes rows as [`Events`].
 #[derive(Default)]
 pub(super) struct Builder {
     entries: Vec<Entry>,
@@ -110,6 +120,7 @@ impl Builder {
         Ok(())
     }
 
+    /// Adds the event of one row.
     pub(super) fn row(&mut self, version_id: VersionId, message: &[u8]) -> Result<(), RowError> {
         let row = decode_message(message)?;
         let revision = version_id.revision.main;
@@ -142,7 +153,7 @@ impl Builder {
         self.bytes.len()
     }
 
-    /// The key is the first field of the next message.
+    /// Where the key will lie. It is the first field of the message that is added next.
     fn key_place(&self, key: &[u8]) -> Range<usize> {
         let start = self.bytes.len() + 1 + varint_bytes(key.len() as u64);
         start..start + key.len()
@@ -238,7 +249,8 @@ impl Events {
         self.end(at + 1) - self.end(at)
     }
 
-    /// Requires [`Events::prepare_full`].
+    /// The bytes of these events with their previous values. [`Events::prepare_full`] must have
+    /// succeeded.
     pub(super) fn full_bytes(&self, places: Range<usize>) -> Bytes {
         let full = self.full.get().expect("events: what was replaced is looked up before");
         full.bytes.slice(full.end(places.start)..full.end(places.end))
@@ -265,6 +277,7 @@ impl Events {
         Ok(true)
     }
 
+    /// Encodes the events again, with these previous values.
     fn with_replaced(&self, replaced: VecDeque<Replaced>) -> Full {
         let (mut ends, mut replaced) = (Vec::with_capacity(self.len()), replaced);
         let added = |it: &Replaced| self.key(it.at).len() + it.content.value.len() + FRAMING_BYTES;
@@ -295,6 +308,8 @@ impl Events {
         Full { bytes: Bytes::from(bytes), ends }
     }
 
+    /// Finds the previous values: those that were kept, then the others in the store, and without
+    /// its lock those in the engine. `None` if `access` forbids a necessary read of the engine.
     fn find_replaced(
         &self,
         watchable: &WatchableStore,

@@ -1,5 +1,9 @@
 //! The event history that all watchers share, filled on demand.
 //!
+//! A queue of events for each watcher would grow with every client that stalls. So recent events
+//! are kept once, up to a limit. Older ones come from the waiting batches, or from the engine by a
+//! [`HistoryRead`].
+//!
 //! Invariants:
 //! 1. The recent events have no gap, and belong to the present state.
 //! 2. An engine read is complete: its snapshot and last revision are taken under one lock.
@@ -18,24 +22,28 @@ use crate::store::Store;
 use crate::store::effects::Batch;
 use crate::store::history::History;
 
-/// The memory for recent events.
+/// The memory for recent events, in bytes. A watcher that lags by less needs no read of the engine.
 pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
 
+/// Small batches are joined into parts of this size, so that a lagging watcher needs few steps.
 const JOIN_BYTES: usize = 64 << 10;
 
-/// Other streams wait for each read, so it is small.
+/// The bytes read from the engine at a time: about a millisecond, for which other streams wait.
 const OLDER_BYTES: usize = 128 << 10;
 
+/// The rows read from the engine at a time, for the same reason.
 const OLDER_ROWS: usize = 512;
 
-/// Cached for other streams: after an outage, clients reconnect at about the same revision.
+/// How many parts of older events are cached for other streams. After an outage, clients reconnect
+/// at about the same revision.
 const OLDER_MAX: usize = 8;
 
-/// Limits these parts once they have loaded their previous values.
+/// The memory for the cached older parts, which grow when they load their previous values.
 const OLDER_BYTES_MAX: usize = 16 << 20;
 
-/// A busy member applies many writes until a stream sees the result of a read. So a read that
-/// follows the writes also loads the next parts, as far as they stay cached.
+/// The further parts that a read loads for a stream that follows the writes: as many as stay
+/// cached. A busy member applies many writes until the stream sees a read's result, so with single
+/// parts the stream would not catch up.
 const PARTS_AHEAD: usize = OLDER_MAX - 1;
 
 /// Why events cannot be read.
@@ -66,12 +74,16 @@ impl std::error::Error for WatchError {
     }
 }
 
+/// Why the events of a revision are not at hand.
 pub(super) enum Absent {
+    /// The history is compacted up to this revision.
     Compacted(i64),
+    /// Only the engine has them, so a [`HistoryRead`] is needed.
     InEngine,
     Error(KvError),
 }
 
+/// Whether the caller may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EngineAccess {
     Read,
@@ -89,7 +101,9 @@ pub struct HistoryRead {
 /// The result of a [`HistoryRead`].
 pub struct HistoryPart {
     pub(super) from: i64,
+    /// The number of snapshots that had been installed when the events were read.
     generation: u64,
+    /// `None` if a snapshot or a compaction came between, so that the stream must look again.
     events: Option<Arc<Events>>,
 }
 
@@ -148,14 +162,18 @@ pub(crate) struct EventLog {
 
 #[derive(Default)]
 struct Inner {
+    /// The number of snapshots that had been installed when these events happened.
     generation: u64,
-    /// Each with what it counts in `bytes`.
+    /// The newest events without a gap (invariant 1), each part with what it counts in `bytes`.
     recent: VecDeque<(Arc<Events>, usize)>,
     bytes: usize,
+    /// The parts that lagging watchers read last.
     older: VecDeque<Arc<Events>>,
 }
 
 impl EventLog {
+    /// The part that includes the revision `from`, without waiting for the disk; `None` if there is
+    /// no such revision yet. `loaded` is what was read from the engine for this call.
     pub(super) fn read(
         &self,
         watchable: &WatchableStore,
@@ -186,6 +204,7 @@ impl EventLog {
         Ok(Some(events))
     }
 
+    /// Reads a part from the engine, unless another stream has done so.
     fn load(&self, watchable: &WatchableStore, from: i64) -> Result<HistoryPart, KvError> {
         let part = {
             let inner = self.inner();
@@ -239,6 +258,7 @@ impl EventLog {
         }
     }
 
+    /// Frees all events, because the last stream has ended.
     pub(super) fn clear(&self) {
         *self.inner() = Inner::default();
     }
@@ -249,12 +269,15 @@ impl EventLog {
 }
 
 impl Inner {
+    /// Discards the events if a snapshot has replaced their state.
     fn follow(&mut self, generation: u64) {
         if self.generation != generation {
             *self = Inner { generation, ..Inner::default() };
         }
     }
 
+    /// Adds the batches that were closed since the last call. If there are no recent events, it
+    /// starts with the batch that includes `from`.
     fn extend(&mut self, store: &Store, from: i64) {
         let batches = store.closed_batches();
         let end = self.recent.back().map_or(from - 1, |(events, _)| events.last());
@@ -303,6 +326,7 @@ impl Inner {
         self.older.iter().find(|part| covers(part, from)).map(Arc::clone)
     }
 
+    /// Caches older events for other streams.
     fn keep(&mut self, events: &Arc<Events>) {
         if self.older.len() >= OLDER_MAX {
             self.older.pop_front();
@@ -343,7 +367,8 @@ fn batch_with(store: &Store, revision: i64) -> Option<&Arc<Batch>> {
     batch.filter(|batch| batch.since < revision)
 }
 
-/// Reads nothing before `from`, because a compaction may have removed it.
+/// The events of a batch whose copies need the engine. It reads nothing before `from`, because a
+/// compaction may have removed those values.
 fn read_with_copies(
     snapshot: &dyn Snapshot,
     from: i64,
@@ -376,7 +401,7 @@ fn older(store: &Store, from: i64) -> Option<Events> {
     Some(builder.finish(from, last))
 }
 
-/// Reads whole revisions only.
+/// Reads one part from the engine: whole revisions from `from` on, up to `last` at most.
 fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, EngineError> {
     let before = RowKey::new(Revision { main: from - 1, sub: u32::MAX }, true);
     let mut builder = Builder::default();

@@ -1,4 +1,5 @@
-//! Watchers that wait for the same revision.
+//! Watchers that wait for the same revision. They are indexed by key and by range, so that an event
+//! is not compared with each of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +7,7 @@ use bytes::Bytes;
 
 use super::interval_tree::IntervalTree;
 
+/// The keys that a watcher watches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Watched {
     One(Bytes),
@@ -14,6 +16,7 @@ pub(super) enum Watched {
 }
 
 impl Watched {
+    /// The key and the range end, as in a request.
     pub(super) fn range(&self) -> (&[u8], &[u8]) {
         match self {
             Watched::One(key) => (key, b""),
@@ -39,12 +42,14 @@ impl Watched {
     }
 }
 
-/// Watchers are identified by their positions in the stream.
+/// A set of watchers, each identified by its slot in the stream.
 #[derive(Default, Debug)]
 pub(super) struct WatcherGroup {
+    /// The watchers of single keys.
     ones: BTreeMap<Bytes, Vec<usize>>,
     spans: IntervalTree,
     len: usize,
+    /// Identifies the group, whichever revision it waits for.
     id: u64,
 }
 
@@ -73,6 +78,7 @@ impl WatcherGroup {
         }
     }
 
+    /// Removes many watchers at once, so that the others are visited only once.
     pub(super) fn remove(&mut self, removed: &BTreeMap<usize, Watched>) {
         self.len -= removed.len();
         let mut ones: BTreeSet<&Bytes> = BTreeSet::new();
@@ -92,6 +98,7 @@ impl WatcherGroup {
         }
     }
 
+    /// Takes in a smaller group that has reached the same revision.
     pub(super) fn merge(&mut self, mut other: WatcherGroup) {
         self.len += other.len;
         for (key, mut watchers) in other.ones {
@@ -100,10 +107,12 @@ impl WatcherGroup {
         self.spans.append(&mut other.spans);
     }
 
+    /// Makes the group ready for [`WatcherGroup::find`].
     pub(super) fn prepare(&mut self) {
         self.spans.sort();
     }
 
+    /// Calls `hit` with each watcher of the key.
     pub(super) fn find(&self, key: &[u8], hit: &mut impl FnMut(usize)) {
         if let Some(watchers) = self.ones.get(key) {
             watchers.iter().copied().for_each(&mut *hit);

@@ -1,10 +1,14 @@
 //! Finds the key ranges that contain a key.
+//!
+//! The ranges are sorted by their starts, and form an implicit binary tree whose root is the middle
+//! one. Each subtree records how far its ranges extend, so a search skips those that end too early.
 
 use bytes::Bytes;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
+    /// The exclusive end; `None` for no end.
     end: Option<Bytes>,
     watcher: usize,
 }
@@ -41,7 +45,7 @@ impl IntervalTree {
         self.is_sorted = false;
     }
 
-    /// Call this before a search.
+    /// Builds the tree, if the ranges have changed. Call this before a search.
     pub(super) fn sort(&mut self) {
         if std::mem::replace(&mut self.is_sorted, true) {
             return;
@@ -52,6 +56,7 @@ impl IntervalTree {
         self.measure(0, self.spans.len());
     }
 
+    /// Fills in `furthest` for the subtree of the positions `low..high`, and returns its entry.
     fn measure(&mut self, low: usize, high: usize) -> Option<usize> {
         if low == high {
             return None;
@@ -90,10 +95,12 @@ impl IntervalTree {
     }
 }
 
+/// Whether the range extends beyond the key.
 fn ends_behind(span: &Span, key: &[u8]) -> bool {
     span.end.as_ref().is_none_or(|end| *key < end[..])
 }
 
+/// Whether `other` extends at least as far as `span`.
 fn reaches(span: &Span, other: &Span) -> bool {
     match (&span.end, &other.end) {
         (_, None) => true,

@@ -1,4 +1,5 @@
-//! Watches.
+//! Watches: all changes in their order, from any revision that is not compacted. Timers,
+//! permissions and the headers of responses are left to the caller.
 //!
 //! ```text
 //!  store: put, delete ─ effects.rs: batch ─ close ───┬─ engine

@@ -1,4 +1,5 @@
-//! Signals changes in a range, without events.
+//! Reports that something in a range has changed, to a caller that reads the store itself and needs
+//! no events.
 
 use std::sync::Arc;
 use std::task::Waker;

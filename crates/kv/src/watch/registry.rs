@@ -1,5 +1,8 @@
 //! Wakes watch streams, at most once per batch.
 //!
+//! Waking every stream for every batch would make each write cost in proportion to the number of
+//! idle clients. So a batch is searched for the keys that sleeping streams watch.
+//!
 //! A woken stream skips the revisions that did not concern it.
 //!
 //! Invariants:
@@ -17,15 +20,20 @@ use super::watchable::WatchableStore;
 use crate::store::lock::StoreLock;
 use crate::store::{Interest, Store};
 
-/// With more rows per sleeping stream, waking all streams is cheaper than searching the batch.
+/// A batch is searched only if it has at most this many rows for each sleeping stream. With more,
+/// it is cheaper to wake all streams and let them search.
 const ROWS_FOR_EACH: usize = 16;
 
+/// All watch streams of a store.
 pub(crate) struct StreamRegistry {
+    /// The newest revision for which there are events.
     last_closed: AtomicI64,
+    /// The number of snapshots that were installed.
     generation: AtomicU64,
-    /// Whether a stream sleeps.
+    /// Whether any stream sleeps. If none does, a batch takes no lock here.
     armed: AtomicBool,
     streams: AtomicUsize,
+    /// The number of streams that want previous values.
     wanting_prev_kv: AtomicUsize,
     slots: Mutex<Slots>,
 }
@@ -33,23 +41,31 @@ pub(crate) struct StreamRegistry {
 #[derive(Default)]
 struct Slots {
     slots: Vec<Option<Slot>>,
+    /// The unused positions in `slots`.
     free: Vec<usize>,
-    /// Empty; kept to reuse its memory.
+    /// The wakers to call after unlocking. Between batches it is empty, and only keeps its memory.
     woken: Vec<Waker>,
+    /// Which stream watches what.
     wakeup: Wakeup,
+    /// The number of sleeping streams.
     asleep: usize,
+    /// The revision up to which batches were searched for sleeping streams.
     looked: i64,
+    /// The number of the last search.
     looks: u64,
 }
 
+/// What others need to know of one stream.
 #[derive(Default)]
 struct Slot {
-    /// Only while the stream sleeps.
+    /// Set only while the stream sleeps.
     waker: Option<Waker>,
     /// No unseen event up to this revision concerns the stream.
     clear: i64,
+    /// The lowest revision that the stream still has to read.
     next: i64,
     watchers: usize,
+    /// How many of its watchers still have to read a revision that the stream has seen.
     behind: usize,
 }
 
@@ -60,12 +76,13 @@ pub struct WatchMetrics {
     pub streams: u64,
     /// Watchers on them.
     pub watchers: u64,
-    /// Watchers that lag.
+    /// Watchers that still have to read an existing revision.
     pub slow_watchers: u64,
     /// Unread revisions, summed over all streams.
     pub pending: u64,
 }
 
+/// A stream's entry in the registry, which ends when this is dropped.
 pub(crate) struct StreamRegistration {
     watchable: Arc<WatchableStore>,
     slot: usize,
@@ -92,6 +109,8 @@ impl StreamRegistry {
         self.generation.load(Ordering::SeqCst)
     }
 
+    /// Reports that a batch has ended at `last_closed`, and wakes the streams that watch a key in
+    /// it.
     pub(crate) fn moved(&self, lock: &StoreLock, last_closed: i64) {
         let since = self.last_closed.swap(last_closed, Ordering::SeqCst);
         if since == last_closed || !self.armed.load(Ordering::SeqCst) {
@@ -121,6 +140,7 @@ impl StreamRegistry {
         }
     }
 
+    /// Wakes all sleeping streams, because a snapshot was installed or permissions have changed.
     pub(crate) fn wake(&self) {
         if self.armed.load(Ordering::SeqCst) {
             let woken = {
@@ -141,7 +161,7 @@ impl StreamRegistry {
         std::mem::take(&mut slots.woken)
     }
 
-    /// Hold no lock: a woken stream may unregister at once.
+    /// Calls the wakers. No lock may be held, because a woken stream may unregister at once.
     fn wake_them(&self, mut woken: Vec<Waker>) {
         woken.drain(..).for_each(Waker::wake);
         self.slots().woken = woken;
@@ -177,6 +197,7 @@ impl StreamRegistry {
 }
 
 impl Slots {
+    /// Searches the revisions after `since` for sleeping streams, and collects their wakers.
     fn look(&mut self, store: &Store, since: i64, last_closed: i64) {
         let batches = store.closed_batches();
         let start = batches.partition_point(|batch| batch.revision <= since);
@@ -207,6 +228,8 @@ impl Slots {
         *looked = last_closed;
     }
 
+    /// Collects the wakers of all sleeping streams. Nothing up to the revision `clear` concerned
+    /// them.
     fn wake_all(&mut self, clear: i64) {
         for slot in self.slots.iter_mut().flatten() {
             if let Some(waker) = slot.waker.take() {
@@ -236,6 +259,7 @@ impl StreamRegistration {
         StreamRegistration { watchable, slot, wants_prev_kv: false }
     }
 
+    /// Makes the store keep previous values, until this registration ends.
     pub(crate) fn want_prev_kv(&mut self) {
         if !std::mem::replace(&mut self.wants_prev_kv, true)
             && self.watchable.registry.wanting_prev_kv.fetch_add(1, Ordering::SeqCst) == 0
@@ -267,12 +291,12 @@ impl StreamRegistration {
         }
     }
 
-    /// Returns false if there are revisions after `seen`.
+    /// Puts the stream to sleep. Returns false, and does not, if there are revisions after `seen`.
     pub(crate) fn sleep(&self, waker: &Waker, seen: i64) -> bool {
         self.fall_asleep(waker, Some(seen))
     }
 
-    /// The caller must check for earlier changes afterwards.
+    /// Like [`StreamRegistration::sleep`], for a caller that checks for earlier changes afterwards.
     pub(crate) fn sleep_anyhow(&self, waker: &Waker) {
         self.fall_asleep(waker, None);
     }
@@ -299,7 +323,7 @@ impl StreamRegistration {
         true
     }
 
-    /// Returns the revision that the stream may skip to.
+    /// Ends the sleep, and returns the revision up to which nothing unseen concerns the stream.
     pub(crate) fn awake(&self) -> i64 {
         let mut slots = self.watchable.registry.slots();
         let Slots { slots, asleep, looked, .. } = &mut *slots;
@@ -338,7 +362,8 @@ impl Drop for StreamRegistration {
     }
 }
 
-/// Concurrent calls are harmless: each reads the interest under the store's lock.
+/// Tells the store what to keep for watchers. Concurrent calls are harmless, because each reads the
+/// present interest under the store's lock.
 fn tell_store(watchable: &WatchableStore) {
     if let Some(mut store) = watchable.lock.write_if_sound() {
         store.set_interest(watchable.registry.interest());

@@ -1,4 +1,5 @@
-//! Divides one watcher's events into responses.
+//! Divides one watcher's events into responses, which are slices of buffers that all watchers
+//! share.
 //!
 //! Invariants:
 //! 1. The events of one revision are in one response, unless the watcher has requested fragments.
@@ -17,12 +18,14 @@ use super::encoded_events::Events;
 #[derive(Debug)]
 pub struct WatchResponses {
     watcher: i64,
+    /// After these events, the watcher has received everything up to this revision.
     through: i64,
+    /// Whether the watcher accepts a revision in several responses.
     fragments: bool,
     events: Arc<Events>,
     /// From this position on, events include the previous value.
     full_from: usize,
-    /// Ascending, non-empty ranges of events.
+    /// The positions of the watcher's remaining events, as ascending ranges that are not empty.
     positions: std::collections::VecDeque<Range<usize>>,
 }
 
@@ -117,6 +120,7 @@ impl WatchResponses {
         }
     }
 
+    /// Moves events from the front of `self.positions` to a response.
     fn take(&mut self, response: &mut WatchResponse, positions: Range<usize>) {
         let front =
             self.positions.front_mut().expect("responses: positions are taken from the front");

@@ -24,9 +24,11 @@ use super::responses::WatchResponses;
 use super::watchable::WatchableStore;
 use crate::data::interval::Interval;
 
-/// The most watchers on one stream.
+/// The most watchers on one stream, which bounds its memory. A client that needs more opens another
+/// stream.
 pub const WATCHERS_MAX: usize = 1 << 16;
 
+/// About what a watcher takes in the tables of its stream and of the store, without its keys.
 const WATCHER_BYTES: usize = 512;
 
 /// The parameters of a watcher.
@@ -78,12 +80,15 @@ impl std::fmt::Display for WatchRefusal {
 
 impl std::error::Error for WatchRefusal {}
 
-/// Bounds a step's matches of events to watchers. A revision is not split.
+/// The matches of events to watchers after which a step ends: some hundred microseconds of work.
+/// The events of one revision stay together.
 const HITS_MAX: usize = 1 << 14;
 
-/// Above this many matches, a [`FanOut`] takes over. One event cannot reach the limit.
+/// At this many matches, a step gives up within a revision, and a [`FanOut`] takes over. One event
+/// alone cannot reach the limit.
 const REVISION_HITS_MAX: usize = 4 * WATCHERS_MAX;
 
+/// The most bytes of keys and range ends that the watchers of one stream may have together.
 const NAMED_BYTES_MAX: usize = 16 << 20;
 
 /// What the caller must send.
@@ -125,26 +130,40 @@ pub enum WatchStep {
 pub struct WatchStream {
     watchable: Arc<WatchableStore>,
     registration: StreamRegistration,
+    /// Maps each watcher's ID to its slot in `watchers`.
     ids: BTreeMap<i64, usize>,
     watchers: Vec<Option<Watcher>>,
+    /// The unused slots in `watchers`.
     free: Vec<usize>,
+    /// Where the search for an unused ID continues.
     next_id: i64,
-    /// Ended, but not yet reported (invariant 3).
+    /// Watchers that a compaction has ended, until this is reported (invariant 3).
     ending: BTreeSet<i64>,
+    /// The groups, by the revision that they wait for.
     groups: BTreeMap<i64, WatcherGroup>,
+    /// The revision that each group waits for, by the group's ID.
     standing: BTreeMap<u64, i64>,
     next_group: u64,
+    /// The newest revision when the stream last looked for events.
     seen: i64,
     /// The newest revision when a watcher last started in the past.
     replayed_through: i64,
+    /// Whether the next step reads for the newest group rather than the oldest.
     newest_next: bool,
+    /// What was read from the engine for the next step.
     loaded: Option<HistoryPart>,
+    /// The bytes of all keys and range ends of the watchers.
     named_bytes: usize,
+    /// What the next steps return, before they look for more.
     outbox: VecDeque<WatchOutput>,
     fan_out: Option<FanOut>,
+    /// The slots of the watchers that have events in the present step.
     touched: Vec<usize>,
+    /// Whether the client waits for a progress report for all watchers.
     progress_asked: bool,
+    /// The IDs of the watchers whose periodic report is due.
     progress_due: VecDeque<i64>,
+    /// Whether the stream waits for its waker.
     asleep: bool,
 }
 
@@ -157,18 +176,22 @@ impl std::fmt::Debug for WatchStream {
 struct Watcher {
     id: i64,
     watched: Watched,
+    /// The ID of its group.
     group: u64,
     start_revision: i64,
-    /// The first revision whose events may include the previous value.
+    /// The first revision whose events may include the previous value; `None` if it wants none.
     full_from: Option<i64>,
     fragments: bool,
     no_put: bool,
     no_delete: bool,
+    /// `None` if it wants no periodic progress reports.
     progress: Option<Quiet>,
+    /// The positions of its events in the present step.
     positions: Vec<Range<usize>>,
 }
 
 impl Watcher {
+    /// Adds the event at this position, unless the watcher filters out its kind.
     fn add(&mut self, kind: EventKind, at: usize) {
         let is_left_out = match kind {
             EventKind::Put => self.no_put,
@@ -181,6 +204,7 @@ impl Watcher {
         }
     }
 
+    /// Takes the events that were added.
     fn output(&mut self, events: &Arc<Events>, through: i64) -> WatchOutput {
         if let Some(quiet) = &mut self.progress {
             *quiet = Quiet::Events;
@@ -194,11 +218,13 @@ impl Watcher {
     }
 }
 
-/// Delivers a large revision to one watcher per step, to bound time and memory.
+/// A large revision for many watchers. Finding all their matches at once would take too much time
+/// and memory, so each step finds those of one watcher.
 struct FanOut {
     events: Arc<Events>,
     positions: Range<usize>,
     through: i64,
+    /// The watchers that still wait for these events.
     ids: BTreeSet<i64>,
 }
 
@@ -206,6 +232,7 @@ struct FanOut {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Quiet {
     Nothing,
+    /// Nothing for a whole interval, so progress must be reported.
     Due,
     Events,
 }
@@ -322,6 +349,7 @@ impl WatchStream {
         Ok(id)
     }
 
+    /// The ID of the group that waits for the revision `next`, which is created if necessary.
     fn group_at(&mut self, next: i64) -> u64 {
         let WatchStream { groups, standing, next_group, .. } = self;
         let group = groups.entry(next).or_insert_with(|| {
@@ -353,7 +381,7 @@ impl WatchStream {
         exists
     }
 
-    /// `ids` must be sorted and exist.
+    /// Ends watchers and drops their events. `ids` must be sorted, and name existing watchers.
     fn cancel_all(&mut self, ids: &[i64]) {
         let mut by_group: BTreeMap<u64, BTreeMap<usize, Watched>> = BTreeMap::new();
         for id in ids {
@@ -464,12 +492,14 @@ impl WatchStream {
         self.registration.report(next, self.len(), behind);
     }
 
-    /// Registers a waker after an idle step. Check [`WatchStream::has_news`] again afterwards.
+    /// Wakes `waker` when a change may concern a watcher. Call this after an idle step, and check
+    /// [`WatchStream::has_news`] once more afterwards.
     pub fn arm(&mut self, waker: &Waker) {
         self.asleep = self.registration.sleep(waker, self.seen);
         self.report();
     }
 
+    /// Ends the sleep, and moves the groups past the revisions that did not concern the stream.
     fn awake(&mut self) {
         if !std::mem::take(&mut self.asleep) {
             return;
@@ -482,6 +512,8 @@ impl WatchStream {
         }
     }
 
+    /// Advances one group by one part of the history, at most up to the next group, which it then
+    /// joins. `None` if all groups have caught up.
     fn read(&mut self) -> Result<Option<WatchStep>, WatchError> {
         let last_closed = self.revision();
         if last_closed < self.seen {
@@ -529,6 +561,7 @@ impl WatchStream {
         }
     }
 
+    /// Puts a group at the revision `next`, and merges it with any group that is already there.
     fn put_group(&mut self, next: i64, mut group: WatcherGroup) {
         if let Some(mut other) = self.groups.remove(&next) {
             if group.len() < other.len() {
@@ -545,7 +578,8 @@ impl WatchStream {
         self.groups.insert(next, group);
     }
 
-    /// Lowers `through` if there are too many events.
+    /// Queues a group's events of the revisions `from..=through`. Lowers `through` if they have too
+    /// many matches for one step.
     fn hand_out(
         &mut self,
         group: &mut WatcherGroup,
@@ -624,6 +658,7 @@ impl WatchStream {
         })
     }
 
+    /// Ends the watchers of the group at the revision `next`, which is compacted.
     fn end_compacted(&mut self, next: i64, compact_revision: i64) {
         let group = self.groups.remove(&next).expect("watch: the group was found");
         self.standing.remove(&group.id());
@@ -650,6 +685,7 @@ impl WatchStream {
         Some(WatchStep::Send(output))
     }
 
+    /// The next progress report, once all events up to `revision` were returned.
     fn progress(&mut self, revision: i64) -> Option<WatchOutput> {
         // Invariant 2.
         let begun = |watcher: &Watcher| watcher.start_revision <= revision;
@@ -680,6 +716,7 @@ impl Drop for WatchStream {
     }
 }
 
+/// The keys that a request names. An empty key stands for the smallest one.
 fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
     match Interval::new(&key, &request.range_end) {
@@ -693,7 +730,7 @@ fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
     }
 }
 
-/// A small slice would keep the receive buffer in memory.
+/// Copies a key, because a small slice would keep the whole receive buffer in memory.
 fn copy(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }

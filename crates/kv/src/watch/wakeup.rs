@@ -13,23 +13,30 @@ use bytes::Bytes;
 
 use super::group::Watched;
 
+/// Up to this length, a prefix can have any length.
 const EXACT_BYTES: usize = 16;
 
+/// The lengths of longer prefixes are multiples of this.
 const STEP_BYTES: usize = 4;
 
-/// Bounds the lookups per key.
+/// The longest prefix. With the two limits above, a key is looked up under at most 29 prefixes.
 const PREFIX_BYTES_MAX: usize = 64;
 
+/// The slots of streams, by the single keys and the prefixes that they watch.
 #[derive(Default)]
 pub(super) struct Wakeup {
     ones: BTreeMap<Bytes, Sleepers>,
     prefixes: BTreeMap<Bytes, Sleepers>,
+    /// How many prefixes there are of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
+/// The streams that are registered under one key or prefix.
 #[derive(Default)]
 struct Sleepers {
+    /// How many such watchers each stream has, by its slot.
     slots: BTreeMap<usize, u32>,
+    /// The number of the last search that found them.
     found_at: u64,
 }
 
@@ -73,7 +80,8 @@ impl Wakeup {
         }
     }
 
-    /// `look` numbers the search, from 1, so that each key or prefix matches only once.
+    /// Calls `hit` with each stream that may watch `key`. `look` numbers the search, from 1, so
+    /// that each key or prefix matches only once in it.
     pub(super) fn find(&mut self, look: u64, key: &[u8], hit: &mut impl FnMut(usize)) {
         if let Some(sleepers) = self.ones.get_mut(key) {
             sleepers.found(look, hit);
@@ -87,7 +95,7 @@ impl Wakeup {
 }
 
 impl Sleepers {
-    /// Returns whether none is left.
+    /// Removes one watcher of a stream. Returns whether no stream is left.
     fn remove(&mut self, slot: usize) -> bool {
         let count = self.slots.get_mut(&slot).expect("wakeup invariant 2");
         *count -= 1;
@@ -104,6 +112,7 @@ impl Sleepers {
     }
 }
 
+/// The length of the prefix under which a range is registered (invariant 1).
 fn prefix_bytes(start: &[u8], end: Option<&[u8]>) -> usize {
     let Some(end) = end else { return 0 };
     let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
@@ -113,6 +122,7 @@ fn prefix_bytes(start: &[u8], end: Option<&[u8]>) -> usize {
     allowed(if bounded { common + 1 } else { common })
 }
 
+/// The longest allowed length of a prefix that is not above `length`.
 fn allowed(length: usize) -> usize {
     match length.min(PREFIX_BYTES_MAX) {
         length @ 0..=EXACT_BYTES => length,

@@ -5,6 +5,7 @@ use super::registry::StreamRegistry;
 use crate::store::Store;
 use crate::store::lock::StoreLock;
 
+/// A store with its watch streams and its events, like etcd's `watchableStore`.
 pub(crate) struct WatchableStore {
     pub(crate) lock: StoreLock,
     pub(crate) registry: StreamRegistry,
