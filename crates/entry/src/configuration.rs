@@ -30,14 +30,20 @@ pub const ADDRESS_BYTES_MAX: usize = 512;
 const FIXED_BYTES: [usize; 2] = [8, 12];
 
 /// Why bytes are not a configuration.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigurationError {
     /// Written by a version of Jangada that this one does not support.
+    #[error(
+        "unsupported configuration version {0}, this version of jangada supports \
+         {CONFIGURATION_VERSION}; run a newer version"
+    )]
     Version(u16),
     /// A list is longer than [`CONFIGURATION_MEMBERS_MAX`].
+    #[error("the configuration lists {0} members, more than {CONFIGURATION_MEMBERS_MAX}")]
     Members(u16),
     /// There are fewer or more bytes than the counts require.
+    #[error("the configuration needs {expected} bytes, but has {actual}")]
     Length {
         /// The required number of bytes.
         expected: usize,
@@ -45,44 +51,18 @@ pub enum ConfigurationError {
         actual: usize,
     },
     /// A list is not sorted, or lists a member twice.
+    #[error("the configuration's members are not sorted and unique")]
     Order,
     /// Uses version 2, though version 1 would be enough.
+    #[error("the configuration uses version 2 without target or addresses")]
     Needless,
     /// An address is not UTF-8 or too long, or a member has too many.
+    #[error(
+        "an address in the configuration is not UTF-8 or longer than {ADDRESS_BYTES_MAX} bytes, \
+         or a member has more than {MEMBER_ADDRESSES_MAX} addresses"
+    )]
     Address,
 }
-
-impl std::fmt::Display for ConfigurationError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ConfigurationError::Version(version) => write!(
-                f,
-                "unsupported configuration version {version}, this version of jangada supports \
-                 {CONFIGURATION_VERSION}; run a newer version"
-            ),
-            ConfigurationError::Members(count) => write!(
-                f,
-                "the configuration lists {count} members, more than {CONFIGURATION_MEMBERS_MAX}"
-            ),
-            ConfigurationError::Length { expected, actual } => {
-                write!(f, "the configuration needs {expected} bytes, but has {actual}")
-            }
-            ConfigurationError::Order => {
-                write!(f, "the configuration's members are not sorted and unique")
-            }
-            ConfigurationError::Needless => {
-                write!(f, "the configuration uses version 2 without target or addresses")
-            }
-            ConfigurationError::Address => write!(
-                f,
-                "an address in the configuration is not UTF-8 or longer than {ADDRESS_BYTES_MAX} bytes, \
-                 or a member has more than {MEMBER_ADDRESSES_MAX} addresses"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for ConfigurationError {}
 
 /// Encodes a configuration.
 ///

@@ -46,41 +46,28 @@ pub struct ProposalId {
 }
 
 /// Why bytes are not an entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntryError {
     /// Fewer bytes than a header, or than the header requires.
+    #[error("the entry is truncated")]
     Short,
     /// The length field is impossible.
+    #[error("the entry's length {0} is impossible")]
     Length(u32),
     /// The header's checksum does not match.
+    #[error("the entry's header checksum does not match")]
     HeaderChecksum,
     /// The payload's checksum does not match.
+    #[error("the entry's payload checksum does not match")]
     PayloadChecksum,
     /// A type that this version does not know.
+    #[error("the entry has type {0}, which this version does not know")]
     Kind(u8),
     /// A reserved byte is not zero, so a later version wrote the entry.
+    #[error("the entry's header sets bits that this version does not know")]
     Reserved,
 }
-
-impl std::fmt::Display for EntryError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            EntryError::Short => write!(f, "the entry is truncated"),
-            EntryError::Length(length) => write!(f, "the entry's length {length} is impossible"),
-            EntryError::HeaderChecksum => write!(f, "the entry's header checksum does not match"),
-            EntryError::PayloadChecksum => write!(f, "the entry's payload checksum does not match"),
-            EntryError::Kind(kind) => {
-                write!(f, "the entry has type {kind}, which this version does not know")
-            }
-            EntryError::Reserved => {
-                write!(f, "the entry's header sets bits that this version does not know")
-            }
-        }
-    }
-}
-
-impl std::error::Error for EntryError {}
 
 /// A decoded entry header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
