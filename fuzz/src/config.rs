@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use jangada_server::config::{Config, Invocation, Scheme, Url};
 
-use crate::sentence;
+use crate::check_error_message;
 
 /// Parses the input as flags, as variables, as a file, or as a URL. Its first byte decides which.
 ///
@@ -39,14 +39,14 @@ fn parse(words: &[String], variables: &[(String, String)]) -> Option<Invocation>
     match Invocation::parse(words, variables.iter().cloned()) {
         Ok(invocation) => Some(invocation),
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             None
         }
     }
 }
 
 /// Whether the text contains a host name, because resolving it would use the network.
-fn asks_the_network(text: &str) -> bool {
+fn needs_dns_lookup(text: &str) -> bool {
     text.split("://").skip(1).any(|rest| {
         let rest = rest.split([',', '\n', ' ', '"', '\'']).next().unwrap_or_default();
         let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);
@@ -57,10 +57,10 @@ fn asks_the_network(text: &str) -> bool {
 
 /// Parses flags and variables. An accepted configuration must be valid, and must survive printing.
 fn configuration(words: &[String], variables: &[(String, String)]) {
-    let mut told = words.join("\n");
-    variables.iter().for_each(|(_, value)| told.push_str(value));
+    let mut all_text = words.join("\n");
+    variables.iter().for_each(|(_, value)| all_text.push_str(value));
     // A configuration file that is named would be opened on this machine.
-    if asks_the_network(&told) || told.contains("config-file") {
+    if needs_dns_lookup(&all_text) || all_text.contains("config-file") {
         return;
     }
     if variables.iter().any(|(name, _)| name == "ETCD_CONFIG_FILE") {
@@ -68,17 +68,17 @@ fn configuration(words: &[String], variables: &[(String, String)]) {
     }
     let Some(invocation) = parse(words, variables) else { return };
     let Invocation::Serve(config) = invocation else { return };
-    sound(&config);
+    check_invariants(&config);
     let mut printing = words.to_vec();
     printing.push("--print-config".to_owned());
     match parse(&printing, variables) {
-        Some(Invocation::Print(text)) => reads_back(&config, &text),
+        Some(Invocation::Print(text)) => check_printed_config(&config, &text),
         other => panic!("what can be served can be printed: {other:?}"),
     }
 }
 
 /// Asserts the invariants of an accepted configuration.
-fn sound(config: &Config) {
+fn check_invariants(config: &Config) {
     let ids: Vec<_> = config.initial.members.iter().map(|member| member.id).collect();
     assert!(ids.is_sorted_by(|one, other| one < other), "configuration invariant 1");
     assert!(!ids.is_empty(), "configuration invariant 1");
@@ -90,12 +90,12 @@ fn sound(config: &Config) {
     assert!(!config.listen_peer_urls.is_empty() && !config.listen_client_urls.is_empty());
     assert!(5 * config.heartbeat_interval <= config.election_timeout, "configuration invariant 3");
     assert!(!config.heartbeat_interval.is_zero(), "a heartbeat takes time");
-    config.warnings.iter().for_each(|warning| sentence(warning));
+    config.warnings.iter().for_each(|warning| check_error_message(warning));
 }
 
 /// A printed configuration must parse to the same settings. Empty texts cannot be compared, because
 /// in a file they mean the default.
-fn reads_back(config: &Config, text: &str) {
+fn check_printed_config(config: &Config, text: &str) {
     // Secrets are not printed.
     if config.discovery_service.is_some()
         || text.lines().any(|line| line.contains(": \"\"  # ") && !line.ends_with("# default"))
@@ -131,11 +131,11 @@ fn with_file(text: &str) -> Option<Invocation> {
 }
 
 fn file(text: &str) {
-    if asks_the_network(text) {
+    if needs_dns_lookup(text) {
         return;
     }
     if let Some(Invocation::Serve(config)) = with_file(text) {
-        sound(&config);
+        check_invariants(&config);
     }
 }
 
@@ -149,7 +149,7 @@ fn url(text: &str) {
                 format!("{scheme}://{}", url.authority()).parse().expect("its parts are a URL");
             assert_eq!((again.host(), again.port()), (url.host(), url.port()));
         }
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
 }
 

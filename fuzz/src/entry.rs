@@ -7,16 +7,16 @@ use jangada_entry::{
 };
 use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// Decodes the input, also with corrected checksums, and encodes an entry made from it.
 pub(crate) fn check(data: &[u8]) {
-    frames(data);
+    check_entries(data);
     let mut sealed = data.to_vec();
     seal(&mut sealed);
-    frames(&sealed);
+    check_entries(&sealed);
     configuration(data);
-    made(data);
+    check_round_trip(data);
 }
 
 /// Corrects the checksums of the consecutive entries in `bytes`, as far as their lengths are
@@ -35,7 +35,7 @@ pub(crate) fn seal(bytes: &mut [u8]) {
 }
 
 /// Whatever decodes consists of the bytes from which it came, and shares their memory.
-fn frames(data: &[u8]) {
+fn check_entries(data: &[u8]) {
     let whole = Bytes::copy_from_slice(data);
     let mut bytes = whole.clone();
     loop {
@@ -43,7 +43,7 @@ fn frames(data: &[u8]) {
         let entry = match Entry::decode(&mut bytes) {
             Ok(entry) => entry,
             Err(error) => {
-                sentence(&error);
+                check_error_message(&error);
                 assert_eq!(bytes, before, "bytes that are no frame are left as they were");
                 return;
             }
@@ -66,12 +66,12 @@ fn frames(data: &[u8]) {
 fn configuration(data: &[u8]) {
     match decode_configuration(data) {
         Ok(configuration) => assert_eq!(encode_configuration(&configuration), data),
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
 }
 
 /// Whatever is encoded decodes to the same value.
-fn made(data: &[u8]) {
+fn check_round_trip(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = EntryType::of(input.byte() % 3).expect("there are three kinds");
     let version = input.word();

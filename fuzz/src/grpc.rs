@@ -47,13 +47,13 @@ fn framed(data: &[u8]) {
         }
         (Err(whole), Err(cut)) => {
             assert_eq!(whole.code(), cut.code(), "an error does not depend on how bytes come");
-            told(whole);
+            check_status(whole);
         }
         _ => panic!("a message does not depend on how its bytes come: {whole:?}, {cut:?}"),
     }
 }
 
-fn told(status: &tonic::Status) {
+fn check_status(status: &tonic::Status) {
     assert_ne!(status.code(), tonic::Code::Ok);
     assert!(status.message().contains(' '), "an error is a sentence: {status:?}");
 }
@@ -67,14 +67,14 @@ fn requests(data: &[u8]) {
         let method = METHODS[usize::from(input.byte()) % METHODS.len()];
         let message = Bytes::copy_from_slice(input.piece());
         match request(method, message, TXN_OPS_MAX) {
-            Err(status) => told(&status),
+            Err(status) => check_status(&status),
             Ok(Request::Range(range)) => {
                 let (revision, response) = machine.reader().range(&range);
                 if let Ok(response) = response {
                     let limited = range.limit > 0;
                     assert!(!limited || response.kvs.len() as i64 <= range.limit, "{range:?}");
                     assert!(response.kvs.len() as i64 <= response.count, "{range:?}");
-                    whole(&range_answer(revision, response));
+                    check_response(&range_answer(revision, response));
                 }
             }
             Ok(Request::Reads(txn)) => {
@@ -97,8 +97,8 @@ fn requests(data: &[u8]) {
                 let result = machine.apply_one(entry).expect("what a client may ask is applied");
                 machine.end_batch(index, Bytes::new());
                 match change_answer(result.reply.complete(&machine.reader())) {
-                    Ok(answer) => whole(&answer),
-                    Err(status) => told(&status),
+                    Ok(answer) => check_response(&answer),
+                    Err(status) => check_status(&status),
                 }
             }
         }
@@ -106,7 +106,7 @@ fn requests(data: &[u8]) {
 }
 
 /// A response is one message with its prefix.
-fn whole(answer: &Bytes) {
+fn check_response(answer: &Bytes) {
     let message = read_message(VecDeque::from([answer.clone()]), answer.len());
     assert_eq!(message.map(|message| message.len() + 5).ok(), Some(answer.len()));
 }

@@ -37,13 +37,13 @@ const LIMITS: Limits = Limits {
 pub fn check(data: &[u8]) {
     let mut input = Input::new(data);
     let (read_bytes, write_bytes) = (1 + usize::from(input.byte()), 1 + usize::from(input.byte()));
-    let mut said = Vec::new();
+    let mut input_bytes = Vec::new();
     while !input.is_empty() {
-        say(&mut input, &mut said);
+        append_frame(&mut input, &mut input_bytes);
     }
-    let windows = Windows::of(&said);
-    let heard = converse(said, read_bytes, write_bytes);
-    judge(&heard, &windows);
+    let windows = Windows::of(&input_bytes);
+    let output_bytes = run_connection(input_bytes, read_bytes, write_bytes);
+    check_output(&output_bytes, &windows);
 }
 
 /// The largest windows that the client has allowed, in bytes.
@@ -54,8 +54,8 @@ struct Windows {
 }
 
 impl Windows {
-    fn of(said: &[u8]) -> Windows {
-        let (mut windows, mut rest) = (Windows::default(), said);
+    fn of(input_bytes: &[u8]) -> Windows {
+        let (mut windows, mut rest) = (Windows::default(), input_bytes);
         while let Some(header) = FrameHeader::read(rest) {
             let Some(payload) = rest[HEADER_BYTES..].get(..header.length) else { break };
             rest = &rest[HEADER_BYTES + header.length..];
@@ -81,10 +81,10 @@ impl Windows {
 }
 
 /// Appends one frame that the input describes, or raw bytes, to what the client sends.
-fn say(input: &mut Input<'_>, said: &mut Vec<u8>) {
+fn append_frame(input: &mut Input<'_>, input_bytes: &mut Vec<u8>) {
     let stream = u32::from(input.byte() % 16);
     let mut add = |kind, flags, stream, payload: &[u8]| {
-        frames::write(said, kind, flags, stream, payload);
+        frames::write(input_bytes, kind, flags, stream, payload);
     };
     match input.byte() % 12 {
         0..=2 => {
@@ -102,7 +102,7 @@ fn say(input: &mut Input<'_>, said: &mut Vec<u8>) {
         }
         9 => add(kind::RST_STREAM, 0, stream, &[0; 4]),
         10 => add(input.byte(), input.byte(), stream, input.piece()),
-        _ => said.extend_from_slice(input.piece()),
+        _ => input_bytes.extend_from_slice(input.piece()),
     }
 }
 
@@ -123,12 +123,18 @@ async fn serve(head: Arc<Parts>, body: Incoming) -> ServerResponse<Full<Bytes>> 
 }
 
 /// Sends all of it, and returns what the server has sent.
-fn converse(said: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
+fn run_connection(input_bytes: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.expect("a runtime needs no more than memory");
     let _inside = runtime.enter();
-    let mut socket =
-        Socket { said, at: 0, heard: Vec::new(), read_bytes, write_bytes, rests: false };
+    let mut socket = Socket {
+        input_bytes,
+        at: 0,
+        output_bytes: Vec::new(),
+        read_bytes,
+        write_bytes,
+        is_blocked: false,
+    };
     let mut context = Context::from_waker(Waker::noop());
     let stop = std::future::pending();
     let budget = Budget::new(1 << 20, 1 << 20);
@@ -139,12 +145,12 @@ fn converse(said: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
             runtime.block_on(tokio::task::yield_now());
         }
     }
-    socket.heard
+    socket.output_bytes
 }
 
 /// Everything that the client receives can be decoded, and stays within its windows.
-fn judge(heard: &[u8], windows: &Windows) {
-    let (mut rest, mut decoder) = (heard, Decoder::default());
+fn check_output(output_bytes: &[u8], windows: &Windows) {
+    let (mut rest, mut decoder) = (output_bytes, Decoder::default());
     let mut sent: BTreeMap<u32, u64> = BTreeMap::new();
     let mut ended = BTreeSet::new();
     while let Some(header) = FrameHeader::read(rest) {
@@ -178,13 +184,13 @@ fn judge(heard: &[u8], windows: &Windows) {
 
 /// A socket whose peer sends in pieces, reads in pieces, and then closes the connection.
 struct Socket {
-    said: Vec<u8>,
+    input_bytes: Vec<u8>,
     at: usize,
-    heard: Vec<u8>,
+    output_bytes: Vec<u8>,
     read_bytes: usize,
     write_bytes: usize,
     /// Whether it accepts nothing this time.
-    rests: bool,
+    is_blocked: bool,
 }
 
 impl AsyncRead for Socket {
@@ -193,7 +199,7 @@ impl AsyncRead for Socket {
         _: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let rest = &self.said[self.at..];
+        let rest = &self.input_bytes[self.at..];
         let count = rest.len().min(self.read_bytes).min(buffer.remaining());
         buffer.put_slice(&rest[..count]);
         self.at += count;
@@ -207,12 +213,12 @@ impl AsyncWrite for Socket {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.rests = !self.rests;
-        if self.rests {
+        self.is_blocked = !self.is_blocked;
+        if self.is_blocked {
             return Poll::Pending;
         }
         let count = bytes.len().min(self.write_bytes);
-        self.heard.extend_from_slice(&bytes[..count]);
+        self.output_bytes.extend_from_slice(&bytes[..count]);
         Poll::Ready(Ok(count))
     }
 

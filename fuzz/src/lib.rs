@@ -58,7 +58,7 @@ const SENTENCE_BYTES_MAX: usize = 16 << 10;
 ///
 /// # Panics
 /// If it does not.
-pub fn sentence(error: &dyn std::fmt::Display) {
+pub fn check_error_message(error: &dyn std::fmt::Display) {
     let text = error.to_string();
     assert!(text.contains(' '), "an error is a sentence: {text:?}");
     assert!(text.len() <= SENTENCE_BYTES_MAX, "an error fits a line of the log: {}", text.len());

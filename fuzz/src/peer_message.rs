@@ -11,7 +11,7 @@ use jangada_raft::{
 };
 
 use crate::entry::{GROUP, entry};
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// Decodes the input as a message, as it is and with correct checksums. Also encodes messages whose
 /// fields come from the input, which must decode to the same.
@@ -25,7 +25,7 @@ pub fn check(data: &[u8]) {
     decode(sealed.into());
     let mut input = Input::new(data);
     while !input.is_empty() {
-        come_back(&message(&mut input));
+        check_round_trip(&message(&mut input));
     }
 }
 
@@ -47,7 +47,7 @@ fn decode(bytes: Bytes) {
             bounded(&message);
         }
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             if let DecodeError::Group { ours, theirs } = error {
                 assert!(ours == GROUP && theirs != GROUP, "only another group is refused as one");
             }
@@ -104,7 +104,7 @@ fn bounded(message: &PeerMessage) {
 }
 
 /// Whatever is encoded decodes to the same value.
-fn come_back(message: &PeerMessage) {
+fn check_round_trip(message: &PeerMessage) {
     let bytes = whole(message);
     let decoded = wire::decode(GROUP, bytes.clone()).expect("what was encoded decodes");
     assert_eq!(decoded, *message, "wire invariant 1");
@@ -257,15 +257,15 @@ fn append(input: &mut Input<'_>) -> PeerMessage {
 /// A message of each kind, encoded, and an input that describes all of them.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    let mut tale = BytesMut::new();
+    let mut combined = BytesMut::new();
     let mut seeds = Vec::new();
     for kind in 0..15_u8 {
         let mut told = BytesMut::new();
         told.put_u8(kind);
         (0..40_u8).for_each(|at| told.put_u8(at.wrapping_mul(13) ^ kind));
         seeds.push(whole(&message(&mut Input::new(&told))).to_vec());
-        tale.extend_from_slice(&told);
+        combined.extend_from_slice(&told);
     }
-    seeds.push(tale.to_vec());
+    seeds.push(combined.to_vec());
     seeds
 }

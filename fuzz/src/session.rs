@@ -15,7 +15,7 @@ use jangada_raft::NodeId;
 
 use crate::entry::GROUP;
 use crate::peer_message::{message, seal};
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// The limit of a send queue; small, so that short inputs fill it.
 const QUEUE_BYTES_MAX: usize = 4 << 10;
@@ -80,7 +80,7 @@ fn records(data: &[u8]) {
             assert!(again.is_empty() && bytes.len() < data.len());
         }
         Ok(None) => assert!(bytes == data && data.len() < RECORD_BYTES_MAX, "it may be incomplete"),
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
     let mut bytes = BytesMut::from(data);
     match Reply::decode(&mut bytes) {
@@ -95,7 +95,7 @@ fn records(data: &[u8]) {
             assert_eq!(Reply { sentence: String::new(), ..second }, cut);
         }
         Ok(None) => assert!(bytes == data && data.len() < RECORD_BYTES_MAX, "it may be incomplete"),
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
 }
 
@@ -131,7 +131,7 @@ fn accept(us: &Identity, data: &[u8]) {
                     );
                 }
                 Ok(Some(HandshakeOutcome::Refused { refusal, reply, .. })) => {
-                    sentence(&refusal);
+                    check_error_message(&refusal);
                     let mut reply = BytesMut::from(&reply[..]);
                     let reply = Reply::decode(&mut reply).expect("ours is sound");
                     let reply = reply.expect("ours is whole");
@@ -147,7 +147,7 @@ fn accept(us: &Identity, data: &[u8]) {
                     let member_list = MemberList::default().for_requester(&addresses);
                     assert_eq!(MemberList::decode(&member_list.encode()), Some(member_list));
                 }
-                Err(refusal) => sentence(&refusal),
+                Err(refusal) => check_error_message(&refusal),
             }
             break;
         }
@@ -192,7 +192,7 @@ fn proofs(data: &[u8]) {
         match incoming.check_hello(|_| Known::Member(None)) {
             Ok(None) => assert!(bytes.len() < RECORD_BYTES_MAX, "it may be incomplete"),
             Ok(Some(_)) => panic!("a stranger has proven to be a member"),
-            Err(refusal) => sentence(&refusal),
+            Err(refusal) => check_error_message(&refusal),
         }
     }
     let welcome = identity(2).welcome(NEWEST_VERSION).encode();
@@ -278,8 +278,8 @@ fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
 /// is held depends on the bytes that have arrived.
 fn messages_from_stranger(data: &[u8]) {
     let (class, cut, data) = match data {
-        [lane, cut, data @ ..] => {
-            (ConnectionClass::ALL[usize::from(lane & 1)], 1 + usize::from(*cut), data)
+        [class_number, cut, data @ ..] => {
+            (ConnectionClass::ALL[usize::from(class_number & 1)], 1 + usize::from(*cut), data)
         }
         _ => return,
     };
@@ -300,8 +300,8 @@ fn messages_from_stranger(data: &[u8]) {
             match next_messages(&mut incoming, class, &mut taken) {
                 Ok(()) => {}
                 Err(error) => {
-                    sentence(&error);
-                    let (ours, reply) = incoming.farewell(error);
+                    check_error_message(&error);
+                    let (ours, reply) = incoming.reject_message(error);
                     let theirs = outgoing.receive(&reply).expect_err("it is a farewell");
                     assert_eq!(ours, theirs, "both sides have the sentence");
                     return;
@@ -375,8 +375,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     for seed in crate::peer_message::seeds() {
         seeds.push([&[3, seed[4 % seed.len()] & 1, 40][..], &seed].concat());
     }
-    let tale = crate::peer_message::seeds().pop().expect("the last one tells of all");
-    seeds.extend([0, 1].map(|lane| [&[4, lane][..], &tale].concat()));
+    let combined = crate::peer_message::seeds().pop().expect("the last one tells of all");
+    seeds.extend([0, 1].map(|class_number| [&[4, class_number][..], &combined].concat()));
     seeds.push([&[5][..], &identity(2).welcome(NEWEST_VERSION).encode()].concat());
     seeds
 }

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 
 use jangada_bolt::{Content, Item, Reader, WalkError, plan, write};
 
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// The content of a file: the keys and values of each bucket, by its name.
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -20,7 +20,7 @@ pub fn check(data: &[u8]) {
     if mode % 2 == 0 {
         return read_and_write(rest);
     }
-    let mut file = file_of(&sound());
+    let mut file = file_of(&valid_buckets());
     let mut input = Input::new(rest);
     while !input.is_empty() {
         let patch = input.piece();
@@ -36,7 +36,7 @@ pub fn check(data: &[u8]) {
 fn read_and_write(file: &[u8]) {
     let buckets = match read(file) {
         Ok(buckets) => buckets,
-        Err(error) => return sentence(&error),
+        Err(error) => return check_error_message(&error),
     };
     // No page is visited twice, so there cannot be more data than in the file.
     let entries = buckets.values().flatten();
@@ -88,7 +88,7 @@ fn file_of(buckets: &Buckets) -> Vec<u8> {
 }
 
 /// A file with pages of every kind.
-fn sound() -> Buckets {
+fn valid_buckets() -> Buckets {
     let entries = |count: u64, bytes: usize| {
         (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; bytes])).collect()
     };
@@ -111,7 +111,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let page = |id: u32| id * 4096;
     vec![
         file(&Buckets::new()),
-        file(&sound()),
+        file(&valid_buckets()),
         vec![1],
         patch(page(3), &[9]),
         patch(page(3) + 8, &[1]),

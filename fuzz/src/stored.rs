@@ -10,7 +10,7 @@ use jangada_kv::{
     RequestOp, SortOrder, SortTarget, TxnRequest, WriteHandle,
 };
 
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// Reads the input as one of these. Its first byte decides which.
 ///
@@ -33,10 +33,10 @@ pub fn check(data: &[u8]) {
 fn command(data: &[u8]) {
     let payload = Bytes::copy_from_slice(data);
     if let Err(error) = check_command(&payload, COMMAND_VERSION) {
-        sentence(&error);
+        check_error_message(&error);
     }
     let error = check_command(&payload, COMMAND_VERSION + 1);
-    sentence(&error.expect_err("an unknown version is rejected"));
+    check_error_message(&error.expect_err("an unknown version is rejected"));
 }
 
 /// Applying commands one by one and together must give the same results and state.
@@ -58,7 +58,7 @@ fn commands(data: &[u8]) {
         };
         let answers = [one.apply_one(entry), other.apply_one(entry)].map(|applied| {
             applied.map(|result| (result.digest, result.reply)).inspect_err(|error| {
-                sentence(error);
+                check_error_message(error);
                 assert_eq!(error.index, index, "the entry is named");
             })
         });
@@ -106,13 +106,13 @@ fn notes(data: &[u8]) {
             );
         }
         Ok(applied_state) => assert_eq!(applied_state.encode(), data, "a record has one encoding"),
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
     match MemberMetadata::decode(data) {
         Ok(metadata) => {
             assert!(data.is_empty() || metadata.encode() == data, "notes have one encoding");
         }
-        Err(error) => sentence(&error),
+        Err(error) => check_error_message(&error),
     }
 }
 

@@ -8,7 +8,7 @@ use jangada_wal::{Batch, LastApplied, MemoryDisk, OpenError, Recovered, Wal};
 
 use crate::entry::entry;
 use crate::logs::{Corruption, History, corrupt, folder, histories, options};
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// The input: which history, what the state machine has applied, and then the corruption.
 ///
@@ -28,7 +28,7 @@ pub fn check(data: &[u8]) {
     let (wal, recovered) = match Wal::open(disk.clone(), options(2), applied) {
         Ok(opened) => opened,
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             assert!(before == folder(&disk), "a refusal changes nothing");
             assert_ne!(corruption, Corruption::None, "a sound log opens");
             let last = Index(last);
@@ -41,7 +41,7 @@ pub fn check(data: &[u8]) {
     };
     let base = recovered.range.prev.index;
     assert!(base <= applied, "nothing that the state machine lacks is cut away");
-    held_once(history, &recovered, &wal);
+    check_matches_history(history, &recovered, &wal);
     match corruption {
         Corruption::Any => {}
         Corruption::None => {
@@ -52,7 +52,7 @@ pub fn check(data: &[u8]) {
             assert_eq!(recovered.hard_state, newest.hard_state);
         }
     }
-    goes_on(disk, wal, &recovered, applied);
+    check_reopen_and_append(disk, wal, &recovered, applied);
 }
 
 /// Opens the log with its state machine. Nothing is invented, corrupt entries are known by their
@@ -71,7 +71,7 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
     let (wal, recovered) = match Wal::open_with_progress(disk.clone(), options(2), &last_applied) {
         Ok(opened) => opened,
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             assert!(before == folder(&disk), "a refusal changes nothing");
             assert!(
                 corruption == Corruption::Any,
@@ -147,14 +147,14 @@ fn dump(disk: &MemoryDisk, history: &History) {
     match totals {
         Ok(totals) => assert_eq!(totals, seen),
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             assert!(matches!(error, OpenError::NoLog), "{error}");
         }
     }
 }
 
 /// The log is what it was at one moment, from its first entry on.
-fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
+fn check_matches_history(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
     let (base, last) = (recovered.range.prev, recovered.range.last);
     let read = if base.index < last {
         wal.read(base.index.next(), last, u64::MAX).expect("what was accepted is sound")
@@ -180,7 +180,12 @@ fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
 }
 
 /// A log that opens opens again with the same content, and accepts another entry.
-fn goes_on(disk: MemoryDisk, wal: Wal<MemoryDisk>, recovered: &Recovered, applied: Index) {
+fn check_reopen_and_append(
+    disk: MemoryDisk,
+    wal: Wal<MemoryDisk>,
+    recovered: &Recovered,
+    applied: Index,
+) {
     drop(wal);
     let again = Wal::open(disk.clone(), options(3), applied);
     let (mut wal, second) = again.expect("what opens once opens again");

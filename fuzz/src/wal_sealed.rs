@@ -6,7 +6,7 @@ use jangada_wal::inspect::inspect;
 use jangada_wal::{MemoryDisk, Wal};
 
 use crate::logs::{corrupt, folder, histories, options, replace};
-use crate::{Input, sentence};
+use crate::{Input, check_error_message};
 
 /// The input: which history, what the state machine has applied, and then the changes; or the
 /// content of a segment; or a single header.
@@ -41,7 +41,7 @@ pub fn check(data: &[u8]) {
         findings += 1;
     });
     if let Err(error) = looked {
-        sentence(&error);
+        check_error_message(&error);
     }
     // The summary of an entry takes 24 bytes, and its corruption is reported after it.
     assert!(findings <= 16 + bytes / 12, "a dump is bounded by the log: {findings} of {bytes}");
@@ -55,7 +55,7 @@ pub fn check(data: &[u8]) {
             assert_eq!(second.hard_state, recovered.hard_state);
         }
         Err(error) => {
-            sentence(&error);
+            check_error_message(&error);
             assert!(before == folder(&disk), "a refusal changes nothing");
         }
     }

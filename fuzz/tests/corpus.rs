@@ -56,7 +56,7 @@ macro_rules! targets {
         })*
 
         #[test]
-        fn every_target_is_here() {
+        fn every_fuzz_target_is_registered() {
             let here = [$(stringify!($name)),*];
             assert_eq!(TARGETS.map(|target| target.name), here);
         }

@@ -39,7 +39,7 @@ fn header_crc(header: &[u8]) -> u32 {
 
 /// The bytes that `docs/log-format.md` specifies.
 #[test]
-fn the_layout_is_the_documents() {
+fn entry_layout_matches_the_documented_format() {
     let entry = sample();
     let bytes = entry.bytes();
     let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight"));
@@ -75,7 +75,7 @@ fn an_unknown_entry_type_differs_from_corruption() {
 
 /// Otherwise entries of a newer format could pass as known ones.
 #[test]
-fn a_reserved_byte_that_is_set_differs_from_corruption() {
+fn a_set_reserved_byte_is_not_reported_as_corruption() {
     let mut header = sample().header().encode();
     header[13] = 1;
     let crc = header_crc(&header);
@@ -84,7 +84,7 @@ fn a_reserved_byte_that_is_set_differs_from_corruption() {
 }
 
 #[test]
-fn configurations_that_are_not_in_order_or_too_long_are_refused() {
+fn decode_rejects_unsorted_and_oversized_configurations() {
     let good = encode_configuration(&Configuration::of_voters([NodeId(1), NodeId(2)]));
     assert_eq!(good.len(), 8 + 16);
     let mut twice = good.clone();

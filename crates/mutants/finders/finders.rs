@@ -19,7 +19,7 @@ use crate::store_harness;
 use crate::{corruption_points, crash_points, histories, leftovers, operators, transfers};
 
 /// How many characters of a check's message are kept.
-const SAW_MAX: usize = 400;
+const MESSAGE_CHARS_MAX: usize = 400;
 
 /// How many simulated microseconds a seed of the full worlds and of the core world lasts.
 const WORLD_US: u64 = 10_000_000;
@@ -58,7 +58,7 @@ pub(crate) const FINDERS: [(&str, Finder); 16] = [
 fn random_schedule(seed: u64) -> Option<String> {
     let (cluster, joiners) = (cluster(seed), joiners(seed));
     let random = Random::of_seed(seed);
-    seen(|| drop(run_schedule(random, &cluster, joiners, 1_500)))
+    catch_panic(|| drop(run_schedule(random, &cluster, joiners, 1_500)))
 }
 
 /// The consensus module in its own world, compared with the specification.
@@ -68,23 +68,23 @@ fn core_world(seed: u64) -> Option<String> {
 
 fn log_crashes(states: &mut u64) -> Option<String> {
     let mut tally = crash_points::Tally::default();
-    let saw = seen(|| {
+    let message = catch_panic(|| {
         crash_points::short_histories(&mut tally);
         crash_points::released_segments(&mut tally);
         crash_points::corrupted_histories(&mut tally);
         crash_points::chosen_histories(&mut tally);
     });
     *states = tally.states;
-    saw
+    message
 }
 
 fn failing_syncs(states: &mut u64) -> Option<String> {
     *states = 1;
-    seen(|| assert!(crash_points::failed_syncs() > 0, "a failed sync ends the log's work"))
+    catch_panic(|| assert!(crash_points::failed_syncs() > 0, "a failed sync ends the log's work"))
 }
 
 fn corrupt_logs(states: &mut u64) -> Option<String> {
-    seen(|| {
+    catch_panic(|| {
         corruption_points::lost_votes(states);
         corruption_points::each_lost_sector(states);
         corruption_points::each_way_back(states);
@@ -94,12 +94,12 @@ fn corrupt_logs(states: &mut u64) -> Option<String> {
 
 /// Old bytes after the log's end.
 fn recycled_segments(states: &mut u64) -> Option<String> {
-    seen(|| leftovers::behind_the_end(states))
+    catch_panic(|| leftovers::behind_the_end(states))
 }
 
 fn member_histories(states: &mut u64) -> Option<String> {
     *states = 9;
-    seen(|| {
+    catch_panic(|| {
         histories::a_response_to_an_earlier_process_completes_no_read();
         histories::entries_read_for_one_place_are_not_sent_for_another();
         histories::a_durable_entry_can_be_overwritten_before_it_is_committed();
@@ -115,7 +115,7 @@ fn member_histories(states: &mut u64) -> Option<String> {
 /// Snapshots for a member that lacks purged entries and crashes at any point.
 fn snapshot_transfers(states: &mut u64) -> Option<String> {
     *states = 2;
-    seen(|| {
+    catch_panic(|| {
         transfers::catches_up::<Streamed>();
         transfers::catches_up::<Whole>();
         transfers::crash_points::<Streamed>();
@@ -124,7 +124,7 @@ fn snapshot_transfers(states: &mut u64) -> Option<String> {
 
 fn store_histories(states: &mut u64) -> Option<String> {
     *states = 9;
-    seen(|| {
+    catch_panic(|| {
         store_harness::histories::the_engine_waits_for_the_log();
         store_harness::leases::a_deposed_leader_ends_no_lease();
         store_harness::leases::a_deleted_key_leaves_its_lease();
@@ -133,12 +133,12 @@ fn store_histories(states: &mut u64) -> Option<String> {
 }
 
 fn store_watchers(seed: u64) -> Option<String> {
-    seen(|| store_harness::watching::run(seed, true))
+    catch_panic(|| store_harness::watching::run(seed, true))
 }
 
 /// The store alone, with restarts and copies.
 fn store_copies(seed: u64) -> Option<String> {
-    seen(|| store_harness::histories::run(seed))
+    catch_panic(|| store_harness::histories::run(seed))
 }
 
 fn counter_world(seed: u64) -> Option<String> {
@@ -159,7 +159,7 @@ fn request_world(seed: u64) -> Option<String> {
     let mut clients = Workload::new(WorkloadOptions::default());
     let (world, choices) = (plan.world(), plan.seed.choices());
     let run = run(StoreApplication, world, choices, plan.duration_us, &mut clients);
-    run.err().map(|failure| brief(&failure.reason))
+    run.err().map(|failure| truncate(&failure.reason))
 }
 
 /// The initial configuration for a seed: mostly three or five voters, sometimes a single voter, a
@@ -273,7 +273,7 @@ fn model_checker(states: &mut u64) -> Option<String> {
             Ok(report) => report.progress.states,
             Err(found) => found.progress.states,
         };
-        result.err().map(|found| brief(&found.violation.to_string()))
+        result.err().map(|found| truncate(&found.violation.to_string()))
     })
 }
 
@@ -289,17 +289,17 @@ fn plan(members: u64, seed: u64) -> Plan {
 }
 
 fn world(scenario: &dyn Scenario, members: u64, seed: u64) -> Option<String> {
-    scenario.run(&plan(members, seed)).err().map(|failure| brief(&failure.reason))
+    scenario.run(&plan(members, seed)).err().map(|failure| truncate(&failure.reason))
 }
 
 /// The message of a check that has stopped.
-fn seen(check: impl FnOnce()) -> Option<String> {
+fn catch_panic(check: impl FnOnce()) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(check)).err()?;
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-    Some(brief(&text.unwrap_or_else(|| "a panic without a text".to_owned())))
+    Some(truncate(&text.unwrap_or_else(|| "a panic without a text".to_owned())))
 }
 
-fn brief(text: &str) -> String {
-    text.chars().take(SAW_MAX).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(MESSAGE_CHARS_MAX).collect()
 }

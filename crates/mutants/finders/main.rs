@@ -51,32 +51,32 @@ fn main() {
     let start: u64 = start.parse().expect("the first seed");
     let limit = Duration::from_secs(seconds.parse().expect("seconds"));
     std::panic::set_hook(Box::new(|_| {}));
-    let begun = worked();
+    let begun = cpu_time();
     let mut tried = 0;
-    let (unit, saw) = match finder {
+    let (unit, message) = match finder {
         Finder::States(try_all) => ("states", try_all(&mut tried)),
         Finder::Seeds(try_seed) => loop {
-            let saw = try_seed(start + tried);
+            let message = try_seed(start + tried);
             tried += 1;
-            if saw.is_some() || worked() - begun >= limit {
-                break ("seeds", saw);
+            if message.is_some() || cpu_time() - begun >= limit {
+                break ("seeds", message);
             }
         },
     };
-    let micros = (worked() - begun).as_micros();
-    let saw = saw.unwrap_or_default().replace(char::is_control, " ");
-    println!("{tried}\t{unit}\t{micros}\t{saw}");
+    let micros = (cpu_time() - begun).as_micros();
+    let message = message.unwrap_or_default().replace(char::is_control, " ");
+    println!("{tried}\t{unit}\t{micros}\t{message}");
 }
 
 /// The CPU time of this process, which does not depend on how busy the machine is. If the kernel
 /// does not count it, the clock is used.
-fn worked() -> Duration {
+fn cpu_time() -> Duration {
     let schedstat = std::fs::read_to_string("/proc/self/schedstat").ok();
     let nanos = schedstat.as_deref().and_then(|text| text.split(' ').next()?.parse().ok());
-    nanos.map_or_else(by_the_clock, Duration::from_nanos)
+    nanos.map_or_else(wall_time, Duration::from_nanos)
 }
 
-fn by_the_clock() -> Duration {
+fn wall_time() -> Duration {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.unwrap_or(Duration::ZERO)
 }

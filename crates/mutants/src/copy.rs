@@ -38,7 +38,7 @@ struct Target {
 
 impl Copy {
     pub(crate) fn write(mut sources: Sources) -> Result<Copy, String> {
-        sources.set_apart();
+        sources.change_version();
         let shared = root().join("target");
         sources.write(&shared.join("mutants/sources"))?;
         // The path must be absolute, because programs run in other folders.

@@ -25,7 +25,7 @@ const SOUND_SECONDS: u64 = 20;
 const STARTS: [u64; 3] = [0, 100_000, 200_000];
 
 /// How many bugs are looked for concurrently.
-const HUNTERS: usize = 2;
+const THREADS: usize = 2;
 
 /// A finder has a limit of CPU time. On a busy machine, it may take longer by this factor and by
 /// this many seconds, before it counts as hung.
@@ -48,7 +48,7 @@ pub(crate) struct Outcome {
     /// The CPU time of a finder, or the elapsed time of a command, in microseconds.
     pub(crate) micros: u64,
     /// The message of the check; empty if it has found nothing.
-    pub(crate) saw: String,
+    pub(crate) message: String,
 }
 
 /// The result of the search for one mutant.
@@ -57,7 +57,7 @@ pub(crate) struct Hunt<'a> {
     /// The finder or command that found it, with its outcome from each start.
     pub(crate) found: Option<(&'a str, Vec<Outcome>)>,
     /// Cheaper finders that have not found it in their time.
-    pub(crate) not: Vec<&'a str>,
+    pub(crate) missed_by: Vec<&'a str>,
 }
 
 /// Searches for each mutant, and returns the results in the order of `mutants`. With `quick`, a
@@ -71,26 +71,27 @@ pub(crate) fn hunt_all<'a>(
     let (commanded, others): (Vec<&Mutant>, Vec<&Mutant>) =
         mutants.iter().partition(|mutant| mutant.find.is_some());
     let next = AtomicUsize::new(0);
-    let look = || {
+    let search = || {
         let next = || others.get(next.fetch_add(1, Ordering::Relaxed));
         let hunts = std::iter::from_fn(|| Some(finders.hunt(next()?, quick)));
         hunts.inspect(Hunt::print).collect::<Vec<_>>()
     };
     let mut hunts = std::thread::scope(|scope| {
-        let hunters: Vec<_> = (0..HUNTERS).map(|_| scope.spawn(look)).collect();
+        let hunters: Vec<_> = (0..THREADS).map(|_| scope.spawn(search)).collect();
         let hunts = hunters.into_iter().map(|hunter| hunter.join().expect("hunters do not panic"));
         hunts.flatten().collect::<Vec<_>>()
     });
     // One at a time, because they run whole clusters in real time.
     for mutant in commanded {
-        let line = mutant.find.as_deref().expect("it has a command");
+        let line = mutant.find.as_deref().expect("the mutant has a command");
         let began = Instant::now();
-        let saw = copy.run(line, mutant)?;
-        let micros = u64::try_from(began.elapsed().as_micros()).expect("it takes no ages");
-        let outcome = |saw| Outcome { tried: 1, unit: "run".to_owned(), micros, saw };
-        let found = saw.map(|saw| (line, vec![outcome(saw)]));
-        let not = if found.is_some() { Vec::new() } else { vec![line] };
-        let hunt = Hunt { mutant, found, not };
+        let message = copy.run(line, mutant)?;
+        let micros =
+            u64::try_from(began.elapsed().as_micros()).expect("microseconds fit into 64 bits");
+        let outcome = |message| Outcome { tried: 1, unit: "run".to_owned(), micros, message };
+        let found = message.map(|message| (line, vec![outcome(message)]));
+        let missed_by = if found.is_some() { Vec::new() } else { vec![line] };
+        let hunt = Hunt { mutant, found, missed_by };
         hunt.print();
         hunts.push(hunt);
     }
@@ -122,10 +123,10 @@ impl Finders {
         let mut is_sound = true;
         for finder in &self.names {
             let outcome = self.run(None, finder, STARTS[0], SOUND_SECONDS);
-            let Outcome { tried, unit, micros, saw } = &outcome;
+            let Outcome { tried, unit, micros, message } = &outcome;
             println!("{finder}: {tried} {unit} in {:.1} s", *micros as f64 / 1e6);
             if outcome.is_found() {
-                println!("  finds what is not there: {saw}");
+                println!("  finds what is not there: {message}");
                 is_sound = false;
             }
         }
@@ -134,30 +135,30 @@ impl Finders {
 
     /// Tries the finders in turn, first for a short time and then for a long one.
     fn hunt<'a>(&self, mutant: &'a Mutant, quick: bool) -> Hunt<'a> {
-        let mut not = Vec::new();
+        let mut missed_by = Vec::new();
         let times = [SECONDS_MAX, FOUND_SECONDS_MAX].into_iter();
         for (seconds, finder) in times.flat_map(|s| mutant.finders.iter().map(move |f| (s, f))) {
-            let first = self.look(mutant, finder, STARTS[0], seconds);
+            let first = self.search(mutant, finder, STARTS[0], seconds);
             if !first.is_found() {
-                not.push(finder.as_str());
+                missed_by.push(finder.as_str());
                 continue;
             }
-            not.retain(|other| other != finder);
+            missed_by.retain(|other| other != finder);
             let mut outcomes = vec![first];
             if outcomes[0].has_seeds() && !quick {
                 let others = STARTS.iter().skip(1);
                 outcomes.extend(
-                    others.map(|start| self.look(mutant, finder, *start, FOUND_SECONDS_MAX)),
+                    others.map(|start| self.search(mutant, finder, *start, FOUND_SECONDS_MAX)),
                 );
             }
-            return Hunt { mutant, found: Some((finder, outcomes)), not };
+            return Hunt { mutant, found: Some((finder, outcomes)), missed_by };
         }
-        Hunt { mutant, found: None, not }
+        Hunt { mutant, found: None, missed_by }
     }
 
     /// Runs one finder for `mutant` from the seed `start`. A failure counts only if the bug causes
     /// it, and if its message contains the mutant's `prints`.
-    fn look(&self, mutant: &Mutant, finder: &str, start: u64, seconds: u64) -> Outcome {
+    fn search(&self, mutant: &Mutant, finder: &str, start: u64, seconds: u64) -> Outcome {
         let mut outcome = self.run(Some(mutant), finder, start, seconds);
         // A seed that fails without the bug, too, does not count.
         while outcome.has_seeds()
@@ -168,8 +169,8 @@ impl Finders {
             let (tried, micros) = (outcome.tried + next.tried, outcome.micros + next.micros);
             outcome = Outcome { tried, micros, ..next };
         }
-        if !outcome.saw.contains(&mutant.prints) {
-            outcome.saw.clear();
+        if !outcome.message.contains(&mutant.prints) {
+            outcome.message.clear();
         }
         outcome
     }
@@ -183,25 +184,25 @@ impl Finders {
             .stderr(Stdio::null())
             .spawn()
             .expect("a process can be started");
-        let mut output = child.stdout.take().expect("its output was asked for");
+        let mut output = child.stdout.take().expect("stdout is piped");
         let (sender, receiver) = mpsc::channel();
         let reader = std::thread::spawn(move || {
             let mut text = String::new();
             let _ = output.read_to_string(&mut text);
             let _ = sender.send(text);
         });
-        let patience = Duration::from_secs(GRACE_FACTOR * seconds + GRACE_SECONDS);
-        let answer = receiver.recv_timeout(patience);
+        let timeout = Duration::from_secs(GRACE_FACTOR * seconds + GRACE_SECONDS);
+        let answer = receiver.recv_timeout(timeout);
         if answer.is_err() {
             child.kill().expect("a child can be killed");
         }
         child.wait().expect("a child can be waited for");
         reader.join().expect("the reader does not panic");
-        let ends = |saw: &str| Outcome {
+        let ends = |message: &str| Outcome {
             tried: 0,
             unit: "processes".to_owned(),
             micros: seconds * 1_000_000,
-            saw: saw.to_owned(),
+            message: message.to_owned(),
         };
         match answer {
             Ok(text) => Outcome::parse(&text).unwrap_or_else(|| ends("the process ends")),
@@ -217,12 +218,12 @@ impl Outcome {
             tried: fields.next()?.parse().ok()?,
             unit: fields.next()?.to_owned(),
             micros: fields.next()?.parse().ok()?,
-            saw: fields.next()?.to_owned(),
+            message: fields.next()?.to_owned(),
         })
     }
 
     fn is_found(&self) -> bool {
-        !self.saw.is_empty()
+        !self.message.is_empty()
     }
 
     fn has_seeds(&self) -> bool {
@@ -248,15 +249,18 @@ impl Hunt<'_> {
     }
 
     fn print(&self) {
-        let (name, not) = (&self.mutant.name, self.not.join(", "));
+        let (name, missed_by) = (&self.mutant.name, self.missed_by.join(", "));
         let Some((finder, outcomes)) = &self.found else {
-            return println!("NOT FOUND {name} (tried {not})");
+            return println!("NOT FOUND {name} (tried {missed_by})");
         };
         let mark = if self.is_found() { "found" } else { "FOUND LATE OR NOT FROM EACH START" };
         let (tried, unit) = (self.median(|outcome| outcome.tried), &outcomes[0].unit);
         let seconds = self.median(|outcome| outcome.micros) as f64 / 1e6;
-        let not = if not.is_empty() { not } else { format!(" [not by {not}]") };
-        let saw = &outcomes[0].saw;
-        println!("{mark} {name} by {finder} after {tried} {unit}, {seconds:.2} s: {saw}{not}");
+        let missed_by =
+            if missed_by.is_empty() { missed_by } else { format!(" [not by {missed_by}]") };
+        let message = &outcomes[0].message;
+        println!(
+            "{mark} {name} by {finder} after {tried} {unit}, {seconds:.2} s: {message}{missed_by}"
+        );
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), St
             Err(reason) => {
                 let (name, file) = (&mutant.name, file.display());
                 writeln!(misfits, "the mutant {name} does not fit {file}, {reason}:\n{before}")
-                    .expect("a string takes everything");
+                    .expect("writing to a string cannot fail");
             }
         }
     }
@@ -79,7 +79,7 @@ pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), St
             });
             let body = changed(&text, from..to, changes);
             write!(choice, "// {name}\n{} => {{{body}}}\n", place + 1)
-                .expect("a string takes everything");
+                .expect("writing to a string cannot fail");
         }
         let text =
             [&text[..from], &choice, "_ => {", &text[from..to], "}\n}\n", &text[to..]].concat();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_that_does_not_fit_is_named() {
+    fn insert_reports_every_edit_that_does_not_match() {
         let text =
             "const N: u8 = 7;\n    pub(crate) fn f() {\n        g(1);\n        g(1);\n    }\n";
         let mutants =

@@ -29,10 +29,13 @@ fn row(hunt: &Hunt<'_>) -> String {
     };
     let tried = hunt.median(|outcome| outcome.tried);
     let seconds = hunt.median(|outcome| outcome.micros) as f64 / 1e6;
-    let not = if hunt.not.is_empty() { "-".to_owned() } else { hunt.not.join(", ") };
+    let missed_by =
+        if hunt.missed_by.is_empty() { "-".to_owned() } else { hunt.missed_by.join(", ") };
     let seen = if mutant.seen.is_empty() { "-" } else { &mutant.seen };
     let (bug, name) = (&mutant.bug, &mutant.name);
-    format!("| {bug} | {seen} | `{name}` | {finder} | {tried} {unit} | {seconds:.2} | {not} |\n")
+    format!(
+        "| {bug} | {seen} | `{name}` | {finder} | {tried} {unit} | {seconds:.2} | {missed_by} |\n"
+    )
 }
 
 fn command_row(hunt: &Hunt<'_>) -> String {

@@ -34,7 +34,7 @@ impl Sources {
 
     /// Gives the crates another version. Cargo then separates the builds of the copy and of the
     /// workspace, and both can share all other crates.
-    pub(crate) fn set_apart(&mut self) {
+    pub(crate) fn change_version(&mut self) {
         let manifest = Path::new("Cargo.toml");
         let text = self.text(manifest);
         let start = "\nversion = \"";
@@ -58,7 +58,7 @@ impl Sources {
                 if fs::read(&path).is_ok_and(|written| written == *bytes) {
                     return Ok(());
                 }
-                fs::create_dir_all(path.parent().expect("it lies in a folder"))?;
+                fs::create_dir_all(path.parent().expect("a source file has a parent folder"))?;
                 fs::write(&path, bytes)
             };
             write().map_err(|error| format!("{}: {error}", path.display()))?;

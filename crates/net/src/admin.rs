@@ -59,60 +59,49 @@ pub enum AdminResponse {
 }
 
 /// Why the leader rejected a request.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[repr(u8)]
 pub enum AdminError {
     /// The receiver does not lead.
+    #[error("the member does not lead; ask the leader")]
     NotLeader = 0,
     /// An earlier change is still in progress.
+    #[error("an earlier membership change is in progress; retry later")]
     InProgress = 1,
     /// The leader has not committed an entry of its term yet.
+    #[error("the new leader has not committed yet; retry later")]
     NoOpNotCommitted = 2,
     /// A leadership transfer is in progress.
+    #[error("a leadership transfer is in progress; retry later")]
     TransferInProgress = 3,
     /// The request has no voter, lists a member twice, or exceeds a limit.
+    #[error("the membership has no voter, lists a member twice, or exceeds a limit")]
     InvalidMembership = 4,
     /// A requested member was removed before, and member IDs are not reused.
+    #[error("the member was removed before; add it under a new ID")]
     RemovedBefore = 5,
     /// The target is no voter, or there is no other voter.
+    #[error("leadership can be transferred to another voter only")]
     BadTransferee = 6,
     /// The target did not take over in time.
+    #[error("the requested member did not take over in time")]
     TimedOut = 7,
     /// Another transfer replaced this one.
+    #[error("a later leadership transfer replaced this one")]
     Replaced = 8,
     /// The leader lost its leadership meanwhile, so the request may or may not take effect.
+    #[error("the leader changed; check whether the request took effect")]
     InDoubt = 9,
     /// Too many requests are queued.
+    #[error("too many requests are queued; retry with backoff")]
     Busy = 10,
     /// The configuration has changed since the one on which the request is based.
+    #[error("membership changed concurrently; reload it and retry")]
     Conflict = 11,
     /// Too many of the requested voters are recovering.
+    #[error("too many of the requested voters are recovering; wait")]
     Recovering = 12,
 }
-
-impl std::fmt::Display for AdminError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            AdminError::NotLeader => "the member does not lead; ask the leader",
-            AdminError::InProgress => "an earlier membership change is in progress; retry later",
-            AdminError::NoOpNotCommitted => "the new leader has not committed yet; retry later",
-            AdminError::TransferInProgress => "a leadership transfer is in progress; retry later",
-            AdminError::InvalidMembership => {
-                "the membership has no voter, lists a member twice, or exceeds a limit"
-            }
-            AdminError::RemovedBefore => "the member was removed before; add it under a new ID",
-            AdminError::BadTransferee => "leadership can be transferred to another voter only",
-            AdminError::TimedOut => "the requested member did not take over in time",
-            AdminError::Replaced => "a later leadership transfer replaced this one",
-            AdminError::InDoubt => "the leader changed; check whether the request took effect",
-            AdminError::Busy => "too many requests are queued; retry with backoff",
-            AdminError::Conflict => "membership changed concurrently; reload it and retry",
-            AdminError::Recovering => "too many of the requested voters are recovering; wait",
-        })
-    }
-}
-
-impl std::error::Error for AdminError {}
 
 impl AdminError {
     /// All reasons, in the order of their numbers.

@@ -77,16 +77,9 @@ pub trait PeerTransport: Send + 'static {
 }
 
 /// A queue of messages is at its limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the queue of messages is full; send again later")]
 pub struct QueueFull;
-
-impl std::fmt::Display for QueueFull {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the queue of messages is full; send again later")
-    }
-}
-
-impl std::error::Error for QueueFull {}
 
 /// Where a [`PeerTransport`] puts the messages that arrive. Cheap to clone, and usable from any
 /// thread and any async runtime.
@@ -151,14 +144,20 @@ impl Inbox {
 }
 
 /// Why a message was not passed to the member.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliverError {
     /// The bytes are corrupted, or are no message of a member.
-    Invalid(DecodeError),
+    #[error("invalid peer message; deliver each message whole and unchanged")]
+    Invalid(#[from] DecodeError),
     /// The message has a protocol version that this program does not support.
+    #[error("unsupported peer protocol version {0}; upgrade the older member")]
     Version(u16),
     /// The message is for another member or cluster.
+    #[error(
+        "the message is for member {member} of cluster {cluster:x}, which is not this one; \
+         check the members' addresses and cluster IDs"
+    )]
     Misdirected {
         /// The cluster ID that the message names.
         cluster: u64,
@@ -166,44 +165,11 @@ pub enum DeliverError {
         member: NodeId,
     },
     /// The inbox is full.
+    #[error("the member's inbox is full; deliver again later")]
     Full,
     /// The member has stopped.
+    #[error("the member has stopped")]
     Stopped,
-}
-
-impl std::fmt::Display for DeliverError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            DeliverError::Invalid(_) => {
-                write!(f, "invalid peer message; deliver each message whole and unchanged")
-            }
-            DeliverError::Version(version) => {
-                write!(f, "unsupported peer protocol version {version}; upgrade the older member")
-            }
-            DeliverError::Misdirected { cluster, member } => write!(
-                f,
-                "the message is for member {member} of cluster {cluster:x}, which is not this one; \
-                 check the members' addresses and cluster IDs"
-            ),
-            DeliverError::Full => write!(f, "the member's inbox is full; deliver again later"),
-            DeliverError::Stopped => write!(f, "the member has stopped"),
-        }
-    }
-}
-
-impl std::error::Error for DeliverError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            DeliverError::Invalid(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<DecodeError> for DeliverError {
-    fn from(error: DecodeError) -> DeliverError {
-        DeliverError::Invalid(error)
-    }
 }
 
 /// The counterpart of [`crate::Transport`] on top of a [`PeerTransport`]. It stops when dropped.

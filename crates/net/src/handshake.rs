@@ -33,7 +33,7 @@ pub use record::{
     Advertised, HELLO_ADDRESSES_BYTES_MAX, HELLO_BYTES, Hello, MAGIC, RECORD_BYTES_MAX,
     REPLY_BYTES, RecordError, Reply, SENTENCE_BYTES_MAX, checksum_of,
 };
-pub(crate) use record::{addresses_in, finish, put_addresses, split_record_of, start_with};
+pub(crate) use record::{decode_addresses, finish, put_addresses, split_record_of, start_with};
 pub use refusal::{Refusal, RefusalCode};
 
 /// This member's identity, as sent in every handshake.
@@ -166,7 +166,8 @@ pub fn check_hello(
     }
     let version = common_version((hello.oldest, hello.newest), (identity.oldest, identity.newest))
         .ok_or_else(|| Refusal::version(hello, identity))?;
-    let class = ConnectionClass::of(hello.lane).ok_or_else(|| Refusal::class(hello, identity))?;
+    let class =
+        ConnectionClass::of(hello.class_number).ok_or_else(|| Refusal::class(hello, identity))?;
     Ok(PeerIdentity {
         member: hello.from,
         incarnation: hello.incarnation,
@@ -191,7 +192,8 @@ pub fn check_welcome(
     if reply.code != 0 {
         return Err(Refusal::from_reply(reply));
     }
-    let class = ConnectionClass::of(hello.lane).ok_or_else(|| Refusal::class(hello, identity))?;
+    let class =
+        ConnectionClass::of(hello.class_number).ok_or_else(|| Refusal::class(hello, identity))?;
     if reply.cluster != identity.cluster
         || reply.member != hello.to
         || reply.version < identity.oldest
@@ -240,7 +242,7 @@ impl Identity {
         Hello {
             oldest: self.oldest,
             newest: self.newest,
-            lane: class as u8,
+            class_number: class as u8,
             cluster: self.cluster,
             from: self.member,
             to,
@@ -274,7 +276,7 @@ impl Identity {
     /// This identity as shown to a dialer without a proof: without incarnation, boot ID and boot
     /// count.
     #[must_use]
-    pub(crate) fn to_strangers(self) -> Identity {
+    pub(crate) fn redacted(self) -> Identity {
         Identity { incarnation: 0, boot_id: 0, boots: 0, ..self }
     }
 

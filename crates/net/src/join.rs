@@ -13,8 +13,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_raft::NodeId;
 
 use crate::handshake::{
-    PublicKey, RECORD_BYTES_MAX, RecordError, addresses_in, finish, put_addresses, split_record_of,
-    start_with,
+    PublicKey, RECORD_BYTES_MAX, RecordError, decode_addresses, finish, put_addresses,
+    split_record_of, start_with,
 };
 use crate::security::{Secured, Security, host_of, is_secured, not_secured, socket_to};
 
@@ -122,7 +122,7 @@ pub fn host_port(address: &str) -> &str {
 }
 
 /// Whether the received bytes start like a member list request, and not like a handshake.
-pub(crate) fn is_begun(bytes: &[u8]) -> bool {
+pub(crate) fn has_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn encode(own: &[String]) -> Bytes {
 /// `None` when more bytes are needed.
 pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Vec<String>>, RecordError> {
     let Some(record) = split_record_of(MAGIC, bytes, REQUEST_BYTES)? else { return Ok(None) };
-    addresses_in(&record).map(Some).ok_or(RecordError::Addresses)
+    decode_addresses(&record).map(Some).ok_or(RecordError::Addresses)
 }
 
 impl MemberList {
@@ -167,7 +167,7 @@ impl MemberList {
             let addresses = put_addresses(addresses);
             out.put_u64_le(id.0);
             out.put_u8(u8::from(*is_voter));
-            out.put_u16_le(u16::try_from(addresses.len()).expect("bounded"));
+            out.put_u16_le(u16::try_from(addresses.len()).expect("addresses are bounded"));
             out.put_slice(&addresses);
         }
         if !self.keys.is_empty() {
@@ -203,7 +203,7 @@ impl MemberList {
             let is_voter = fields.try_get_u8().ok()? == 1;
             let length = usize::from(fields.try_get_u16_le().ok()?);
             let (addresses, rest) = fields.split_at_checked(length)?;
-            members.push(MemberInfo { id, is_voter, addresses: addresses_in(addresses)? });
+            members.push(MemberInfo { id, is_voter, addresses: decode_addresses(addresses)? });
             fields = rest;
         }
         let member = (found == 1).then_some(member);
@@ -299,7 +299,7 @@ pub fn round_trip(
 ) -> std::io::Result<Duration> {
     let mut stream = open(address, security, timeout)?;
     let begin = Instant::now();
-    converse(&mut *stream, &[]).map(|_| begin.elapsed())
+    exchange(&mut *stream, &[]).map(|_| begin.elapsed())
 }
 
 fn request(
@@ -308,7 +308,7 @@ fn request(
     security: Option<&dyn Security>,
     timeout: Duration,
 ) -> std::io::Result<MemberList> {
-    converse(&mut *open(address, security, timeout)?, own)
+    exchange(&mut *open(address, security, timeout)?, own)
 }
 
 trait BlockingStream: Read + Write {}
@@ -345,14 +345,14 @@ fn open(
         None => Ok(Box::new(stream)),
         Some(secured) => {
             let mut stream = Blocking { stream, secured };
-            stream.shake_hands()?;
+            stream.run_handshake()?;
             Ok(Box::new(stream))
         }
     }
 }
 
 /// Sends the request on an open connection, and reads the member list.
-fn converse(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<MemberList> {
+fn exchange(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<MemberList> {
     stream.write_all(&encode(own))?;
     stream.flush()?;
     let mut bytes = Vec::new();
@@ -376,7 +376,7 @@ struct Blocking {
 }
 
 impl Blocking {
-    fn shake_hands(&mut self) -> std::io::Result<()> {
+    fn run_handshake(&mut self) -> std::io::Result<()> {
         self.flush()?;
         while self.secured.is_handshaking() {
             if self.secured.read_secured(&mut self.stream)? == 0 {
@@ -455,7 +455,7 @@ mod tests {
     fn an_encoded_request_decodes_to_itself() {
         let own = vec!["http://a:2380".to_owned(), "b:1".to_owned()];
         let mut bytes = BytesMut::from(&encode(&own)[..]);
-        assert!(is_begun(&bytes));
+        assert!(has_magic(&bytes));
         let arrived = decode(&mut bytes).expect("sound").expect("whole");
         assert!(wants_keys(&arrived));
         assert_eq!(arrived[1..], own);

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_stands_before_its_port() {
+    fn host_of_strips_the_port() {
         assert_eq!(host_of("https://a.b:2380"), "a.b");
         assert_eq!(host_of("http://[::1]:2380/"), "::1");
         assert_eq!(host_of("10.0.0.1:1"), "10.0.0.1");

@@ -32,15 +32,18 @@ pub const READ_BYTES: usize = 64 << 10;
 const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
 
 /// Why a message was not queued.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PushError {
     /// The welcome has not arrived yet.
+    #[error("the connection is not open yet: wait for its welcome")]
     NotOpen,
     /// The send queue is full.
+    #[error("the send queue is full: send again later")]
     Full,
     /// The message is invalid or too large.
-    Message(EncodeError),
+    #[error("{0}")]
+    Message(#[from] EncodeError),
 }
 
 /// The dialer's end of a connection.
@@ -121,7 +124,7 @@ impl Outgoing {
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<PeerIdentity>, Refusal> {
         self.received.extend_from_slice(bytes);
         if let Some(proof) = self.proof.as_mut().filter(|proof| proof.proven.is_none())
-            && Challenge::is_begun(&self.received)
+            && Challenge::has_magic(&self.received)
         {
             let Some(challenge) = Challenge::decode(&mut self.received).map_err(Refusal::record)?
             else {
@@ -142,13 +145,13 @@ impl Outgoing {
         let reply = self.reply.insert(reply);
         let proven = self.proof.as_ref().and_then(|proof| proof.proven);
         let wanted = self.proof.as_ref().and_then(|proof| proof.wanted);
-        let is_believed = wanted.is_none() || wanted == proven;
+        let is_trusted = wanted.is_none() || wanted == proven;
         let unproven = || Refusal::unproven(self.hello.to, self.identity.member);
         let peer_identity = match check_welcome(&self.identity, &self.hello, reply) {
-            Ok(peer_identity) if is_believed => PeerIdentity { key: proven, ..peer_identity },
+            Ok(peer_identity) if is_trusted => PeerIdentity { key: proven, ..peer_identity },
             Ok(_) => return Err(unproven()),
             // These rejections would end this member.
-            Err(refusal) if refusal.code.is_final() && !is_believed => return Err(unproven()),
+            Err(refusal) if refusal.code.is_final() && !is_trusted => return Err(unproven()),
             Err(refusal) => return Err(refusal),
         };
         self.peer_identity = Some(peer_identity);
@@ -294,15 +297,15 @@ impl Incoming {
         known: impl FnOnce(&Hello) -> Known,
     ) -> Result<Option<HandshakeOutcome>, Refusal> {
         assert!(self.peer_identity.is_none(), "a connection is judged once");
-        if join::is_begun(&self.buffer) {
+        if join::has_magic(&self.buffer) {
             let addresses = join::decode(&mut self.buffer).map_err(Refusal::record)?;
             return Ok(addresses.map(|addresses| HandshakeOutcome::MemberListRequest { addresses }));
         }
         let hello = match self.unproven.take() {
             Some((hello, bytes, challenge)) => {
                 let key = hello.offer.expect("only an offer is challenged").key;
-                let is_met = challenge.is_met(&bytes, key, &mut self.buffer);
-                match is_met.map_err(Refusal::record)? {
+                let verified = challenge.verify_proof(&bytes, key, &mut self.buffer);
+                match verified.map_err(Refusal::record)? {
                     Some(true) => hello,
                     Some(false) => {
                         return Err(Refusal::unproven(hello.from, self.identity.member));
@@ -331,10 +334,10 @@ impl Incoming {
             }
         };
         let known = known(&hello);
-        let is_met = known == Known::Member(Some(hello.incarnation));
-        let shown = match is_met || self.key.is_none() {
+        let is_known_member = known == Known::Member(Some(hello.incarnation));
+        let disclosed = match is_known_member || self.key.is_none() {
             true => self.identity,
-            false => self.identity.to_strangers(),
+            false => self.identity.redacted(),
         };
         let checked = match check_hello(&self.identity, &hello, |_| known) {
             Ok(peer_identity) => {
@@ -348,10 +351,10 @@ impl Incoming {
                 }
             }
             Err(refusal) if hello.is_probe_of(&self.identity) => {
-                HandshakeOutcome::Probe { reply: shown.refuse(&refusal).encode() }
+                HandshakeOutcome::Probe { reply: disclosed.refuse(&refusal).encode() }
             }
             Err(refusal) => {
-                let reply = shown.refuse(&refusal).encode();
+                let reply = disclosed.refuse(&refusal).encode();
                 HandshakeOutcome::Refused { from: hello.from, refusal, reply }
             }
         };
@@ -362,7 +365,7 @@ impl Incoming {
     /// more bytes are needed.
     ///
     /// # Errors
-    /// The received bytes are no valid message. Send [`Incoming::farewell`] and close.
+    /// The received bytes are no valid message. Send [`Incoming::reject_message`] and close.
     ///
     /// # Panics
     /// If the dialer has not been accepted (invariant 2).
@@ -390,7 +393,7 @@ impl Incoming {
     /// # Panics
     /// If the dialer has not been accepted (invariant 2).
     #[must_use]
-    pub fn farewell(&self, error: DecodeError) -> (Refusal, Bytes) {
+    pub fn reject_message(&self, error: DecodeError) -> (Refusal, Bytes) {
         let peer_identity = self.peer_identity.expect("session invariant 2");
         let refusal = Refusal::message(peer_identity.member, self.identity.member, error);
         let reply = self.identity.refuse(&refusal).encode();

@@ -142,7 +142,7 @@ impl Transport {
     pub fn start(
         config: TransportConfig,
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
-        sink: EventHandler,
+        handler: EventHandler,
     ) -> std::io::Result<Transport> {
         let invalid = |sentence| std::io::Error::new(std::io::ErrorKind::InvalidInput, sentence);
         config.limits.check().map_err(invalid)?;
@@ -161,7 +161,7 @@ impl Transport {
             .into_iter()
             .map(|listener| listener.into().into_async())
             .collect::<std::io::Result<Vec<_>>>()?;
-        let shared = Rc::new(Shared::new(identity, &config, sink));
+        let shared = Rc::new(Shared::new(identity, &config, handler));
         shared.add_task(probe::probe_addresses(Rc::clone(&shared)));
         for (listener, secured) in listeners {
             shared.add_task(accept::listen(Rc::clone(&shared), listener, secured));
@@ -231,8 +231,8 @@ impl Transport {
     /// that this member's advertised ones replace; 0 for none. Connected peers learn a new checksum
     /// through a new snapshots connection. They learn of a 0 only with their next connection,
     /// because the replaced addresses are no longer listed.
-    pub fn replace(&self, listed: u32) {
-        self.handle.shared.replace(listed);
+    pub fn set_replaced_addresses(&self, listed: u32) {
+        self.handle.shared.set_replaced_addresses(listed);
     }
 
     /// Disconnects peers that send a higher term. By default there is no limit.

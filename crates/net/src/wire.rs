@@ -69,7 +69,7 @@ pub const NUMBER_MAX: u64 = i64::MAX as u64;
 const APPEND_BYTES: usize = 56;
 
 /// The bytes of one further term in an append.
-const RUN_BYTES: usize = 16;
+const TERM_START_BYTES: usize = 16;
 
 /// The bytes of one forwarded proposal in the fixed part.
 const PROPOSAL_BYTES: usize = 32;

@@ -233,7 +233,7 @@ proptest! {
     /// Wire invariant 2. With a corrected checksum, every field must pass its own check. A message
     /// that is accepted must encode to exactly the same bytes.
     #[test]
-    fn hostile_fields_are_refused_or_mean_what_they_say(
+    fn mutated_fields_are_rejected_or_round_trip(
         message in any_message(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
@@ -292,7 +292,7 @@ fn words(words: &[u64]) -> Vec<u8> {
 }
 
 #[test]
-fn entries_share_the_memory_they_arrived_in() {
+fn decode_does_not_copy_entries() {
     let bytes = whole(GROUP, &append(4, &[vec![1; 2000], vec![2; 3000]]));
     let memory = bytes.as_ptr_range();
     let Ok(PeerMessage::Append { entries, .. }) = wire::decode(GROUP, bytes.clone()) else {
@@ -304,7 +304,7 @@ fn entries_share_the_memory_they_arrived_in() {
 }
 
 #[test]
-fn entries_are_sent_from_the_memory_they_are_in() {
+fn encode_does_not_copy_entries() {
     let message = append(4, &[vec![1; 10], vec![2; 3000]]);
     let PeerMessage::Append { entries, .. } = &message else { panic!("it is an append") };
     let encoded = wire::encode(GROUP, &message).expect("the message is sound");
@@ -315,7 +315,7 @@ fn entries_are_sent_from_the_memory_they_are_in() {
 }
 
 #[test]
-fn every_fault_has_its_name() {
+fn malformed_messages_get_specific_errors() {
     let beat = whole(GROUP, &heartbeat(1));
     let two = whole(GROUP, &append(4, &[vec![1], vec![2]]));
     let at = |bytes: &Bytes, at: usize, value: u8| reseal(bytes, |bytes| bytes[at] = value);
@@ -373,7 +373,7 @@ fn every_fault_has_its_name() {
 
 /// Wire invariant 3.
 #[test]
-fn entries_under_other_names_are_refused_on_both_sides() {
+fn encode_and_decode_reject_entries_with_wrong_log_ids() {
     let sound = append(4, &[vec![1], vec![2]]);
     let PeerMessage::Append { request, entries } = sound.clone() else {
         panic!("it is an append");
@@ -426,7 +426,7 @@ fn messages_beyond_a_limit_are_not_sent() {
 }
 
 #[test]
-fn the_largest_messages_are_sent_and_taken() {
+fn the_largest_messages_round_trip() {
     let mut range = LogIdRange::empty(LogId::default());
     let mut entries = Vec::new();
     for term in 1..=wire::ENTRIES_MAX as u64 {

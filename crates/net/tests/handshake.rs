@@ -92,7 +92,7 @@ fn every_refusal_reaches_both_sides() {
         (|_| {}, |_| {}, fork, Err(RefusalCode::ClonedDirectory)),
         (|_| {}, |_| {}, Known::OlderImage(7), Err(RefusalCode::OlderImage { boots: 7 })),
         (|_| {}, |hello| hello.to_incarnation = Some(7), met, Err(RefusalCode::Incarnation)),
-        (|_| {}, |hello| hello.lane = 9, met, Err(RefusalCode::ConnectionClass)),
+        (|_| {}, |hello| hello.class_number = 9, met, Err(RefusalCode::ConnectionClass)),
     ];
     for (number, (dialer, hello, known, expected)) in cases.into_iter().enumerate() {
         assert_eq!(outcome(dialer, hello, known), (expected, expected), "case {number}");
@@ -132,7 +132,7 @@ fn every_rejection_names_the_member_and_the_remedy() {
 }
 
 #[test]
-fn a_dialer_does_not_believe_every_welcome() {
+fn a_dialer_rejects_an_invalid_welcome() {
     let dialer = identity(1);
     let hello = dialer.hello(NodeId(2), Some(1002), ConnectionClass::Control);
     type Change = fn(&mut Reply);
@@ -195,7 +195,7 @@ fn lengthen(record: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_sentence_from_outside_cannot_forge_a_log_line() {
+fn a_received_reason_cannot_forge_a_log_line() {
     let mut reply = identity(2).welcome(1);
     reply.code = 77;
     reply.sentence = format!("one\nlevel=error \u{1b}[31m{}", "\u{fc}".repeat(600));
@@ -299,7 +299,7 @@ proptest! {
     }
 
     #[test]
-    fn a_handshake_survives_any_cutting(piece in 1..90_usize) {
+    fn a_handshake_succeeds_with_any_fragmentation(piece in 1..90_usize) {
         let mut outgoing = Outgoing::dial(identity(1), NodeId(2), None, ConnectionClass::Control, 1, 1 << 20, &Advertised::default());
         let mut incoming = Incoming::accept(identity(2), 1);
         let hello = identity(1).hello(NodeId(2), None, ConnectionClass::Control).encode();

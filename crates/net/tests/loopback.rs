@@ -25,7 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 #[test]
-fn messages_arrive_in_order_on_each_lane() {
+fn messages_arrive_in_order_in_each_connection_class() {
     run(async {
         let (one, two) = pair().await;
         let mut prev = 0;
@@ -153,7 +153,7 @@ fn a_connected_peer_learns_that_a_newly_listed_address_is_replaced() {
         // The member list changes to an old address of member 2.
         one.transport.set_peers(vec![peer(2, between)], vec![]);
         let replaces = checksum_of(&[between.to_string()]);
-        two.transport.replace(replaces);
+        two.transport.set_replaced_addresses(replaces);
         let advertised = Advertised { addresses: vec![two_address.to_string()], replaces };
         one.until_told(TransportEvent::Moved { peer: NodeId(2), advertised }, 1).await;
         assert_eq!(downs(&one.events(), 2), 0);
@@ -336,7 +336,7 @@ fn a_restarted_peer_is_reported_down_and_up() {
 }
 
 #[test]
-fn a_foreign_cluster_is_refused_in_a_sentence_on_both_sides() {
+fn both_sides_report_the_rejection_of_a_foreign_cluster() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
@@ -354,7 +354,7 @@ fn a_foreign_cluster_is_refused_in_a_sentence_on_both_sides() {
 }
 
 #[test]
-fn another_incarnation_is_refused_in_a_sentence_on_both_sides() {
+fn both_sides_report_the_rejection_of_another_incarnation() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
@@ -380,7 +380,7 @@ fn another_incarnation_is_refused_in_a_sentence_on_both_sides() {
 }
 
 #[test]
-fn a_member_that_ends_by_itself_tells_its_peers_why() {
+fn an_exiting_member_sends_its_reason_to_its_peers() {
     run(async {
         let (one, two) = pair().await;
         two.transport.end("member 2 ends for a good reason".to_owned());
@@ -448,7 +448,7 @@ fn dialling_itself_or_a_wrong_member_is_reported() {
 }
 
 #[test]
-fn a_full_queue_says_so_when_the_peer_does_not_read() {
+fn send_returns_full_when_the_peer_does_not_read() {
     run(async {
         let (one, _) = listener();
         let deaf = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
@@ -486,7 +486,7 @@ fn a_full_queue_says_so_when_the_peer_does_not_read() {
 }
 
 #[test]
-fn bytes_that_are_no_message_end_the_connection_with_a_sentence_on_both_sides() {
+fn an_invalid_message_closes_the_connection_and_both_sides_report_it() {
     run(async {
         let (one, one_address) = listener();
         let (_unused, nowhere) = listener();
@@ -508,7 +508,7 @@ fn bytes_that_are_no_message_end_the_connection_with_a_sentence_on_both_sides() 
 }
 
 #[test]
-fn a_second_connection_of_a_lane_takes_the_place_of_the_first() {
+fn a_second_connection_of_a_class_replaces_the_first() {
     run(async {
         let (one, one_address) = listener();
         let (_unused, nowhere) = listener();
@@ -550,7 +550,7 @@ fn connections_without_a_handshake_are_bounded_in_number_and_time() {
 /// Only on Linux can a program connect from any address of the loopback network.
 #[cfg(target_os = "linux")]
 #[test]
-fn strangers_push_out_one_another_and_no_peer() {
+fn unknown_clients_evict_each_other_but_no_peer() {
     run(async {
         let (one, one_address) = listener();
         let (_unused, nowhere) = listener();
@@ -580,7 +580,7 @@ fn strangers_push_out_one_another_and_no_peer() {
 }
 
 #[test]
-fn another_protocol_is_refused_with_a_sentence() {
+fn another_protocol_is_rejected_with_a_reason() {
     run(async {
         let (one, one_address) = listener();
         let one = Member::start(config(1, vec![]), one);
@@ -592,7 +592,7 @@ fn another_protocol_is_refused_with_a_sentence() {
 }
 
 #[test]
-fn a_stopped_transport_tells_nothing_and_releases_its_port() {
+fn a_stopped_transport_emits_no_events_and_releases_its_port() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();

@@ -97,7 +97,7 @@ proptest! {
 
     /// Member 2 accepts, and knows the key of member 1.
     #[test]
-    fn a_stranger_passes_for_no_member(script in script(), piece in 1..3000_usize) {
+    fn an_acceptor_rejects_a_dialer_without_the_members_key(script in script(), piece in 1..3000_usize) {
         let known = |hello: &Hello| match (hello.from, hello.offer.map(|offer| offer.key)) {
             (NodeId(1), key) if key == Some(KEYS[0].public()) => Known::Member(Some(1001)),
             (NodeId(1), _) => Known::Unproven,
@@ -134,7 +134,7 @@ proptest! {
 
     /// Member 1 dials member 2, but another program responds.
     #[test]
-    fn a_dialer_believes_no_stranger(script in script(), piece in 1..3000_usize) {
+    fn a_dialer_rejects_an_acceptor_without_the_members_key(script in script(), piece in 1..3000_usize) {
         let (own, class) = (Advertised::default(), ConnectionClass::Control);
         let mut outgoing = Outgoing::dial(identity(1), NodeId(2), None, class, GROUP, 0, &own)
             .proving(Arc::clone(&KEYS[0]), Some(KEYS[1].public()));
@@ -175,7 +175,7 @@ fn hear(incoming: &mut Incoming, bytes: &[u8], piece: usize) -> Result<(), TestC
             Ok(None) if rest.is_empty() => return Ok(()),
             Ok(None) => rest = read(incoming, rest, piece),
             Err(error) => {
-                let (refusal, _) = incoming.farewell(error);
+                let (refusal, _) = incoming.reject_message(error);
                 prop_assert!(refusal.sentence.contains("closes a connection"), "{refusal}");
                 return Ok(());
             }
@@ -230,7 +230,7 @@ fn a_rejected_message_leaves_no_bytes_in_the_queue() {
 }
 
 #[test]
-fn a_message_on_the_wrong_lane_is_refused() {
+fn a_message_of_the_wrong_connection_class_is_rejected() {
     let (_, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);
     let encoded = wire::encode(GROUP, &heartbeat(1)).expect("the message is sound");
     incoming.buffer().extend_from_slice(&encoded.head);
@@ -269,18 +269,18 @@ fn an_announced_length_takes_no_memory() {
 }
 
 #[test]
-fn a_farewell_reaches_the_dialer() {
+fn the_rejection_of_a_message_reaches_the_dialer() {
     let (mut outgoing, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);
     incoming.buffer().put_bytes(0xFF, 100);
     let error = incoming.next_message().expect_err("it is no message");
-    let (ours, reply) = incoming.farewell(error);
+    let (ours, reply) = incoming.reject_message(error);
     let theirs = outgoing.receive(&reply).expect_err("it is a farewell");
     assert_eq!(ours, theirs);
     assert!(ours.sentence.contains("member 2 closes a connection of member 1"), "{ours}");
 }
 
 #[test]
-fn an_acceptor_that_says_more_than_a_welcome_is_not_believed() {
+fn a_dialer_rejects_further_bytes_after_the_welcome() {
     let (mut outgoing, _) = connection(ConnectionClass::Control, 1 << 20);
     assert!(outgoing.receive(b"messages do not come this way").is_err());
     let (mut outgoing, _) = connection(ConnectionClass::Control, 1 << 20);

@@ -46,7 +46,7 @@ static RECORDED: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
 
 prop_compose! {
     fn hello()(
-        (oldest, newest, lane) in (0..3_u16, 0..3_u16, 0..4_u8),
+        (oldest, newest, class_number) in (0..3_u16, 0..3_u16, 0..4_u8),
         cluster in select(vec![identity(1).cluster, identity(1).cluster, 7]),
         (from, to) in (0..5_u64, 1..4_u64),
         incarnation in select(vec![1001, 1002, 7]),
@@ -64,7 +64,7 @@ prop_compose! {
         let addresses = addresses.into_iter().map(str::to_owned).collect();
         let offer = key.map(|key| Offer { key, number });
         let hello = Hello {
-            oldest, newest, lane, cluster, from, to, incarnation, boot_id, to_incarnation, level,
+            oldest, newest, class_number, cluster, from, to, incarnation, boot_id, to_incarnation, level,
             boots, addresses, replaces, offer,
         };
         hello.encode().to_vec()

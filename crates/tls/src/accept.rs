@@ -18,7 +18,7 @@ use crate::protocol::Protocol;
 use crate::reload::Reload;
 use crate::san_check::check_san;
 use crate::trust_anchors::TrustAnchors;
-use crate::verify::{AllowedNames, Clients, Revoked};
+use crate::verify::{AllowedNames, ClientVerifier, Revoked};
 
 /// Linux passes on packets of up to 64 KiB. With rustls's default of 64 KiB, the headers cause a
 /// second, tiny packet for each write.
@@ -42,7 +42,7 @@ pub struct AcceptorSettings {
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
     /// The supported application protocols (ALPN); empty for any.
-    pub spoken: Vec<Vec<u8>>,
+    pub alpn_protocols: Vec<Vec<u8>>,
 }
 
 impl AcceptorSettings {
@@ -108,10 +108,10 @@ impl Acceptor {
         let files = self.files.current().map_err(io::Error::other)?;
         let mut stream = TlsAcceptor::from(Arc::clone(&files.config)).accept(stream).await?;
         stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES_MAX));
-        let Some(chain @ [shown, ..]) = stream.get_ref().1.peer_certificates() else {
+        let Some(chain @ [presented, ..]) = stream.get_ref().1.peer_certificates() else {
             return Ok((stream, None));
         };
-        let mut certificate = Certificate::read(shown).map_err(io::Error::other)?;
+        let mut certificate = Certificate::read(presented).map_err(io::Error::other)?;
         certificate.serials = chain.iter().filter_map(serial).collect();
         if self.check_origin {
             check_san(&certificate, remote).await.map_err(io::Error::other)?;
@@ -135,7 +135,7 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
             let by_authority = WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .build()
                 .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
-            builder.with_client_cert_verifier(Arc::new(Clients {
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                 trusted,
                 by_authority,
                 revoked: Arc::clone(revoked),
@@ -145,7 +145,7 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
     };
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| settings.own.refused(&error))?;
-    config.alpn_protocols = settings.spoken.clone();
+    config.alpn_protocols = settings.alpn_protocols.clone();
     // A resumed session would skip verification against the current files (crate invariant 2).
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

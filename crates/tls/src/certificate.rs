@@ -80,8 +80,8 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "Users");
         params.distinguished_name.push(by_number, DnValue::Utf8String("ann".to_owned()));
         let key = KeyPair::generate().expect("there is randomness");
-        let shown = params.self_signed(&key).expect("it is whole");
-        let certificate = Certificate::read(shown.der()).expect("it can be read");
+        let presented = params.self_signed(&key).expect("it is whole");
+        let certificate = Certificate::read(presented.der()).expect("it can be read");
         assert_eq!(certificate.common_name, "ann");
     }
 }

@@ -15,8 +15,8 @@ use crate::error::TlsError;
 use crate::files::{self, KeyPair};
 use crate::protocol::Protocol;
 use crate::reload::Reload;
-use crate::trust_anchors::Servers;
-use crate::verify::AnyServer;
+use crate::trust_anchors::ServerVerifier;
+use crate::verify::AnyServerVerifier;
 
 /// Which server certificates to trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub struct DialerSettings {
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
     /// The requested application protocols (ALPN).
-    pub spoken: Vec<Vec<u8>>,
+    pub alpn_protocols: Vec<Vec<u8>>,
 }
 
 /// Opens TLS connections.
@@ -106,13 +106,13 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
         .map_err(|error| TlsError::Refused(error.to_string()))?;
     let builder = match &settings.trust {
         Trust::File(path) => {
-            let servers = Servers::read(path, provider)?;
+            let servers = ServerVerifier::read(path, provider)?;
             builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
         }
         Trust::System => builder.with_root_certificates(files::system_roots()),
-        Trust::Any => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
-        }
+        Trust::Any => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyServerVerifier(provider))),
     };
     let mut config = match &settings.own {
         None => builder.with_no_client_auth(),
@@ -121,7 +121,7 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
             builder.with_client_auth_cert(chain, key).map_err(|error| own.refused(&error))?
         }
     };
-    config.alpn_protocols = settings.spoken.clone();
+    config.alpn_protocols = settings.alpn_protocols.clone();
     // A resumed session would skip verification against the current files (crate invariant 2).
     config.resumption = Resumption::disabled();
     Ok(config)

@@ -59,7 +59,7 @@ struct InProgress {
 }
 
 /// Aborts a handshake whose caller no longer waits for it.
-struct Waiting<'a> {
+struct HandshakeGuard<'a> {
     handshakes: &'a Handshakes,
     task: AbortHandle,
 }
@@ -86,10 +86,11 @@ impl Handshakes {
     }
 
     /// Resolves once the peer's certificate, or one in its chain, is revoked.
-    pub fn until_revoked(&self, shown: Certificate) -> impl Future<Output = ()> + Send + use<> {
+    pub fn until_revoked(&self, presented: Certificate) -> impl Future<Output = ()> + Send + use<> {
         let mut lists = self.revoked.clone();
         async move {
-            let is_on = |list: &Revoked| shown.serials.iter().any(|serial| list.contains(serial));
+            let is_on =
+                |list: &Revoked| presented.serials.iter().any(|serial| list.contains(serial));
             if lists.wait_for(is_on).await.is_err() {
                 // The list is no longer checked.
                 std::future::pending().await
@@ -110,18 +111,18 @@ impl Handshakes {
         let mut socket = Socket::from(stream);
         socket.detach()?;
         let acceptor = Arc::clone(&self.acceptor);
-        let shaking = async move {
+        let handshake = async move {
             socket.attach()?;
             let (mut stream, certificate) = acceptor.accept(socket, remote.ip()).await?;
             stream.get_mut().0.detach()?;
             Ok::<_, io::Error>((stream, certificate))
         };
         let next = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
-        let shaking = self.threads[next].runtime.spawn(shaking);
-        let waiting = self.begin(remote.ip(), shaking.abort_handle());
-        let shaken = shaking.await;
-        drop(waiting);
-        let (mut stream, certificate) = shaken.map_err(|_| {
+        let handshake = self.threads[next].runtime.spawn(handshake);
+        let guard = self.begin(remote.ip(), handshake.abort_handle());
+        let result = handshake.await;
+        drop(guard);
+        let (mut stream, certificate) = result.map_err(|_| {
             io::Error::other("too many handshakes from this address are in progress")
         })??;
         stream.get_mut().0.attach()?;
@@ -129,7 +130,7 @@ impl Handshakes {
     }
 
     /// Registers a handshake, and aborts the oldest one at the limit (invariant 1).
-    fn begin(&self, address: IpAddr, task: AbortHandle) -> Waiting<'_> {
+    fn begin(&self, address: IpAddr, task: AbortHandle) -> HandshakeGuard<'_> {
         let mut in_progress = self.in_progress.lock().expect("nothing panics under the lock");
         let mut same = in_progress.iter().enumerate().filter(|(_, one)| one.address == address);
         let oldest = same.next().map(|(at, _)| at);
@@ -139,7 +140,7 @@ impl Handshakes {
             oldest.task.abort();
         }
         in_progress.push_back(InProgress { address, task: task.clone() });
-        Waiting { handshakes: self, task }
+        HandshakeGuard { handshakes: self, task }
     }
 }
 
@@ -157,7 +158,7 @@ async fn follow_revoked(acceptor: Arc<Acceptor>, lists: watch::Sender<Revoked>) 
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
         self.task.abort();
         let in_progress = self.handshakes.in_progress.lock();
@@ -295,7 +296,7 @@ mod tests {
             host_names: Vec::new(),
             check_origin: false,
             protocol: Protocol::default(),
-            spoken: Vec::new(),
+            alpn_protocols: Vec::new(),
         };
         let acceptor = Acceptor::open(settings).expect("the files are good");
         let prepare = || WAS_PREPARED.store(true, Ordering::SeqCst);
@@ -309,14 +310,14 @@ mod tests {
             trust: Trust::Any,
             server_name: None,
             protocol: Protocol::default(),
-            spoken: Vec::new(),
+            alpn_protocols: Vec::new(),
         };
         let dialer = Dialer::open(settings).expect("there is nothing to read");
         dialer.connect("127.0.0.1", TcpStream::connect(address).await?).await
     }
 
     #[tokio::test]
-    async fn a_connection_is_used_where_it_was_accepted() {
+    async fn a_connection_returns_to_the_callers_runtime_after_its_handshake() {
         let (handshakes, _folder) = start(1);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
@@ -339,7 +340,7 @@ mod tests {
 
     /// Invariant 1.
     #[tokio::test]
-    async fn a_handshake_that_stalls_makes_way_for_a_newer_one() {
+    async fn a_stalled_handshake_is_evicted_by_a_newer_one() {
         let (handshakes, _folder) = start(1);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("it is bound");

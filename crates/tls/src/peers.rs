@@ -61,14 +61,14 @@ impl PeerSecurity {
             host_names: Vec::new(),
             check_origin: true,
             protocol: Protocol::default(),
-            spoken: Vec::new(),
+            alpn_protocols: Vec::new(),
         })?;
         let dialer = Dialer::open(DialerSettings {
             own: Some(own),
             trust: Trust::File(trusted.to_owned()),
             server_name: None,
             protocol: Protocol::default(),
-            spoken: Vec::new(),
+            alpn_protocols: Vec::new(),
         })?;
         let handshakes = Handshakes::start(acceptor, 1, PeerSecurity::HANDSHAKES_MAX, || ())
             .map_err(|error| TlsError::Refused(format!("no thread for its handshakes: {error}")))?;
@@ -174,7 +174,7 @@ struct ListenerRules {
 impl Dialled {
     /// Checks the listener's certificate in the handshake, and after each change of the list.
     fn check_listener(&mut self) -> io::Result<()> {
-        let (Some(ListenerRules { revoked, names }), Some(chain @ [shown, ..])) =
+        let (Some(ListenerRules { revoked, names }), Some(chain @ [presented, ..])) =
             (&mut self.rules, self.connection.peer_certificates())
         else {
             return Ok(());
@@ -184,10 +184,10 @@ impl Dialled {
         }
         // The allowed names are those of dialers. A member that cannot dial with this certificate
         // has a second one, perhaps with another name.
-        let names = names.as_ref().filter(|_| !is_only_for_servers(shown));
+        let names = names.as_ref().filter(|_| !is_only_for_servers(presented));
         let list = Arc::clone(&revoked.borrow_and_update());
         check_unrevoked(&list, chain)
-            .and_then(|()| names.map_or(Ok(()), |names| names.check(shown)))
+            .and_then(|()| names.map_or(Ok(()), |names| names.check(presented)))
             .inspect_err(|_| revoked.mark_changed())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
@@ -315,7 +315,7 @@ mod tests {
                 host_names: Vec::new(),
                 check_origin: true,
                 protocol: Protocol::default(),
-                spoken: Vec::new(),
+                alpn_protocols: Vec::new(),
             });
             let handshakes = Handshakes::start(acceptor.expect("the files are good"), 1, 4, || ());
             let acceptor = Some(Arc::new(handshakes.expect("there is a thread")));

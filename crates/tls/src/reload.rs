@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_file_counts_and_a_broken_one_does_not() {
+    fn reload_uses_a_changed_file_and_ignores_an_invalid_one() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("number");
         let write = |text: &str| {

@@ -18,13 +18,15 @@ pub async fn check_san(certificate: &Certificate, remote: IpAddr) -> Result<(), 
     if host_names.is_empty() && addresses.is_empty() || addresses.contains(&remote) {
         return Ok(());
     }
-    if leads_here(host_names, remote).await || is_named(host_names, remote).await {
+    if forward_lookup_matches(host_names, remote).await
+        || reverse_lookup_matches(host_names, remote).await
+    {
         return Ok(());
     }
     Err(format!("tls: \"{remote}\" does not match any of DNSNames {host_names:?} or {addresses:?}"))
 }
 
-async fn leads_here(names: &[String], remote: IpAddr) -> bool {
+async fn forward_lookup_matches(names: &[String], remote: IpAddr) -> bool {
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
         if let Ok(mut found) = tokio::net::lookup_host((name.as_str(), 0)).await
             && found.any(|address| address.ip().to_canonical() == remote)
@@ -35,7 +37,7 @@ async fn leads_here(names: &[String], remote: IpAddr) -> bool {
     false
 }
 
-async fn is_named(names: &[String], remote: IpAddr) -> bool {
+async fn reverse_lookup_matches(names: &[String], remote: IpAddr) -> bool {
     if names.is_empty() {
         return false;
     }
@@ -67,7 +69,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_counts_only_where_it_says_its_holder_lives() {
+    async fn check_san_requires_a_matching_address_or_host_name() {
         let local: IpAddr = [127, 0, 0, 1].into();
         let check = async |names: &[&str], addresses: &[IpAddr]| {
             let certificate = Certificate {

@@ -26,7 +26,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
     let pair =
         KeyPair { certificate: folder.join(SELF_SIGNED_CERTIFICATE), key: folder.join("key.pem") };
     if pair.certificate.exists() && pair.key.exists() {
-        return check_age(&pair).map(|()| pair);
+        return check_validity(&pair).map(|()| pair);
     }
     if years == 0 {
         return Err(TlsError::Setting(
@@ -69,7 +69,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
 }
 
 /// Fails if the existing certificate is not valid now.
-fn check_age(pair: &KeyPair) -> Result<(), TlsError> {
+fn check_validity(pair: &KeyPair) -> Result<(), TlsError> {
     let path = &pair.certificate;
     let found = files::certificates(path)?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&found[0])

@@ -46,17 +46,18 @@ impl TrustAnchors {
 
     /// Whether the file contains the certificate itself. It then needs no authority's signature,
     /// but must be valid now and for this purpose.
-    pub(crate) fn names(
+    pub(crate) fn trusts_directly(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         now: UnixTime,
         purpose: Purpose,
     ) -> Result<bool, Error> {
-        if !self.certificates.contains(shown) {
+        if !self.certificates.contains(presented) {
             return Ok(false);
         }
         let unreadable = || Error::InvalidCertificate(CertificateError::BadEncoding);
-        let (_, parsed) = x509_parser::parse_x509_certificate(shown).map_err(|_| unreadable())?;
+        let (_, parsed) =
+            x509_parser::parse_x509_certificate(presented).map_err(|_| unreadable())?;
         let now = i64::try_from(now.as_secs()).ok();
         let now = now.and_then(|now| ASN1Time::from_timestamp(now).ok()).ok_or_else(unreadable)?;
         let validity = parsed.validity();
@@ -84,23 +85,26 @@ impl TrustAnchors {
 
 /// Verifies server certificates: one in the trusted file itself, or one signed by a CA in it.
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerVerifier {
     trusted: TrustAnchors,
     by_authority: Arc<WebPkiServerVerifier>,
 }
 
-impl Servers {
-    pub(crate) fn read(path: &Path, provider: Arc<CryptoProvider>) -> Result<Servers, TlsError> {
+impl ServerVerifier {
+    pub(crate) fn read(
+        path: &Path,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<ServerVerifier, TlsError> {
         let trusted = TrustAnchors::read(path)?;
         let roots = Arc::clone(&trusted.roots);
         let by_authority = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
-        Ok(Servers { trusted, by_authority })
+        Ok(ServerVerifier { trusted, by_authority })
     }
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -109,12 +113,12 @@ impl ServerCertVerifier for Servers {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.trusted.names(end_entity, now, Purpose::Server)? {
+        if self.trusted.trusts_directly(end_entity, now, Purpose::Server)? {
             let parsed = ParsedCertificate::try_from(end_entity)?;
             rustls::client::verify_server_name(&parsed, server_name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        let Servers { by_authority, .. } = self;
+        let ServerVerifier { by_authority, .. } = self;
         by_authority.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
 
@@ -176,10 +180,12 @@ mod tests {
         let path = folder.path().join("trusted.pem");
         std::fs::write(&path, own.pem() + &for_clients.pem()).expect("it can be written");
         let provider = crate::Protocol::default().provider();
-        let servers = Servers::read(&path, provider).expect("it holds certificates");
+        let servers = ServerVerifier::read(&path, provider).expect("it holds certificates");
         let name = |name: &'static str| ServerName::try_from(name).expect("it is a name");
-        let judge = |shown: &rcgen::Certificate, host, seconds| {
-            servers.verify_server_cert(shown.der(), &[], &name(host), &[], at(seconds)).map(|_| ())
+        let judge = |presented: &rcgen::Certificate, host, seconds| {
+            servers
+                .verify_server_cert(presented.der(), &[], &name(host), &[], at(seconds))
+                .map(|_| ())
         };
         let refused = |error| Err(Error::InvalidCertificate(error));
         assert_eq!(judge(&own, "db", YEAR_2026 + 1), Ok(()));
@@ -191,6 +197,9 @@ mod tests {
         let purpose = refused(CertificateError::InvalidPurpose);
         assert_eq!(judge(&for_clients, "db", YEAR_2026 + 1), purpose);
         let now = at(YEAR_2026 + 1);
-        assert_eq!(servers.trusted.names(for_clients.der(), now, Purpose::Client), Ok(true));
+        assert_eq!(
+            servers.trusted.trusts_directly(for_clients.der(), now, Purpose::Client),
+            Ok(true)
+        );
     }
 }

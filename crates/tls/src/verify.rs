@@ -20,7 +20,7 @@ pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
 
 /// Verifies client certificates: first their authority, then revocation and names.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVerifier {
     pub(crate) trusted: TrustAnchors,
     pub(crate) by_authority: Arc<dyn ClientCertVerifier>,
     pub(crate) revoked: Revoked,
@@ -37,21 +37,21 @@ pub(crate) struct AllowedNames {
 impl AllowedNames {
     /// Logs nothing, since a stranger can repeat a handshake with a copy of any certificate. The
     /// listeners log the error at a limited rate.
-    pub(crate) fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
+    pub(crate) fn check(&self, presented: &CertificateDer<'_>) -> Result<(), Error> {
         let AllowedNames { common_names, host_names } = self;
         let refuse = |sentence: String| {
             let error: Box<dyn std::error::Error + Send + Sync> = sentence.into();
             Err(CertificateError::Other(OtherError(error.into())).into())
         };
         if !common_names.is_empty() {
-            let name = Certificate::read(shown).map_err(Error::General)?.common_name;
+            let name = Certificate::read(presented).map_err(Error::General)?.common_name;
             if !common_names.contains(&name) {
                 let allowed = common_names.join(", ");
                 return refuse(format!("common name {name} is not allowed; allowed: {allowed}"));
             }
         }
         if !host_names.is_empty() {
-            let parsed = ParsedCertificate::try_from(shown)?;
+            let parsed = ParsedCertificate::try_from(presented)?;
             let is_for = |name: &String| {
                 ServerName::try_from(name.as_str())
                     .is_ok_and(|name| rustls::client::verify_server_name(&parsed, &name).is_ok())
@@ -71,14 +71,14 @@ pub(crate) fn check_unrevoked<'a>(
     revoked: &Revoked,
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Result<(), Error> {
-    let is_revoked = |shown| serial(shown).is_none_or(|serial| revoked.contains(&serial));
+    let is_revoked = |presented| serial(presented).is_none_or(|serial| revoked.contains(&serial));
     match !revoked.is_empty() && chain.into_iter().any(is_revoked) {
         true => Err(CertificateError::Revoked.into()),
         false => Ok(()),
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.by_authority.root_hint_subjects()
     }
@@ -89,7 +89,7 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = if self.trusted.names(end_entity, now, Purpose::Client)? {
+        let verified = if self.trusted.trusts_directly(end_entity, now, Purpose::Client)? {
             ClientCertVerified::assertion()
         } else {
             self.by_authority.verify_client_cert(end_entity, intermediates, now)?
@@ -125,9 +125,9 @@ impl ClientCertVerifier for Clients {
 /// Accepts any server that has the key of its certificate, as etcd does for certificates that
 /// members create themselves. This protects from eavesdropping, but not from a man in the middle.
 #[derive(Debug)]
-pub(crate) struct AnyServer(pub(crate) Arc<CryptoProvider>);
+pub(crate) struct AnyServerVerifier(pub(crate) Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AnyServerVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

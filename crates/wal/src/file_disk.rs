@@ -92,8 +92,10 @@ impl FileDisk {
 
     fn open_with(&self, name: &str, flags: OFlags) -> io::Result<FileDiskFile> {
         let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
-        let file =
-            self.naming(name, rustix::fs::openat(&self.inner.directory, name, flags, mode))?;
+        let file = self.add_path_to_error(
+            name,
+            rustix::fs::openat(&self.inner.directory, name, flags, mode),
+        )?;
         Ok(FileDiskFile { file: file.into() })
     }
 
@@ -115,7 +117,7 @@ impl FileDisk {
     }
 
     /// Adds the path to the error for a file that was deleted while the log was open.
-    fn naming<T>(&self, name: &str, result: rustix::io::Result<T>) -> io::Result<T> {
+    fn add_path_to_error<T>(&self, name: &str, result: rustix::io::Result<T>) -> io::Result<T> {
         result.map_err(io::Error::from).map_err(|error| match error.kind() {
             kind @ io::ErrorKind::NotFound => {
                 io::Error::new(kind, format!("{}: {error}", self.inner.path.join(name).display()))
@@ -206,7 +208,7 @@ impl Disk for FileDisk {
         self.writable()?;
         let directory = &self.inner.directory;
         [from, to].into_iter().for_each(|name| self.release(name));
-        self.naming(from, rustix::fs::renameat(directory, from, directory, to))?;
+        self.add_path_to_error(from, rustix::fs::renameat(directory, from, directory, to))?;
         if segment_number(to).is_some() {
             // This keeps it open. The rename has succeeded in any case.
             drop(self.open(to));
@@ -217,7 +219,10 @@ impl Disk for FileDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.writable()?;
         self.release(name);
-        self.naming(name, rustix::fs::unlinkat(&self.inner.directory, name, AtFlags::empty()))
+        self.add_path_to_error(
+            name,
+            rustix::fs::unlinkat(&self.inner.directory, name, AtFlags::empty()),
+        )
     }
 
     fn list(&self) -> io::Result<Vec<String>> {

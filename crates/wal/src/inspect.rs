@@ -217,7 +217,7 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
     for (at, number) in numbers.iter().enumerate() {
         let next = numbers.get(at + 1).filter(|next| **next == number + 1);
         let limit = match next {
-            Some(next) => taken_over_at(disk, *next)?,
+            Some(next) => previous_segment_end(disk, *next)?,
             None => None,
         };
         inspect_segment(disk, *number, limit, &mut count)?;
@@ -295,7 +295,7 @@ impl Starts {
 }
 
 /// Where the segment before `number` ends, if `number` was started.
-fn taken_over_at<D: Disk>(disk: &D, number: u64) -> Result<Option<u64>, OpenError> {
+fn previous_segment_end<D: Disk>(disk: &D, number: u64) -> Result<Option<u64>, OpenError> {
     let file = disk.open(&segment_name(number))?;
     let mut window = Window::new(&file)?;
     let Ok(header) = segment_header(&mut window) else { return Ok(None) };

@@ -93,7 +93,7 @@ mod tests {
     use crate::{Batch, MemoryDisk, Options, Wal};
 
     #[test]
-    fn a_log_says_whose_it_is() {
+    fn owner_returns_the_identity_of_the_log() {
         let disk = MemoryDisk::new();
         assert_eq!(owner(&disk).expect("an empty folder can be read"), None);
         let identity = Identity { cluster: 7, member: 8, incarnation: 9, group: 0 };

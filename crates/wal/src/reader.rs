@@ -16,13 +16,13 @@ use crate::last_applied::LastApplied;
 use crate::layout::{Lsn, segment_name};
 use crate::options::Identity;
 use crate::recover::{
-    Lost, Progress, PurgedCorruption, Report, SEGMENT_BYTES_LEAST, SegmentLocation, SegmentProbe,
+    Lost, Progress, PurgedCorruption, Report, SEGMENT_BYTES_MIN, SegmentLocation, SegmentProbe,
     Survey,
 };
 use crate::segment::SegmentHeader;
 use crate::state::LogState;
 use crate::table::{Decision, Observed};
-use crate::verify::{BatchCheck, Expected, records, verify, was_begun};
+use crate::verify::{BatchCheck, Expected, records, verify, was_started};
 use crate::window::Window;
 
 /// Bounds the replacements that a repair holds in memory. Corruption usually affects a few sectors.
@@ -38,12 +38,12 @@ struct Step {
 }
 
 /// How the reading of a segment ended.
-enum Left {
+enum SegmentExit {
     /// All of its batches were read, and the log continues with the next segment, if any.
     AtEnd,
     /// The rest of the segment does not count. The log continues with the segment at this position
     /// in the reader's list.
-    For(usize),
+    SkipTo(usize),
     /// The rest of the log is lost.
     Lost,
 }
@@ -51,7 +51,7 @@ enum Left {
 /// The state of one pass over a log's segments.
 pub(crate) struct Reader<'a> {
     /// The segments to read, oldest first, each with its header if that is valid.
-    openings: Vec<SegmentProbe>,
+    probes: Vec<SegmentProbe>,
     progress: Progress<'a>,
     identity: Identity,
     /// The log as far as it has been accepted.
@@ -74,7 +74,7 @@ pub(crate) struct Reader<'a> {
     hole: bool,
     /// Whether the first batch of the newest segment was certainly durable: the segment is the only
     /// one, or another one was about to follow.
-    newest_is_begun: bool,
+    newest_is_started: bool,
     report: Report,
 }
 
@@ -82,12 +82,12 @@ impl<'a> Reader<'a> {
     /// Starts at the oldest valid segment header. Fails if there is none, or if the segments belong
     /// to different logs.
     pub(crate) fn begin(
-        openings: Vec<SegmentProbe>,
+        probes: Vec<SegmentProbe>,
         progress: Progress<'a>,
     ) -> Result<Reader<'a>, OpenError> {
-        let mut headers = openings.iter().filter_map(|opening| opening.header.as_ref());
+        let mut headers = probes.iter().filter_map(|probe| probe.header.as_ref());
         let Some(header) = headers.next() else {
-            let lsn = Lsn { segment: openings[0].number, offset: 0 };
+            let lsn = Lsn { segment: probes[0].number, offset: 0 };
             let durable_applied = progress.applied();
             return Err(OpenError::Corruption { lsn, after: Index(0), durable_applied });
         };
@@ -102,8 +102,8 @@ impl<'a> Reader<'a> {
         let (start, configuration) = (header.start, header.configuration.clone());
         let state = LogState::new(start, configuration, header.hard_state, header.metadata.clone());
         Ok(Reader {
-            newest_is_begun: openings.len() == 1,
-            openings,
+            newest_is_started: probes.len() == 1,
+            probes,
             progress,
             identity,
             state,
@@ -122,22 +122,22 @@ impl<'a> Reader<'a> {
 
     /// The newest segment may have a name but no batch, and then does not count. The very first
     /// segment always has one, because it gets its name only when it is complete.
-    pub(crate) fn drop_unbegun<D: Disk>(
+    pub(crate) fn drop_unstarted_segment<D: Disk>(
         &mut self,
         disk: &D,
         leftovers: &mut Vec<String>,
     ) -> Result<(), OpenError> {
-        if self.openings.len() == 1 {
+        if self.probes.len() == 1 {
             return Ok(());
         }
-        let newest = self.openings.last().expect("there is a segment");
+        let newest = self.probes.last().expect("there is a segment");
         let number = newest.number;
         let name = segment_name(number);
         let file = disk.open(&name)?;
         let mut window = Window::new(&file)?;
         let begun = match newest.header.clone() {
             // A segment's file has its full length before it has its name.
-            None => window.length() < SEGMENT_BYTES_LEAST || was_begun(&mut window, number),
+            None => window.length() < SEGMENT_BYTES_MIN || was_started(&mut window, number),
             Some(header) => {
                 let step = self.step(&mut window, &header, None, header.opening_bytes())?;
                 if step.decision == Decision::Torn {
@@ -147,9 +147,9 @@ impl<'a> Reader<'a> {
             }
         };
         if !begun {
-            self.openings.pop();
+            self.probes.pop();
             leftovers.push(name);
-            self.newest_is_begun = true;
+            self.newest_is_started = true;
         }
         Ok(())
     }
@@ -171,7 +171,7 @@ impl<'a> Reader<'a> {
         next: Option<usize>,
         offset: u64,
     ) -> Result<Step, OpenError> {
-        let next_header = next.and_then(|next| self.openings[next].header.as_ref());
+        let next_header = next.and_then(|next| self.probes[next].header.as_ref());
         let first = offset == header.opening_bytes();
         let expected = Expected {
             salt: header.salt,
@@ -186,10 +186,10 @@ impl<'a> Reader<'a> {
             return Err(OpenError::UnknownEntry { index, kind });
         }
         let applied = self.progress.applied();
-        let later = next.map_or(&[][..], |next| &self.openings[next..]);
-        let starts = later.iter().filter_map(|opening| opening.header.as_ref());
+        let later = next.map_or(&[][..], |next| &self.probes[next..]);
+        let starts = later.iter().filter_map(|probe| probe.header.as_ref());
         let limit = starts.map(|header| header.start.index).min();
-        let certain = first && self.newest_is_begun;
+        let certain = first && self.newest_is_started;
         let observed = Observed {
             header: check.header_good,
             trailer: check.trailer_good,
@@ -233,8 +233,8 @@ impl<'a> Reader<'a> {
     }
 
     fn first_from(&self, from: usize, fits: impl Fn(&SegmentHeader) -> bool) -> Option<usize> {
-        let is_fit = |opening: &SegmentProbe| opening.header.as_ref().is_some_and(&fits);
-        Some(from + self.openings[from..].iter().position(is_fit)?)
+        let is_fit = |probe: &SegmentProbe| probe.header.as_ref().is_some_and(&fits);
+        Some(from + self.probes[from..].iter().position(is_fit)?)
     }
 
     /// Reads all segments in order, and skips those that a decision passes over. Fails if entries
@@ -242,10 +242,10 @@ impl<'a> Reader<'a> {
     pub(crate) fn walk<D: Disk>(&mut self, disk: &D) -> Result<(), OpenError> {
         let mut at = 0;
         let mut forced = false;
-        while at < self.openings.len() {
-            let next = (at + 1 < self.openings.len()).then_some(at + 1);
-            let number = self.openings[at].number;
-            let left = match self.openings[at].header.clone() {
+        while at < self.probes.len() {
+            let next = (at + 1 < self.probes.len()).then_some(at + 1);
+            let number = self.probes[at].number;
+            let left = match self.probes[at].header.clone() {
                 Some(header) => {
                     self.enter(&header, forced);
                     let file = disk.open(&segment_name(number))?;
@@ -260,23 +260,22 @@ impl<'a> Reader<'a> {
                 }
             };
             let to = match left {
-                Left::AtEnd => at + 1,
-                Left::For(target) => target,
-                Left::Lost => {
+                SegmentExit::AtEnd => at + 1,
+                SegmentExit::SkipTo(target) => target,
+                SegmentExit::Lost => {
                     self.lose(disk, at)?;
-                    self.openings.len()
+                    self.probes.len()
                 }
             };
-            forced = matches!(left, Left::For(_));
-            let between = self.openings.get(at + 1..to).unwrap_or_default();
-            self.segments
-                .extend(between.iter().map(|opening| SegmentLocation::void(opening.number)));
+            forced = matches!(left, SegmentExit::SkipTo(_));
+            let between = self.probes.get(at + 1..to).unwrap_or_default();
+            self.segments.extend(between.iter().map(|probe| SegmentLocation::void(probe.number)));
             at = to;
         }
-        self.check_what_is_missing()
+        self.check_recoverable()
     }
 
-    fn pass_lost_header(&mut self, lsn: Lsn, next: Option<usize>) -> Left {
+    fn pass_lost_header(&mut self, lsn: Lsn, next: Option<usize>) -> SegmentExit {
         let observed = Observed {
             stated: true,
             restated: self.restating(next).is_some(),
@@ -289,20 +288,20 @@ impl<'a> Reader<'a> {
 
     /// Records corruption at `lsn` that ends the segment. The log continues with the segment
     /// `target`; without one, the rest of the log is lost.
-    fn pass(&mut self, decision: Decision, target: Option<usize>, lsn: Lsn) -> Left {
+    fn pass(&mut self, decision: Decision, target: Option<usize>, lsn: Lsn) -> SegmentExit {
         self.last_batch = None;
         self.last_is_faulty = false;
         let Some(target) = target else {
             self.report.lost = Some(Lost { lsn, after: self.state.last_log_id() });
-            return Left::Lost;
+            return SegmentExit::Lost;
         };
         if decision == Decision::PurgeSegments {
-            let header = self.openings[target].header.as_ref();
+            let header = self.probes[target].header.as_ref();
             let base = header.expect("only a valid header is a target").start;
             self.report.purged = Some(PurgedCorruption { lsn, base });
             self.hole = true;
         }
-        Left::For(target)
+        SegmentExit::SkipTo(target)
     }
 
     /// Enters a segment: its header is in force, and the log's entries after its start are dropped.
@@ -335,8 +334,8 @@ impl<'a> Reader<'a> {
         window: &mut Window<'_, F>,
         header: &SegmentHeader,
         next: Option<usize>,
-    ) -> Result<(u64, Left), OpenError> {
-        let next_header = next.and_then(|next| self.openings[next].header.as_ref());
+    ) -> Result<(u64, SegmentExit), OpenError> {
+        let next_header = next.and_then(|next| self.probes[next].header.as_ref());
         let limit = next_header.map_or(u64::MAX, |next| next.previous_end);
         // With a lost header of the next segment, the end is unknown. Complete batches are
         // accepted.
@@ -370,16 +369,16 @@ impl<'a> Reader<'a> {
                 }
                 (Decision::Torn, _) => {
                     self.report.torn = Some(lsn);
-                    return Ok((offset, Left::AtEnd));
+                    return Ok((offset, SegmentExit::AtEnd));
                 }
-                (Decision::End, _) => return Ok((offset, Left::AtEnd)),
+                (Decision::End, _) => return Ok((offset, SegmentExit::AtEnd)),
                 (decision, _) => match self.skip_gap(decision, window, header, offset..limit) {
                     Some(behind) => offset = behind,
                     None => return Ok((offset, self.pass(decision, step.target, lsn))),
                 },
             }
         }
-        Ok((offset, Left::AtEnd))
+        Ok((offset, SegmentExit::AtEnd))
     }
 
     /// Continues with a later batch in `offsets`, if the state machine has all entries before it.
@@ -413,9 +412,9 @@ impl<'a> Reader<'a> {
                 restating.get_or_insert_with(|| record.clone());
             }
         });
-        let next = restating.or(first.filter(|_| self.is_alone(configuration)))?;
+        let next = restating.or(first.filter(|_| self.is_sole_voter(configuration)))?;
         self.state.reset(next.after, configuration.clone());
-        self.state.hard_state = higher(self.state.hard_state, next.hard_state);
+        self.state.hard_state = newer_hard_state(self.state.hard_state, next.hard_state);
         if let Some(metadata) = &next.metadata {
             self.state.metadata = metadata.clone();
         }
@@ -483,7 +482,7 @@ impl<'a> Reader<'a> {
         self.report.purged = Some(PurgedCorruption { lsn, base: self.state.base });
     }
 
-    /// The rest of the opening at `at`, from the corruption on, and all later ones are lost. The
+    /// The rest of the segment at `at`, from the corruption on, and all later ones are lost. The
     /// log ends before the corruption, and is marked. Term, vote and metadata are the newest that
     /// are found anywhere.
     fn lose<D: Disk>(&mut self, disk: &D, at: usize) -> Result<(), OpenError> {
@@ -495,25 +494,25 @@ impl<'a> Reader<'a> {
             // The log's start is unknown, but the state machine has the earlier entries.
             self.state.reset(last_applied.applied, last_applied.configuration.clone());
             let applied = HardState { term: last_applied.applied.term, vote: None };
-            self.state.hard_state = higher(self.state.hard_state, applied);
+            self.state.hard_state = newer_hard_state(self.state.hard_state, applied);
             self.entered = true;
         }
         self.report.lost = Some(Lost { lsn, after: self.state.last_log_id() });
         self.state.recovering = true;
-        for (later, opening) in self.openings[at..].iter().enumerate() {
+        for (later, probe) in self.probes[at..].iter().enumerate() {
             // Sequence numbers are used again after a loss, so a later segment is always newer.
             let mut sequence = if later == 0 { self.sequence } else { 0 };
-            let header = opening.header.as_ref();
+            let header = probe.header.as_ref();
             if let Some(header) = header {
-                self.state.hard_state = higher(self.state.hard_state, header.hard_state);
+                self.state.hard_state = newer_hard_state(self.state.hard_state, header.hard_state);
                 if sequence <= header.sequence {
                     (sequence, self.state.metadata) = (header.sequence, header.metadata.clone());
                 }
             }
-            let file = disk.open(&segment_name(opening.number))?;
+            let file = disk.open(&segment_name(probe.number))?;
             let salt = header.map(|header| header.salt);
-            records(&mut Window::new(&file)?, opening.number, salt, &mut |record| {
-                self.state.hard_state = higher(self.state.hard_state, record.hard_state);
+            records(&mut Window::new(&file)?, probe.number, salt, &mut |record| {
+                self.state.hard_state = newer_hard_state(self.state.hard_state, record.hard_state);
                 if let Some(metadata) =
                     record.metadata.as_ref().filter(|_| sequence <= record.sequence)
                 {
@@ -528,7 +527,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Rejects a log with lost entries that cannot be recovered.
-    fn check_what_is_missing(&self) -> Result<(), OpenError> {
+    fn check_recoverable(&self) -> Result<(), OpenError> {
         let applied = self.progress.applied();
         let base = self.state.base.index;
         // A state machine without entries next to a purged log has been lost. It receives another
@@ -542,15 +541,15 @@ impl<'a> Reader<'a> {
         let Some(last_applied) = self.progress.last_applied() else {
             return Err(self.corruption_after(lost));
         };
-        if self.is_alone(&last_applied.configuration) {
+        if self.is_sole_voter(&last_applied.configuration) {
             return Err(OpenError::Alone { lsn: lost.lsn, after: lost.after.index });
         }
         Ok(())
     }
 
     /// Whether this member is the only voter of every known configuration.
-    fn is_alone(&self, machines: &Configuration) -> bool {
-        let stated = self.openings.iter().filter_map(|opening| opening.header.as_ref());
+    fn is_sole_voter(&self, machines: &Configuration) -> bool {
+        let stated = self.probes.iter().filter_map(|probe| probe.header.as_ref());
         let configurations = stated
             .map(|header| &header.configuration)
             .chain([self.state.configuration_at(self.state.last), machines]);
@@ -559,7 +558,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn finish(mut self, leftovers: Vec<String>, spare_number: u64) -> Survey {
-        let newest = self.openings.pop().expect("there is a segment");
+        let newest = self.probes.pop().expect("there is a segment");
         let of_newest = |last: &BatchHeader| last.lsn.segment == newest.number;
         Survey {
             identity: self.identity,
@@ -583,7 +582,7 @@ fn bytes_of(list: &BatchHeader, entries: &[LogId]) -> u64 {
 }
 
 /// The later hard state; for equal terms, the one with a vote.
-fn higher(one: HardState, other: HardState) -> HardState {
+fn newer_hard_state(one: HardState, other: HardState) -> HardState {
     let votes = one.term == other.term && one.vote.is_none();
     let newer = one.term < other.term || votes;
     if newer { other } else { one }

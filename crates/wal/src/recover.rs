@@ -187,7 +187,7 @@ pub(crate) struct Survey {
 
 /// The size of the smallest segment: one sector each for two segment headers, and for a batch's
 /// header and trailer.
-pub(crate) const SEGMENT_BYTES_LEAST: u64 = 4 * SECTOR as u64;
+pub(crate) const SEGMENT_BYTES_MIN: u64 = 4 * SECTOR as u64;
 
 /// File names that only an etcd data directory has.
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
@@ -247,21 +247,21 @@ pub(crate) fn survey_files<D: Disk>(
     let mut leftovers: Vec<String> =
         names.iter().filter(|name| spare_number(name).is_some()).cloned().collect();
     let spare_number = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
-    let mut openings = Vec::new();
-    for number in run_of(&numbers) {
-        openings.push(SegmentProbe::read(disk, number)?);
+    let mut probes = Vec::new();
+    for number in newest_contiguous_run(&numbers) {
+        probes.push(SegmentProbe::read(disk, number)?);
     }
-    let first = openings.first().ok_or(OpenError::NoLog)?.number;
+    let first = probes.first().ok_or(OpenError::NoLog)?.number;
     leftovers.extend(numbers.range(..first).map(|number| segment_name(*number)));
-    let mut reader = Reader::begin(openings, progress)?;
-    reader.drop_unbegun(disk, &mut leftovers)?;
+    let mut reader = Reader::begin(probes, progress)?;
+    reader.drop_unstarted_segment(disk, &mut leftovers)?;
     reader.walk(disk)?;
     Ok(reader.finish(leftovers, spare_number))
 }
 
 /// The newest segment numbers without a gap. Segments before a gap are left over from a purge. If
 /// not, the log's base is above the state machine's applied index, which is rejected later.
-fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
+fn newest_contiguous_run(numbers: &BTreeSet<u64>) -> Vec<u64> {
     let mut run: Vec<u64> = Vec::new();
     for number in numbers.iter().rev() {
         if run.last().is_some_and(|newer| *newer != number + 1) {

@@ -104,8 +104,16 @@ impl SegmentHeader {
         put_u64(&mut bytes, 104, self.previous_end);
         put_u64(&mut bytes, 112, self.sequence);
         put_u32(&mut bytes, 120, self.previous_crc);
-        put_u32(&mut bytes, 124, u32::try_from(configuration.len()).expect("it is bounded"));
-        put_u32(&mut bytes, 128, u32::try_from(self.metadata.len()).expect("it is bounded"));
+        put_u32(
+            &mut bytes,
+            124,
+            u32::try_from(configuration.len()).expect("segment headers are bounded"),
+        );
+        put_u32(
+            &mut bytes,
+            128,
+            u32::try_from(self.metadata.len()).expect("segment headers are bounded"),
+        );
         put_u64(&mut bytes, 136, self.capacity);
         bytes.extend_from_slice(&configuration);
         bytes.extend_from_slice(&self.metadata);
@@ -125,7 +133,10 @@ impl SegmentHeader {
     /// The start of a segment: the header twice, each copy in sectors of its own.
     pub(crate) fn opening(&self) -> Vec<u8> {
         let mut bytes = self.encode();
-        bytes.resize(usize::try_from(sectors(bytes.len() as u64)).expect("it is bounded"), 0);
+        bytes.resize(
+            usize::try_from(sectors(bytes.len() as u64)).expect("segment headers are bounded"),
+            0,
+        );
         bytes.extend_from_within(..);
         bytes
     }

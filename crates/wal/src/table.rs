@@ -163,7 +163,7 @@ mod tests {
 
     /// The rules of `docs/log-format.md`, each expressed without the table.
     #[test]
-    fn the_table_says_what_the_document_says() {
+    fn the_table_matches_the_documented_rules() {
         for observed in all() {
             let Observed { stated, blank, configuration, dispensable, .. } = observed;
             let Observed { restated, superseded, .. } = observed;

@@ -194,7 +194,7 @@ pub(crate) fn records<F: File>(
 /// A power failure during a roll may leave the first batch without the header. Then a sector of the
 /// header is still zeros, and no record in the file states that the first batch was durable.
 /// Otherwise, a batch with the segment's number shows that there was a header.
-pub(crate) fn was_begun<F: File>(window: &mut Window<'_, F>, number: u64) -> bool {
+pub(crate) fn was_started<F: File>(window: &mut Window<'_, F>, number: u64) -> bool {
     let header_bytes = window.sector(0).and_then(SegmentHeader::peek).unwrap_or(SECTOR);
     let header_torn =
         (0..header_bytes.div_ceil(SECTOR)).any(|sector| window.is_blank((sector * SECTOR) as u64));

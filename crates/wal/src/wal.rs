@@ -29,7 +29,7 @@ use crate::state::LogState;
 
 use self::read::copy_of;
 pub use self::reset::LogReset;
-use self::roll::{SegmentChain, Setting};
+use self::roll::{SegmentChain, WalParts};
 use self::spares::is_spare;
 
 /// The usual block size of a file system. An append pads its write with zeros up to a multiple of
@@ -101,10 +101,10 @@ pub struct Wal<D: Disk> {
     /// The segment that [`Wal::record_newest`] has last recorded.
     recorded: u64,
     /// Whether the last attempt to make a segment found no space.
-    short: bool,
+    out_of_space: bool,
     /// Whether the last write that needed a segment got none. It may have needed a larger one than
     /// the spares.
-    starved: bool,
+    write_starved: bool,
     /// Replacements for corrupt entries, until all have arrived.
     repaired: BTreeMap<Index, Entry>,
 }
@@ -171,14 +171,14 @@ impl<D: Disk> Wal<D> {
         };
         let spare_number = leftovers.iter().filter_map(|name| spare_number(name)).max();
         let wal = Wal::begin(
-            Setting { disk, options, entropy, identity, spare_number: spare_number.unwrap_or(0) },
+            WalParts { disk, options, entropy, identity, spare_number: spare_number.unwrap_or(0) },
             state,
             Vec::new(),
             leftovers,
             &beginning,
             &[],
         )?;
-        let recovered = wal.found(Report::default());
+        let recovered = wal.recovered(Report::default());
         Ok((wal, recovered))
     }
 
@@ -252,12 +252,12 @@ impl<D: Disk> Wal<D> {
         report.faulty = state.faulty().len() as u64;
         state.truncate(beginning.start.index);
         let entropy = Entropy::new(options.seed);
-        let setting = Setting { disk, options, entropy, identity, spare_number };
-        let mut wal = Wal::begin(setting, state, segments, leftovers, &beginning, &entries)?;
+        let parts = WalParts { disk, options, entropy, identity, spare_number };
+        let mut wal = Wal::begin(parts, state, segments, leftovers, &beginning, &entries)?;
         if ahead.is_some() {
-            wal.release_first(wal.segments.len() - 1).map_err(of_release)?;
+            wal.release_first(wal.segments.len() - 1).map_err(to_open_error)?;
         }
-        let recovered = wal.found(report);
+        let recovered = wal.recovered(report);
         Ok((wal, recovered))
     }
 
@@ -319,7 +319,7 @@ impl<D: Disk> Wal<D> {
         Ok((beginning, entries))
     }
 
-    fn found(&self, report: Report) -> Recovered {
+    fn recovered(&self, report: Report) -> Recovered {
         Recovered {
             identity: self.identity,
             hard_state: self.state.hard_state,
@@ -346,8 +346,12 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Errors
     /// Those of the two.
-    pub fn append_as(&mut self, weight: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
-        self.write_as(weight, batch)?;
+    pub fn append_as(
+        &mut self,
+        priority: BatchPriority,
+        batch: &Batch<'_>,
+    ) -> Result<(), WalError> {
+        self.write_as(priority, batch)?;
         self.sync()
     }
 
@@ -373,11 +377,11 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Panics
     /// Like [`Wal::write`].
-    pub fn write_as(&mut self, weight: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
+    pub fn write_as(&mut self, priority: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
         self.usable()?;
         assert!(self.pending == Pending::Nothing, "log invariant 1");
         self.check(batch);
-        if weight == BatchPriority::Ordinary && self.is_at_its_reserve() {
+        if priority == BatchPriority::Ordinary && self.only_reserve_left() {
             return Err(WalError::Reserved);
         }
         self.check_metadata(batch.metadata.as_ref())?;
@@ -388,7 +392,7 @@ impl<D: Disk> Wal<D> {
         }
         let end = header.lsn.offset;
         if batch.after < self.state.last || end + bytes > self.capacity {
-            return self.roll(batch, weight);
+            return self.roll(batch, priority);
         }
         header.restate(&self.state.metadata);
         let next = end + header.batch_bytes();
@@ -448,7 +452,7 @@ impl<D: Disk> Wal<D> {
         let mut kept = 0;
         for batch in self.state.batches.iter().rev() {
             kept += batch.entries_bytes;
-            if bytes < kept {
+            if kept > bytes {
                 return batch.last;
             }
         }
@@ -554,7 +558,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-fn of_release(error: WalError) -> OpenError {
+fn to_open_error(error: WalError) -> OpenError {
     match error {
         WalError::Io(error) => OpenError::Io(error),
         other => OpenError::Io(io::Error::other(other.to_string())),

@@ -184,7 +184,7 @@ fn with_a_lost_block(
 }
 
 #[test]
-fn a_member_passes_a_lost_block_of_applied_entries() {
+fn recovery_skips_a_lost_block_of_applied_entries() {
     let (alone, metadata) = (Configuration::of_voters([NodeId(identity().member)]), "peers".into());
     for voters in [alone, configuration()] {
         let open = with_a_lost_block(voters, &metadata, None);
@@ -198,7 +198,7 @@ fn a_member_passes_a_lost_block_of_applied_entries() {
 }
 
 #[test]
-fn a_member_does_not_pass_a_lost_block_whose_entries_or_metadata_it_needs() {
+fn recovery_does_not_skip_a_lost_block_with_needed_entries_or_metadata() {
     let alone = Configuration::of_voters([NodeId(identity().member)]);
     assert!(matches!(
         with_a_lost_block(alone, &Bytes::new(), None)(2),

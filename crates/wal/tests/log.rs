@@ -133,7 +133,7 @@ fn a_purge_beyond_the_log_resets_it() {
 }
 
 #[test]
-fn opening_again_and_again_takes_no_more_files() {
+fn repeated_opening_does_not_add_files() {
     let (disk, mut wal) = create();
     append(&mut wal, term(1), 0, &commands(1, 5, 1, 100));
     drop(wal);
@@ -166,7 +166,7 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
 }
 
 #[test]
-fn a_real_folder_has_one_owner() {
+fn file_disk_locks_its_directory() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("a/b");
     let disk = FileDisk::open(&path).expect("the folder is made");

@@ -138,10 +138,10 @@ fn an_overwritten_corrupted_payload_is_forgotten() {
 }
 
 #[test]
-fn giving_up_corrupted_payloads_marks_the_log_as_recovering() {
+fn truncate_faulty_marks_the_log_as_recovering() {
     let (disk, entries) = faulty();
     let (mut wal, _) = open(&disk, 2, &last_applied(4, 1));
-    assert_eq!(wal.give_up_faulty().expect("works"), log_id(6, 1));
+    assert_eq!(wal.truncate_faulty().expect("works"), log_id(6, 1));
     assert!(wal.is_recovering() && wal.faulty().is_empty());
     drop(wal);
     let (wal, recovered) = open(&disk, 3, &last_applied(4, 1));
@@ -151,7 +151,7 @@ fn giving_up_corrupted_payloads_marks_the_log_as_recovering() {
 }
 
 #[test]
-fn a_loss_without_a_trace_is_marked_until_the_member_has_recovered() {
+fn a_loss_of_unknown_entries_is_marked_until_end_recovering() {
     let (disk, entries) = lost();
     for seed in 2..6 {
         let (mut wal, recovered) = open(&disk, seed, &last_applied(4, 1));
@@ -221,7 +221,7 @@ fn the_only_voter_is_refused_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_machine_that_is_ahead_of_the_log_is_followed() {
+fn open_resets_the_log_if_the_state_machine_is_ahead() {
     for (applied, term, reset) in [(30, 3, true), (15, 2, true), (15, 1, false), (20, 1, false)] {
         let (state, entries) = log();
         let disk = FaultDisk::new(state);

@@ -28,7 +28,7 @@ fn a_segment_under_another_name_is_refused() {
 
 /// A payload may contain a whole segment of the log to which it is written.
 #[test]
-fn a_copy_of_the_log_inside_a_payload_never_passes() {
+fn a_copy_of_the_log_inside_a_payload_is_never_accepted() {
     let (disk, last) = log(1);
     let newest = contents(&disk, segments(&disk).last().expect("there are segments"));
     let (mut wal, _) = Wal::open(disk.clone(), options(3), Index(0)).expect("a sound log opens");

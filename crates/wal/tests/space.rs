@@ -46,7 +46,7 @@ fn fill(disk: &FaultDisk, wal: &mut Wal<FaultDisk>) {
 }
 
 #[test]
-fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept() {
+fn a_full_disk_is_noticed_early_and_the_reserve_is_kept() {
     let (disk, mut wal) = create();
     fill(&disk, &mut wal);
     assert_eq!(wal.space(), Space::Reserve);
@@ -73,7 +73,7 @@ fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept()
 }
 
 #[test]
-fn a_batch_that_waits_for_a_larger_segment_than_those_that_are_ready_wants_space() {
+fn space_reports_a_shortage_if_no_spare_fits_a_batch() {
     let (disk, mut wal) = create();
     disk.break_with(Fault::FullForGood);
     let last = wal.last_log_id().index;
@@ -137,7 +137,7 @@ fn space_released_by_a_purge_is_reused() {
 }
 
 #[test]
-fn space_that_comes_back_is_noticed_when_its_owner_asks() {
+fn retry_space_notices_freed_space() {
     let (disk, mut wal) = create();
     fill(&disk, &mut wal);
     disk.break_with(Fault::Full(u64::MAX));
@@ -150,7 +150,7 @@ fn space_that_comes_back_is_noticed_when_its_owner_asks() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_log_also_while_there_is_no_space() {
+fn a_failed_sync_poisons_the_log_on_a_full_disk_too() {
     let (disk, mut wal) = create();
     fill(&disk, &mut wal);
     disk.break_with(Fault::Sync(0));
@@ -183,7 +183,7 @@ fn a_corrupted_log_can_be_repaired_after_a_full_disk() {
     assert!(matches!(wal.repair(std::slice::from_ref(&entry)), Err(WalError::Full)));
     assert_eq!(wal.faulty(), [log_id(3, 1)]);
     disk.break_with(Fault::Full(0));
-    assert!(matches!(wal.give_up_faulty(), Err(WalError::Full)));
+    assert!(matches!(wal.truncate_faulty(), Err(WalError::Full)));
     assert!(!wal.is_recovering());
     disk.break_with(Fault::Full(u64::MAX));
     assert_eq!(wal.repair(&[]).expect("it is tried again with what has come"), 0);

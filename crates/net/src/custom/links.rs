@@ -20,7 +20,7 @@ use crate::{DownReason, Peer, PeerMessage, PeerStats, SendError, TransportEvent}
 const GUESTS_MAX: usize = 16;
 
 /// The classes whose senders act on a loss. Control messages are repeated anyway.
-const WATCHED: [ConnectionClass; 2] = [Entries, Snapshots];
+const LOSS_TRACKED: [ConnectionClass; 2] = [Entries, Snapshots];
 
 /// This member's links to all peers. The owner passes in arrivals and ticks, and takes the events.
 pub(super) struct Links {
@@ -106,7 +106,7 @@ impl Link {
         if std::mem::take(&mut self.stats.up) {
             let peer = self.peer.id;
             self.stats.connections_lost += 1;
-            events.extend(WATCHED.map(|class| TransportEvent::ConnectionLost { peer, class }));
+            events.extend(LOSS_TRACKED.map(|class| TransportEvent::ConnectionLost { peer, class }));
             events.push(TransportEvent::Down { peer, reason });
         }
     }
@@ -194,7 +194,7 @@ impl Links {
                     return false;
                 }
             }
-            for class in WATCHED {
+            for class in LOSS_TRACKED {
                 let sent = link.sent[class as usize];
                 if link.stats.up && link.reported[class as usize].last < sent {
                     let marker = Body::Marker(class as u8);
@@ -226,11 +226,11 @@ impl Links {
             return self.refuse(envelope, code);
         }
         if let Body::Ping(addresses) = envelope.body {
-            return self.answer(Peer { id: from, addresses }, route);
+            return self.handle_ping(Peer { id: from, addresses }, route);
         }
         let Some(link) = self.links.get_mut(&from) else { return };
         match envelope.body {
-            Body::Pong(reported) => self.pong_arrived(&envelope, reported),
+            Body::Pong(reported) => self.handle_pong(&envelope, reported),
             Body::Refusal(code) if route.to_link_id == link.id && !link.is_guest => {
                 link.stats.refusals += 1;
                 self.events.push(TransportEvent::Rejected { by: from, code });
@@ -291,7 +291,7 @@ impl Links {
     }
 
     /// Responds to a ping. An unknown sender becomes a guest, if there is room for one.
-    fn answer(&mut self, peer: Peer, ping: Route) {
+    fn handle_ping(&mut self, peer: Peer, ping: Route) {
         let guests = self.links.values().filter(|link| link.is_guest).count();
         if !self.links.contains_key(&peer.id) && guests >= GUESTS_MAX {
             return;
@@ -309,9 +309,9 @@ impl Links {
     }
 
     /// Handles a pong: marks the peer as up, and reports its restart and any lost messages.
-    fn pong_arrived(&mut self, envelope: &Envelope, reported: [Progress; 3]) {
+    fn handle_pong(&mut self, envelope: &Envelope, reported: [Progress; 3]) {
         let Envelope { from: peer, incarnation, level, newest, route, .. } = *envelope;
-        let link = self.links.get_mut(&peer).expect("the caller has found it");
+        let link = self.links.get_mut(&peer).expect("the caller has found the link");
         let is_newest = link.pong_last < route.number && route.number <= link.ping_last;
         if route.to_link_id != link.id || !is_newest {
             return;
@@ -332,7 +332,7 @@ impl Links {
         if !was_up {
             self.events.push(TransportEvent::Up { peer, incarnation, level });
         }
-        for class in WATCHED {
+        for class in LOSS_TRACKED {
             let has_lost = link.reported[class as usize].gaps < reported[class as usize].gaps;
             if was_up && has_lost {
                 link.stats.connections_lost += 1;

@@ -98,7 +98,7 @@ impl BootHistory {
     /// Records that a [`Fork::OlderImage`] dialled while the newest known process was connected.
     ///
     /// Returns whether to close a connection of that process now, to see if it dials again.
-    pub fn rivalled(&mut self, boot_id: u64) -> bool {
+    pub fn record_rival(&mut self, boot_id: u64) -> bool {
         self.rival.replace(boot_id) != Some(boot_id)
     }
 
@@ -162,7 +162,7 @@ mod tests {
     fn dials(history: &mut BootHistory, boot: Boot, is_connected: bool) -> Result<(), Fork> {
         if let Some(fork) = history.fork_of(DIRECTORY, boot, is_connected) {
             if is_connected && matches!(fork, Fork::OlderImage(_)) {
-                history.rivalled(boot.boot_id);
+                history.record_rival(boot.boot_id);
             }
             return Err(fork);
         }
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_are_welcome() {
+    fn restarts_are_accepted() {
         let mut history = BootHistory::default();
         // The third process arrives while connections of the second are still open, as after a
         // power failure. Some starts are missed, and an older program does not count.
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_was_gone_before_its_successor_came_is_a_fork_when_it_returns() {
+    fn a_disconnected_earlier_process_is_a_fork_when_it_returns() {
         let mut history = BootHistory::default();
         assert_eq!(dials(&mut history, boot(7, 1), false), Ok(()));
         assert_eq!(dials(&mut history, boot(8, 2), false), Ok(()));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn clones_that_are_remembered_are_bounded() {
+    fn remembered_clones_are_bounded() {
         let mut history = BootHistory::default();
         assert_eq!(dials(&mut history, boot(0, 1), false), Ok(()));
         for clone in 2..100 {

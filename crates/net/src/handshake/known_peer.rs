@@ -60,9 +60,9 @@ impl KnownPeer {
         }
     }
 
-    /// See [`BootHistory::rivalled`].
-    pub fn rivalled(&mut self, hello: &Hello) -> bool {
-        self.boots.rivalled(hello.boot_id)
+    /// See [`BootHistory::record_rival`].
+    pub fn record_rival(&mut self, hello: &Hello) -> bool {
+        self.boots.record_rival(hello.boot_id)
     }
 
     /// Records that the peer at `at` has accepted the member `own`. `is_connected` says whether the

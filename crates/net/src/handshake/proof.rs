@@ -103,7 +103,8 @@ impl PeerKey {
     #[must_use]
     pub fn generate() -> PeerKey {
         let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
-        PeerKey::from_pkcs8(pkcs8.expect("the system has randomness").as_ref()).expect("it is new")
+        PeerKey::from_pkcs8(pkcs8.expect("the system has randomness").as_ref())
+            .expect("a generated key pair is valid")
     }
 
     /// Decodes a key pair; `None` if it is invalid or inconsistent.
@@ -187,7 +188,7 @@ pub(crate) struct Challenge {
 
 impl Challenge {
     /// Whether the received bytes start like a challenge, and not like a reply.
-    pub(crate) fn is_begun(bytes: &[u8]) -> bool {
+    pub(crate) fn has_magic(bytes: &[u8]) -> bool {
         bytes.starts_with(&CHALLENGE_MAGIC)
     }
 
@@ -214,7 +215,7 @@ impl Challenge {
     }
 
     /// Consumes the proof and returns whether it proves `key`; `None` when more bytes are needed.
-    pub(crate) fn is_met(
+    pub(crate) fn verify_proof(
         &self,
         hello: &[u8],
         key: PublicKey,
@@ -263,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_counts_for_one_hello_one_challenge_and_one_side() {
+    fn a_proof_is_valid_only_for_its_hello_challenge_and_side() {
         let (dialer, acceptor) = (PeerKey::generate(), PeerKey::generate());
         let challenge = acceptor.challenge(b"hello");
         let mut bytes = BytesMut::from(&challenge.encode()[..]);
@@ -272,7 +273,7 @@ mod tests {
         assert!(arrived.is_proven(b"hello") && !arrived.is_proven(b"hellp"));
         let check = |challenge: &Challenge, hello: &[u8], signer: &PeerKey| {
             let mut proof = BytesMut::from(&signer.prove(b"hello", &arrived)[..]);
-            challenge.is_met(hello, dialer.public(), &mut proof)
+            challenge.verify_proof(hello, dialer.public(), &mut proof)
         };
         assert_eq!(check(&challenge, b"hello", &dialer), Ok(Some(true)));
         assert_eq!(check(&challenge, b"hellp", &dialer), Ok(Some(false)));
@@ -282,12 +283,12 @@ mod tests {
         let mut out = start_with(PROOF_MAGIC, PROOF_BYTES);
         out.put_slice(&challenge.signature);
         let mut mirrored = BytesMut::from(&finish(out)[..]);
-        let checked = challenge.is_met(b"hello", acceptor.public(), &mut mirrored);
+        let checked = challenge.verify_proof(b"hello", acceptor.public(), &mut mirrored);
         assert_eq!(checked, Ok(Some(false)));
     }
 
     #[test]
-    fn a_public_key_is_read_as_it_is_shown() {
+    fn a_public_key_parses_from_its_display_form() {
         let key = PeerKey::generate();
         let public = key.public();
         let text = public.to_string();

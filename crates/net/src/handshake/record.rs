@@ -37,7 +37,7 @@ pub struct Hello {
     /// The newest version that the dialer supports.
     pub newest: u16,
     /// The number of the connection class.
-    pub lane: u8,
+    pub class_number: u8,
     /// The dialer's cluster ID.
     pub cluster: u64,
     /// The dialer's member ID.
@@ -75,7 +75,7 @@ pub struct Advertised {
 impl Advertised {
     /// Whether these addresses are newer than those in the member list.
     #[must_use]
-    pub fn replace(&self, listed: &[String]) -> bool {
+    pub fn supersedes(&self, listed: &[String]) -> bool {
         self.replaces != 0 && self.replaces == checksum_of(listed)
     }
 }
@@ -121,38 +121,25 @@ pub struct Reply {
 }
 
 /// Why bytes are not a handshake record.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
     /// The other side uses another protocol.
+    #[error("the other side does not speak the protocol between members")]
     Magic,
     /// The record's length is impossible.
+    #[error("the handshake's length {0} is impossible")]
     Length(u16),
     /// The checksum does not match.
+    #[error("the handshake's checksum does not match")]
     Checksum,
     /// The reason is longer than the record.
+    #[error("the handshake's sentence is longer than itself")]
     Sentence,
     /// The addresses are invalid.
+    #[error("the addresses in the handshake are no addresses")]
     Addresses,
 }
-
-impl std::fmt::Display for RecordError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RecordError::Magic => {
-                write!(f, "the other side does not speak the protocol between members")
-            }
-            RecordError::Length(length) => {
-                write!(f, "the handshake's length {length} is impossible")
-            }
-            RecordError::Checksum => write!(f, "the handshake's checksum does not match"),
-            RecordError::Sentence => write!(f, "the handshake's sentence is longer than itself"),
-            RecordError::Addresses => write!(f, "the addresses in the handshake are no addresses"),
-        }
-    }
-}
-
-impl std::error::Error for RecordError {}
 
 impl Hello {
     /// Encodes the hello.
@@ -162,7 +149,7 @@ impl Hello {
         let mut out = start(HELLO_BYTES + addresses.len() + 4 + Offer::BYTES);
         out.put_u16_le(self.oldest);
         out.put_u16_le(self.newest);
-        out.put_u8(self.lane);
+        out.put_u8(self.class_number);
         out.put_u8(u8::from(self.to_incarnation.is_some()));
         out.put_u64_le(self.cluster);
         out.put_u64_le(self.from.0);
@@ -171,7 +158,7 @@ impl Hello {
         out.put_u64_le(self.boot_id);
         out.put_u64_le(self.to_incarnation.unwrap_or(0));
         out.put_u16_le(self.level);
-        out.put_u16_le(u16::try_from(addresses.len()).expect("bounded"));
+        out.put_u16_le(u16::try_from(addresses.len()).expect("addresses are bounded"));
         out.put_u32_le(self.boots);
         out.put_slice(&addresses);
         if self.replaces != 0 || self.offer.is_some() {
@@ -192,7 +179,7 @@ impl Hello {
             return Ok(None);
         };
         let (oldest, newest) = (fields.get_u16_le(), fields.get_u16_le());
-        let lane = fields.get_u8();
+        let class_number = fields.get_u8();
         let met = fields.get_u8() & 1 == 1;
         let cluster = fields.get_u64_le();
         let (from, to) = (NodeId(fields.get_u64_le()), NodeId(fields.get_u64_le()));
@@ -201,7 +188,7 @@ impl Hello {
         let to_incarnation = met.then_some(wanted);
         let (level, length) = (fields.get_u16_le(), usize::from(fields.get_u16_le()));
         let boots = fields.get_u32_le();
-        let addresses = fields.get(..length).and_then(addresses_in);
+        let addresses = fields.get(..length).and_then(decode_addresses);
         let addresses = addresses.ok_or(RecordError::Addresses)?;
         let later = &fields[length..];
         let replaces = later.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
@@ -209,7 +196,7 @@ impl Hello {
         Ok(Some(Hello {
             oldest,
             newest,
-            lane,
+            class_number,
             cluster,
             from,
             to,
@@ -232,7 +219,7 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
         if out.len() + 2 + address.len() > HELLO_ADDRESSES_BYTES_MAX {
             break;
         }
-        out.put_u16_le(u16::try_from(address.len()).expect("bounded"));
+        out.put_u16_le(u16::try_from(address.len()).expect("addresses are bounded"));
         out.put_slice(address.as_bytes());
     }
     out
@@ -240,7 +227,7 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
 
 /// `None` if the bytes are invalid. Addresses appear in logs, so they must not contain control
 /// characters.
-pub(crate) fn addresses_in(mut bytes: &[u8]) -> Option<Vec<String>> {
+pub(crate) fn decode_addresses(mut bytes: &[u8]) -> Option<Vec<String>> {
     if bytes.len() > HELLO_ADDRESSES_BYTES_MAX {
         return None;
     }
@@ -262,7 +249,7 @@ impl Reply {
     /// Encodes the reply. A reason that is too long is truncated.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let sentence = cut(&self.sentence);
+        let sentence = truncate_reason(&self.sentence);
         let mut out = start(REPLY_BYTES + sentence.len() + 4);
         out.put_u8(self.code);
         out.put_u8(0);
@@ -302,7 +289,7 @@ impl Reply {
         if fields.len() < length {
             return Err(RecordError::Sentence);
         }
-        let sentence = clean(&fields[..length]);
+        let sentence = sanitise_reason(&fields[..length]);
         // Older programs omit the boot count.
         let boots = fields[length..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
         Ok(Some(Reply {
@@ -379,7 +366,7 @@ pub(crate) fn split_record_of(
 }
 
 /// At most [`SENTENCE_BYTES_MAX`] bytes of a text, truncated between characters.
-fn cut(sentence: &str) -> &str {
+fn truncate_reason(sentence: &str) -> &str {
     let end = (0..=sentence.len().min(SENTENCE_BYTES_MAX))
         .rev()
         .find(|end| sentence.is_char_boundary(*end))
@@ -389,7 +376,7 @@ fn cut(sentence: &str) -> &str {
 
 /// Truncates the other side's reason and replaces its control characters, so that it cannot forge
 /// a log line.
-fn clean(sentence: &[u8]) -> String {
+fn sanitise_reason(sentence: &[u8]) -> String {
     let sentence = String::from_utf8_lossy(&sentence[..sentence.len().min(SENTENCE_BYTES_MAX)]);
     sentence.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -50,21 +50,14 @@ pub enum RefusalCode {
 }
 
 /// A rejection, with a code for programs and a reason for people.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{sentence}")]
 pub struct Refusal {
     /// The code.
     pub code: RefusalCode,
     /// The problem and its remedy.
     pub sentence: String,
 }
-
-impl std::fmt::Display for Refusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.sentence)
-    }
-}
-
-impl std::error::Error for Refusal {}
 
 impl RefusalCode {
     /// Whether dialling again cannot help, so that the rejected member itself must act.
@@ -285,7 +278,7 @@ impl Refusal {
             code: RefusalCode::ConnectionClass,
             sentence: format!(
                 "member {} opened a connection of class {}, which member {} does not know; upgrade member {}",
-                hello.from, hello.lane, acceptor.member, acceptor.member
+                hello.from, hello.class_number, acceptor.member, acceptor.member
             ),
         }
     }

@@ -8,13 +8,13 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::PushError;
 use crate::PeerMessage;
-use crate::wire::{self, EncodeError};
+use crate::wire;
 
 /// Up to this size, a copy is cheaper than a reference count and another slice for the kernel.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// The minimum memory allocated for headers at a time: enough for about fifty.
-const HEADS_BYTES: usize = 4 << 10;
+const TAIL_BYTES_MIN: usize = 4 << 10;
 
 /// The size at which copied bytes become a slice of their own, so that a long queue is not a single
 /// buffer that grows and moves.
@@ -37,7 +37,7 @@ impl SendQueue {
     /// of any size, so that every message can be sent.
     #[must_use]
     pub fn new(bytes_max: usize) -> SendQueue {
-        let tail = BytesMut::with_capacity(HEADS_BYTES);
+        let tail = BytesMut::with_capacity(TAIL_BYTES_MIN);
         SendQueue { slices: VecDeque::new(), tail, tail_start: 0, bytes: 0, bytes_max }
     }
 
@@ -142,31 +142,6 @@ impl SendQueue {
         self.tail_start = 0;
         if !slice.is_empty() {
             self.slices.push_back(slice);
-        }
-    }
-}
-
-impl From<EncodeError> for PushError {
-    fn from(error: EncodeError) -> PushError {
-        PushError::Message(error)
-    }
-}
-
-impl std::fmt::Display for PushError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            PushError::NotOpen => write!(f, "the connection is not open yet: wait for its welcome"),
-            PushError::Full => write!(f, "the send queue is full: send again later"),
-            PushError::Message(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for PushError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            PushError::Message(error) => Some(error),
-            _ => None,
         }
     }
 }

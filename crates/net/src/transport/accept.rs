@@ -22,7 +22,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a rejected connection is still read. Closing it earlier could reset it before the
 /// reason has arrived.
-const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Accepts connections until the transport stops, and starts a task for each.
 pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: bool) {
@@ -30,7 +30,7 @@ pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: b
         match listener.accept().await {
             Ok((stream, address)) => {
                 let shared_of_task = Rc::clone(&shared);
-                shared.accepted(address.ip(), |number| async move {
+                shared.spawn_pending(address.ip(), |number| async move {
                     open(shared_of_task, stream, secured, address, number).await;
                 });
             }
@@ -49,24 +49,24 @@ async fn open(
     number: u64,
 ) {
     if socket::configure(&stream, shared.limits.keepalive).is_err() {
-        return shared.turned_away(number);
+        return shared.remove_pending(number);
     }
     match (secured, shared.security.clone()) {
         (false, _) => serve(shared, Box::new(stream), address, number).await,
         (true, Some(security)) => {
-            let shaking = security.accept(stream, address);
-            match timeout(shared.limits.handshake_timeout, shaking).await {
+            let handshake = security.accept(stream, address);
+            match timeout(shared.limits.handshake_timeout, handshake).await {
                 Ok(Ok(stream)) => serve(shared, stream, address, number).await,
                 Ok(Err(error)) => {
                     insecure(&shared, address, &error.to_string());
-                    shared.turned_away(number);
+                    shared.remove_pending(number);
                 }
-                Err(_) => shared.turned_away(number),
+                Err(_) => shared.remove_pending(number),
             }
         }
         (true, None) => {
             insecure(&shared, address, "this member was started without TLS");
-            shared.turned_away(number);
+            shared.remove_pending(number);
         }
     }
 }
@@ -74,7 +74,7 @@ async fn open(
 fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
     let sentence = format!("rejected connection on peer endpoint from {address}: {why}");
     let refusal = Refusal { code: RefusalCode::Insecure, sentence };
-    shared.refused(None, By::Us, &refusal, || refusal.sentence.clone());
+    shared.report_refusal(None, By::Us, &refusal, || refusal.sentence.clone());
 }
 
 /// Serves one incoming connection, from its hello to its end.
@@ -83,42 +83,47 @@ async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketA
     if let Some(key) = &shared.key {
         session = session.proving(Arc::clone(key));
     }
-    let shaking = shake_hands(&shared, &mut stream, &mut session, address);
-    let (peer_identity, advertised) = match timeout(shared.limits.handshake_timeout, shaking).await
-    {
-        Ok(Some(peer_identity)) => peer_identity,
-        Ok(None) | Err(_) => return shared.turned_away(number),
-    };
+    let handshake = run_handshake(&shared, &mut stream, &mut session, address);
+    let (peer_identity, advertised) =
+        match timeout(shared.limits.handshake_timeout, handshake).await {
+            Ok(Some(peer_identity)) => peer_identity,
+            Ok(None) | Err(_) => return shared.remove_pending(number),
+        };
     // The wait below needs an outgoing connection. If the peer has moved, that connection can only
     // be opened at the addresses in this hello.
-    if shared.is_only_unanswerable(&peer_identity) && !socket::is_closed_by_peer(&stream) {
-        shared.shown(peer_identity.member, advertised.clone());
+    if shared.awaits_outgoing_connections(&peer_identity) && !socket::is_closed_by_peer(&stream) {
+        shared.set_advertised(peer_identity.member, advertised.clone());
     }
     // New connections may displace those that wait here, like those without a handshake.
-    if let Err(refusal) = shared.until_met(&peer_identity).await {
-        shared.refused(Some(peer_identity.member), By::Us, &refusal, || {
+    if let Err(refusal) = shared.wait_for_handshake(&peer_identity).await {
+        shared.report_refusal(Some(peer_identity.member), By::Us, &refusal, || {
             format!("refused a connection from {address}: {refusal}")
         });
-        return shared.turned_away(number);
+        return shared.remove_pending(number);
     }
     if socket::is_closed_by_peer(&stream) {
-        return shared.turned_away(number);
+        return shared.remove_pending(number);
     }
-    shared.shown(peer_identity.member, advertised);
-    if !shared.welcomed(peer_identity, address, number) {
+    shared.set_advertised(peer_identity.member, advertised);
+    if !shared.register_incoming(peer_identity, address, number) {
         return;
     }
     let refusal = read(&shared, &mut stream, &mut session, peer_identity).await;
-    shared.ended(peer_identity, address, number, refusal.as_ref().map(|(refusal, _)| refusal));
+    shared.incoming_closed(
+        peer_identity,
+        address,
+        number,
+        refusal.as_ref().map(|(refusal, _)| refusal),
+    );
     if let Some((_, reply)) = refusal {
         // The connection ends in any case, so an error does not matter.
-        let _ = timeout(FAREWELL_TIMEOUT, say_farewell(&mut stream, &reply)).await;
+        let _ = timeout(LINGER_TIMEOUT, send_and_close(&mut stream, &reply)).await;
     }
 }
 
 /// Reads the hello and responds to it. Returns the accepted dialer and its addresses, or `None`
 /// if the connection must be closed.
-async fn shake_hands(
+async fn run_handshake(
     shared: &Rc<Shared>,
     stream: &mut impl Duplex,
     session: &mut Incoming,
@@ -130,7 +135,7 @@ async fn shake_hands(
             return None;
         }
         if !std::mem::replace(&mut is_paced, true) {
-            shared.pace_hello(address.ip()).await;
+            shared.throttle_hello(address.ip()).await;
         }
         match session.check_hello(|hello| shared.known(hello, address)) {
             Ok(None) => {}
@@ -139,7 +144,7 @@ async fn shake_hands(
             }
             Ok(Some(checked)) => break checked,
             Err(refusal) => {
-                shared.refused(None, By::Us, &refusal, || {
+                shared.report_refusal(None, By::Us, &refusal, || {
                     format!("refused a connection from {address}: {refusal}")
                 });
                 return None;
@@ -147,19 +152,19 @@ async fn shake_hands(
         }
     };
     if let Some(reply) = shared.ending() {
-        let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, &reply)).await;
+        let _ = timeout(LINGER_TIMEOUT, send_and_close(stream, &reply)).await;
         return None;
     }
     match checked {
         HandshakeOutcome::Challenge { .. } => unreachable!("a challenge was answered above"),
         HandshakeOutcome::MemberListRequest { addresses } => {
             // A member that does not know its cluster yet has nothing to send.
-            let roster = shared.member_list_for(&addresses)?.encode();
-            let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, &roster)).await;
+            let member_list = shared.member_list_for(&addresses)?.encode();
+            let _ = timeout(LINGER_TIMEOUT, send_and_close(stream, &member_list)).await;
             None
         }
         HandshakeOutcome::Probe { reply } => {
-            let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, &reply)).await;
+            let _ = timeout(LINGER_TIMEOUT, send_and_close(stream, &reply)).await;
             None
         }
         HandshakeOutcome::Welcome { peer_identity, advertised, reply } => {
@@ -168,17 +173,17 @@ async fn shake_hands(
             if socket::is_closed_by_peer(&*stream) {
                 return None;
             }
-            shared.greet(peer_identity.member, &advertised);
-            shared.until_found(&peer_identity).await.ok()?;
+            shared.add_guest(peer_identity.member, &advertised);
+            shared.wait_for_key_proof(&peer_identity).await.ok()?;
             send(stream, &reply).await.ok()?;
             Some((peer_identity, advertised))
         }
         HandshakeOutcome::Refused { from, refusal, reply } => {
             if refusal.code == RefusalCode::UnknownMember {
-                shared.turned_away_stranger();
+                shared.record_unknown_dialer();
             }
             let peer = shared.is_peer(from).then_some(from);
-            shared.refused(peer, By::Us, &refusal, || {
+            shared.report_refusal(peer, By::Us, &refusal, || {
                 format!("refused a connection from {address}: {refusal}")
             });
             // If the reply does not arrive, the dialer notices the end of the connection.
@@ -212,9 +217,9 @@ async fn read(
                 Err(error) => break Err(error),
             }
         };
-        shared.delivered(peer_identity.member, messages, bytes);
+        shared.count_received(peer_identity.member, messages, bytes);
         if let Err(error) = outcome {
-            return Some(session.farewell(error));
+            return Some(session.reject_message(error));
         }
         if stream.read_buf(session.buffer()).await.ok()? == 0 {
             return None;
@@ -228,7 +233,7 @@ async fn send(stream: &mut impl Duplex, reply: &[u8]) -> std::io::Result<()> {
 }
 
 /// Sends the last bytes of a connection, then discards input until the other side closes it.
-async fn say_farewell(stream: &mut impl Duplex, reply: &[u8]) -> std::io::Result<()> {
+async fn send_and_close(stream: &mut impl Duplex, reply: &[u8]) -> std::io::Result<()> {
     send(stream, reply).await?;
     stream.shutdown().await?;
     let mut discarded = [0; 4096];

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_from_none_to_the_longest() {
+    fn backoff_doubles_from_zero_to_the_maximum() {
         let ms = Duration::from_millis;
         let mut backoff = Backoff::new(ms(10), ms(100));
         let pauses: Vec<_> = (0..7).map(|_| backoff.pause(0.0)).collect();
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_takes_off_at_most_half() {
+    fn jitter_shortens_a_pause_by_at_most_half() {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(10));
         backoff.pause(0.0);
         assert_eq!(backoff.pause(1.0), Duration::from_millis(5));

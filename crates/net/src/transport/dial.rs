@@ -51,7 +51,7 @@ struct Connected {
 pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: ConnectionClass) {
     let mut backoff = Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max);
     loop {
-        let Some(poke) = shared.poke_of(peer) else {
+        let Some(retry_now) = shared.retry_signal(peer) else {
             return;
         };
         let pause = backoff.pause(fastrand::f64());
@@ -59,7 +59,7 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
             if !pause.is_zero() {
                 // The next attempt follows in either case: after the pause, or after a sign of life
                 // from the peer.
-                let _ = timeout(pause, poke.notified()).await;
+                let _ = timeout(pause, retry_now.notified()).await;
             }
             connect(&shared, peer, class).await
         };
@@ -75,12 +75,12 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
             Ok(connected) => {
                 let opened = Instant::now();
                 keep_open(&shared, connected).await;
-                if shared.limits.stable_after <= opened.elapsed() {
+                if opened.elapsed() >= shared.limits.stable_after {
                     backoff.reset();
                 }
             }
-            Err(unmet) => {
-                tell(&shared, peer, class, &unmet);
+            Err(dial_failure) => {
+                report_failure(&shared, peer, class, &dial_failure);
                 if shared.release_guest(peer) {
                     return;
                 }
@@ -99,12 +99,12 @@ async fn confirm_down(
     let mut attempt = pin!(attempt);
     match timeout(shared.limits.silence, attempt.as_mut()).await {
         Ok(Ok(connected)) => Ok(connected),
-        Ok(Err(unmet)) => {
-            shared.down(peer, unmet.failure.reason());
-            Err(unmet)
+        Ok(Err(dial_failure)) => {
+            shared.mark_down(peer, dial_failure.failure.reason());
+            Err(dial_failure)
         }
         Err(_) => {
-            shared.down(peer, DownReason::Silent);
+            shared.mark_down(peer, DownReason::Silent);
             attempt.await
         }
     }
@@ -116,29 +116,30 @@ async fn connect(
     peer: NodeId,
     class: ConnectionClass,
 ) -> Result<Connected, DialFailure> {
-    let mut unmet = DialFailure {
+    let mut dial_failure = DialFailure {
         failure: Failure::Unreachable(ErrorKind::AddrNotAvailable),
         tried: Vec::new(),
     };
-    let addresses = shared.dialling(peer, class).map(|(addresses, _)| addresses);
+    let addresses = shared.prepare_dial(peer, class).map(|(addresses, _)| addresses);
     for address in addresses.unwrap_or_default() {
-        let attempt = shake_hands(shared, peer, class, &address);
+        let attempt = run_handshake(shared, peer, class, &address);
         let failure = match timeout(shared.limits.handshake_timeout, attempt).await {
             Ok(Ok(connected)) => {
-                shared.dialled_at(peer, &address, Ok(()));
+                shared.record_dial_result(peer, &address, Ok(()));
                 return Ok(connected);
             }
             Ok(Err(error)) => error,
             Err(_) => Failure::Silent,
         };
-        shared.dialled_at(peer, &address, Err(failure.is_misdirected()));
-        unmet.tried.push((address, failure.reason()));
+        shared.record_dial_result(peer, &address, Err(failure.is_misdirected()));
+        dial_failure.tried.push((address, failure.reason()));
         // Silence at an outdated address must not hide what the peer has said at its present one.
-        if !matches!(&unmet.failure, Failure::Refused { refusal, .. } if refusal.code.is_final()) {
-            unmet.failure = failure;
+        if !matches!(&dial_failure.failure, Failure::Refused { refusal, .. } if refusal.code.is_final())
+        {
+            dial_failure.failure = failure;
         }
     }
-    Err(unmet)
+    Err(dial_failure)
 }
 
 /// Resolves `address`, connects to it, and does the TLS handshake if its scheme requires one.
@@ -182,14 +183,14 @@ pub(super) async fn write_all(link: &Link, queue: &mut SendQueue) -> std::io::Re
 }
 
 /// Connects to one address of `peer`, sends the hello and waits for the welcome.
-async fn shake_hands(
+async fn run_handshake(
     shared: &Shared,
     peer: NodeId,
     class: ConnectionClass,
     address: &str,
 ) -> Result<Connected, Failure> {
     let link = open(shared, address).await?;
-    let Some((_, mut session)) = shared.dialling(peer, class) else {
+    let Some((_, mut session)) = shared.prepare_dial(peer, class) else {
         return Err(Failure::Unreachable(ErrorKind::AddrNotAvailable));
     };
     write_all(&link, session.queue_mut()).await?;
@@ -209,7 +210,7 @@ async fn shake_hands(
         let received = session.receive(&bytes[..count]);
         write_all(&link, session.queue_mut()).await?;
         if let Some(key) = session.proven_key() {
-            shared.found_key(peer, key);
+            shared.record_proven_key(peer, key);
         }
         match received {
             Ok(None) => {}
@@ -224,16 +225,17 @@ async fn shake_hands(
 /// Makes the connection available for sending, and watches it until it breaks.
 async fn keep_open(shared: &Shared, connected: Connected) {
     let Connected { peer_identity, link, session } = connected;
-    match shared.opened(peer_identity, Rc::clone(&link), session) {
-        Ok(wake) => {
-            let farewell = watch(shared, peer_identity, &link, &wake).await;
-            shared.lost(peer_identity.member, peer_identity.class, farewell.as_ref());
+    match shared.register_outgoing(peer_identity, Rc::clone(&link), session) {
+        Ok(waker) => {
+            let refusal = watch(shared, peer_identity, &link, &waker).await;
+            shared.outgoing_closed(peer_identity.member, peer_identity.class, refusal.as_ref());
         }
         Err(refusal) => {
-            shared
-                .refused(Some(peer_identity.member), By::Us, &refusal, || refusal.sentence.clone());
+            shared.report_refusal(Some(peer_identity.member), By::Us, &refusal, || {
+                refusal.sentence.clone()
+            });
             if peer_identity.class == ConnectionClass::Control {
-                shared.down(peer_identity.member, DownReason::Refused);
+                shared.mark_down(peer_identity.member, DownReason::Refused);
             }
         }
     }
@@ -245,7 +247,7 @@ async fn watch(
     shared: &Shared,
     peer_identity: PeerIdentity,
     link: &Link,
-    wake: &Notify,
+    waker: &Notify,
 ) -> Option<Refusal> {
     let mut bytes = [0; RECORD_BYTES_MAX];
     loop {
@@ -254,7 +256,7 @@ async fn watch(
             Condition::Blocked => Interest::READABLE | Interest::WRITABLE,
             Condition::Failed => return None,
         };
-        let (mut ready, mut woken) = (pin!(link.ready(interest)), pin!(wake.notified()));
+        let (mut ready, mut woken) = (pin!(link.ready(interest)), pin!(waker.notified()));
         let first = poll_fn(|context| match ready.as_mut().poll(context) {
             Poll::Ready(ready) => Poll::Ready(Some(ready)),
             Poll::Pending => woken.as_mut().poll(context).map(|()| None),
@@ -284,19 +286,26 @@ async fn watch(
 }
 
 /// Counts a failed attempt, and reports the rejection or the peer's absence.
-fn tell(shared: &Shared, peer: NodeId, class: ConnectionClass, unmet: &DialFailure) {
+fn report_failure(
+    shared: &Shared,
+    peer: NodeId,
+    class: ConnectionClass,
+    dial_failure: &DialFailure,
+) {
     shared.dial_failed(peer);
-    match &unmet.failure {
+    match &dial_failure.failure {
         Failure::Refused { address, refusal } => {
             if refusal.code.is_final() {
                 shared.emit(TransportEvent::Rejected { by: peer, code: refusal.code });
             }
-            shared.refused(Some(peer), By::Them, refusal, || {
+            shared.report_refusal(Some(peer), By::Them, refusal, || {
                 format!("the connection to member {peer} at {address} was refused: {refusal}")
             });
         }
         // The other connections would only repeat this.
-        _ if class == ConnectionClass::Control => shared.absent(peer, &unmet.tried),
+        _ if class == ConnectionClass::Control => {
+            shared.report_unreachable(peer, &dial_failure.tried)
+        }
         _ => {}
     }
 }

@@ -116,38 +116,20 @@ impl std::fmt::Display for DownReason {
 }
 
 /// Why a message was not queued.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SendError {
     /// No peer has this member ID.
+    #[error("no peer has this member ID: add it first")]
     UnknownPeer,
     /// The connection of the message's class is not open.
+    #[error("the peer is not connected: send again once it is")]
     NotConnected,
     /// The send queue of the message's class is full.
+    #[error("the peer's send queue is full: send again later")]
     Full,
     /// The message is invalid or too large.
-    Message(EncodeError),
-}
-
-impl std::fmt::Display for SendError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SendError::UnknownPeer => write!(f, "no peer has this member ID: add it first"),
-            SendError::NotConnected => {
-                write!(f, "the peer is not connected: send again once it is")
-            }
-            SendError::Full => write!(f, "the peer's send queue is full: send again later"),
-            SendError::Message(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for SendError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            SendError::Message(error) => Some(error),
-            _ => None,
-        }
-    }
+    #[error("{0}")]
+    Message(#[source] EncodeError),
 }
 
 /// The metrics of one peer since the start of the transport.

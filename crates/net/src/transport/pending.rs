@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_takes_no_place_of_a_peer() {
+    fn an_unknown_address_never_evicts_a_peer() {
         assert_eq!(left(3, &[1, 2], &[1, 9, 8, 7, 6, 2]), [0, 4, 5]);
         assert_eq!(left(2, &[1, 2], &[1, 2, 9]), [0, 1], "all connections are of peers");
         assert_eq!(left(2, &[1, 2], &[1, 1, 2]), [1, 2], "a peer gives way to another");
     }
 
     #[test]
-    fn the_address_with_the_most_connections_gives_way() {
+    fn the_address_with_the_most_connections_is_evicted_first() {
         assert_eq!(left(4, &[], &[1, 9, 9, 9, 9, 9]), [0, 3, 4, 5]);
         assert_eq!(left(2, &[], &[1, 2, 3]), [1, 2], "the oldest, if none has more");
     }

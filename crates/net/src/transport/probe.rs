@@ -28,7 +28,7 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
         sleep(shared.limits.backoff_max).await;
         let limit = shared.limits.handshake_timeout;
         let mut probes = JoinSet::new();
-        for address in shared.to_probe() {
+        for address in shared.addresses_to_probe() {
             let shared = Rc::clone(&shared);
             probes.spawn_local::<Task>(Box::pin(async move {
                 if let Ok(Some(answer)) = timeout(limit, probe(&shared, &address)).await {
@@ -36,23 +36,25 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
                 }
             }));
         }
-        for address in shared.to_ask() {
+        for address in shared.member_list_sources() {
             let shared = Rc::clone(&shared);
             probes.spawn_local::<Task>(Box::pin(async move {
-                if let Ok(Some(member_list)) = timeout(limit, ask(&shared, &address)).await {
-                    shared.introduced(member_list);
+                if let Ok(Some(member_list)) =
+                    timeout(limit, request_member_list(&shared, &address)).await
+                {
+                    shared.add_guests_from(member_list);
                 }
             }));
         }
         while probes.join_next().await.is_some() {}
-        shared.forget_strangers();
+        shared.clear_unknown_dialers();
     }
 }
 
 /// Returns the response, and the key that the member has proven.
 async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKey>)> {
     let link = open(shared, address).await.ok()?;
-    let mut session = shared.probing();
+    let mut session = shared.probe_session();
     write_all(&link, session.queue_mut()).await.ok()?;
     loop {
         let bytes = read(&link).await?;
@@ -66,7 +68,7 @@ async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKe
 }
 
 /// Requests the member list from the peer at `address`.
-async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
+async fn request_member_list(shared: &Shared, address: &str) -> Option<MemberList> {
     let link = open(shared, address).await.ok()?;
     let mut queue = SendQueue::new(RECORD_BYTES_MAX);
     queue.push_bytes(&join::encode(&[]));
@@ -102,10 +104,10 @@ fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<Pub
         return;
     }
     if reply.cluster == shared.identity().cluster {
-        return shared.answered_at(address, reply.member, reply.incarnation, *key);
+        return shared.record_probe_response(address, reply.member, reply.incarnation, *key);
     }
     let refusal = Refusal { code: RefusalCode::Cluster, sentence: reply.sentence.clone() };
-    shared.refused(None, By::Them, &refusal, || {
+    shared.report_refusal(None, By::Them, &refusal, || {
         format!("the address {address} leads to another cluster: {refusal}")
     });
 }

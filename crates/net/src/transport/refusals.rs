@@ -39,8 +39,8 @@ impl Refusals {
     }
 
     /// Whether to report this rejection at `now`. If so, records it as reported.
-    pub(super) fn tell(&mut self, occasion: RefusalKey, now: Instant) -> bool {
-        if let Some(last) = self.reported.get(&occasion)
+    pub(super) fn should_report(&mut self, key: RefusalKey, now: Instant) -> bool {
+        if let Some(last) = self.reported.get(&key)
             && now.duration_since(*last) < self.interval
         {
             return false;
@@ -48,13 +48,13 @@ impl Refusals {
         if self.reported.len() >= REMEMBERED_MAX {
             self.reported.clear();
         }
-        self.reported.insert(occasion, now);
+        self.reported.insert(key, now);
         true
     }
 
     /// The peer was accepted, so its next rejection is reported again.
     pub(super) fn forget(&mut self, peer: NodeId) {
-        self.reported.retain(|occasion, _| occasion.peer != Some(peer));
+        self.reported.retain(|key, _| key.peer != Some(peer));
     }
 }
 
@@ -66,14 +66,13 @@ mod tests {
     fn repeated_rejections_are_reported_once_per_interval() {
         let mut refusals = Refusals::new(Duration::from_secs(60));
         let start = Instant::now();
-        let occasion =
-            RefusalKey { peer: Some(NodeId(2)), by: By::Us, code: RefusalCode::Incarnation };
-        assert!(refusals.tell(occasion, start));
-        assert!(!refusals.tell(occasion, start + Duration::from_secs(59)));
-        assert!(refusals.tell(RefusalKey { by: By::Them, ..occasion }, start));
-        assert!(refusals.tell(occasion, start + Duration::from_secs(60)));
+        let key = RefusalKey { peer: Some(NodeId(2)), by: By::Us, code: RefusalCode::Incarnation };
+        assert!(refusals.should_report(key, start));
+        assert!(!refusals.should_report(key, start + Duration::from_secs(59)));
+        assert!(refusals.should_report(RefusalKey { by: By::Them, ..key }, start));
+        assert!(refusals.should_report(key, start + Duration::from_secs(60)));
         refusals.forget(NodeId(2));
-        assert!(refusals.tell(occasion, start + Duration::from_secs(61)));
+        assert!(refusals.should_report(key, start + Duration::from_secs(61)));
     }
 
     #[test]
@@ -82,7 +81,8 @@ mod tests {
         let start = Instant::now();
         for id in 0..10_000 {
             let peer = Some(NodeId(id));
-            refusals.tell(RefusalKey { peer, by: By::Us, code: RefusalCode::Cluster }, start);
+            refusals
+                .should_report(RefusalKey { peer, by: By::Us, code: RefusalCode::Cluster }, start);
         }
         assert!(refusals.reported.len() <= REMEMBERED_MAX);
     }

@@ -60,16 +60,18 @@ pub(super) struct Shared {
     is_proof_demanded: bool,
     /// The highest accepted term. A peer that sends a higher one is disconnected.
     pub(super) term_max: Cell<Term>,
-    /// When the next hello is checked: from an unknown address, and from the address of a peer.
-    next_hello: [tokio::sync::Mutex<Option<Instant>>; 2],
+    /// The earliest time at which the next hello from an unknown address is checked.
+    next_unknown_hello: tokio::sync::Mutex<Option<Instant>>,
+    /// The same for the addresses of peers, which must not wait behind unknown ones.
+    next_peer_hello: tokio::sync::Mutex<Option<Instant>>,
     /// The event handler; `None` once the transport has stopped.
-    sink: RefCell<Option<EventHandler>>,
+    handler: RefCell<Option<EventHandler>>,
     state: RefCell<State>,
 }
 
 /// Members of a new cluster do not start at the same moment. A peer that is absent for a shorter
 /// time is not worth a warning.
-const ABSENCE_TOLD_AFTER: Duration = Duration::from_secs(1);
+const ABSENCE_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The most guests, which are members that this one does not know yet. Each costs three
 /// connections in each direction, and more members never join at once.
@@ -108,7 +110,7 @@ struct State {
     have_keys_changed: bool,
     /// Whether an unknown member has dialled since the peers were last asked for their member
     /// lists.
-    has_strangers: bool,
+    has_unknown_dialers: bool,
     /// When the transport started, or last lost a peer of the member list.
     peer_lost_at: Instant,
     /// The response to member list requests, once the owner has set it.
@@ -131,7 +133,7 @@ struct PeerState {
     /// The addresses in the member list or, for a guest, those at which it may be dialled.
     addresses: Rc<[String]>,
     /// The addresses that the peer advertises. They are tried after the others.
-    shown: Advertised,
+    advertised: Advertised,
     /// When the advertised addresses were last probed, if they replace those in the member list.
     move_probed: Option<Instant>,
     /// Whether the peer has responded at one of them.
@@ -140,31 +142,32 @@ struct PeerState {
     seen_at: Option<String>,
     /// Whether another member has responded at one of the peer's addresses.
     is_misdirected: bool,
-    /// The address at which it was last dialled successfully, and the one from which it has last
-    /// dialled.
-    sites: [Option<IpAddr>; 2],
+    /// The [`site`] at which the peer was last dialled successfully.
+    reached_at: Option<IpAddr>,
+    /// The [`site`] from which the peer last dialled this member.
+    dialled_from: Option<IpAddr>,
     standing: PeerStanding,
     /// The peer's incarnation and its known starts.
-    met: KnownPeer,
+    known_peer: KnownPeer,
     /// The key that was last proven at one of the peer's addresses.
-    key_found: Option<PublicKey>,
+    last_proven_key: Option<PublicKey>,
     /// The boot ID of the last process on the control connection.
     boot_id: Option<u64>,
     /// Whether the outgoing control and entries connections have ever been open at the same time.
     /// Before that, this member could not respond to the peer's messages.
-    is_answerable: bool,
+    can_respond: bool,
     /// Whether the last event was [`TransportEvent::Up`] and not [`TransportEvent::Down`].
     up: bool,
     /// The time since which no connection attempt has completed a handshake.
     absent_since: Option<Instant>,
     /// When this was last reported.
-    absence_told: Option<Instant>,
+    absence_reported_at: Option<Instant>,
     /// The outgoing connections, by class.
     open: [Option<OpenConnection>; ConnectionClass::ALL.len()],
     /// The incoming connections, by class.
     incoming: [Option<Connection>; ConnectionClass::ALL.len()],
     /// Ends a pause between two connection attempts, because the peer has given a sign of life.
-    poke: Rc<Notify>,
+    retry_now: Rc<Notify>,
     /// The tasks that dial the peer, one per class.
     tasks: Vec<AbortHandle>,
     stats: PeerStats,
@@ -187,14 +190,14 @@ struct OpenConnection {
     /// Whether the connection is in [`State::dirty`].
     dirty: bool,
     /// Wakes the connection's task when `condition` is no longer idle.
-    wake: Rc<Notify>,
+    waker: Rc<Notify>,
 }
 
 impl OpenConnection {
     /// Makes the connection's task close and redial it.
     fn hang_up(&mut self) {
         self.condition = Condition::Failed;
-        self.wake.notify_one();
+        self.waker.notify_one();
     }
 }
 
@@ -216,7 +219,11 @@ struct Connection {
 }
 
 impl Shared {
-    pub(super) fn new(identity: Identity, config: &TransportConfig, sink: EventHandler) -> Shared {
+    pub(super) fn new(
+        identity: Identity,
+        config: &TransportConfig,
+        handler: EventHandler,
+    ) -> Shared {
         let TransportConfig { group, limits, security, proof, .. } = config.clone();
         let refusals = Refusals::new(limits.refusal_interval);
         let state = State {
@@ -229,7 +236,7 @@ impl Shared {
             remembered: BTreeMap::new(),
             keys: proof.as_ref().map(|proof| proof.peers.clone()).unwrap_or_default(),
             have_keys_changed: false,
-            has_strangers: false,
+            has_unknown_dialers: false,
             peer_lost_at: Instant::now(),
             member_list: None,
             ending: None,
@@ -239,7 +246,7 @@ impl Shared {
             refusals,
             connections: 0,
         };
-        let sink = RefCell::new(Some(sink));
+        let handler = RefCell::new(Some(handler));
         let state = RefCell::new(state);
         let term_max = Cell::new(Term(u64::MAX));
         Shared {
@@ -251,8 +258,9 @@ impl Shared {
             is_proof_demanded: proof.as_ref().is_some_and(|proof| proof.is_demanded),
             key: proof.map(|proof| proof.key),
             term_max,
-            next_hello: Default::default(),
-            sink,
+            next_unknown_hello: Default::default(),
+            next_peer_hello: Default::default(),
+            handler,
             state,
         }
     }
@@ -265,8 +273,8 @@ impl Shared {
     pub(super) fn raise_boot_count(&self, boots: u32) {
         self.boots.set(boots.max(self.boots.get()));
         for peer in self.state.borrow_mut().peers.values_mut() {
-            peer.say_hello_again();
-            peer.poke.notify_waiters();
+            peer.resend_hello();
+            peer.retry_now.notify_waiters();
         }
     }
 
@@ -285,7 +293,7 @@ impl Shared {
     /// Replaces the listed peers, and closes the connections of those that leave. Guests stay
     /// unless they are in `removed`.
     pub(super) fn set_peers(self: &Rc<Self>, peers: Vec<Peer>, removed: Vec<NodeId>) {
-        let mut news = Vec::new();
+        let mut added = Vec::new();
         {
             let mut state = self.state.borrow_mut();
             let State { peers: known, .. } = &mut *state;
@@ -297,12 +305,12 @@ impl Shared {
             let leaving: Vec<NodeId> =
                 known.iter().filter(|(id, p)| !stays(id, p)).map(|(id, _)| *id).collect();
             for id in leaving {
-                let mut peer = known.remove(&id).expect("it was just seen");
+                let mut peer = known.remove(&id).expect("the peer was just looked up");
                 peer.close();
             }
             for peer in peers.into_iter().filter(|peer| peer.id != self.identity.member) {
                 let Some(known) = known.get_mut(&peer.id) else {
-                    news.push(peer);
+                    added.push(peer);
                     continue;
                 };
                 known.standing = PeerStanding::Named;
@@ -310,7 +318,7 @@ impl Shared {
                     known.addresses = peer.addresses.into();
                     known.seen_at = None;
                     known.is_misdirected = false;
-                    known.poke.notify_waiters();
+                    known.retry_now.notify_waiters();
                 }
             }
             state.removed.clear();
@@ -321,7 +329,7 @@ impl Shared {
             keys.retain(|id, _| !removed.contains(id));
             *have_keys_changed |= keys.len() != known;
         }
-        news.into_iter().for_each(|peer| self.add(peer, PeerStanding::Named));
+        added.into_iter().for_each(|peer| self.add(peer, PeerStanding::Named));
     }
 
     pub(super) fn set_member_list(&self, member_list: MemberList) {
@@ -344,27 +352,27 @@ impl Shared {
     }
 
     /// Makes an unknown dialer a guest. It is dialled only at addresses from a trusted source.
-    pub(super) fn greet(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
+    pub(super) fn add_guest(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
         let addresses = {
             let mut state = self.state.borrow_mut();
             let standing = state.peers.get(&id).map(|peer| peer.standing);
             // A peer may know the guest's true address.
-            state.has_strangers |= standing != Some(PeerStanding::Named);
+            state.has_unknown_dialers |= standing != Some(PeerStanding::Named);
             if standing.is_some() {
                 return;
             }
-            self.claimable(&state, &advertised.addresses)
+            self.guest_addresses(&state, &advertised.addresses)
         };
         self.add(Peer { id, addresses }, PeerStanding::Guest);
     }
 
     /// Records the addresses that an accepted member advertises.
-    pub(super) fn shown(&self, id: NodeId, advertised: Advertised) {
+    pub(super) fn set_advertised(&self, id: NodeId, advertised: Advertised) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id) {
             // The peer may have been restarted, and listen there now.
             peer.move_probed = None;
-            peer.move_proven &= peer.shown == advertised;
-            peer.shown = advertised;
+            peer.move_proven &= peer.advertised == advertised;
+            peer.advertised = advertised;
         }
     }
 
@@ -373,12 +381,15 @@ impl Shared {
     ///
     /// # Errors
     /// The identified member has another incarnation or key.
-    pub(super) async fn until_met(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
-        let Some(poke) = self.poke_of(peer_identity.member) else { return Ok(()) };
+    pub(super) async fn wait_for_handshake(
+        &self,
+        peer_identity: &PeerIdentity,
+    ) -> Result<(), Refusal> {
+        let Some(retry_now) = self.retry_signal(peer_identity.member) else { return Ok(()) };
         // The dialer is running, so it is dialled back at once.
-        poke.notify_waiters();
-        while !self.is_met(peer_identity)? {
-            poke.notified().await;
+        retry_now.notify_waiters();
+        while !self.is_deliverable(peer_identity)? {
+            retry_now.notified().await;
         }
         Ok(())
     }
@@ -389,57 +400,60 @@ impl Shared {
     /// of that key precedes the welcome, so two such members do not wait for each other.
     ///
     /// # Errors
-    /// As for [`Shared::until_met`].
-    pub(super) async fn until_found(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
+    /// As for [`Shared::wait_for_handshake`].
+    pub(super) async fn wait_for_key_proof(
+        &self,
+        peer_identity: &PeerIdentity,
+    ) -> Result<(), Refusal> {
         let id = peer_identity.member;
-        let Some(poke) = self.poke_of(id) else { return Ok(()) };
+        let Some(retry_now) = self.retry_signal(id) else { return Ok(()) };
         if self.is_guest(id) {
-            return self.until_met(peer_identity).await;
+            return self.wait_for_handshake(peer_identity).await;
         }
         let is_found = || {
             let state = self.state.borrow();
             let Some(peer) = state.peers.get(&id) else { return true };
-            let keys = [peer.key_found, state.keys.get(&id).copied()];
+            let keys = [peer.last_proven_key, state.keys.get(&id).copied()];
             self.key.is_none()
-                || peer.met.incarnation().is_some()
+                || peer.known_peer.incarnation().is_some()
                 || peer_identity.key.is_some() && keys.contains(&peer_identity.key)
         };
         if !is_found() {
-            poke.notify_waiters();
+            retry_now.notify_waiters();
         }
         while !is_found() {
-            poke.notified().await;
+            retry_now.notified().await;
         }
-        self.is_met(peer_identity).map(drop)
+        self.is_deliverable(peer_identity).map(drop)
     }
 
     /// The acceptor at one of the peer's addresses has proven this key.
-    pub(super) fn found_key(&self, id: NodeId, key: PublicKey) {
+    pub(super) fn record_proven_key(&self, id: NodeId, key: PublicKey) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id)
-            && peer.key_found.replace(key) != Some(key)
-            && peer.met.incarnation().is_none()
+            && peer.last_proven_key.replace(key) != Some(key)
+            && peer.known_peer.incarnation().is_none()
         {
-            peer.poke.notify_waiters();
+            peer.retry_now.notify_waiters();
         }
     }
 
     /// Whether the dialer is a known peer that lacks only this member's connection for entries.
-    pub(super) fn is_only_unanswerable(&self, peer_identity: &PeerIdentity) -> bool {
-        let met = |peer: &PeerState| peer.met.incarnation().is_some();
+    pub(super) fn awaits_outgoing_connections(&self, peer_identity: &PeerIdentity) -> bool {
+        let met = |peer: &PeerState| peer.known_peer.incarnation().is_some();
         self.state.borrow().peers.get(&peer_identity.member).is_some_and(met)
-            && matches!(self.is_met(peer_identity), Ok(false))
+            && matches!(self.is_deliverable(peer_identity), Ok(false))
     }
 
     /// Whether the messages of an accepted dialer may be delivered now. Fails if the dialer is not
     /// the process that this member has found by dialling.
-    fn is_met(&self, peer_identity: &PeerIdentity) -> Result<bool, Refusal> {
+    fn is_deliverable(&self, peer_identity: &PeerIdentity) -> Result<bool, Refusal> {
         let state = self.state.borrow();
         let peer = state.peers.get(&peer_identity.member);
-        let incarnation = peer.map(|peer| peer.met.incarnation());
+        let incarnation = peer.map(|peer| peer.known_peer.incarnation());
         // The member learns a new peer's incarnation from the control connection, and drops
         // everything that it receives before. To respond, it needs the entries connection.
-        let is_answerable = state.expected.contains_key(&peer_identity.member)
-            || peer.is_none_or(|peer| peer.is_answerable);
+        let can_respond = state.expected.contains_key(&peer_identity.member)
+            || peer.is_none_or(|peer| peer.can_respond);
         match incarnation {
             Some(None) if self.key.is_some() => Ok(false),
             Some(Some(incarnation)) if incarnation != peer_identity.incarnation => {
@@ -450,21 +464,21 @@ impl Shared {
             {
                 Err(Refusal::unproven(peer_identity.member, self.identity.member))
             }
-            Some(_) if self.key.is_some() => Ok(is_answerable),
+            Some(_) if self.key.is_some() => Ok(can_respond),
             _ => Ok(true),
         }
     }
 
     /// If unknown members have dialled, the addresses of the peers that may know them.
-    pub(super) fn to_ask(&self) -> Vec<String> {
+    pub(super) fn member_list_sources(&self) -> Vec<String> {
         let state = self.state.borrow();
-        let up = state.peers.values().filter(|peer| peer.up && state.has_strangers);
+        let up = state.peers.values().filter(|peer| peer.up && state.has_unknown_dialers);
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
     /// Unknown members in a peer's member list become guests, even if strangers have taken all
     /// places for guests that only claim an address.
-    pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
+    pub(super) fn add_guests_from(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;
         }
@@ -490,8 +504,8 @@ impl Shared {
     }
 
     /// All peers were asked. If an unknown member dials again, they are asked again.
-    pub(super) fn forget_strangers(&self) {
-        self.state.borrow_mut().has_strangers = false;
+    pub(super) fn clear_unknown_dialers(&self) {
+        self.state.borrow_mut().has_unknown_dialers = false;
     }
 
     pub(super) fn set_spent_seeds(&self, seeds: Vec<String>) {
@@ -503,18 +517,18 @@ impl Shared {
         std::mem::take(&mut state.have_keys_changed).then(|| state.keys.clone())
     }
 
-    /// See [`Transport::replace`](super::Transport::replace).
-    pub(super) fn replace(&self, listed: u32) {
+    /// See [`super::Transport::set_replaced_addresses`].
+    pub(super) fn set_replaced_addresses(&self, listed: u32) {
         let mut state = self.state.borrow_mut();
         let before = std::mem::replace(&mut state.own.replaces, listed);
         if before != listed && listed != 0 {
-            state.peers.values_mut().for_each(PeerState::say_hello_again);
+            state.peers.values_mut().for_each(PeerState::resend_hello);
         }
     }
 
     /// The addresses to which peers have moved and, while a peer is down, the seeds at which no
     /// other member is known to respond.
-    pub(super) fn to_probe(&self) -> Vec<String> {
+    pub(super) fn addresses_to_probe(&self) -> Vec<String> {
         let mut state = self.state.borrow_mut();
         let State { peers, seeds, own, .. } = &mut *state;
         let now = Instant::now();
@@ -522,10 +536,10 @@ impl Shared {
         let mut is_down = false;
         for peer in peers.values_mut().filter(|peer| peer.standing == PeerStanding::Named) {
             is_down |= !peer.up;
-            let is_due = peer.move_probed.is_none_or(|last| last + MOVE_PROBE_INTERVAL <= now);
+            let is_due = peer.move_probed.is_none_or(|last| now >= last + MOVE_PROBE_INTERVAL);
             if is_due && !peer.move_proven && peer.has_moved() {
                 peer.move_probed = Some(now);
-                found.extend(peer.advertised().cloned());
+                found.extend(peer.advertised_addresses().cloned());
             }
         }
         let is_open = |seed: &&String| {
@@ -546,7 +560,7 @@ impl Shared {
 
     /// A member of this cluster has responded to a probe, and has proven `key`. It is now dialled
     /// there, and proves its identity in the handshake.
-    pub(super) fn answered_at(
+    pub(super) fn record_probe_response(
         &self,
         address: &str,
         id: NodeId,
@@ -562,24 +576,29 @@ impl Shared {
             return;
         }
         // Any program at an outdated address could claim to be a member that was never met.
-        if !peer.up && (is_vouched || peer.met.incarnation() == Some(incarnation)) {
+        if !peer.up && (is_vouched || peer.known_peer.incarnation() == Some(incarnation)) {
             peer.seen_at = Some(address.to_owned());
-            peer.poke.notify_waiters();
+            peer.retry_now.notify_waiters();
         }
-        let is_advertised = peer.advertised().any(|advertised| advertised == address);
-        let is_it = is_proven && peer.met.incarnation() == Some(incarnation);
-        if !is_it || !is_advertised || !peer.has_moved() {
+        let is_advertised = peer.advertised_addresses().any(|advertised| advertised == address);
+        let is_expected_peer = is_proven && peer.known_peer.incarnation() == Some(incarnation);
+        if !is_expected_peer || !is_advertised || !peer.has_moved() {
             return;
         }
         if !std::mem::replace(&mut peer.move_proven, true) {
-            let advertised = peer.shown.clone();
+            let advertised = peer.advertised.clone();
             drop(state);
             self.emit(TransportEvent::Moved { peer: id, advertised });
         }
     }
 
     /// A connection attempt to a peer at `address` has ended.
-    pub(super) fn dialled_at(&self, id: NodeId, address: &str, outcome: Result<(), Misdirected>) {
+    pub(super) fn record_dial_result(
+        &self,
+        id: NodeId,
+        address: &str,
+        outcome: Result<(), Misdirected>,
+    ) {
         let mut state = self.state.borrow_mut();
         let Some(peer) = state.peers.get_mut(&id) else { return };
         match outcome {
@@ -600,7 +619,7 @@ impl Shared {
             let since = peer.absent_since.unwrap_or(now);
             peer.standing == PeerStanding::Guest
                 && peer.incoming.iter().all(Option::is_none)
-                && (peer.is_misdirected || self.limits.refusal_interval <= now - since)
+                && (peer.is_misdirected || now - since >= self.limits.refusal_interval)
         });
         if silent && let Some(mut peer) = state.peers.remove(&id) {
             peer.close();
@@ -615,29 +634,31 @@ impl Shared {
             .map(|class| dial::keep_connection(Rc::clone(self), peer.id, class))
             .map(|task| spawn(Box::pin(task)))
             .collect();
-        let mut met = KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied());
+        let mut known_peer =
+            KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied());
         if let Some(boot) = self.state.borrow_mut().remembered.remove(&peer.id) {
-            met.remember(boot);
+            known_peer.remember(boot);
         }
         let known = PeerState {
             addresses: peer.addresses.into(),
-            shown: Advertised::default(),
+            advertised: Advertised::default(),
             move_probed: None,
             move_proven: false,
             seen_at: None,
             is_misdirected: false,
-            sites: [None; 2],
+            reached_at: None,
+            dialled_from: None,
             standing,
-            met,
-            key_found: None,
+            known_peer,
+            last_proven_key: None,
             boot_id: None,
-            is_answerable: false,
+            can_respond: false,
             up: false,
             absent_since: None,
-            absence_told: None,
+            absence_reported_at: None,
             open: [const { None }; ConnectionClass::ALL.len()],
             incoming: [const { None }; ConnectionClass::ALL.len()],
-            poke: Rc::new(Notify::new()),
+            retry_now: Rc::new(Notify::new()),
             tasks,
             stats: PeerStats { peer: peer.id, ..PeerStats::default() },
         };
@@ -649,7 +670,7 @@ impl Shared {
 
     /// Aborts all tasks and drops the event handler.
     pub(super) fn stop(&self) {
-        let sink = self.sink.borrow_mut().take();
+        let handler = self.handler.borrow_mut().take();
         {
             let mut state = self.state.borrow_mut();
             state.dirty.clear();
@@ -658,7 +679,7 @@ impl Shared {
             state.peers.values_mut().for_each(PeerState::close);
         }
         // Dropped last, and without a borrow, because the handler may own anything.
-        drop(sink);
+        drop(handler);
     }
 
     pub(super) fn end(&self, refusal: Refusal) {
@@ -674,9 +695,9 @@ impl Shared {
     }
 
     pub(super) fn emit(&self, event: TransportEvent) {
-        let sink = self.sink.borrow().clone();
-        if let Some(sink) = sink {
-            sink(event);
+        let handler = self.handler.borrow().clone();
+        if let Some(handler) = handler {
+            handler(event);
         }
     }
 
@@ -749,7 +770,7 @@ impl Shared {
     }
 
     /// What is needed to dial a peer: its addresses, and a session that starts with the hello.
-    pub(super) fn dialling(
+    pub(super) fn prepare_dial(
         &self,
         id: NodeId,
         class: ConnectionClass,
@@ -761,7 +782,7 @@ impl Shared {
             ConnectionClass::Entries => self.limits.entries_bytes_max,
             ConnectionClass::Snapshots => self.limits.snapshots_bytes_max,
         };
-        let incarnation = peer.met.incarnation();
+        let incarnation = peer.known_peer.incarnation();
         let (identity, group) = (self.identity(), self.group);
         let own = &state.own;
         let mut session = Outgoing::dial(identity, id, incarnation, class, group, bytes_max, own);
@@ -771,7 +792,7 @@ impl Shared {
         }
         let mut addresses: Vec<String> = Vec::new();
         let candidates = peer.seen_at.iter().chain(peer.addresses.iter());
-        for address in candidates.chain(peer.advertised()) {
+        for address in candidates.chain(peer.advertised_addresses()) {
             // This member may have moved to the peer's old address.
             let mut others = addresses.iter().chain(&own.addresses);
             if !others.any(|other| is_same(other, address)) {
@@ -782,7 +803,7 @@ impl Shared {
     }
 
     /// A session that asks an address for its member.
-    pub(super) fn probing(&self) -> Outgoing {
+    pub(super) fn probe_session(&self) -> Outgoing {
         let (identity, own) = (self.identity(), Advertised::default());
         let member = identity.member;
         let session =
@@ -793,8 +814,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn poke_of(&self, id: NodeId) -> Option<Rc<Notify>> {
-        self.state.borrow().peers.get(&id).map(|peer| Rc::clone(&peer.poke))
+    pub(super) fn retry_signal(&self, id: NodeId) -> Option<Rc<Notify>> {
+        self.state.borrow().peers.get(&id).map(|peer| Rc::clone(&peer.retry_now))
     }
 
     pub(super) fn is_up(&self, id: NodeId) -> bool {
@@ -806,24 +827,24 @@ impl Shared {
     ///
     /// # Errors
     /// Another incarnation of the peer was met in the meantime.
-    pub(super) fn opened(
+    pub(super) fn register_outgoing(
         &self,
         peer_identity: PeerIdentity,
         link: Rc<Link>,
         session: Outgoing,
     ) -> Result<Rc<Notify>, Refusal> {
-        let wake = Rc::new(Notify::new());
+        let waker = Rc::new(Notify::new());
         let peer = peer_identity.member;
         let mut events = Vec::new();
         {
             let mut state = self.state.borrow_mut();
             let state = &mut *state;
             let Some(known) = state.peers.get_mut(&peer) else {
-                return Ok(wake);
+                return Ok(waker);
             };
             let (own, is_connected) = (self.identity.member, known.is_connected());
-            known.met.answered(&peer_identity, own, link.peer_address(), is_connected)?;
-            known.sites[0] = link.peer_address().map(|address| site(address.ip()));
+            known.known_peer.answered(&peer_identity, own, link.peer_address(), is_connected)?;
+            known.reached_at = link.peer_address().map(|address| site(address.ip()));
             if let Some(key) = peer_identity.key.filter(|_| self.is_proof_demanded) {
                 state.have_keys_changed |= state.keys.insert(peer, key) != Some(key);
             }
@@ -839,7 +860,7 @@ impl Shared {
                 }
                 known.up = true;
                 known.absent_since = None;
-                known.absence_told = None;
+                known.absence_reported_at = None;
             }
             // The hello may have been sent before the member list changed, and have arrived after a
             // newer one.
@@ -849,36 +870,41 @@ impl Shared {
                 session,
                 condition: Condition::Idle,
                 dirty: false,
-                wake: Rc::clone(&wake),
+                waker: Rc::clone(&waker),
             });
             let is_open = |class: ConnectionClass| known.open[class as usize].is_some();
-            known.is_answerable |=
+            known.can_respond |=
                 is_open(ConnectionClass::Control) && is_open(ConnectionClass::Entries);
             if is_outdated {
-                known.say_hello_again();
+                known.resend_hello();
             }
-            known.poke.notify_waiters();
+            known.retry_now.notify_waiters();
             state.refusals.forget(peer);
         }
         events.push(TransportEvent::ConnectionUp { peer, class: peer_identity.class });
         events.into_iter().for_each(|event| self.emit(event));
-        Ok(wake)
+        Ok(waker)
     }
 
     /// Records that an outgoing connection has ended, with the acceptor's reason if it gave one.
-    pub(super) fn lost(&self, peer: NodeId, class: ConnectionClass, farewell: Option<&Refusal>) {
+    pub(super) fn outgoing_closed(
+        &self,
+        peer: NodeId,
+        class: ConnectionClass,
+        close_reason: Option<&Refusal>,
+    ) {
         if let Some(known) = self.state.borrow_mut().peers.get_mut(&peer) {
             known.open[class as usize] = None;
             known.stats.connections_lost += 1;
         }
         self.emit(TransportEvent::ConnectionLost { peer, class });
-        if let Some(refusal) = farewell {
-            self.refused(Some(peer), By::Them, refusal, || refusal.sentence.clone());
+        if let Some(refusal) = close_reason {
+            self.report_refusal(Some(peer), By::Them, refusal, || refusal.sentence.clone());
         }
     }
 
     /// The peer's control connection broke and was not reopened at once.
-    pub(super) fn down(&self, peer: NodeId, reason: DownReason) {
+    pub(super) fn mark_down(&self, peer: NodeId, reason: DownReason) {
         let was_up = {
             let mut state = self.state.borrow_mut();
             if state.peers.get(&peer).is_some_and(|it| it.up && it.standing == PeerStanding::Named)
@@ -894,20 +920,20 @@ impl Shared {
 
     /// None of the peer's addresses completed a handshake. Reported once this has lasted for a
     /// while, and then from time to time.
-    pub(super) fn absent(&self, peer: NodeId, tried: &[(String, DownReason)]) {
+    pub(super) fn report_unreachable(&self, peer: NodeId, tried: &[(String, DownReason)]) {
         let now = Instant::now();
         {
             let mut state = self.state.borrow_mut();
             let Some(known) = state.peers.get_mut(&peer) else { return };
             let since = *known.absent_since.get_or_insert(now);
-            let due = match known.absence_told {
+            let due = match known.absence_reported_at {
                 Some(last) => last + self.limits.refusal_interval,
-                None => since + ABSENCE_TOLD_AFTER,
+                None => since + ABSENCE_REPORT_DELAY,
             };
             if now < due {
                 return;
             }
-            known.absence_told = Some(now);
+            known.absence_reported_at = Some(now);
         }
         let tried: Vec<String> =
             tried.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
@@ -929,7 +955,7 @@ impl Shared {
     }
 
     /// Reports a rejection, unless the same one was reported recently.
-    pub(super) fn refused(
+    pub(super) fn report_refusal(
         &self,
         peer: Option<NodeId>,
         by: By,
@@ -944,7 +970,9 @@ impl Shared {
                     known.stats.copy_seen = Some(refusal.sentence.clone());
                 }
             }
-            state.refusals.tell(RefusalKey { peer, by, code: refusal.code }, Instant::now())
+            state
+                .refusals
+                .should_report(RefusalKey { peer, by, code: refusal.code }, Instant::now())
         };
         if is_new {
             let (is_outgoing, sentence) = (by == By::Them, sentence());
@@ -953,7 +981,7 @@ impl Shared {
     }
 
     /// `task` receives the connection's number.
-    pub(super) fn accepted<F: Future<Output = ()> + 'static>(
+    pub(super) fn spawn_pending<F: Future<Output = ()> + 'static>(
         &self,
         address: IpAddr,
         task: impl FnOnce(u64) -> F,
@@ -965,16 +993,17 @@ impl Shared {
         let address = site(address);
         let is_of_peer = peers.values().any(|peer| peer.is_at(address));
         let connection = Connection { number: *number, task };
-        if let Some(given_up) = pending.add(address, is_of_peer, *number, connection) {
-            given_up.task.abort();
+        if let Some(evicted) = pending.add(address, is_of_peer, *number, connection) {
+            evicted.task.abort();
         }
     }
 
     /// Waits until a hello from `address` may be checked. Peers do not wait behind other addresses.
-    pub(super) async fn pace_hello(&self, address: IpAddr) {
+    pub(super) async fn throttle_hello(&self, address: IpAddr) {
         let address = site(address);
         let is_of_peer = self.state.borrow().peers.values().any(|peer| peer.is_at(address));
-        let mut next = self.next_hello[usize::from(is_of_peer)].lock().await;
+        let next = if is_of_peer { &self.next_peer_hello } else { &self.next_unknown_hello };
+        let mut next = next.lock().await;
         if let Some(next) = next.filter(|next| Instant::now() < *next) {
             tokio::time::sleep_until(next).await;
         }
@@ -999,14 +1028,18 @@ impl Shared {
         if let Some(peer) = state.peers.get(&id) {
             // A peer that lost its data directory has a new key, too. The rejection mentions the
             // lost directory.
-            let is_same = peer.met.incarnation().is_none_or(|met| met == hello.incarnation);
+            let is_same = peer.known_peer.incarnation().is_none_or(|met| met == hello.incarnation);
             let key = hello.offer.map(|offer| offer.key);
             if is_same && self.is_proof_demanded && !state.is_proven(id, key) {
                 return Known::Unproven;
             }
-            return state.peers.get_mut(&id).expect("it was just seen").known(hello, here);
+            return state
+                .peers
+                .get_mut(&id)
+                .expect("the peer was just looked up")
+                .known(hello, here);
         }
-        let is_named = !self.claimable(&state, &hello.addresses).is_empty();
+        let is_named = !self.guest_addresses(&state, &hello.addresses).is_empty();
         match is_named && state.guests() < GUESTS_MAX {
             true => Known::Guest(state.expected.get(&id).copied()),
             false => Known::Stranger,
@@ -1018,8 +1051,8 @@ impl Shared {
     /// An unknown member has no key to prove, and any program may listen at an outdated address. So
     /// where proofs are demanded, this is the last resort of a member that reaches too few peers to
     /// learn of new ones from them (`docs/adr/008-peer-keys.md`).
-    fn claimable(&self, state: &State, addresses: &[String]) -> Vec<String> {
-        let mut named = state.named(addresses);
+    fn guest_addresses(&self, state: &State, addresses: &[String]) -> Vec<String> {
+        let mut named = state.known_addresses(addresses);
         if self.is_proof_demanded {
             let is_cut_off = state.is_cut_off(self.identity.member, self.limits.handshake_timeout);
             let keyed = state.peers.iter().filter(|(id, _)| state.keys.contains_key(id));
@@ -1031,13 +1064,13 @@ impl Shared {
     }
 
     /// An unknown member was rejected. The peers are asked whether they know it.
-    pub(super) fn turned_away_stranger(&self) {
-        self.state.borrow_mut().has_strangers = true;
+    pub(super) fn record_unknown_dialer(&self) {
+        self.state.borrow_mut().has_unknown_dialers = true;
     }
 
     /// An incoming connection has completed its handshake, and replaces the peer's former one.
     /// Returns false if the peer was removed, or another incarnation was met in the meantime.
-    pub(super) fn welcomed(
+    pub(super) fn register_incoming(
         &self,
         peer_identity: PeerIdentity,
         address: SocketAddr,
@@ -1050,20 +1083,20 @@ impl Shared {
         else {
             return false;
         };
-        let (is_connected, boot_before) = (peer.is_connected(), peer.met.boot());
+        let (is_connected, boot_before) = (peer.is_connected(), peer.known_peer.boot());
         let own = self.identity.member;
-        let Ok(clone) = peer.met.dialled(&peer_identity, own, address, is_connected) else {
+        let Ok(clone) = peer.known_peer.dialled(&peer_identity, own, address, is_connected) else {
             return false;
         };
-        peer.sites[1] = Some(site(address.ip()));
+        peer.dialled_from = Some(site(address.ip()));
         if let Some(former) = peer.incoming[peer_identity.class as usize].replace(connection) {
             former.task.abort();
         }
         if let Some(clone) = clone {
             peer.disconnect(clone, number);
         }
-        peer.poke.notify_waiters();
-        let started = peer.met.boot().filter(|boot| Some(*boot) != boot_before);
+        peer.retry_now.notify_waiters();
+        let started = peer.known_peer.boot().filter(|boot| Some(*boot) != boot_before);
         drop(state);
         if let Some(boot) = started {
             self.emit(TransportEvent::Started { peer: peer_identity.member, boot });
@@ -1072,11 +1105,11 @@ impl Shared {
     }
 
     /// An incoming connection ended without a handshake.
-    pub(super) fn turned_away(&self, number: u64) {
+    pub(super) fn remove_pending(&self, number: u64) {
         self.state.borrow_mut().pending.take(number);
     }
 
-    pub(super) fn delivered(&self, from: NodeId, messages: u64, bytes: u64) {
+    pub(super) fn count_received(&self, from: NodeId, messages: u64, bytes: u64) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&from) {
             peer.stats.received_messages += messages;
             peer.stats.received_bytes += bytes;
@@ -1084,7 +1117,7 @@ impl Shared {
     }
 
     /// Records that an incoming connection has ended, with the reason if this member closed it.
-    pub(super) fn ended(
+    pub(super) fn incoming_closed(
         &self,
         peer_identity: PeerIdentity,
         address: SocketAddr,
@@ -1099,7 +1132,7 @@ impl Shared {
             peer.stats.receive_failures += u64::from(refusal.is_some());
         }
         if let Some(refusal) = refusal {
-            self.refused(Some(peer_identity.member), By::Us, refusal, || {
+            self.report_refusal(Some(peer_identity.member), By::Us, refusal, || {
                 format!("refused what came from {address}: {refusal}")
             });
         }
@@ -1112,14 +1145,14 @@ impl Shared {
             None => state.expected.remove(&id),
         };
         if let Some(peer) = state.peers.get_mut(&id) {
-            peer.met.expect(incarnation);
+            peer.known_peer.expect(incarnation);
         }
     }
 
     pub(super) fn remember_boot(&self, id: NodeId, boot: Boot) {
         let State { peers, remembered, .. } = &mut *self.state.borrow_mut();
         match peers.get_mut(&id) {
-            Some(peer) => peer.met.remember(boot),
+            Some(peer) => peer.known_peer.remember(boot),
             None => drop(remembered.insert(id, boot)),
         }
     }
@@ -1139,7 +1172,7 @@ fn spawn(task: Task) -> AbortHandle {
 
 impl State {
     /// Those of an unknown member's addresses at which this member already expects other members.
-    fn named(&self, addresses: &[String]) -> Vec<String> {
+    fn known_addresses(&self, addresses: &[String]) -> Vec<String> {
         let listed = self.peers.values().flat_map(|peer| peer.addresses.iter());
         let known: Vec<&String> = listed.chain(&self.seeds).collect();
         let is_known = |address: &&String| known.iter().any(|known| is_same(known, address));
@@ -1147,12 +1180,12 @@ impl State {
     }
 
     /// Whether the member knows no voter, or has reached no majority of them for this long.
-    fn is_cut_off(&self, own: NodeId, patience: Duration) -> bool {
+    fn is_cut_off(&self, own: NodeId, timeout: Duration) -> bool {
         let members = self.member_list.iter().flat_map(|list| &list.members);
         let voters = members.filter(|member| member.is_voter).map(|member| member.id);
         let is_up = |id: &NodeId| *id == own || self.peers.get(id).is_some_and(|peer| peer.up);
         let (up, all) = (voters.clone().filter(is_up).count(), voters.count());
-        all == 0 || up <= all / 2 && patience <= self.peer_lost_at.elapsed()
+        all == 0 || up <= all / 2 && self.peer_lost_at.elapsed() >= timeout
     }
 
     fn guests(&self) -> usize {
@@ -1187,10 +1220,10 @@ impl PeerState {
     /// If a copy dials while another process is connected, that process has to show that it still
     /// runs. It loses its snapshots connection, which consensus does not need, and must reopen it.
     fn known(&mut self, hello: &Hello, here: SocketAddr) -> Known {
-        let known = self.met.known(hello, here, self.is_connected());
+        let known = self.known_peer.known(hello, here, self.is_connected());
         if matches!(known, Known::OlderImage(_))
             && self.is_connected()
-            && self.met.rivalled(hello)
+            && self.known_peer.record_rival(hello)
             && let Some(connection) = self.incoming[ConnectionClass::Snapshots as usize].take()
         {
             connection.task.abort();
@@ -1201,7 +1234,8 @@ impl PeerState {
     /// Whether the peer was met at this address, or is listed there.
     fn is_at(&self, address: IpAddr) -> bool {
         let listed = || self.addresses.iter().filter_map(|listed| host_port(listed).parse().ok());
-        self.sites.contains(&Some(address))
+        self.reached_at == Some(address)
+            || self.dialled_from == Some(address)
             || listed().any(|listed: SocketAddr| site(listed.ip()) == address)
     }
 
@@ -1212,13 +1246,13 @@ impl PeerState {
     }
 
     /// The addresses that the peer advertises.
-    fn advertised(&self) -> impl Iterator<Item = &String> {
-        self.shown.addresses.iter().filter(|address| self.may_be_at(address))
+    fn advertised_addresses(&self) -> impl Iterator<Item = &String> {
+        self.advertised.addresses.iter().filter(|address| self.may_be_at(address))
     }
 
     /// Whether the peer's advertised addresses replace those in the member list.
     fn has_moved(&self) -> bool {
-        self.shown.replace(&self.addresses)
+        self.advertised.supersedes(&self.addresses)
     }
 
     /// Wakes the connection's task if the socket does not accept everything.
@@ -1238,7 +1272,7 @@ impl PeerState {
         };
         self.stats.sent_bytes += (before - open.session.queue().len()) as u64;
         if open.condition != Condition::Idle {
-            open.wake.notify_one();
+            open.waker.notify_one();
         }
     }
 
@@ -1263,7 +1297,7 @@ impl PeerState {
 
     /// Reopens the snapshots connection, so that the peer receives a new hello. Consensus does not
     /// use this connection, and transfers on it can resume.
-    fn say_hello_again(&mut self) {
+    fn resend_hello(&mut self) {
         if let Some(open) = &mut self.open[ConnectionClass::Snapshots as usize] {
             open.hang_up();
         }

@@ -43,7 +43,7 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_moved_peer_that_calls_again_is_probed_without_a_pause() {
+fn a_moved_peer_that_redials_is_probed_at_once() {
     run(async {
         let shared = shared(None);
         let [listed, moved] = ["a:1", "b:1"].map(|address| vec![address.to_owned()]);
@@ -51,19 +51,19 @@ fn a_moved_peer_that_calls_again_is_probed_without_a_pause() {
         shared.add_peer(Peer { id: TWO, addresses: listed });
         shared.expect_incarnation(TWO, Some(7));
         for _ in 0..2 {
-            shared.shown(TWO, advertised.clone());
-            assert_eq!(shared.to_probe(), moved);
-            assert_eq!(shared.to_probe(), [""; 0], "it may be down");
+            shared.set_advertised(TWO, advertised.clone());
+            assert_eq!(shared.addresses_to_probe(), moved);
+            assert_eq!(shared.addresses_to_probe(), [""; 0], "it may be down");
         }
-        shared.answered_at("b:1", TWO, 7, None);
-        shared.shown(TWO, advertised);
-        assert_eq!(shared.to_probe(), [""; 0], "it has proven where it is");
+        shared.record_probe_response("b:1", TWO, 7, None);
+        shared.set_advertised(TWO, advertised);
+        assert_eq!(shared.addresses_to_probe(), [""; 0], "it has proven where it is");
     });
 }
 
 /// Earlier messages, such as a rejected command, would get a response that cannot be sent.
 #[test]
-fn a_new_peer_is_heard_once_it_can_be_answered() {
+fn messages_of_a_new_peer_wait_for_the_outgoing_connections() {
     run(async {
         let key = Arc::new(PeerKey::generate());
         let shared = shared(Some(Proof { key, peers: BTreeMap::new(), is_demanded: true }));
@@ -81,21 +81,26 @@ fn a_new_peer_is_heard_once_it_can_be_answered() {
             boots: 0,
             key: None,
         };
-        assert!(!shared.is_only_unanswerable(&peer_identity(ConnectionClass::Control)), "not met");
+        assert!(
+            !shared.awaits_outgoing_connections(&peer_identity(ConnectionClass::Control)),
+            "not met"
+        );
         let mut heard = Vec::new();
         for class in
             [ConnectionClass::Snapshots, ConnectionClass::Control, ConnectionClass::Entries]
         {
             let stream = TcpStream::connect(address).await.expect("it listens");
             let link = Rc::new(Link::open(stream, None).await.expect("in plain text"));
-            let session = shared.probing();
-            shared.opened(peer_identity(class), link, session).expect("it is met first");
+            let session = shared.probe_session();
+            shared.register_outgoing(peer_identity(class), link, session).expect("it is met first");
             heard.push(
-                shared.is_met(&peer_identity(ConnectionClass::Entries)).expect("it is the same"),
+                shared
+                    .is_deliverable(&peer_identity(ConnectionClass::Entries))
+                    .expect("it is the same"),
             );
             let (same, is_heard) = (peer_identity(class), class == ConnectionClass::Entries);
-            assert_eq!(shared.is_only_unanswerable(&same), !is_heard, "its addresses count");
-            assert!(!shared.is_only_unanswerable(&PeerIdentity { incarnation: 8, ..same }));
+            assert_eq!(shared.awaits_outgoing_connections(&same), !is_heard, "its addresses count");
+            assert!(!shared.awaits_outgoing_connections(&PeerIdentity { incarnation: 8, ..same }));
         }
         assert_eq!(heard, [false, false, true]);
     });
@@ -109,8 +114,8 @@ fn a_peer_is_dialled_neither_at_an_outdated_seed_nor_without_its_tls() {
         shared.add_peer(Peer { id: TWO, addresses: vec!["https://listed:1".to_owned()] });
         shared.set_spent_seeds(vec!["https://outdated:1".to_owned()]);
         let dialled = ["https://outdated:1", "http://new:1", "https://new:1"].map(|seed| {
-            shared.answered_at(seed, TWO, 7, None);
-            shared.dialling(TWO, ConnectionClass::Control).expect("it is a peer").0.remove(0)
+            shared.record_probe_response(seed, TWO, 7, None);
+            shared.prepare_dial(TWO, ConnectionClass::Control).expect("it is a peer").0.remove(0)
         });
         assert_eq!(dialled, ["https://listed:1", "https://listed:1", "https://new:1"]);
     });

@@ -17,7 +17,7 @@ use crate::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessa
 pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 
 /// The bytes before a configuration: boot ID, number, choice.
-const QUESTION_BYTES: usize = 24;
+const PREFIX_BYTES: usize = 24;
 
 /// The numbers of the request variants, then those of the response variants.
 mod choice {
@@ -51,11 +51,11 @@ pub(super) fn encode(message: &PeerMessage) -> Result<Bytes, EncodeError> {
     match message {
         PeerMessage::AdminRequest { boot_id, number, request } => {
             put_number(*boot_id, *number, &mut out);
-            put_ask(request, &mut out)?;
+            put_request(request, &mut out)?;
         }
         PeerMessage::AdminResponse { boot_id, number, response } => {
             put_number(*boot_id, *number, &mut out);
-            put_answer(response, &mut out)?;
+            put_response(response, &mut out)?;
         }
         _ => unreachable!("only admin requests and responses are encoded here"),
     }
@@ -80,7 +80,7 @@ fn put_based_choice(choice: u8, detail: u8, tag: ConfigurationTag, out: &mut Byt
     out.put_u32_le(tag.0);
 }
 
-fn put_ask(request: &AdminRequest, out: &mut BytesMut) -> Result<(), EncodeError> {
+fn put_request(request: &AdminRequest, out: &mut BytesMut) -> Result<(), EncodeError> {
     match request {
         AdminRequest::ChangeMembers { change, tag } => {
             if !fits(change) {
@@ -100,13 +100,13 @@ fn put_ask(request: &AdminRequest, out: &mut BytesMut) -> Result<(), EncodeError
     Ok(())
 }
 
-fn put_answer(response: &AdminResponse, out: &mut BytesMut) -> Result<(), EncodeError> {
+fn put_response(response: &AdminResponse, out: &mut BytesMut) -> Result<(), EncodeError> {
     match response {
         AdminResponse::Changed { index, configuration } => {
             put_choice(choice::CHANGED, 0, out);
             out.put_u64_le(index.0);
             let bytes = encode_configuration(configuration);
-            if bytes.len() > super::FIXED_BYTES_MAX - QUESTION_BYTES - 8 {
+            if bytes.len() > super::FIXED_BYTES_MAX - PREFIX_BYTES - 8 {
                 return Err(EncodeError::Membership);
             }
             out.put_slice(&bytes);
@@ -121,7 +121,7 @@ fn put_answer(response: &AdminResponse, out: &mut BytesMut) -> Result<(), Encode
 }
 
 /// Decodes the fixed part of an admin request.
-pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
+pub(super) fn decode_request(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);
     fields.zero(2)?;
@@ -158,7 +158,7 @@ pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
 }
 
 /// Decodes the fixed part of an admin response.
-pub(super) fn answer(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
+pub(super) fn decode_response(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);
     fields.zero(6)?;

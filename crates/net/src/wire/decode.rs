@@ -8,10 +8,10 @@ use jangada_raft::{
     Term, TermStart, TimeoutNow, VoteRequest, VoteResponse,
 };
 
-use super::encode::Names;
+use super::encode::LogIdCursor;
 use super::{
     DecodeError, ENTRIES_MAX, FIXED_BYTES_MAX, HEADER_BYTES, MESSAGE_BYTES_MAX, NUMBER_MAX,
-    PROPOSAL_BYTES, PROPOSALS_MAX, RUN_BYTES, kind, snapshot,
+    PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, kind, snapshot,
 };
 use crate::{ForwardRefusal, PeerMessage, Proposal};
 
@@ -144,9 +144,9 @@ fn decode_body(
             let (first, last) = (fields.log_id()?, fields.index()?);
             return Ok(PeerMessage::EntriesRequest { first, last });
         }
-        kind::ENTRIES_RESPONSE => return frames_response(group, fields, payloads),
-        kind::ADMIN_REQUEST => return super::admin::ask(fields),
-        kind::ADMIN_RESPONSE => return super::admin::answer(fields),
+        kind::ENTRIES_RESPONSE => return entries_response(group, fields, payloads),
+        kind::ADMIN_REQUEST => return super::admin::decode_request(fields),
+        kind::ADMIN_RESPONSE => return super::admin::decode_response(fields),
         kind::LEADER_CALL => return super::leader_call::leader_call(fields),
         kind::LEADER_CALL_RESPONSE => return super::leader_call::leader_call_response(fields),
         kind::HASH_REQUEST => {
@@ -177,13 +177,13 @@ fn append(
     if term < range.last_log_id().term {
         return Err(DecodeError::Range);
     }
-    let count = usize::try_from(range.len()).expect("bounded by range");
-    let mut names = Names::of(&range);
+    let count = usize::try_from(range.len()).expect("range has checked the count");
+    let mut log_ids = LogIdCursor::of(&range);
     let mut entries = Vec::with_capacity(count.min(payloads.len() / jangada_entry::HEADER_BYTES));
     let mut configurations = Vec::new();
     for _ in 0..count {
         let entry = Entry::decode(payloads)?;
-        let (expected, found) = (names.next(), entry.log_id());
+        let (expected, found) = (log_ids.next(), entry.log_id());
         if found != expected {
             return Err(DecodeError::LogId { expected, found });
         }
@@ -215,7 +215,8 @@ fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
         return Err(DecodeError::Count(count));
     }
     // Allocates for the bytes that are there, and not for the claimed number.
-    let mut term_starts = Vec::with_capacity((runs as usize).min(fields.0.len() / RUN_BYTES));
+    let mut term_starts =
+        Vec::with_capacity((runs as usize).min(fields.0.len() / TERM_START_BYTES));
     for _ in 0..runs {
         term_starts.push(TermStart { term: fields.term()?, first: fields.index()? });
     }
@@ -302,7 +303,7 @@ fn read_index_response(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeErr
 }
 
 /// Decodes the entries for a log repair, which must be consecutive from the first requested one.
-fn frames_response(
+fn entries_response(
     group: u64,
     fields: &mut Fields<'_>,
     payloads: &mut Bytes,

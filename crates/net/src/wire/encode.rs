@@ -8,7 +8,7 @@ use jangada_raft::{
 
 use super::{
     APPEND_BYTES, ENTRIES_MAX, EncodeError, HEADER_BYTES, PAYLOAD_BYTES_MAX, PROPOSAL_BYTES,
-    PROPOSALS_MAX, RUN_BYTES, kind, payloads, snapshot,
+    PROPOSALS_MAX, TERM_START_BYTES, kind, payloads, snapshot,
 };
 use crate::{PeerMessage, Proposal};
 
@@ -62,7 +62,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::Raft(message) => raft_bytes(message),
         PeerMessage::Append { request, entries } => {
             check_entries(&request.range, entries)?;
-            APPEND_BYTES + RUN_BYTES * request.range.term_starts.len()
+            APPEND_BYTES + TERM_START_BYTES * request.range.term_starts.len()
         }
         PeerMessage::Forward(proposals) => {
             check_count(proposals.len())?;
@@ -75,7 +75,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::Snapshot(message) => snapshot::fixed_bytes(message)?,
         PeerMessage::EntriesRequest { .. } => 24,
         PeerMessage::EntriesResponse { first, entries, .. } => {
-            check_follow(*first, entries)?;
+            check_consecutive(*first, entries)?;
             32
         }
         PeerMessage::ReadIndexRequest { .. } | PeerMessage::HashRequest { .. } => 8,
@@ -120,7 +120,7 @@ pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut Byte
         PeerMessage::ForwardRefused { boot_id, sequences, reason } => {
             out.put_u8(*reason as u8);
             out.put_bytes(0, 3);
-            out.put_u32_le(u32::try_from(sequences.len()).expect("bounded by measure"));
+            out.put_u32_le(u32::try_from(sequences.len()).expect("measure has checked the size"));
             out.put_u64_le(*boot_id);
             sequences.iter().for_each(|sequence| out.put_u64_le(*sequence));
         }
@@ -132,7 +132,7 @@ pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut Byte
         PeerMessage::EntriesResponse { first, begins, entries } => {
             put_log_id(*first, out);
             out.put_u64_le(begins.0);
-            out.put_u32_le(u32::try_from(entries.len()).expect("bounded by measure"));
+            out.put_u32_le(u32::try_from(entries.len()).expect("measure has checked the size"));
             out.put_u32_le(0);
         }
         PeerMessage::ReadIndexRequest { number } => out.put_u64_le(*number),
@@ -259,7 +259,7 @@ fn put_append(request: &AppendRequest, out: &mut BytesMut) {
     put_log_id(range.prev, out);
     out.put_u64_le(range.last.0);
     out.put_u64_le(range.first_term.0);
-    out.put_u32_le(u32::try_from(range.term_starts.len()).expect("bounded by measure"));
+    out.put_u32_le(u32::try_from(range.term_starts.len()).expect("measure has checked the size"));
     out.put_u32_le(0);
     for start in &range.term_starts {
         out.put_u64_le(start.term.0);
@@ -269,10 +269,10 @@ fn put_append(request: &AppendRequest, out: &mut BytesMut) {
 
 /// Writes the description of each forwarded proposal. The payloads follow the fixed part.
 fn put_proposals(proposals: &[Proposal], out: &mut BytesMut) {
-    out.put_u32_le(u32::try_from(proposals.len()).expect("bounded by measure"));
+    out.put_u32_le(u32::try_from(proposals.len()).expect("measure has checked the size"));
     out.put_u32_le(0);
     for proposal in proposals {
-        let length = u32::try_from(proposal.payload.len()).expect("bounded by measure");
+        let length = u32::try_from(proposal.payload.len()).expect("measure has checked the size");
         out.put_u8(proposal.kind as u8);
         out.put_u8(0);
         out.put_u16_le(proposal.version);
@@ -315,15 +315,15 @@ fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeErro
     if !range.is_well_formed() || range.len() != entries.len() as u64 {
         return Err(EncodeError::LogIds);
     }
-    let mut names = Names::of(range);
-    if entries.iter().any(|entry| entry.log_id() != names.next()) {
+    let mut log_ids = LogIdCursor::of(range);
+    if entries.iter().any(|entry| entry.log_id() != log_ids.next()) {
         return Err(EncodeError::LogIds);
     }
     Ok(())
 }
 
 /// The entries of a response are consecutive, and start with the first requested one.
-fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
+fn check_consecutive(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
     if entries.len() > ENTRIES_MAX {
         return Err(EncodeError::Entries(entries.len()));
     }
@@ -336,15 +336,15 @@ fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
 }
 
 /// Iterates over the log IDs of a range, in order.
-pub(super) struct Names<'a> {
+pub(super) struct LogIdCursor<'a> {
     log_id: LogId,
     more: &'a [jangada_raft::TermStart],
 }
 
-impl<'a> Names<'a> {
-    pub(super) fn of(range: &'a LogIdRange) -> Names<'a> {
+impl<'a> LogIdCursor<'a> {
+    pub(super) fn of(range: &'a LogIdRange) -> LogIdCursor<'a> {
         let log_id = LogId { index: range.prev.index, term: range.first_term };
-        Names { log_id, more: &range.term_starts }
+        LogIdCursor { log_id, more: &range.term_starts }
     }
 
     /// The caller must stop at the end of the range.

@@ -11,10 +11,10 @@ use crate::{SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 const CHUNK_BYTES: usize = 40;
 
 /// The bytes of a snapshot's metadata before its record.
-const HEAD_BYTES: usize = 24;
+const META_BYTES: usize = 24;
 
 /// Chunk flag: the snapshot's metadata follows the resume token.
-const HAS_HEAD: u8 = 1;
+const HAS_META: u8 = 1;
 /// Chunk flag: this chunk ends the snapshot.
 const IS_LAST: u8 = 2;
 /// Chunk flag: the transfer continues what the receiver has staged. Only valid with metadata.
@@ -50,7 +50,7 @@ pub(super) fn fixed_bytes(message: &SnapshotMessage) -> Result<usize, EncodeErro
             let head = match &chunk.meta {
                 Some(meta) => {
                     check(&meta.record, RECORD_BYTES_MAX)?;
-                    HEAD_BYTES + meta.record.len()
+                    META_BYTES + meta.record.len()
                 }
                 None => 0,
             };
@@ -64,7 +64,7 @@ fn check(bytes: &[u8], max: usize) -> Result<(), EncodeError> {
 }
 
 fn put_bytes(bytes: &[u8], out: &mut BytesMut) {
-    out.put_u32_le(u32::try_from(bytes.len()).expect("bounded by measure"));
+    out.put_u32_le(u32::try_from(bytes.len()).expect("measure has checked the size"));
     out.extend_from_slice(bytes);
 }
 
@@ -103,10 +103,10 @@ fn put_chunk(chunk: &SnapshotChunk, out: &mut BytesMut) {
     out.put_u64_le(chunk.term.0);
     out.put_u64_le(chunk.number);
     let resumes = chunk.meta.as_ref().is_some_and(|meta| meta.resumes);
-    let flags = [(HAS_HEAD, chunk.meta.is_some()), (IS_LAST, chunk.is_last), (RESUMES, resumes)];
+    let flags = [(HAS_META, chunk.meta.is_some()), (IS_LAST, chunk.is_last), (RESUMES, resumes)];
     out.put_u8(flags.iter().filter(|(_, set)| *set).map(|(flag, _)| flag).sum());
     out.put_bytes(0, 3);
-    out.put_u32_le(u32::try_from(chunk.bytes.len()).expect("bounded by measure"));
+    out.put_u32_le(u32::try_from(chunk.bytes.len()).expect("measure has checked the size"));
     out.put_u32_le(crc32c::crc32c(&chunk.bytes));
     put_bytes(&chunk.resume, out);
     if let Some(meta) = &chunk.meta {
@@ -168,13 +168,13 @@ fn chunk(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<SnapshotChunk,
     let flags = fields.u8()?;
     fields.zero(3)?;
     let is_set = |flag: u8| flags & flag == flag;
-    if flags & !(HAS_HEAD | IS_LAST | RESUMES) != 0 || (is_set(RESUMES) && !is_set(HAS_HEAD)) {
+    if flags & !(HAS_META | IS_LAST | RESUMES) != 0 || (is_set(RESUMES) && !is_set(HAS_META)) {
         return Err(DecodeError::Reserved);
     }
     let length = fields.u32()? as usize;
     let crc = fields.u32()?;
     let resume = fields.bytes(RESUME_BYTES_MAX)?;
-    let meta = if is_set(HAS_HEAD) {
+    let meta = if is_set(HAS_META) {
         let last = fields.log_id()?;
         fields.zero(4)?;
         let record = fields.bytes(RECORD_BYTES_MAX)?;

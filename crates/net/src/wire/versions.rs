@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_two_versions_speak_the_older_one_and_two_of_the_next_the_next() {
+    fn messages_are_encoded_in_the_negotiated_version() {
         let (old, new) = (NEWEST_VERSION, NEXT_VERSION);
         let (version, plain) = spoken(old, old);
         assert_eq!(version, old);

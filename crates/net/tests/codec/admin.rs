@@ -83,7 +83,7 @@ fn malformed_admin_messages_are_rejected() {
 }
 
 #[test]
-fn a_membership_beyond_its_bounds_is_neither_sent_nor_taken() {
+fn encode_and_decode_reject_an_oversized_membership() {
     let of = |change: MemberChange| PeerMessage::AdminRequest {
         boot_id: 1,
         number: 1,

@@ -14,7 +14,7 @@ use crate::common::heartbeat;
 use crate::member::{CLUSTER, Member, config, listener, pair, peer, run};
 
 #[test]
-fn a_peer_is_added_moves_and_is_let_go() {
+fn set_peers_adds_moves_and_removes_a_peer() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();

@@ -25,7 +25,7 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
-    fn members_hear_one_another_and_no_stranger(
+    fn only_messages_from_members_are_delivered(
         scripts in prop::collection::vec(script(), 1..40),
     ) {
         run(async move {

@@ -75,7 +75,7 @@ fn an_earlier_version_is_welcome_while_its_member_has_shown_no_key() {
 }
 
 #[test]
-fn a_member_that_was_never_met_is_welcome_only_once_it_was_found_where_it_is_listed() {
+fn a_new_member_is_accepted_only_after_a_proof_at_its_listed_address() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
@@ -133,7 +133,7 @@ fn an_unknown_member_is_introduced_by_a_peer() {
 
 /// A welcome tells the member's incarnation.
 #[test]
-fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
+fn a_guest_is_accepted_only_if_it_responds_at_its_claimed_address() {
     run(async {
         let [(one, one_at), (two, two_at), (stranger, _)] = [listener(), listener(), listener()];
         let (_silent, silent_at) = listener();
@@ -201,7 +201,7 @@ fn list_of(voters: &[u64]) -> MemberList {
 }
 
 #[test]
-fn a_term_that_no_elections_explain_ends_the_connection() {
+fn a_term_above_the_limit_closes_the_connection() {
     run(async {
         let (one, two) = crate::member::pair().await;
         one.transport.set_accepted_term_max(Term(3));

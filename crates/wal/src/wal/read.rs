@@ -34,14 +34,14 @@ impl<D: Disk> Wal<D> {
         let last = faulty.map_or(last, |index| last.min(index.previous()));
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for place in self.state.batches_from(from) {
-            let first = from.max(place.first);
+        for location in self.state.batches_from(from) {
+            let first = from.max(location.first);
             if last < first || (bytes >= bytes_max && !entries.is_empty()) {
                 break;
             }
-            let until = last.min(place.last);
+            let until = last.min(location.last);
             let rest = bytes_max.saturating_sub(bytes);
-            let some = self.read_batch(place, first, until, rest, entries.is_empty())?;
+            let some = self.read_batch(location, first, until, rest, entries.is_empty())?;
             bytes += some.iter().map(|entry| entry.bytes().len() as u64).sum::<u64>();
             let whole = some.len() as u64 == until.0 - first.0 + 1;
             entries.extend(some);
@@ -55,31 +55,31 @@ impl<D: Disk> Wal<D> {
 
     /// `index` must be in the log.
     pub(super) fn summary_of(&self, index: Index) -> Result<Summary, WalError> {
-        let place = self.state.batches_from(index).next().expect("the entry is in a batch");
-        let list = if place.segment == self.active().number {
-            list_of(&self.file, place)?
+        let location = self.state.batches_from(index).next().expect("the entry is in a batch");
+        let list = if location.segment == self.active().number {
+            read_header(&self.file, location)?
         } else {
-            list_of(&self.disk.open(&segment_name(place.segment))?, place)?
+            read_header(&self.disk.open(&segment_name(location.segment))?, location)?
         };
-        let at = Lsn { segment: place.segment, offset: place.list_at };
+        let at = Lsn { segment: location.segment, offset: location.list_at };
         let list = list.ok_or(WalError::Corruption { lsn: at, index })?;
-        Ok(list.entries[usize::try_from(index.0 - place.first.0).expect("within a batch")])
+        Ok(list.entries[usize::try_from(index.0 - location.first.0).expect("within a batch")])
     }
 
     fn read_batch(
         &self,
-        place: &BatchLocation,
+        location: &BatchLocation,
         first: Index,
         last: Index,
         bytes_max: u64,
         one_at_least: bool,
     ) -> Result<Vec<Entry>, WalError> {
         let span = Span { first, last, bytes_max, one_at_least };
-        if place.segment == self.active().number {
-            return read_span(&self.file, place, &span, &self.state);
+        if location.segment == self.active().number {
+            return read_span(&self.file, location, &span, &self.state);
         }
-        let file = self.disk.open(&segment_name(place.segment))?;
-        read_span(&file, place, &span, &self.state)
+        let file = self.disk.open(&segment_name(location.segment))?;
+        read_span(&file, location, &span, &self.state)
     }
 }
 
@@ -101,40 +101,46 @@ pub(super) fn copy_of<D: Disk>(
     if last.entries.is_empty() {
         return Ok(Vec::new());
     }
-    let place = state.batches.back().expect("the last batch has entries");
-    let file = disk.open(&segment_name(place.segment))?;
-    let span =
-        Span { first: place.first, last: place.last, bytes_max: u64::MAX, one_at_least: true };
-    read_span(&file, place, &span, state).map_err(|error| match error {
+    let location = state.batches.back().expect("the last batch has entries");
+    let file = disk.open(&segment_name(location.segment))?;
+    let span = Span {
+        first: location.first,
+        last: location.last,
+        bytes_max: u64::MAX,
+        one_at_least: true,
+    };
+    read_span(&file, location, &span, state).map_err(|error| match error {
         WalError::Io(error) => OpenError::Io(error),
         _ => OpenError::Io(io::Error::other("the last batch changed while it was read")),
     })
 }
 
 /// Reads a batch header; `None` if it is corrupt.
-fn list_of<F: File>(file: &F, place: &BatchLocation) -> io::Result<Option<BatchHeader>> {
-    let mut list = vec![0; place.header_bytes as usize];
-    file.read_at(place.list_at, &mut list)?;
+fn read_header<F: File>(file: &F, location: &BatchLocation) -> io::Result<Option<BatchHeader>> {
+    let mut list = vec![0; location.header_bytes as usize];
+    file.read_at(location.list_at, &mut list)?;
     Ok(BatchHeader::decode(&list))
 }
 
 /// Reads and verifies a span of one batch, with one read for the header and one for the entries.
 fn read_span<F: File>(
     file: &F,
-    place: &BatchLocation,
+    location: &BatchLocation,
     span: &Span,
     state: &LogState,
 ) -> Result<Vec<Entry>, WalError> {
     let corruption = |index: Index, offset: u64| WalError::Corruption {
-        lsn: Lsn { segment: place.segment, offset },
+        lsn: Lsn { segment: location.segment, offset },
         index,
     };
-    let header = list_of(file, place)?.ok_or_else(|| corruption(span.first, place.list_at))?;
+    let header =
+        read_header(file, location)?.ok_or_else(|| corruption(span.first, location.list_at))?;
     let lengths = |from: Index, to: Index| {
-        let at = |index: Index| usize::try_from(index.0 - place.first.0).expect("within a batch");
+        let at =
+            |index: Index| usize::try_from(index.0 - location.first.0).expect("within a batch");
         header.entries[at(from)..at(to)].iter().map(|summary| u64::from(summary.length))
     };
-    let start = place.entries_at + lengths(place.first, span.first).sum::<u64>();
+    let start = location.entries_at + lengths(location.first, span.first).sum::<u64>();
     let mut bytes = 0;
     let mut count = 0;
     for length in lengths(span.first, span.last.next()) {

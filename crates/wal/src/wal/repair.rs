@@ -29,7 +29,7 @@ const COPY_ENTRIES: usize = 1 << 14;
 const BATCH_OVERHEAD_BYTES: u64 = 4096;
 
 /// A segment that is being written and has no file name yet.
-struct Copy<'a, F: File> {
+struct TailCopy<'a, F: File> {
     file: &'a F,
     opening: Vec<u8>,
     salt: u64,
@@ -91,7 +91,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Panics
     /// If a batch is not durable yet (log invariant 1).
-    pub fn give_up_faulty(&mut self) -> Result<LogId, WalError> {
+    pub fn truncate_faulty(&mut self) -> Result<LogId, WalError> {
         if let Some(first) = self.state.faulty().front().copied() {
             self.mark(true, first.previous())?;
         }
@@ -146,7 +146,7 @@ impl<D: Disk> Wal<D> {
             BatchPriority::Essential,
         )?;
         header.capacity = spare.bytes;
-        let mut copy = Copy {
+        let mut copy = TailCopy {
             file: &file,
             opening: header.opening(),
             salt,
@@ -158,7 +158,7 @@ impl<D: Disk> Wal<D> {
         let mut state = self.state.clone();
         state.truncate(beginning.start.index);
         let copied = self.copy_tail(first, &mut copy, &mut state);
-        let Copy { end, sequence, previous_crc, .. } = copy;
+        let TailCopy { end, sequence, previous_crc, .. } = copy;
         let named = copied.and_then(|()| {
             file.sync()?;
             self.disk.rename(&spare.name, &segment_name(beginning.number))?;
@@ -185,17 +185,18 @@ impl<D: Disk> Wal<D> {
 
     /// An upper bound for the disk space of the entries from `first` on.
     fn tail_bytes(&self, first: Index) -> u64 {
-        let frames: u64 = self.state.batches_from(first).map(|batch| batch.entries_bytes).sum();
+        let entry_bytes: u64 =
+            self.state.batches_from(first).map(|batch| batch.entries_bytes).sum();
         let entries = self.state.last.0 - first.previous().0;
-        let batches = frames / COPY_BYTES + entries / COPY_ENTRIES as u64 + 1;
-        frames + 48 * entries + BATCH_OVERHEAD_BYTES * batches
+        let batches = entry_bytes / COPY_BYTES + entries / COPY_ENTRIES as u64 + 1;
+        entry_bytes + 48 * entries + BATCH_OVERHEAD_BYTES * batches
     }
 
     /// Copies the entries from `first` on, with the replacements.
     fn copy_tail(
         &self,
         first: Index,
-        copy: &mut Copy<'_, D::File>,
+        copy: &mut TailCopy<'_, D::File>,
         state: &mut LogState,
     ) -> Result<(), WalError> {
         let last = self.state.last;
@@ -222,7 +223,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-impl<F: File> Copy<'_, F> {
+impl<F: File> TailCopy<'_, F> {
     /// Writes `entries` as the next batch of the copy, and adds it to `state`.
     fn batch(&mut self, entries: &[Entry], state: &mut LogState) -> Result<(), WalError> {
         let opening = std::mem::take(&mut self.opening);

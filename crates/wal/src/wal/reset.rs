@@ -10,7 +10,7 @@ use std::mem::replace;
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, LogId};
 
-use super::{Batch, BatchPriority, Pending, SegmentChain, Setting, Wal};
+use super::{Batch, BatchPriority, Pending, SegmentChain, Wal, WalParts};
 use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
 use crate::disk::Disk;
 use crate::error::{OpenError, WalError};
@@ -114,7 +114,7 @@ impl<D: Disk> Wal<D> {
             sequence: 1,
             previous_crc: 0,
         };
-        let setting = Setting {
+        let parts = WalParts {
             disk: self.disk.clone(),
             options: self.options.clone(),
             entropy,
@@ -124,11 +124,11 @@ impl<D: Disk> Wal<D> {
         let is_ours = |name: &String| super::is_spare(name) || segment_number(name).is_some();
         let names = self.disk.list().map_err(WalError::Io)?;
         let leftovers = names.into_iter().filter(is_ours).collect();
-        let begun = Wal::begin(setting, state, Vec::new(), leftovers, &beginning, &entries);
+        let begun = Wal::begin(parts, state, Vec::new(), leftovers, &beginning, &entries);
         *self = begun.map_err(|error| match error {
             OpenError::Io(error) => WalError::from(error),
             other => WalError::Io(std::io::Error::other(other.to_string())),
         })?;
-        Ok(self.found(Report::default()))
+        Ok(self.recovered(Report::default()))
     }
 }

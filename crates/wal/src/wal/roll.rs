@@ -6,7 +6,7 @@ use std::io;
 use jangada_entry::Entry;
 use jangada_raft::LogId;
 
-use super::spares::{is_spare, make_now};
+use super::spares::{is_spare, prepare_inline};
 use super::{Batch, BatchPriority, Pending, Wal, configurations_of, write_batch};
 use crate::batch::{BatchHeader, Summary};
 use crate::disk::{Disk, File};
@@ -27,7 +27,7 @@ pub(super) struct SegmentChain {
 }
 
 /// The parts of a [`Wal`] that do not depend on the contents of the log.
-pub(super) struct Setting<D> {
+pub(super) struct WalParts<D> {
     pub(super) disk: D,
     pub(super) options: Options,
     pub(super) entropy: Entropy,
@@ -39,14 +39,14 @@ impl<D: Disk> Wal<D> {
     /// Starts a segment at opening. It gets its name only when it is complete and durable, so a
     /// crash leaves either the whole segment or none.
     pub(super) fn begin(
-        setting: Setting<D>,
+        parts: WalParts<D>,
         state: LogState,
         segments: Vec<SegmentLocation>,
         leftovers: Vec<String>,
         beginning: &SegmentChain,
         entries: &[Entry],
     ) -> Result<Wal<D>, OpenError> {
-        let Setting { disk, options, mut entropy, identity, spare_number } = setting;
+        let WalParts { disk, options, mut entropy, identity, spare_number } = parts;
         let salt = entropy.draw()?;
         let segment_bytes = sectors(options.segment_bytes_min.max(SECTOR as u64));
         let mut header = segment_header(&state, identity, salt, beginning);
@@ -58,7 +58,7 @@ impl<D: Disk> Wal<D> {
         // The contents of a released segment must survive until its new name is durable.
         disk.sync_directory()?;
         let bytes = segment_bytes.max(needed);
-        let (spare, file) = make_now(&disk, spare_name(spare_number), &mut recycled, bytes)?;
+        let (spare, file) = prepare_inline(&disk, spare_name(spare_number), &mut recycled, bytes)?;
         header.capacity = spare.bytes;
         write_batch(&file, 0, &header.opening(), &mut batch, entries, &[])?;
         file.sync()?;
@@ -87,8 +87,8 @@ impl<D: Disk> Wal<D> {
             batches_until_retry: 0,
             spare_number,
             recorded: 0,
-            short: false,
-            starved: false,
+            out_of_space: false,
+            write_starved: false,
             repaired: BTreeMap::new(),
         };
         wal.segments.push(SegmentLocation {
@@ -109,7 +109,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn roll(
         &mut self,
         batch: &Batch<'_>,
-        weight: BatchPriority,
+        priority: BatchPriority,
     ) -> Result<(), WalError> {
         let full = batch.after == self.state.last;
         let salt = self.entropy.draw().map_err(|error| self.failed_write(error))?;
@@ -128,14 +128,14 @@ impl<D: Disk> Wal<D> {
         header.metadata = None;
         header.lsn = Lsn { segment: beginning.number, offset: segment.opening_bytes() };
         let needed = segment.opening_bytes() + header.batch_bytes();
-        let (spare, file) = self.take_spare(needed, weight)?;
+        let (spare, file) = self.take_spare(needed, priority)?;
         segment.capacity = spare.bytes;
         let name = segment_name(beginning.number);
         let written = self.disk.rename(&spare.name, &name).and_then(|()| {
             write_batch(&file, 0, &segment.opening(), &mut header, batch.entries, &[])
         });
         if let Err(error) = written {
-            return Err(self.unroll(&name, error));
+            return Err(self.abort_roll(&name, error));
         }
         if full {
             let doubled = self.segment_bytes.saturating_mul(2);
@@ -157,7 +157,7 @@ impl<D: Disk> Wal<D> {
 
     /// Removes a segment whose first batch could not be written. Otherwise, recovery could mistake
     /// it for the end of the log, and ignore later batches in the active segment.
-    pub(super) fn unroll(&mut self, name: &str, error: io::Error) -> WalError {
+    pub(super) fn abort_roll(&mut self, name: &str, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Full => {}
             WalError::Io(error) => return self.poison(error),

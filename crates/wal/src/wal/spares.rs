@@ -38,12 +38,12 @@ impl<D: Disk> Wal<D> {
     /// write waits for a segment.
     #[must_use]
     pub fn space(&self) -> Space {
-        if self.starved || self.is_at_its_reserve() { Space::Reserve } else { Space::Plenty }
+        if self.write_starved || self.only_reserve_left() { Space::Reserve } else { Space::Plenty }
     }
 
     /// Whether the only prepared segment is the last one for which there is space.
-    pub(super) fn is_at_its_reserve(&self) -> bool {
-        self.short && self.spares.len() <= RESERVED
+    pub(super) fn only_reserve_left(&self) -> bool {
+        self.out_of_space && self.spares.len() <= RESERVED
     }
 
     /// There may be space again: the next [`Wal::preallocation`] makes an attempt. Without this
@@ -77,7 +77,7 @@ impl<D: Disk> Wal<D> {
         if self.preparing || self.poisoned || self.batches_until_retry > 0 {
             return None;
         }
-        let make = (self.spares.len() < self.options.spares).then(|| self.next_make());
+        let make = (self.spares.len() < self.options.spares).then(|| self.next_spare_request());
         let remove = match make {
             Some(_) => Vec::new(),
             None => self.recycled.split_off(RECYCLED_MAX.min(self.recycled.len())),
@@ -101,7 +101,7 @@ impl<D: Disk> Wal<D> {
             Ok(spare) => {
                 self.spares.extend(spare);
                 // The reserve alone is not enough.
-                self.short &= self.spares.len() < self.options.spares.min(RESERVED + 1);
+                self.out_of_space &= self.spares.len() < self.options.spares.min(RESERVED + 1);
                 Ok(())
             }
             Err(WalError::Io(error)) => Err(self.poison(error)),
@@ -111,14 +111,14 @@ impl<D: Disk> Wal<D> {
             }
             Err(error) => {
                 self.batches_until_retry = RETRY_BATCHES;
-                self.short = true;
+                self.out_of_space = true;
                 Err(error)
             }
         }
     }
 
     /// Describes the next spare. If none is ready, it is filled in the largest pieces.
-    pub(super) fn next_make(&mut self) -> SpareRequest {
+    pub(super) fn next_spare_request(&mut self) -> SpareRequest {
         let batch_bytes = self.state.batches.iter().next_back().map_or(0, |it| it.entries_bytes);
         let piece_bytes = (PIECE_BATCHES * batch_bytes).next_power_of_two();
         let least = if self.spares.is_empty() { PIECE_BYTES_MAX } else { PIECE_BYTES_MIN };
@@ -142,19 +142,19 @@ impl<D: Disk> Wal<D> {
     pub(super) fn take_spare(
         &mut self,
         needed: u64,
-        weight: BatchPriority,
+        priority: BatchPriority,
     ) -> Result<(Spare, D::File), WalError> {
-        let taken = self.try_take_spare(needed, weight);
-        self.starved = matches!(taken, Err(WalError::Full | WalError::Reserved));
+        let taken = self.try_take_spare(needed, priority);
+        self.write_starved = matches!(taken, Err(WalError::Full | WalError::Reserved));
         taken
     }
 
     fn try_take_spare(
         &mut self,
         needed: u64,
-        weight: BatchPriority,
+        priority: BatchPriority,
     ) -> Result<(Spare, D::File), WalError> {
-        let reserved = if weight == BatchPriority::Ordinary { RESERVED } else { 0 };
+        let reserved = if priority == BatchPriority::Ordinary { RESERVED } else { 0 };
         let fit = self.spares.iter().position(|spare| needed <= spare.bytes);
         if let Some(at) = fit.filter(|_| reserved < self.spares.len()) {
             let spare = self.spares.remove(at);
@@ -162,17 +162,17 @@ impl<D: Disk> Wal<D> {
                 Ok(file) => Ok((spare, file)),
                 // An operator has deleted it to free space. It held no entries.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    self.try_take_spare(needed, weight)
+                    self.try_take_spare(needed, priority)
                 }
                 Err(error) => Err(self.failed_write(error)),
             };
         }
         let bytes = needed.max(sectors(self.options.segment_bytes_min));
         let name = self.new_spare_name();
-        match make_now(&self.disk, name, &mut self.recycled, bytes) {
+        match prepare_inline(&self.disk, name, &mut self.recycled, bytes) {
             Ok(made) => Ok(made),
             Err(error) if is_full(&error) => {
-                self.short = true;
+                self.out_of_space = true;
                 Err(if fit.is_some() { WalError::Reserved } else { WalError::Full })
             }
             Err(error) => Err(self.failed_write(error)),
@@ -197,7 +197,7 @@ pub(super) fn is_spare(name: impl AsRef<str>) -> bool {
 
 /// Prepares a segment while a write waits: a new and small file, which is quickly filled. On a full
 /// disk, it reuses a released file, which may need no new space.
-pub(super) fn make_now<D: Disk>(
+pub(super) fn prepare_inline<D: Disk>(
     disk: &D,
     name: String,
     recycled: &mut Vec<String>,

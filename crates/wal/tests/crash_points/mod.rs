@@ -232,7 +232,7 @@ pub(crate) fn run(
             let entries: Vec<_> = before.faulty.iter().map(|index| before.entry(*index)).collect();
             wal.repair(&entries).map(|missing| assert_eq!(missing, 0))
         }
-        GiveUp => wal.give_up_faulty().map(|_| ()),
+        GiveUp => wal.truncate_faulty().map(|_| ()),
         EndRecovering => wal.end_recovering(),
         Small | Large | Vote | Drop | Configure => {
             let entries: Vec<_> =
