@@ -1,4 +1,5 @@
-//! Dispatches requests to gRPC or HTTP.
+//! The service that all connections share. It dispatches requests to gRPC or HTTP by their content
+//! type.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,25 +33,36 @@ pub struct ApiService<B> {
     inner: Arc<Inner<B>>,
 }
 
+/// The service's state, behind one reference count because every request clones a handle.
 #[derive(Clone, Debug)]
 struct Inner<B> {
     context: Context<B>,
+    /// The HTTP paths that are served.
     scope: Scope,
+    /// Whether the service accepts gRPC calls.
     calls: bool,
+    /// Limits the number of open connections.
     slots: Arc<ConnectionSlots>,
+    /// The limits that all clients share.
     admission: Admission,
 }
 
+/// What is known about the other end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) transport: Transport,
+    /// The common name of its verified client certificate.
     pub(crate) common_name: Option<Arc<str>>,
+    /// Its address; `None` on a Unix socket.
     pub(crate) remote: Option<SocketAddr>,
 }
 
-/// Separate slots, so that API clients cannot lock out a scraper.
+/// The most connections to the metrics addresses. They have slots of their own, so that API clients
+/// cannot lock out a scraper.
 const METRICS_CONNECTIONS_MAX: usize = 32;
 
+/// How many threads may do clients' offloaded work at once. Half the processors are left to the
+/// member.
 fn client_threads() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     (processors / 2).max(1)
@@ -91,10 +103,12 @@ impl<B: MemberApi> ApiService<B> {
         ApiService { inner: Arc::new(Inner { context, scope, calls: false, slots, admission }) }
     }
 
+    /// The service for `--listen-client-http-urls`.
     pub(crate) fn without_grpc(&self) -> ApiService<B> {
         ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
     }
 
+    /// The service for a new connection, with its own backlog and its client's admission limits.
     pub(crate) fn for_connection(&self, remote: Option<&SocketAddr>) -> ApiService<B> {
         let Inner { context, scope, calls, slots, admission } = &*self.inner;
         let share = admission.connection(remote);
@@ -182,6 +196,7 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_stream(&self.inner.context, method, metadata, requests).await
     }
 
+    /// Handles a request on an HTTP/2 connection, which may be a gRPC call.
     pub(crate) async fn answer(
         &self,
         head: Arc<Parts>,
@@ -199,12 +214,14 @@ impl<B: MemberApi> ApiService<B> {
         ServerResponse::Http(Box::pin(self.answer_http(request, client)).await)
     }
 
+    /// Handles a plain HTTP request of any version.
     pub(crate) async fn answer_http(
         &self,
         mut request: Request<HttpBody>,
         client: &Client,
     ) -> Response<Body> {
         let Inner { context, scope, .. } = &*self.inner;
+        // The gateway passes the address on to the gRPC call that it makes.
         if let Some(remote) = client.remote {
             request.extensions_mut().insert(Remote(remote));
         }

@@ -1,4 +1,9 @@
-//! The state that request handlers share.
+//! What the handlers of gRPC and HTTP requests share: the member, the settings and a client's
+//! limits.
+//!
+//! Handlers run on the event thread, where a long read or conversion would delay heartbeats. The
+//! methods of [`Context`] move such work to other threads, under permits that keep one client from
+//! occupying them all.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -23,23 +28,31 @@ use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::shutdown::ShutdownSignal;
 
+/// How a connection is secured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Transport {
     Plain,
     Tls,
 }
 
+/// The client's address, as an extension of an HTTP request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remote(pub(crate) SocketAddr);
 
+/// The state that a request's handler works with. `backlog` and `share` belong to its connection,
+/// and the rest to the member.
 #[derive(Clone, Debug)]
 pub(crate) struct Context<B> {
     pub(crate) api: B,
     pub(crate) settings: Arc<Settings>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Authenticates and authorises requests.
     pub(crate) guard: Arc<Guard>,
+    /// Ends streams and waiting calls when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
+    /// Counts the responses that the client has not read yet.
     pub(crate) backlog: Backlog,
+    /// The client's part of the admission limits.
     pub(crate) share: Share,
     pub(crate) rare: Rare<B>,
 }
@@ -53,9 +66,11 @@ pub(crate) struct Rare<B> {
     pub(crate) descriptors: fn() -> DescriptorPool,
 }
 
+/// The future of a unary call's encoded response.
 pub(crate) type Answer<'a> = BoxFuture<'a, Result<Bytes, Status>>;
 
-/// This much JSON takes about 50 µs inline; offloading costs a tenth of that.
+/// The largest message that is converted on the event thread. This much JSON takes about 50 µs, and
+/// a hand-off to another thread a tenth of that.
 pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
 
 /// Boxes the task, because tokio's scheduling is compiled again for each type.
@@ -77,15 +92,20 @@ fn typed<R: 'static>(result: Erased) -> R {
     *result.0.downcast().expect("it is the result of the work")
 }
 
+/// What a read on another thread waits for before it starts.
 #[derive(Clone, Copy)]
 enum ReadKind {
+    /// Room in the backlog, and a permit for long reads.
     Long,
+    /// Room in the backlog, and a permit for disk reads.
     Response,
+    /// Only a permit for disk reads.
     Disk,
 }
 
 impl<B: MemberApi> Context<B> {
-    /// Valid credentials give a client memory that strangers cannot take.
+    /// Trusts the client once it has shown valid credentials, which gives it memory that
+    /// unauthenticated clients cannot take.
     pub(crate) fn note_credentials(&self, credentials: Credentials<'_>) {
         let budget = self.share.budget();
         if !budget.is_trusted() && !self.guard.is_stranger(&self.api, credentials) {
@@ -93,6 +113,7 @@ impl<B: MemberApi> Context<B> {
         }
     }
 
+    /// The size limit for a stream's messages in bytes: `usual`, or less without valid credentials.
     pub(crate) fn stream_limit(&self, credentials: Credentials<'_>, usual: usize) -> usize {
         match self.guard.is_stranger(&self.api, credentials) {
             true => usual.min(UNCHECKED_BYTES_MAX),
@@ -100,6 +121,7 @@ impl<B: MemberApi> Context<B> {
         }
     }
 
+    /// Runs a long read for a response on another thread.
     pub(crate) fn read_offloaded<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -107,6 +129,8 @@ impl<B: MemberApi> Context<B> {
         self.read_erased(ReadKind::Long, Box::new(|store| erased(read(store)))).map(typed::<R>)
     }
 
+    /// As [`Context::read_from_disk`], for a read that begins a response and so needs room in the
+    /// backlog.
     pub(crate) fn read_response_from_disk<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -114,7 +138,8 @@ impl<B: MemberApi> Context<B> {
         self.read_erased(ReadKind::Response, Box::new(|store| erased(read(store)))).map(typed::<R>)
     }
 
-    /// Checks the backlog again after the wait: a client that does not read must hold no permit.
+    /// Takes a permit at a moment when the backlog has room. Earlier reads may fill the backlog
+    /// during the wait, and a client that does not read must hold no permit.
     async fn with_room<F>(&self, permit: impl Fn() -> F) -> LargeResponsePermit
     where
         F: Future<Output = LargeResponsePermit>,
@@ -128,6 +153,8 @@ impl<B: MemberApi> Context<B> {
         }
     }
 
+    /// Runs a short read that waits for the disk on another thread. It does not queue behind long
+    /// reads.
     pub(crate) fn read_from_disk<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -146,6 +173,7 @@ impl<B: MemberApi> Context<B> {
         })
     }
 
+    /// Runs a watch's read of the storage engine on another thread.
     pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
         let permit = self.share.history_read(|wait| self.api.pause(wait)).await;
         let read = self.share.charged_with_sending(read.is_replay(), || read.run());
@@ -166,6 +194,8 @@ impl<B: MemberApi> Context<B> {
         self.api.compute(read).await
     }
 
+    /// Runs work on a message of `bytes` bytes: inline if it is small, and otherwise as
+    /// [`Context::work_charged`].
     pub(crate) async fn work_on<R: Send + 'static>(
         &self,
         bytes: usize,
@@ -177,6 +207,7 @@ impl<B: MemberApi> Context<B> {
         self.work_charged(work).await
     }
 
+    /// Runs work on another thread, and charges its time to the client.
     pub(crate) fn work_charged<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
@@ -185,7 +216,7 @@ impl<B: MemberApi> Context<B> {
         self.work_erased(Box::new(self.share.charged(work))).map(typed::<R>)
     }
 
-    /// For work of about a millisecond or more.
+    /// Runs work of about a millisecond or more on another thread, once the client has a permit.
     pub(crate) fn work_offloaded<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
@@ -196,6 +227,8 @@ impl<B: MemberApi> Context<B> {
     fn work_erased(&self, work: Work) -> BoxFuture<'_, Erased> {
         Box::pin(async move {
             let waiter = self.share.permit(|wait| self.api.pause(wait)).await;
+            // The work completes even if the client cancels the request, and keeps its permit until
+            // then.
             let work = move || {
                 let _waiter = waiter;
                 work()

@@ -68,9 +68,12 @@ pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeR
     Ok(delete)
 }
 
-/// Above this size, operations are counted before decoding, which can expand them a hundredfold.
+/// The largest transaction that is decoded without counting its operations first. Decoding can
+/// expand a two-byte operation a hundredfold.
 const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
 
+/// Rejects an encoded transaction with more than `max_ops` operations on one level, or too many in
+/// all. The decoder finds all other errors.
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
     let left = &mut max_ops.saturating_mul(kv::TXN_OPS_FACTOR);
     if message.len() > TXN_UNSEEN_BYTES_MAX && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
@@ -79,6 +82,7 @@ pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), Ap
     Ok(())
 }
 
+/// Whether a level exceeds `max_ops`, or all levels together exceed `left`, which is counted down.
 fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize, left: &mut usize) -> bool {
     let Some(depth_max) = depth_max.checked_sub(1) else { return false };
     let mut counts = [0; 3];
@@ -97,11 +101,15 @@ fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize, left: &mut usi
     false
 }
 
-/// The decoder rejects deeper nesting.
+/// The deepest nesting of transactions that is counted. The decoder rejects more than a hundred
+/// nested messages, and each level takes two.
 const TXN_DEPTH_MAX: usize = 50;
 
+/// The field number of a nested transaction in `RequestOp`.
 const NESTED_TXN: u32 = 4;
 
+/// The numbers and contents of a message's length-delimited fields, up to the first that is
+/// malformed.
 fn parts(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {
@@ -124,7 +132,8 @@ pub(crate) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequ
     Ok(txn)
 }
 
-/// The decoder bounds the recursion.
+/// Converts one level of a transaction. Nested levels get what it leaves of `max_ops`, and the
+/// decoder has bounded the recursion.
 fn txn_level(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequest, ApiError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(max_ops) = max_ops.checked_sub(ops) else {
@@ -155,7 +164,8 @@ fn operation(op: pb::RequestOp, max_ops: usize) -> Result<kv::RequestOp, ApiErro
     })
 }
 
-/// A constant comparison still names its keys, because the user needs permission to read them.
+/// Converts a comparison, which may be malformed and then has a constant result. A constant
+/// comparison still names its keys, because the user needs permission to read them.
 ///
 /// An operand of the wrong type counts as zero or empty. As in etcd, an unknown relation is always
 /// true (for values, only if the key exists), and an unknown target equals its operand.
@@ -210,7 +220,8 @@ fn always_of(key: Bytes, range_end: Bytes) -> kv::Compare {
     kv::Compare { result, target, key, range_end }
 }
 
-/// Whether no read index is needed. False for comparisons alone.
+/// Whether all operations are serializable reads, so that no read index is needed. False for
+/// comparisons alone.
 pub(crate) fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).peekable();
     operations.peek().is_some()
@@ -261,7 +272,8 @@ pub(crate) fn delete_response(
     }
 }
 
-/// As in etcd, a nested response's header has only the revision at which that operation ran.
+/// Converts a transaction's response. As in etcd, a nested response's header has only the revision
+/// at which that operation ran.
 pub(crate) fn txn_response(
     response: kv::TxnResponse,
     header: pb::ResponseHeader,
@@ -270,7 +282,8 @@ pub(crate) fn txn_response(
     txn_response_at(response, header, header.revision, &mut revision)
 }
 
-/// `revision` is the store's before the next operation; it becomes `after` with the first change.
+/// Converts one level of a response. `revision` is the store's before the next operation, and
+/// becomes `after` with the first change.
 fn txn_response_at(
     response: kv::TxnResponse,
     header: pb::ResponseHeader,
@@ -301,6 +314,7 @@ fn txn_response_at(
     pb::TxnResponse { header: Some(header), succeeded: response.succeeded, responses }
 }
 
+/// Whether the transaction changed any key, and so raised the revision.
 fn changes(response: &kv::TxnResponse) -> bool {
     response.responses.iter().any(|response| match response {
         kv::ResponseOp::Txn(txn) => changes(txn),

@@ -7,7 +7,7 @@
 use jangada_kv::{EngineError, KvError};
 use tonic::{Code, Status};
 
-/// Why a watch on an empty range is cancelled.
+/// Why a watch on an empty range is cancelled. As in etcd, this ends the watcher and not the call.
 pub const WATCH_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
 /// Why a watch whose ID is in use is cancelled.
@@ -23,7 +23,7 @@ pub fn status_text(error: ApiError) -> String {
     format!("rpc error: code = {code} desc = {}", error.text())
 }
 
-/// etcd's errors, and Jangada's own.
+/// Every error that etcd's clients recognise by its text, and Jangada's own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(usize)]
 #[non_exhaustive]
@@ -152,12 +152,14 @@ pub enum ApiError {
     DowngradeInProgress,
     /// No downgrade is in progress.
     DowngradeNone,
-    /// The member was killed and may lack entries that it had applied.
+    /// The member was killed and may lack entries that it had applied. etcd does not serve clients
+    /// at that time.
     Crashed,
     /// No leader accepted the write, and it will never be applied. etcd's Go client retries a write
     /// only with this code.
     NotProposed,
-    /// This member's disk is full, and nothing was proposed. Clients retry.
+    /// This member's disk is full, and nothing was proposed. The code makes clients retry, as for
+    /// [`ApiError::NotProposed`].
     DiskFull,
     /// The cluster is a standby.
     Standby,
@@ -169,7 +171,7 @@ pub enum ApiError {
 
 type Row = (ApiError, Code, &'static str);
 
-/// As of etcd 3.6.
+/// The code and text of each error, as of etcd 3.6.
 const TABLE: [Row; 68] = {
     use ApiError as E;
     use Code as C;
@@ -330,6 +332,7 @@ const TABLE: [Row; 68] = {
 };
 
 impl ApiError {
+    /// The error for a copy of the store that could not be read to its end.
     pub(crate) fn of_export(error: &EngineError) -> ApiError {
         match error {
             EngineError::NoSpace(_) | EngineError::Unavailable => ApiError::DiskFull,
@@ -367,6 +370,7 @@ impl ApiError {
     }
 }
 
+/// The response to a valid downgrade request, which Jangada does not support.
 pub(crate) fn no_downgrade(target: &str) -> Status {
     Status::failed_precondition(format!(
         "jangada: there is no downgrade to {target} in place; to move to an etcd of that version, take \
@@ -374,6 +378,7 @@ pub(crate) fn no_downgrade(target: &str) -> Status {
     ))
 }
 
+/// The response to an unknown downgrade action, as in etcd.
 pub(crate) fn unknown_downgrade_action() -> Status {
     Status::unknown("etcdserver: unknown method")
 }

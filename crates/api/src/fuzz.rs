@@ -1,4 +1,4 @@
-//! Unstable entry points for `jangada-fuzz`.
+//! Entry points for `jangada-fuzz`. They are not part of the crate's stable interface.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

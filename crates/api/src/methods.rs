@@ -1,5 +1,6 @@
-//! The methods of the API, including unsupported ones.
+//! The table of the API's methods. A method's position in [`METHODS`] also indexes its metrics.
 
+/// Which sides of a call send more than one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flow {
     Unary,
@@ -154,7 +155,10 @@ pub const METHODS: [Description; 52] = {
 };
 
 impl Method {
+    /// Finds the method at a gRPC path. The error is a text for the client that names the unknown
+    /// part.
     pub(crate) fn of_path(path: &str) -> Result<Method, String> {
+        // The most frequent methods are recognised before the search.
         match path {
             "/etcdserverpb.KV/Put" => return Ok(Method::Put),
             "/etcdserverpb.KV/Range" => return Ok(Method::Range),
@@ -174,6 +178,7 @@ impl Method {
         }
     }
 
+    /// The method's index in [`METHODS`].
     #[must_use]
     pub(crate) fn place(self) -> usize {
         self as usize
@@ -187,6 +192,7 @@ impl Method {
 }
 
 impl Description {
+    /// The labels of the method's metrics, as in etcd.
     #[must_use]
     pub(crate) fn labels(&self) -> [(&'static str, &'static str); 3] {
         let kind = match self.flow {

@@ -1,11 +1,14 @@
-//! Requests in log lines, in etcd's format, without values, passwords or tokens.
+//! Describes requests for log lines, without values, passwords or tokens. The format is etcd's, so
+//! that the same searches work.
 
 use std::fmt::Write;
 
 use jangada_kv::{Command, LeaseCommand, RequestOp, TxnRequest};
 
+/// Where a description is cut off. A key may have a megabyte, and a transaction a hundred keys.
 const TEXT_BYTES_MAX: usize = 2048;
 
+/// Describes a replicated command, without the user that proposed it.
 pub(crate) fn of_command(command: &Command) -> String {
     let mut text = String::new();
     match command {
@@ -32,6 +35,7 @@ pub(crate) fn of_command(command: &Command) -> String {
         Command::RemoveMemberAttributes(id) => {
             push(&mut text, format_args!("member_removed:<ID:{id:x}>"))
         }
+        // Each change of users and roles has its own log line.
         Command::Auth(_) => text.push_str("auth"),
         Command::Standby(_) => text.push_str("standby"),
         Command::Authenticated(_, command) => return of_command(command),

@@ -47,7 +47,7 @@ impl Server {
         Server { all, http, metrics, stop: watch::Sender::new(false), listeners: Vec::new() }
     }
 
-    /// The API.
+    /// The service that handles both gRPC and HTTP.
     #[must_use]
     pub fn service(&self) -> &ApiService<LocalMember> {
         &self.all

@@ -1,40 +1,47 @@
 //! Constants of the file format, page headers and meta pages.
 
-/// The page size of the files that this crate writes.
+/// The page size of the files that this crate writes. etcd uses the system's page size, which is
+/// nearly always the same, and each file states its own.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Page header: ID (u64), flags (u16), count (u16), overflow (u32).
+/// The length of a page's header: ID (u64), flags (u16), count (u16), overflow (u32).
 pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 
-/// Leaf element: flags, position, key length, value length (u32 each). Branch element: position,
-/// key length (u32 each), page ID (u64). Positions are relative to the element.
+/// The length of an element. In a leaf: flags, position, key length, value length (u32 each). In a
+/// branch: position, key length (u32 each), page ID (u64). Positions are relative to the element's
+/// first byte.
 pub(crate) const ELEMENT_BYTES: usize = 16;
 
-/// Bucket header: root page (u64; 0 if an inline page follows), sequence (u64).
+/// The length of the header in a bucket's value: its root page (u64; 0 if its only page follows
+/// inline) and a sequence (u64).
 pub(crate) const BUCKET_BYTES: usize = 16;
 
+// The kinds of page, as flags in the page header.
 pub(crate) const BRANCH: u16 = 0x01;
 pub(crate) const LEAF: u16 = 0x02;
 pub(crate) const META: u16 = 0x04;
 pub(crate) const FREELIST: u16 = 0x10;
 
+/// The flag of a leaf element whose value is a bucket.
 pub(crate) const IS_BUCKET: u32 = 0x01;
 
 pub(crate) const MAGIC: u32 = 0xED0C_DAED;
 pub(crate) const VERSION: u32 = 2;
 
-/// Excludes the page header.
+/// The length of a meta page's content, after its header.
 pub(crate) const META_BYTES: usize = 64;
 
+/// The offset of the checksum, which covers the content before it.
 const META_SUM_AT: usize = 56;
 
+/// A meta page. A file begins with two, and the valid one with the higher transaction counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Meta {
     pub(crate) page_bytes: u32,
     /// The root page of the tree of buckets.
     pub(crate) root: u64,
     pub(crate) freelist: u64,
-    /// Includes free pages.
+    /// The number of pages, including free ones.
     pub(crate) pages: u64,
     pub(crate) transaction: u64,
 }
@@ -78,6 +85,7 @@ pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8
     bytes
 }
 
+/// FNV-1a in 64 bits, the checksum of meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)

@@ -1,4 +1,4 @@
-//! Reads an untrusted file.
+//! Reads an untrusted file. Every number is checked against the file before it is used.
 //!
 //! Invariants:
 //! 1. The reader neither reads nor allocates more bytes than the file has.
@@ -13,9 +13,11 @@ use crate::format::{
     PAGE_HEADER_BYTES, u16_at, u32_at, u64_at,
 };
 
+/// The valid page sizes in bytes, which are those of operating systems.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
 
-/// No valid deeper tree fits on a disk.
+/// The deepest tree that is read, which bounds the recursion. A deeper one, with two entries per
+/// page, would not fit on any disk.
 const DEPTH_MAX: usize = 48;
 
 /// Random access to a file.
@@ -179,7 +181,8 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
             };
             Ok(Meta::decode(body).filter(sizes).filter(|_| u16_at(&bytes, 8) == META))
         };
-        // Without a valid first meta page, the page size must be guessed.
+        // If the first meta page is corrupted, the page size is unknown, and so is the position of
+        // the second one.
         let first = meta_at(0)?;
         let mut sizes: Vec<u32> = first.iter().map(|meta| meta.page_bytes).collect();
         if sizes.is_empty() {
@@ -198,7 +201,7 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
         Ok(Reader { source, length, meta })
     }
 
-    /// The size of all pages, including free ones.
+    /// The size of all pages, including free ones, in bytes. The file may be longer.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.meta.pages.saturating_mul(u64::from(self.meta.page_bytes))
@@ -219,20 +222,24 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
     }
 }
 
+/// Whether a tree contains buckets or entries, and its last key so far (invariant 3).
 enum Level {
     Buckets { last: Option<Vec<u8>> },
     Entries { last: Option<Vec<u8>> },
 }
 
+/// The state of one pass through the file.
 struct Walk<'w, 's, S: ?Sized, E> {
     reader: &'w Reader<'s, S>,
     /// A bitmap of the pages read.
     seen: Vec<u64>,
+    /// The number of pages that are really in the file, whatever the meta page claims.
     pages: u64,
     visit: &'w mut dyn FnMut(Item<'_>) -> Result<(), E>,
 }
 
 impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
+    /// Visits the subtree at page `id`.
     fn tree(&mut self, id: u64, level: &mut Level, depth: usize) -> Result<(), WalkError<E>> {
         let bad = |what| WalkError::from(ReadError::Page { id, what });
         if depth > DEPTH_MAX {
@@ -251,6 +258,7 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         }
     }
 
+    /// Checks and visits the elements of a leaf, which is page `id` or inline within it.
     fn leaf(
         &mut self,
         id: u64,
@@ -292,6 +300,7 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         Ok(())
     }
 
+    /// Visits the bucket that `value` describes.
     fn bucket(&mut self, id: u64, value: &[u8], depth: usize) -> Result<(), WalkError<E>> {
         let bad = |what| WalkError::from(ReadError::Page { id, what });
         let (head, page) =
@@ -306,6 +315,7 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         }
     }
 
+    /// Reads a page, including its overflow pages.
     fn page(&mut self, id: u64) -> Result<Vec<u8>, ReadError> {
         let bad = |what| ReadError::Page { id, what };
         if self.pages <= id {
@@ -342,7 +352,7 @@ fn elements(page: &[u8]) -> Result<impl Iterator<Item = &[u8]>, &'static str> {
     Ok(all.ok_or("it counts more elements than it has room for")?.chunks_exact(ELEMENT_BYTES))
 }
 
-/// `at` is the element's offset in the page.
+/// The ranges of a leaf element's key and value in the page. The element begins at offset `at`.
 fn key_and_value(
     page: &[u8],
     at: usize,

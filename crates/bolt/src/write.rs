@@ -14,16 +14,17 @@ use crate::format::{
     PAGE_HEADER_BYTES, page_header,
 };
 
-/// Two meta pages and the freelist.
+/// The pages before the trees: two meta pages and the freelist.
 const FIRST_PAGES: u64 = 3;
 
-/// As in bbolt.
+/// The largest bucket that is stored inline in its parent's page, as in bbolt.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
-/// A leaf that would leave more than this part of its pages empty takes further entries.
+/// Bounds the padding of a leaf: while more than one part in this many of its page would stay
+/// empty, it takes further entries and overflows.
 const EMPTY_PART_MAX: usize = 8;
 
-/// The same for a leaf of several pages, as rows of kilobytes need.
+/// The same bound for a leaf of several pages, which rows of kilobytes need.
 const OVERFLOW_EMPTY_PART_MAX: usize = 32;
 
 /// The layout of a file.
@@ -34,7 +35,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The file's length.
+    /// The file's length in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
@@ -87,6 +88,7 @@ fn page(header: &[u8], body: &[u8]) -> Vec<u8> {
     page
 }
 
+/// Makes one pass: sends all pages after the first three to `out`, and returns the layout.
 fn run<E>(
     out: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     content: impl FnOnce(&mut Content<'_, E>) -> Result<(), E>,
@@ -102,7 +104,9 @@ fn run<E>(
 /// Receives the content of a file.
 pub struct Content<'o, E> {
     pages: Pages<'o, E>,
+    /// The tree of buckets.
     root: Tree,
+    /// The name and the tree of the current bucket.
     bucket: Option<(Vec<u8>, Tree)>,
 }
 
@@ -138,6 +142,7 @@ impl<E> Content<'_, E> {
         tree.push(&mut self.pages, Element { flags: 0, key, value })
     }
 
+    /// Finishes the current bucket, and adds it to the tree of buckets.
     fn end_bucket(&mut self) -> Result<(), E> {
         let Some((name, tree)) = self.bucket.take() else { return Ok(()) };
         let value = match tree.inline() {
@@ -152,12 +157,14 @@ impl<E> Content<'_, E> {
     }
 }
 
+/// The output, and the ID of its next page.
 struct Pages<'o, E> {
     out: &'o mut dyn FnMut(&[u8]) -> Result<(), E>,
     next: u64,
 }
 
 impl<E> Pages<'_, E> {
+    /// Writes a page, empties `open`, and returns the page's ID.
     fn add(&mut self, open: &mut OpenPage, kind: u16) -> Result<u64, E> {
         let id = self.next;
         let pages = open.bytes().div_ceil(PAGE_BYTES);
@@ -178,6 +185,7 @@ struct Element<'a> {
     value: &'a [u8],
 }
 
+/// A B+ tree that grows at its right edge, so that memory holds one page per level.
 #[derive(Default)]
 struct Tree {
     /// The incomplete page of each level, the leaf first.
@@ -227,6 +235,7 @@ impl Tree {
         Ok(())
     }
 
+    /// Writes the remaining pages, and returns the root's ID.
     fn finish<E>(mut self, pages: &mut Pages<'_, E>) -> Result<u64, E> {
         if self.levels.is_empty() {
             return pages.add(&mut OpenPage::default(), LEAF);
@@ -244,6 +253,7 @@ impl Tree {
         }
     }
 
+    /// The only page of a tree that is small enough to be stored inline.
     fn inline(&self) -> Option<Vec<u8>> {
         match self.levels.as_slice() {
             [] => Some(page_header(0, LEAF, 0, 0).to_vec()),
@@ -255,10 +265,12 @@ impl Tree {
     }
 }
 
+/// A page that is being filled.
 #[derive(Default)]
 struct OpenPage {
     /// Each element's offset in `data`, and its words without the position.
     elements: Vec<(usize, [u32; 4])>,
+    /// The elements' keys and values.
     data: Vec<u8>,
     first_key: Vec<u8>,
 }
@@ -268,11 +280,13 @@ impl OpenPage {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
+    /// Whether an element of `bytes` bytes fits. An empty page takes any, and overflows.
     fn has_room_for(&self, bytes: usize) -> bool {
         self.elements.is_empty() || self.bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
     }
 
-    /// Always true from [`OVERFLOW_EMPTY_PART_MAX`] pages on.
+    /// Whether the page would need little padding. That is always so from
+    /// [`OVERFLOW_EMPTY_PART_MAX`] pages on.
     fn is_dense(&self) -> bool {
         let taken = self.bytes().next_multiple_of(PAGE_BYTES);
         let part = if taken == PAGE_BYTES { EMPTY_PART_MAX } else { OVERFLOW_EMPTY_PART_MAX };
@@ -288,7 +302,8 @@ impl OpenPage {
         self.data.extend_from_slice(value);
     }
 
-    /// Two children must remain after one moves to the next page.
+    /// Whether a branch takes another child. It takes at least three, because two must remain after
+    /// one moves to the next page.
     fn has_room_for_child(&self, key: &[u8]) -> bool {
         self.elements.len() < 3 || self.has_room_for(key.len())
     }

@@ -1,4 +1,6 @@
-//! Memory budget for incomplete requests.
+//! The memory budget for incomplete requests.
+//!
+//! A client that begins requests and never completes them must not use unbounded memory.
 //!
 //! Beyond a small reserve, a connection takes memory from its client's budget, which is part of a
 //! global one.
@@ -20,24 +22,32 @@ use tokio::time::Sleep;
 
 use crate::pace::Fairness;
 
-/// Covers what a client may send before it reads the settings (64 KiB), and some calls.
+/// A connection's own reserve: what a client may send before it reads the server's settings (64
+/// KiB), and some calls.
 pub(crate) const OWN_BYTES: usize = 80 << 10;
 
+/// Connections take memory from the budget in steps of this size, so that few calls have to.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Unused steps that a connection keeps, to avoid churn.
 const SPARE_STEPS_MAX: usize = 4;
 
-/// A connection that waits longer for memory is closed.
+/// How long a connection waits for memory before it is closed. Complete requests release theirs
+/// within milliseconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// How often a large message checks for free memory. It is short compared with the time that such a
+/// message takes to arrive.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// The most large send buffers, per client and in total.
+/// The most large send buffers, per client and in total. A connection has one only until its socket
+/// has taken the content.
 const SEND_BUFFERS_MAX: [usize; 2] = [32, 128];
 
+/// The permission to have a large send buffer, from the client's limit and from the total.
 pub(crate) type SendBuffer = [OwnedSemaphorePermit; 2];
 
+/// The memory that one semaphore permit stands for.
 const UNIT_BYTES: usize = 1 << 10;
 
 /// One client's share of memory and thread time, shared by clones.
@@ -46,8 +56,10 @@ pub struct Budget {
     client: Arc<Semaphore>,
     client_bytes: usize,
     all: Arc<Semaphore>,
+    /// The limit that all untrusted clients share (invariant 3).
     strangers: Arc<Semaphore>,
     is_trusted: Arc<AtomicBool>,
+    /// Lets only the first of a client's waiting messages poll for memory.
     polling: Arc<tokio::sync::Mutex<()>>,
     send_buffers: [Arc<Semaphore>; 2],
     pub(crate) fairness: Fairness,
@@ -134,6 +146,7 @@ impl Budget {
         })
     }
 
+    /// Waits for memory in the order of the calls.
     async fn take_in_turn(&self, bytes: usize) -> Taken {
         let acquire = async |semaphore: &Arc<Semaphore>, bytes| {
             let permit = Arc::clone(semaphore).acquire_many_owned(units(bytes)).await;
@@ -172,11 +185,14 @@ impl Taken {
     }
 }
 
+/// One connection's memory: its reserve, and what it has taken from the budget.
 pub(crate) struct Room {
     budget: Budget,
     taken: Option<Taken>,
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    /// When a large body checks for free memory again.
     retry: Option<Pin<Box<Sleep>>>,
+    /// When the connection is closed for lack of memory.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -204,12 +220,13 @@ impl Room {
         }
     }
 
+    /// Makes room for a total of `bytes` if that needs no waiting, and returns whether it did.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         self.has(bytes)
             || self.budget.try_take(self.missing(bytes)).map(|it| self.add(it)).is_some()
     }
 
-    /// `None` if too many are in use.
+    /// Takes the permission for a large send buffer. `None` if too many are in use.
     pub(crate) fn try_send_buffer(&self) -> Option<SendBuffer> {
         let [of_client, of_all] = self.budget.send_buffers.clone();
         Some([of_client.try_acquire_owned().ok()?, of_all.try_acquire_owned().ok()?])
@@ -231,6 +248,8 @@ impl Room {
         Poll::Ready(())
     }
 
+    /// Waits for `bytes` for a large body, behind the memory that connections need to continue
+    /// (invariant 2).
     pub(crate) fn poll_large(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         while !self.try_grow(bytes) {
             let retry = self.retry.get_or_insert_with(|| Box::pin(tokio::time::sleep(RETRY_PAUSE)));
@@ -241,6 +260,7 @@ impl Room {
         Poll::Ready(())
     }
 
+    /// As [`Room::poll`], but fails once the connection has waited for [`WAIT_MAX`].
     pub(crate) fn poll_in_time(
         &mut self,
         context: &mut Context<'_>,
@@ -254,6 +274,7 @@ impl Room {
         deadline.as_mut().poll(context).map(Err)
     }
 
+    /// Returns the memory that a total of `bytes` does not need.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         if bytes <= OWN_BYTES {
             self.taken = None;

@@ -25,34 +25,38 @@ use crate::incoming::{BodyChannel, Incoming, RequestAborted};
 use crate::limits::Limits;
 use crate::ready_queue::ReadyQueue;
 
-/// Bounds the reset streams whose in-flight frames are ignored (RFC 9113, section 5.4.2). A
-/// forgotten stream is reset again.
+/// How many reset streams are remembered. The server must ignore frames that were in flight when it
+/// sent `RST_STREAM` (RFC 9113, section 5.4.2). A stream that it has forgotten is reset again.
 const RESET_STREAMS_MAX: usize = 64;
 
 /// The most requests that wait while the client leaves responses unread. Further ones get
 /// `REFUSED_STREAM`.
 const WAITING_MAX: usize = 1 << 14;
 
-/// The most memory of a typical call that awaits its message.
+/// The most memory that a call and its stream take, with gRPC's usual headers, while the call waits
+/// for its message.
 const STREAM_BYTES: usize = 6 << 10;
 
-/// The largest usual header list (RFC 9113, section 6.5.2).
+/// The largest usual header list (RFC 9113, section 6.5.2). Only what exceeds it is charged in
+/// addition to [`STREAM_BYTES`].
 const FIELDS_BYTES_USUAL: usize = 1 << 10;
 
-/// A header list's memory, relative to its measured size.
+/// The ratio of a header list's memory to its measured size. A map has much overhead for short
+/// fields.
 const FIELDS_FACTOR: usize = 4;
 
-/// Per response frame, clients send two `WINDOW_UPDATE` frames, a ping and perhaps a `PRIORITY`
-/// frame.
+/// How many idle frames each frame of a response allows. Clients send two `WINDOW_UPDATE` frames
+/// for what they have read, a ping to measure the round trip, and perhaps a `PRIORITY` frame.
 pub(crate) const IDLE_FRAMES_PER_ANSWER: u32 = 4;
 
-/// Shorter `DATA` frames count as idle.
+/// `DATA` frames with a shorter payload count as idle frames. Some clients send a message's length
+/// prefix by itself, but nearly all messages are longer than this.
 const DATA_BYTES_MIN: usize = 32;
 
 /// Initial window changes allowed per read, since each visits all streams.
 const RESIZES_MAX: u32 = 8;
 
-/// Closes the connection (RFC 9113, section 5.4.1).
+/// A protocol error that closes the connection (RFC 9113, section 5.4.1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ConnectionError {
     pub(crate) code: ErrorCode,
@@ -77,6 +81,7 @@ pub(crate) struct Request {
     pub(crate) body: Incoming,
 }
 
+/// The protocol state of a connection: it takes received bytes, and appends frames to `out`.
 pub(crate) struct Connection {
     limits: Limits,
     ready: Arc<ReadyQueue>,
@@ -84,33 +89,45 @@ pub(crate) struct Connection {
     encoder: ResponseEncoder,
     /// An incomplete frame, or frames that wait for memory.
     input: Vec<u8>,
+    /// Whether frames in `input` wait for memory.
     pub(crate) is_stalled: bool,
+    /// The header of a `HEADERS` frame that continues in `CONTINUATION` frames, and the block so
+    /// far.
     fragments: Option<(FrameHeader, Vec<u8>)>,
+    /// The send buffer.
     pub(crate) out: Vec<u8>,
     streams: Streams,
     /// Streams without a call yet.
     begun: VecDeque<u32>,
     reset_streams: VecDeque<u32>,
+    /// The highest stream ID that the client has opened.
     last: u32,
     /// Slots of calls whose streams were reset.
     pub(crate) gone: Vec<usize>,
     /// Slots of calls that may send again.
     pub(crate) open: Vec<usize>,
+    /// Streams whose responses wait for the connection's window, in order.
     waiting: VecDeque<u32>,
+    /// Changes of the initial window size within the current read.
     resizes: u32,
     /// The client's connection window.
     window: i64,
+    /// The client's initial window for a stream, in bytes.
     window_of_stream: i64,
     /// The server's connection window. It reopens even if no body is read, so that one body cannot
     /// block other streams.
     granted: i64,
+    /// Bytes received since the last `WINDOW_UPDATE` for the connection.
     received: u32,
     /// Memory of open streams in bytes, including bodies received whole.
     costs: usize,
+    /// Bytes of bodies that were received and not read.
     unread: usize,
     /// Bytes that extended windows still allow.
     promised: usize,
+    /// Streams whose readers need more than the stream's window, in order.
     pub(crate) asking: VecDeque<u32>,
+    /// Whether the client has answered the last ping.
     pub(crate) answered: bool,
     /// Pings not yet checked by the enforcement policy.
     pub(crate) pings: u32,
@@ -122,18 +139,23 @@ pub(crate) struct Connection {
 
 type Streams = HashMap<u32, Stream, BuildHasherDefault<Number>>;
 
+/// A stream that is open in at least one direction.
 struct Stream {
+    /// The slot of its call; `usize::MAX` until it has one.
     place: usize,
     /// The client's window.
     window: i64,
     /// Whether a response waits for this window.
     waits: bool,
+    /// Whether the stream is in [`Connection::waiting`].
     is_queued: bool,
     /// The server's window.
     granted: i64,
+    /// The stream's part of [`Connection::promised`].
     promised: usize,
     /// The window's extension, which reads repay before they reopen it.
     lent: u32,
+    /// The stream's part of [`Connection::costs`].
     cost: usize,
     /// The rest of the announced `content-length`.
     missing: Option<u64>,
@@ -234,7 +256,8 @@ impl Connection {
         self.costs + self.unread + self.promised + self.input.len() + fragments
     }
 
-    /// Stalls at a request if memory is short: headers can decompress a thousandfold.
+    /// Processes received bytes. Stalls at a request if memory is short: headers can decompress a
+    /// thousandfold.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
@@ -266,6 +289,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Takes the next request, whose call gets the slot `place`.
     pub(crate) fn next_request(&mut self, place: usize) -> Option<Request> {
         loop {
             let number = self.begun.pop_front()?;
@@ -333,6 +357,7 @@ impl Connection {
         stream.open(&mut self.out, number, more);
     }
 
+    /// Opens the connection's window when half of it is used.
     fn was_received(&mut self, bytes: u32) {
         self.received += bytes;
         if self.limits.connection_window_bytes / 2 <= self.received {
@@ -342,6 +367,7 @@ impl Connection {
         }
     }
 
+    /// Processes one frame, and joins the fragments of a header block.
     fn take(&mut self, mut header: FrameHeader, payload: &[u8]) -> Taken {
         let asks_for_work = match header.kind {
             kind::HEADERS => true,
@@ -430,6 +456,7 @@ impl Connection {
         }
     }
 
+    /// Whether the client has not opened the stream yet.
     fn is_idle(&self, number: u32) -> bool {
         self.last < number || number.is_multiple_of(2)
     }
@@ -472,6 +499,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Opens a stream for a request, or takes the trailers of an open one.
     fn take_headers(&mut self, header: FrameHeader, payload: &[u8]) -> Taken {
         let (number, all) = (header.stream, header.has(flag::END_STREAM));
         let block = self.content(header, payload)?;
@@ -586,7 +614,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Section 6.9.2.
+    /// Changes the windows of all streams to a new initial size (section 6.9.2).
     fn resize_windows(&mut self, value: u32) -> Taken {
         let change = i64::from(value) - self.window_of_stream;
         self.resizes += 1;
@@ -728,8 +756,8 @@ impl Connection {
         self.finish(number);
     }
 
-    /// Returns whether the windows held data back (invariant 2). If so, the slot later appears in
-    /// `open` or `next_waiting`.
+    /// Sends at most `most` bytes of a response. Returns whether the windows held data back
+    /// (invariant 2). If so, the slot later appears in `open` or `next_waiting`.
     pub(crate) fn send_data(&mut self, number: u32, data: &mut Bytes, most: usize) -> bool {
         let stream = self.streams.get_mut(&number).expect("a call's stream is open");
         let most = most.min(data.len());
@@ -749,7 +777,8 @@ impl Connection {
         is_held
     }
 
-    /// One slot at a time, so that a small `WINDOW_UPDATE` does not wake all responses.
+    /// The slot of the next response that waits for the connection's window, if that is open. Slots
+    /// come one at a time, so that a small `WINDOW_UPDATE` does not wake all responses.
     pub(crate) fn next_waiting(&mut self) -> Option<usize> {
         if self.window <= 0 {
             return None;
@@ -775,11 +804,13 @@ impl Connection {
         frames::write(&mut self.out, kind::PING, 0, 0, b"the end.");
     }
 
+    /// Sends the final `GOAWAY`, after which new requests are rejected.
     pub(crate) fn begin_end(&mut self) {
         self.ends_behind = Some(self.last);
         self.write_goaway(self.last, ErrorCode::NoError, "");
     }
 
+    /// Reports a protocol error with `GOAWAY`.
     pub(crate) fn break_off(&mut self, error: ConnectionError) {
         self.write_goaway(self.last, error.code, error.problem);
     }
@@ -796,6 +827,8 @@ impl Connection {
         self.out.extend_from_slice(problem.as_bytes());
     }
 
+    /// Closes at most `streams_max` streams of an ending connection. The readers of their bodies
+    /// get an error.
     pub(crate) fn close(&mut self, streams_max: usize) {
         for (_, stream) in self.streams.extract_if(|_, _| true).take(streams_max) {
             stream.close(Err(RequestAborted));
@@ -804,7 +837,8 @@ impl Connection {
 }
 
 impl Stream {
-    /// Returns whether the content is kept.
+    /// Adds received content to the body. Returns whether it is kept for a reader; an error resets
+    /// the stream.
     fn take(&mut self, content: &[u8], all: bool) -> Result<bool, ErrorCode> {
         if self.is_ended() {
             return Err(ErrorCode::StreamClosed);
@@ -848,7 +882,7 @@ impl Stream {
         }
     }
 
-    /// Returns the unread bytes.
+    /// Ends the body. Returns how many of its bytes were not read.
     fn close(&self, end: Result<(), RequestAborted>) -> usize {
         match &self.receiving {
             Receiving::New(_, body, _) => body.len(),
@@ -877,6 +911,7 @@ fn write_block(out: &mut Vec<u8>, number: u32, flags: u8, block: &[u8]) {
     frames::write(out, kind, flags | flag::END_HEADERS, number, rest);
 }
 
+/// Begins a short header block that is encoded in place; [`end_block`] sets its length.
 fn begin_block(out: &mut Vec<u8>, number: u32, flags: u8) -> usize {
     frames::write_head(out, kind::HEADERS, flags | flag::END_HEADERS, number, 0);
     out.len()

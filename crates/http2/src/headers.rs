@@ -12,11 +12,14 @@ use crate::hpack::{
     Decoder, DecoderError, Field, Name, STATIC_ENTRIES, TABLE_BYTES, write_integer, write_string,
 };
 
+/// The most header blocks whose decoded form a connection caches.
 const REMEMBERED_MAX: usize = 32;
 
+/// The longest block that is cached. Each of its bytes is one field, and clients send about ten.
 const REMEMBERED_BYTES: usize = 32;
 
-/// Bounds the cache that an idle connection keeps.
+/// The size of all cached header lists, which an idle connection keeps: enough for some methods
+/// with a long token.
 const REMEMBERED_FIELDS_BYTES: usize = 8 << 10;
 
 /// Connection-specific fields are malformed (section 8.2.2).
@@ -39,8 +42,10 @@ pub(crate) enum DecodedRequest {
 #[derive(Debug)]
 pub(crate) struct RequestDecoder {
     decoder: Decoder,
+    /// The largest header list, measured as in section 6.5.2.
     bytes_max: usize,
-    /// Fully indexed blocks, valid until the table changes.
+    /// A cache of blocks that consist of table references only. It is valid until the table
+    /// changes.
     remembered: HashMap<Box<[u8]>, DecodedRequest>,
 }
 
@@ -88,7 +93,7 @@ impl RequestDecoder {
             && measured + sizes.sum::<usize>() <= REMEMBERED_FIELDS_BYTES
     }
 
-    /// Unneeded blocks must still update the table.
+    /// Decodes a block that is not needed, such as trailers, to keep the table up to date.
     pub(crate) fn skip(&mut self, block: &[u8]) -> Result<(), DecoderError> {
         self.remembered.clear();
         self.decoder.read(block, |_| ())
@@ -163,18 +168,23 @@ impl RequestBuilder {
     }
 }
 
+/// The fields of every successful gRPC response. The client's table holds them after their first
+/// use.
 const COMMON: [(&str, &str); 3] =
     [("content-type", "application/grpc"), ("grpc-status", "0"), ("grpc-message", "")];
 
+/// The encoding of `:status: 200`, from the static table.
 const STATUS_OK: u8 = 0x88;
+/// The static table's index for the name `:status`.
 const STATUS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEncoder {
     /// The indexes of [`COMMON`] in the client's table.
     known: [Option<u8>; COMMON.len()],
-    /// Whether the table is off, and whether that must still be announced.
+    /// Whether the client's table is too small to use.
     without: bool,
+    /// Whether the next block must acknowledge that.
     to_tell: bool,
 }
 
@@ -254,6 +264,7 @@ impl ResponseEncoder {
     }
 }
 
+/// Encodes a literal field; `bits` says whether it is added to the table.
 fn literal(bits: u8, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.push(bits);
     write_string(name, out);

@@ -229,6 +229,7 @@ impl Decoder {
         self.shrink();
     }
 
+    /// Evicts entries until the table fits (invariant 1).
     fn shrink(&mut self) {
         while TABLE_BYTES - self.given_up < self.bytes {
             let oldest = self.table.pop_back().expect("what takes space is there");
@@ -237,7 +238,7 @@ impl Decoder {
     }
 }
 
-/// Section 5.1.
+/// Decodes an integer from the last `prefix` bits of a byte on (section 5.1).
 fn integer(prefix: u32, rest: &mut &[u8]) -> Result<usize, DecoderError> {
     let most = (1 << prefix) - 1;
     let (first, mut bytes) = rest.split_first().ok_or(DecoderError)?;
@@ -260,7 +261,7 @@ fn integer(prefix: u32, rest: &mut &[u8]) -> Result<usize, DecoderError> {
     Ok(value)
 }
 
-/// Section 5.2.
+/// Decodes a string (section 5.2).
 fn string(rest: &mut &[u8]) -> Result<Bytes, DecoderError> {
     let coded = rest.first().is_some_and(|first| *first >= 128);
     let length = integer(7, rest)?;

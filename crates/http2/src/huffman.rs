@@ -3,6 +3,7 @@
 //! The code is canonical, so the code lengths define it. The decoder's states are the tree's inner
 //! nodes.
 
+/// The end-of-string symbol, which must not appear in a string (section 5.2).
 const END: usize = 256;
 
 /// Code lengths in bits, by symbol.
@@ -19,8 +20,10 @@ const LENGTHS: [u8; 257] = [
     22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 ];
 
+/// The longest code, in bits.
 const LENGTH_MAX: u8 = 30;
 
+/// The inner nodes of the tree: one less than its leaves.
 const NODES: usize = 256;
 
 /// The transition for four bits of input.
@@ -28,17 +31,20 @@ const NODES: usize = 256;
 struct Step {
     next: u8,
     symbol: u8,
-    /// At most one symbol completes, since codes have at least five bits.
+    /// Whether the input completes a symbol. It completes at most one, since codes have at least
+    /// five bits.
     complete: bool,
+    /// Whether the input contains the end-of-string symbol.
     ended: bool,
 }
 
 static STEPS: [[Step; 16]; NODES] = steps(&tree());
 
-/// Padding is at most seven bits, all ones.
+/// The states in which a string may end: after a symbol, or after up to seven bits of padding,
+/// which are ones.
 static MAY_END: [bool; NODES] = may_end(&tree());
 
-/// A child is an inner node, or [`NODES`] plus a symbol.
+/// The children of each inner node: another inner node, or [`NODES`] plus a symbol.
 const fn tree() -> [[u16; 2]; NODES] {
     let mut tree = [[0; 2]; NODES];
     let mut nodes = 1;
@@ -113,6 +119,7 @@ const fn may_end(tree: &[[u16; 2]; NODES]) -> [bool; NODES] {
     may
 }
 
+/// Appends the decoded string to `out`. `None` if `coded` is malformed.
 pub(crate) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut state = 0;
     for byte in coded {

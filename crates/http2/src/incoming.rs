@@ -1,4 +1,7 @@
 //! The body of a request.
+//!
+//! A body that arrives after its headers is buffered, so that the reader gets one piece, however
+//! small the frames were.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -31,10 +34,11 @@ enum Parts {
     Coming(Reader),
 }
 
-/// Dropping it counts as reading the rest.
+/// The reading end of a body. Dropping it counts as reading the rest.
 #[derive(Debug)]
 struct Reader(Arc<BodyChannel>);
 
+/// A body that is still arriving, shared by the connection and its reader.
 #[derive(Debug)]
 pub(crate) struct BodyChannel {
     stream: u32,
@@ -49,8 +53,11 @@ struct State {
     gathered: BytesMut,
     end: Option<Result<(), RequestAborted>>,
     reader: Option<Waker>,
+    /// How many bytes the reader waits for.
     wanted: usize,
+    /// Whether the reader has requested a larger window.
     has_asked: bool,
+    /// Bytes read and not yet reported for the stream's window.
     read: u32,
     /// Bytes split off `gathered`, whose allocation the rest keeps alive.
     spent: usize,
@@ -134,6 +141,7 @@ impl BodyChannel {
         }
     }
 
+    /// How many bytes the reader still waits for; 0 if it does not wait.
     pub(crate) fn missing(&self) -> usize {
         let state = self.lock();
         if state.end.is_some() || state.abandoned {

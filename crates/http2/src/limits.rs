@@ -15,10 +15,11 @@ pub struct Limits {
     pub head_bytes_max: u32,
     /// Calls pause when this much output is unread.
     pub unsent_bytes_max: usize,
-    /// The silence before the server pings a client.
+    /// How long a client may be silent before the server pings it.
     pub ping_interval: Duration,
-    /// How long a client may take to answer.
+    /// How long a client may take to answer a ping.
     pub ping_timeout: Duration,
-    /// An idle client that pings more often is closed with `too_many_pings`.
+    /// The shortest interval between pings of an otherwise idle client. More frequent pings close
+    /// the connection with `too_many_pings`, upon which gRPC clients increase their interval.
     pub client_ping_interval_min: Duration,
 }

@@ -1,4 +1,7 @@
-//! Fair scheduling of a thread's connections. *Idle frames*, which cause no work, are throttled.
+//! Fair scheduling of the connections that share a thread.
+//!
+//! A client that sends without a pause would delay all others, so connections run in time slices.
+//! *Idle frames* take time but start no call, so a client that sends many of them is read slowly.
 //!
 //! Invariants:
 //! 1. Of the connections that have used up their slice, one runs per runtime iteration. Clients
@@ -16,34 +19,42 @@ use tokio::time::{Instant, Sleep};
 use crate::budget::Budget;
 use crate::connection::IDLE_FRAMES_PER_ANSWER;
 
-/// A time slice: about ten calls.
+/// A connection's time slice, about as long as ten calls. A small call of another client waits for
+/// a handful of slices.
 const RUN_MAX: Duration = Duration::from_micros(100);
 
-/// Each successful call lengthens later slices. Ending slices would otherwise take a tenth of a
-/// busy member's time.
+/// How much a successful call lengthens its connection's later slices: about twice what a small
+/// call takes. Each slice ends with a write and an iteration of the runtime, which would otherwise
+/// take a tenth of a busy member's time.
 const CREDIT_PER_CALL: Duration = Duration::from_micros(10);
 
+/// The most that a slice is lengthened, which is enough for the calls of one iteration.
 const CREDIT_MAX: Duration = Duration::from_micros(400);
 
+/// The largest read, and the amount after which a connection yields.
 pub(crate) const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The first read's size, also used after too many idle frames. Each read doubles it.
 const READ_BYTES_MIN: usize = 1 << 10;
 
-/// Allows for connection setup and cancelled calls.
+/// Idle frames that a connection may send before it is read more slowly. That allows for its setup
+/// and for cancelled calls.
 const IDLE_FRAMES_FREE: u32 = 100;
 
 /// The delay per idle frame beyond the allowance. One frame costs 1 to 3 µs.
 const IDLE_FRAME_PAUSE: Duration = Duration::from_micros(50);
 
-/// Shorter delays accumulate, because timers are imprecise.
+/// The shortest delay that is carried out. Shorter ones accumulate, because timers are imprecise.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
+/// One client's share of the thread. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Fairness {
-    /// Permits to continue after a used-up slice.
+    /// The client's permit to continue after a used-up slice.
     client: Arc<Semaphore>,
+    /// The same permit for all clients together (invariant 1).
     all: Arc<Semaphore>,
+    /// When the client's idle frames are read again.
     idle_until: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -85,16 +96,21 @@ struct Permits {
     _all: OwnedSemaphorePermit,
 }
 
+/// One connection's time slices and read sizes.
 pub(crate) struct Pace {
     fairness: Fairness,
+    /// Whether the connection has used up its slice and has more to do.
     goes_on: bool,
     began: Instant,
+    /// When the slice is used up.
     until: Instant,
+    /// By how much the next slice may be longer.
     credit: Duration,
     acquiring: Option<Pin<Box<dyn Future<Output = Permits> + Send>>>,
     held: Option<Permits>,
     /// Idle frames already charged.
     paid: u32,
+    /// When the current delay began, and its timer.
     pause: Option<(Instant, Pin<Box<Sleep>>)>,
     paused: Duration,
     read_bytes: usize,
@@ -118,7 +134,7 @@ impl Pace {
         }
     }
 
-    /// Invariant 1.
+    /// Ready once the connection may begin a slice (invariant 1).
     pub(crate) fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.goes_on {
             // All other tasks have run since the last slice.
@@ -142,6 +158,7 @@ impl Pace {
         self.until <= Instant::now()
     }
 
+    /// Ends a slice; `goes_on` says whether the connection has more to do.
     pub(crate) fn end_run(&mut self, goes_on: bool) {
         self.goes_on = goes_on;
         self.credit = self.credit.saturating_sub(self.began.elapsed().saturating_sub(RUN_MAX));
@@ -180,6 +197,7 @@ impl Pace {
         Poll::Ready(self.read_bytes)
     }
 
+    /// How long reads were delayed since this was last called.
     pub(crate) fn take_paused(&mut self) -> Duration {
         std::mem::take(&mut self.paused)
     }

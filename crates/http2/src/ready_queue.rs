@@ -1,4 +1,4 @@
-//! Events that other tasks send to a connection.
+//! Events for a connection from other tasks: calls that can continue, and bodies that were read.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,10 +14,13 @@ pub(crate) struct ReadyQueue {
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// The slots of calls that were woken.
     woken: Vec<usize>,
     /// Stream IDs and bytes read.
     read: Vec<(u32, u32)>,
+    /// Bytes read of all bodies since the connection last processed them.
     read_together: u32,
+    /// Streams whose readers need more than the stream's window.
     asking: Vec<u32>,
     connection: Option<Waker>,
 }
@@ -48,7 +51,8 @@ impl ReadyQueue {
         std::mem::take(&mut inner.read_together)
     }
 
-    /// `due` opens the stream's window; `bytes` frees the connection's memory.
+    /// Reports a read of a body. `due` opens the stream's window; `bytes` frees the connection's
+    /// memory.
     pub(crate) fn read(&self, stream: u32, due: Option<u32>, bytes: u32) {
         self.notice(|inner| {
             inner.read.extend(due.map(|due| (stream, due)));
@@ -61,6 +65,8 @@ impl ReadyQueue {
         asking.extend(self.lock().asking.drain(..));
     }
 
+    /// Requests a larger window for a reader, and reports `read` bytes that were not reported
+    /// before.
     pub(crate) fn ask(&self, stream: u32, read: u32) {
         self.notice(|inner| {
             inner.read.extend((read > 0).then_some((stream, read)));
@@ -69,7 +75,7 @@ impl ReadyQueue {
         });
     }
 
-    /// `note` returns whether to wake the connection.
+    /// Records an event, and wakes the connection if `note` returns true.
     fn notice(&self, note: impl FnOnce(&mut Inner) -> bool) {
         let connection = {
             let mut inner = self.lock();
@@ -81,7 +87,8 @@ impl ReadyQueue {
     }
 }
 
-/// A stale wake-up only causes a harmless poll.
+/// Wakes the call in one slot. If another call has the slot by now, it is polled without need,
+/// which does no harm.
 #[derive(Debug)]
 pub(crate) struct CallWaker {
     place: usize,
@@ -94,6 +101,7 @@ impl CallWaker {
         Arc::new(CallWaker { place, rung: AtomicBool::new(false), ready: Arc::clone(ready) })
     }
 
+    /// Marks the wake-up as processed, so that the next one is reported again.
     pub(crate) fn heard(&self) {
         self.rung.store(false, Ordering::SeqCst);
     }

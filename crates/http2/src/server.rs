@@ -35,59 +35,67 @@ use crate::pace::{Pace, READ_BYTES_MAX};
 use crate::ready_queue::{CallWaker, ReadyQueue};
 use crate::wake_filter::WakeFilter;
 
+/// Iterations of the connection's loop before it yields to other tasks on its thread.
 const TURNS_MAX: usize = 8;
 
-/// A single read can contain a thousand calls.
+/// The most calls started in one iteration. A single read can contain a thousand.
 const CALLS_PER_TURN: usize = 64;
 
-/// Allowed regardless of memory, to guarantee progress.
+/// Calls that a connection may have whatever memory is free, so that it always makes progress.
 const OWN_CALLS: usize = 16;
 
+/// How long a client may take to read the final `GOAWAY`.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Matches the budget's step size.
+/// Reads of bodies are reported in steps of this size, in which the connection also takes memory
+/// from its budget.
 const READ_BYTES_NOTED: u32 = 64 << 10;
 
-/// Per [`IDLE_FRAMES_INTERVAL`] (RFC 9113, section 10.5). A client that cancels all its calls sends
-/// some thousands.
+/// The most idle frames within [`IDLE_FRAMES_INTERVAL`], beyond those that responses allow (RFC
+/// 9113, section 10.5). A client that cancels all its calls when a server hangs sends some
+/// thousands. At this rate, idle frames take less than 1 % of a processor.
 const IDLE_FRAMES_MAX: u32 = 20_000;
 
+/// The period for [`IDLE_FRAMES_MAX`], without the time in which reads were delayed.
 const IDLE_FRAMES_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The limit without a [`SendBuffer`].
+/// What a connection's send buffer holds without a [`SendBuffer`].
 const OWN_UNSENT_BYTES: usize = 32 << 10;
 
+/// The largest send buffer that an idle thread keeps.
 const KEPT_BYTES: usize = 256 << 10;
 
 thread_local! {
     /// One send buffer per thread, lent to connections, so that it stays in the CPU cache.
     static KEPT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-    /// On the stack, each poll would touch all of its pages.
+    /// What connections read into. On the stack, each poll would touch all of its pages.
     static READ_SPACE: RefCell<Box<[MaybeUninit<u8>]>> =
         RefCell::new(Box::new_uninit_slice(READ_BYTES_MAX));
 }
 
-/// As in grpc-go's server.
+/// Early pings tolerated before the connection is closed. grpc-go's server also allows two.
 const EARLY_PINGS_MAX: u32 = 2;
 
-/// Decades, which do not overflow an `Instant`.
+/// Caps the ping interval and timeout at some decades, which do not overflow an `Instant`.
 const PING_PAUSE_MAX: Duration = Duration::from_secs(1 << 30);
 
-/// No calls start while flow control holds back this much.
+/// At this many bytes held back by flow control, the server starts no more calls for the client.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// Caps what each response counts, so that a large one does not block other calls.
 const HELD_BYTES_COUNTED: usize = 64 << 10;
 
-/// Steps between clock readings: more than a unary call takes.
+/// The steps of a call between two readings of the clock: more than a unary call takes.
 const UNTIMED_STEPS: usize = 8;
 
 /// Call allocations that an idle connection keeps for reuse.
 const SPARES_MAX: usize = 16;
 
+/// The most call allocations that a busy connection keeps. Each takes about 2 KiB.
 const CROWD_SPARES_MAX: usize = 256;
 
-/// How long more than [`SPARES_MAX`] are kept.
+/// How long more than [`SPARES_MAX`] allocations are kept. A busy client sends its next calls far
+/// sooner.
 const SPARES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The response to a request.
@@ -133,6 +141,7 @@ where
     Ok(())
 }
 
+/// One connection with its socket, calls and timers.
 struct Server<'a, IO, S, F, B> {
     socket: &'a mut IO,
     service: S,
@@ -140,36 +149,47 @@ struct Server<'a, IO, S, F, B> {
     room: Room,
     pace: Pace,
     notices: Arc<ReadyQueue>,
-    /// Applies only with a `send_buffer`.
+    /// The limit of unsent output while the connection has a `send_buffer`.
     unsent_bytes_max: usize,
     send_buffer: Option<SendBuffer>,
     slots: Vec<CallSlot<F, B>>,
+    /// The slots without a call.
     free: Vec<usize>,
+    /// Allocations of finished calls, for new ones.
     spares: Vec<Pin<Box<Option<F>>>>,
     spares_timer: Option<Pin<Box<Sleep>>>,
+    /// Slots of calls that can continue, in order. The time slice may end before all have run.
     ready: VecDeque<usize>,
     /// Slots that wait for room in the send buffer.
     crowded: VecDeque<usize>,
     woken: Vec<usize>,
     read: Vec<(u32, u32)>,
+    /// How much of the send buffer was written to the socket.
     written: usize,
+    /// Bytes that flow control holds back, as far as they count ([`HELD_BYTES_COUNTED`]).
     held: usize,
     /// Whether requests are left over, which pauses reading.
     is_behind: bool,
     end: End,
     keep_alive: KeepAlive,
-    /// For `keep_alive` and the stop signal.
+    /// Skips polling `keep_alive` and the stop signal unless they have woken the task.
     rare: WakeFilter,
     enforcement: EnforcementPolicy,
+    /// When the connection is dropped if the client does not read the final `GOAWAY`.
     farewell: Option<Pin<Box<Sleep>>>,
+    /// When the current count of idle frames began.
     idle_since: Instant,
 }
 
+/// How far the connection's shutdown has come.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     NotYet,
+    /// The client was notified, and requests that were in flight are still accepted.
     Announced,
+    /// No more requests are accepted.
     Begun,
+    /// The client has violated the protocol or a limit.
     Broken,
 }
 
@@ -192,6 +212,7 @@ enum Rest<B> {
     Body(B),
 }
 
+/// Pings a silent client, to find connections whose other end is gone.
 struct KeepAlive {
     timer: Pin<Box<Sleep>>,
     interval: std::time::Duration,
@@ -235,6 +256,7 @@ impl KeepAlive {
     }
 }
 
+/// Limits how often an otherwise idle client may ping.
 struct EnforcementPolicy {
     interval_min: std::time::Duration,
     last: Option<Instant>,
@@ -301,6 +323,8 @@ where
         }
     }
 
+    /// Runs one time slice: reads, starts calls, continues them and writes. Ready when the
+    /// connection has ended.
     fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -441,7 +465,7 @@ where
         }
     }
 
-    /// Yields, because there may be tens of thousands of calls to drop.
+    /// Drops the calls and streams. It yields in between, because there may be tens of thousands.
     async fn close(&mut self) {
         self.pace.end_run(false);
         while self.slots.len().max(self.connection.streams_open()) > CALLS_PER_TURN {
@@ -455,11 +479,13 @@ where
         self.connection.out.len() - self.written
     }
 
+    /// Whether the client must read some of its responses before more are produced.
     fn is_full(&self) -> bool {
         self.unsent() >= unsent_max(self.unsent_bytes_max, &self.send_buffer)
     }
 
-    /// Returns whether requests are left for the next iteration.
+    /// Starts calls while there is room for their responses (invariant 1) and the time slice lasts
+    /// (invariant 4). Returns whether requests are left for the next iteration.
     fn begin_calls(&mut self, context: &mut Context<'_>) -> bool {
         self.is_behind = false;
         for _ in 0..CALLS_PER_TURN {
@@ -500,6 +526,8 @@ where
         self.is_behind
     }
 
+    /// Extends the windows of bodies whose readers need more, one after the other, once there is
+    /// memory.
     fn lend(&mut self, context: &mut Context<'_>) {
         self.notices.take_asking(&mut self.connection.asking);
         while let Some((stream, missing)) = self.connection.next_asking() {
@@ -520,6 +548,7 @@ where
         self.free.push(place);
     }
 
+    /// Frees what many calls have left behind, after [`SPARES_TIMEOUT`].
     fn poll_spares(&mut self, context: &mut Context<'_>) {
         let has_idle_slots = self.slots.len() > SPARES_MAX && !self.connection.is_busy();
         if !has_idle_slots && self.spares.len() <= SPARES_MAX {
@@ -553,7 +582,7 @@ where
         }
     }
 
-    /// Returns whether any calls were ready.
+    /// Continues the calls that were woken or may send again. Returns whether any calls were ready.
     fn go_on(&mut self) -> bool {
         self.note_read();
         let mut went_on = false;
@@ -589,6 +618,7 @@ where
         went_on
     }
 
+    /// Polls a call and sends its response, until it has to wait or ends.
     fn drive(&mut self, place: usize) {
         self.enforcement.early = 0;
         let mut steps = 0_usize;
@@ -695,6 +725,7 @@ where
         }
     }
 
+    /// Writes to the socket. Ready once the send buffer is empty.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let out = &mut self.connection.out;
         while self.written < out.len() {

@@ -1,6 +1,6 @@
 //! The messages of the etcd v3 API, and clients of its services, generated from `proto/*.proto`.
 //!
-//! Responsible for the wire alone: nothing here decides anything. The server converts the messages
+//! This crate only describes the wire format, and has no logic. The server converts the messages
 //! into the types of its store.
 //!
 //! The other modules are generated and committed, so that a build needs no generator. The test

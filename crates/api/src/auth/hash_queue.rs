@@ -1,4 +1,7 @@
-//! Fair queue for password hashing.
+//! A fair queue for password hashing.
+//!
+//! A hash takes tens of milliseconds, so with a plain queue one client that guesses passwords would
+//! keep all others from logging in.
 //!
 //! Any unauthenticated client can cause a hash, so the queue is fair by address, then user name,
 //! then connection. Since names can be invented, half of an address's permits go to users who have
@@ -17,14 +20,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// About fifteen seconds of hashing on four processors.
+/// The most requests that wait for a permit. Four processors hash this many in about fifteen
+/// seconds, longer than most clients wait.
 const WAITING_MAX: usize = 1024;
 
-/// How many pairs of user and login address are remembered.
+/// How many pairs of user and login address are remembered. New ones overwrite old ones, and the
+/// table takes 32 KiB.
 const REMEMBERED_MAX: usize = 4096;
 
+/// A request's group at each level, outermost first: its address, whether the user has logged in
+/// from there, the user, and the port.
 type Path = [u64; 4];
 
+/// Hands out permits to hash a password.
 #[derive(Debug)]
 pub(super) struct HashQueue {
     state: Mutex<State>,
@@ -34,21 +42,28 @@ pub(super) struct HashQueue {
 
 #[derive(Debug)]
 struct State {
+    /// The number of unused permits.
     free: usize,
     waiting: Group,
-    /// Hashes of users and addresses that have logged in.
+    /// Hashes of the pairs of user and address that have logged in. The slot of each follows from
+    /// its hash.
     remembered: Vec<u64>,
 }
 
+/// The permission to compute one hash. It passes to the next request on drop.
 #[derive(Debug)]
 pub(super) struct HashPermit(Option<Arc<HashQueue>>);
 
 type Waiter = oneshot::Sender<HashPermit>;
 
+/// Waiting requests, or groups of them that take turns.
 #[derive(Debug, Default)]
 struct Group {
+    /// The number of requests, including those of all subgroups.
     len: usize,
+    /// The requests of an innermost group, oldest first.
     waiters: VecDeque<Waiter>,
+    /// The subgroups with their keys. The first is served next.
     groups: VecDeque<(u64, Group)>,
 }
 
@@ -59,11 +74,13 @@ impl HashQueue {
         Arc::new(HashQueue { state: Mutex::new(state), hasher: RandomState::new() })
     }
 
+    /// Records a successful login.
     pub(super) fn remember(&self, remote: Option<&SocketAddr>, user: &str) {
         let (place, hash) = self.place(address(remote), user);
         self.lock().remembered[place] = hash;
     }
 
+    /// The slot in `remembered` and the hash of a user at an address.
     fn place(&self, address: u64, user: &str) -> (usize, u64) {
         let hash = self.hasher.hash_one((address, user));
         (hash as usize % REMEMBERED_MAX, hash)
@@ -106,12 +123,14 @@ impl HashQueue {
         [address, is_remembered.into(), hash, port.into()]
     }
 
+    /// Gives a returned permit to the next waiting request, or frees it.
     fn pass_on(self: Arc<HashQueue>) {
         let mut state = self.lock();
         while let Some(waiter) = state.waiting.pop() {
             match waiter.send(HashPermit(Some(Arc::clone(&self)))) {
                 Ok(()) => return,
-                // The permit must not pass itself on while the lock is held.
+                // The client has disconnected. The permit must not pass itself on while the lock is
+                // held.
                 Err(mut permit) => drop(permit.0.take()),
             }
         }
@@ -123,7 +142,7 @@ impl HashQueue {
     }
 }
 
-/// 0 for a Unix socket.
+/// The key of a client's address; 0 for a Unix socket.
 fn address(remote: Option<&SocketAddr>) -> u64 {
     remote.map_or(0, |remote| match remote.ip().to_canonical() {
         IpAddr::V4(address) => u64::from(address.to_bits()),
@@ -140,6 +159,7 @@ impl Drop for HashPermit {
     }
 }
 
+/// The request found no place in the queue, or lost it to another client's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Full;
 
@@ -155,6 +175,7 @@ impl Group {
         self.groups[at].1.push(rest, waiter);
     }
 
+    /// Takes the next request, and moves its groups to the end of their queues.
     fn pop(&mut self) -> Option<Waiter> {
         let popped = self.waiters.pop_front().or_else(|| {
             let (key, mut group) = self.groups.pop_front()?;
@@ -168,6 +189,8 @@ impl Group {
         popped
     }
 
+    /// Removes the newest request of the largest group, if the group at `path` stays smaller even
+    /// with a new request (invariant 3). Returns whether it did.
     fn make_room(&mut self, path: &[u64]) -> bool {
         let Some((key, rest)) = path.split_first() else { return false };
         let own = self.groups.iter().find(|(other, _)| other == key);
@@ -199,6 +222,7 @@ impl Group {
         }
     }
 
+    /// Removes the requests whose clients have disconnected.
     fn drop_closed(&mut self) {
         self.waiters.retain(|waiter| !waiter.is_closed());
         self.groups.iter_mut().for_each(|(_, group)| group.drop_closed());

@@ -31,13 +31,18 @@ use passwords::Passwords;
 pub(crate) use passwords::{Requester, without_randomness};
 use simple::{SimpleTokens, TokenError};
 
+/// What a request offers to identify its user.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Credentials<'a> {
+    /// The call's metadata, which may hold a token.
     pub(crate) headers: &'a HeaderMap,
+    /// The common name of the verified client certificate.
     common_name: Option<&'a str>,
+    /// The client's address, for log lines and for fair password hashing.
     pub(crate) remote: Option<&'a SocketAddr>,
 }
 
+/// [`Credentials`] without the address, owned for as long as a stream is open.
 #[derive(Clone, Debug)]
 pub(crate) struct OwnedCredentials {
     headers: HeaderMap,
@@ -68,7 +73,7 @@ impl<'a> Credentials<'a> {
         Credentials { remote, ..self }
     }
 
-    /// A token in the metadata takes precedence.
+    /// The credentials of a client with a certificate. A token in the metadata takes precedence.
     pub(crate) fn of_certificate(headers: &'a HeaderMap, common_name: &'a str) -> Credentials<'a> {
         Credentials::new(headers, Some(common_name))
     }
@@ -77,6 +82,7 @@ impl<'a> Credentials<'a> {
         Credentials::new(headers, None)
     }
 
+    /// The token, from gRPC's header or from `authorization`, where the scheme is optional.
     fn token(&self) -> Option<&'a [u8]> {
         let token = self.headers.get("token").or_else(|| self.headers.get("authorization"))?;
         let token = token.as_bytes();
@@ -84,10 +90,12 @@ impl<'a> Credentials<'a> {
     }
 }
 
+/// Authenticates and authorises requests. A member has one.
 #[derive(Debug)]
 pub(crate) struct Guard {
     tokens: Tokens,
     pub(crate) passwords: Passwords,
+    /// Whether a client certificate's common name identifies a user.
     certificates: bool,
 }
 
@@ -97,21 +105,30 @@ enum Tokens {
     Jwt(Jwt),
 }
 
+/// Why a user gets no token although the password was right.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TokenIssueError {
+    /// The password has changed, the user was deleted, or authentication was disabled.
     Changed,
+    /// The cluster has no key for tokens yet.
     WithoutKey,
+    /// This member has only the public key.
     ForVerifyingAlone,
 }
 
+/// What a method requires before its message is examined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Needs {
+    /// Any client may call it, or the permission is checked later.
     Nothing,
+    /// An authenticated user.
     Known,
+    /// A user with the role `root`.
     Root,
 }
 
-/// As in etcd. Requirements that depend on the message are checked later.
+/// A method's requirement, as in etcd. Those that depend on the message are checked by the handler,
+/// or when the command is applied.
 fn needs(method: Method) -> Needs {
     use Method as M;
     match method {
@@ -148,8 +165,8 @@ fn needs(method: Method) -> Needs {
     }
 }
 
-/// These methods are not authorised again when applied. They need a read index first, because a
-/// lagging member may still know a deleted user.
+/// Whether a method causes a change that is not authorised again when it is applied. Such a method
+/// is authorised after a read index, because a lagging member may still know a deleted user.
 fn is_judged_once(method: Method, has_leader: bool) -> bool {
     use Method as M;
     match method {
@@ -167,6 +184,7 @@ fn is_judged_once(method: Method, has_leader: bool) -> bool {
 pub(crate) struct Authorized(u64);
 
 impl Authorized {
+    /// Fails if users or permissions have changed since the read was authorised (invariant 2).
     pub(crate) fn still_holds(self, store: &ReadHandle) -> Result<(), ApiError> {
         if store.auth_version() == self.0 { Ok(()) } else { Err(ApiError::AuthOldRevision) }
     }
@@ -182,7 +200,8 @@ impl Guard {
         Guard { tokens, passwords, certificates: settings.certificates }
     }
 
-    /// `None` while authentication is disabled.
+    /// The request's user; `None` while authentication is disabled. A request without credentials
+    /// is [anonymous](AuthInfo::anonymous).
     pub(crate) async fn caller<B: MemberApi>(
         &self,
         api: &B,
@@ -191,9 +210,12 @@ impl Guard {
         if !api.store().is_auth_enabled() {
             return Ok(None);
         }
+        // Boxed, so that this case does not enlarge every call's future.
         Box::pin(self.identify(api, credentials)).await
     }
 
+    /// Identifies the user. Before it rejects a token, it makes sure that this member's state and
+    /// time are current.
     async fn identify<B: MemberApi>(
         &self,
         api: &B,
@@ -211,7 +233,8 @@ impl Guard {
         if identified.is_ok() || matches!(&self.tokens, Tokens::Jwt(jwt) if is_forged(jwt)) {
             return identified.map(Some);
         }
-        // This member may lag. It must not reject a valid token, or the client would discard it.
+        // This member may not have applied yet what makes the token valid. Until it can tell, it
+        // must not reject the token, or the client would discard it.
         api.read_barrier().await?;
         if credentials.token().is_some_and(|token| self.is_expired(api, token)) {
             // Its issuer may follow a new leader whose time is behind.
@@ -233,6 +256,7 @@ impl Guard {
         }
     }
 
+    /// The request's user, according to the state that this member has applied.
     fn identify_now<B: MemberApi>(
         &self,
         api: &B,
@@ -253,6 +277,7 @@ impl Guard {
         }
     }
 
+    /// Whether authentication is enabled and this member's state does not confirm the credentials.
     pub(crate) fn is_stranger<B: MemberApi>(&self, api: &B, credentials: Credentials<'_>) -> bool {
         api.store().is_auth_enabled()
             && !self.identify_now(api, credentials).is_ok_and(|user| !user.is_anonymous())
@@ -276,14 +301,16 @@ impl Guard {
         }
     }
 
+    /// Whether an otherwise valid simple token is too old by this member's view of the cluster
+    /// time.
     fn is_expired<B: MemberApi>(&self, api: &B, token: &[u8]) -> bool {
         let Tokens::Simple(tokens) = &self.tokens else { return false };
         let read = tokens.read(api.store().read().auth(), api.time_ms(), token);
         read == Err(TokenError::Expired)
     }
 
-    /// `generation` is the one at which the password was verified. Also returns the store's
-    /// revision.
+    /// Issues a token, unless the user has changed since the password was verified at `generation`.
+    /// Also returns the store's revision.
     pub(crate) fn issue<B: MemberApi>(
         &self,
         api: &B,
@@ -307,6 +334,7 @@ impl Guard {
         Ok((token, guard.revision()))
     }
 
+    /// Checks what a method requires of its caller, before the message is examined.
     pub(crate) async fn check_method<B: MemberApi>(
         &self,
         api: &B,
@@ -331,7 +359,8 @@ impl Guard {
         self.authorize_without_barrier(api, credentials, access).await
     }
 
-    /// Waits for a read index only if the first check fails, because this member may lag.
+    /// As [`Guard::authorize`], for a request that has not waited for a read index. It waits for
+    /// one only before it fails, because this member may lag.
     pub(crate) async fn authorize_without_barrier<B: MemberApi>(
         &self,
         api: &B,
@@ -345,7 +374,8 @@ impl Guard {
         Ok(())
     }
 
-    /// Runs before the message takes memory to receive or time to decode.
+    /// Checks the credentials before a message takes memory to receive or time to decode. A large
+    /// message without credentials fails with [`ApiError::UserEmpty`].
     pub(crate) async fn check_sender<B: MemberApi>(
         &self,
         api: &B,
@@ -369,6 +399,8 @@ impl Guard {
         }
     }
 
+    /// Checks `access` against this member's present state. After reading, the caller confirms the
+    /// result with [`Authorized::still_holds`].
     pub(crate) async fn authorize<B: MemberApi>(
         &self,
         api: &B,
@@ -381,6 +413,7 @@ impl Guard {
         Box::pin(self.authorize_caller(api, credentials, access)).await.map(|(_, judged)| judged)
     }
 
+    /// As [`Guard::authorize`]. Also returns the user, while authentication is enabled.
     async fn authorize_caller<B: MemberApi>(
         &self,
         api: &B,
@@ -396,7 +429,8 @@ impl Guard {
         Ok((Some(auth_info), Authorized(api.store().auth_version())))
     }
 
-    /// As [`Guard::caller`], but rejects anonymous clients, which could otherwise fill the log.
+    /// As [`Guard::caller`], for a request that writes. It rejects anonymous clients, which could
+    /// otherwise fill the log or raise the quota's alarm.
     pub(crate) async fn writer<B: MemberApi>(
         &self,
         api: &B,
@@ -412,8 +446,10 @@ impl Guard {
         }
     }
 
-    /// Invariant 1. An unmarked command would pass for a member's own if authentication is enabled
-    /// before it is applied.
+    /// Adds the user to a client's command (invariant 1).
+    ///
+    /// While authentication is disabled, compactions and alarms are marked as anonymous. They would
+    /// otherwise pass for a member's own if authentication is enabled before they are applied.
     pub(crate) async fn add_auth_info<B: MemberApi>(
         &self,
         api: &B,
@@ -430,7 +466,8 @@ impl Guard {
     }
 }
 
-/// Through etcd's gateway, the certificate is the gateway's, not the user's.
+/// Whether etcd's gateway has forwarded the call. Through etcd's gateway, the certificate is the
+/// gateway's, not the user's.
 fn is_of_gateway(headers: &HeaderMap) -> bool {
     headers.contains_key("grpcgateway-accept")
 }

@@ -14,14 +14,18 @@ use super::{Credentials, Guard, OwnedCredentials};
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
+/// The user of an open call, and how current its authorisation is.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenCall {
     credentials: OwnedCredentials,
+    /// The user at the last check; `None` if none has been identified yet.
     auth_info: Option<AuthInfo>,
+    /// The [auth version](ReadHandle::auth_version) of the last complete check.
     version: u64,
 }
 
 impl OpenCall {
+    /// A call that has not been authorised yet.
     pub(crate) fn new(store: &ReadHandle, credentials: Credentials<'_>) -> OpenCall {
         OpenCall {
             credentials: credentials.into_owned(),
@@ -30,6 +34,7 @@ impl OpenCall {
         }
     }
 
+    /// Authorises a new call for `access`.
     pub(crate) async fn begin<B: MemberApi>(
         guard: &Guard,
         api: &B,
@@ -42,16 +47,18 @@ impl OpenCall {
         Ok(call)
     }
 
+    /// Whether users and permissions are unchanged since the last complete check.
     pub(crate) fn is_judged(&self, store: &ReadHandle) -> bool {
         self.version == store.auth_version()
     }
 
+    /// Records a complete check against this auth version.
     pub(crate) fn authorized_by(&mut self, version: u64) {
         self.version = version;
     }
 
-    /// A stream cannot wait for a read index, so a client whose token is not known here yet logs in
-    /// again.
+    /// Authorises something new on the open call, such as a watcher. A stream cannot wait for a
+    /// read index, so a client whose token is not known here yet logs in again.
     pub(crate) fn permit_new<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -67,7 +74,8 @@ impl OpenCall {
         Ok(())
     }
 
-    /// `None` while authentication is disabled. On an error, the call must end.
+    /// The call's user; `None` while authentication is disabled. Fails if the user was deleted or
+    /// has another password, and the call must then end.
     pub(crate) fn identify<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -99,6 +107,8 @@ impl OpenCall {
         Ok(Some(auth_info))
     }
 
+    /// Authorises the call again if users or permissions have changed. A change during the check
+    /// repeats it.
     pub(crate) fn check<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -120,7 +130,8 @@ impl OpenCall {
     }
 }
 
-/// With this code instead of the text's own, etcd's clients log in again and resume.
+/// The status of a call whose user was deleted or changed. etcd's clients recognise the text. With
+/// `Unavailable` instead of the text's own code, they log in again and resume.
 pub(crate) fn ended(error: ApiError) -> Status {
     Status::unavailable(error.text())
 }

@@ -1,4 +1,5 @@
-//! Password hashing with bcrypt, off the threads that serve requests.
+//! Password hashing with bcrypt. A hash takes some fifty milliseconds by default, so it runs away
+//! from the threads that serve requests.
 //!
 //! Invariants:
 //! 1. A login takes the same time whether or not the user exists or has a password.
@@ -15,18 +16,21 @@ use super::hash_queue::{Full, HashQueue};
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
-/// bcrypt ignores further bytes of a password.
+/// The longest password that can be set, because bcrypt ignores further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// The text of Go's library, which etcd returns.
+/// The error for a longer password. It is the text of Go's library, which etcd returns.
 const TOO_LONG: &str = "bcrypt: password length exceeds 72 bytes";
 
+/// Hashes and verifies passwords, a limited number at a time.
 #[derive(Debug)]
 pub(crate) struct Passwords {
+    /// bcrypt's cost: the logarithm of the number of rounds.
     cost: u32,
     queue: Arc<HashQueue>,
 }
 
+/// Who asks for a hash, which decides the place in the queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requester<'a> {
     pub(crate) remote: Option<&'a SocketAddr>,
@@ -38,6 +42,7 @@ impl Passwords {
         Passwords { cost, queue: HashQueue::new(at_once) }
     }
 
+    /// Hashes a new password with a random salt.
     pub(crate) async fn hash<B: MemberApi>(
         &self,
         api: &B,
@@ -52,7 +57,7 @@ impl Passwords {
         self.work(api, requester, move || hashed(&password, cost, salt)).await?
     }
 
-    /// `hash` is `None` if the user does not exist.
+    /// Verifies a password. `hash` is `None` if the user does not exist.
     pub(crate) async fn is_right<B: MemberApi>(
         &self,
         api: &B,
@@ -69,6 +74,7 @@ impl Passwords {
         Ok(is_right)
     }
 
+    /// Runs `work` on another thread once the requester has a permit.
     async fn work<B: MemberApi, T: Send + 'static>(
         &self,
         api: &B,
@@ -88,13 +94,15 @@ impl Passwords {
 
 type Salt = [u8; 16];
 
+/// Computes a hash with the prefix `$2a$` that Go's implementation writes, for tools that read it.
 fn hashed(password: &str, cost: u32, salt: Salt) -> Result<PasswordHash, Status> {
     let parts = bcrypt::hash_with_salt(password, cost, salt);
     let parts = parts.map_err(|error| Status::unknown(format!("bcrypt: {error}")))?;
     Ok(PasswordHash(Bytes::from(parts.format_for_version(Version::TwoA))))
 }
 
-/// Without a valid hash, computes a dummy (invariant 1).
+/// Compares a password with its hash. Without a valid hash it computes another one, so that the
+/// duration reveals nothing (invariant 1).
 fn matches(password: &str, hash: Option<&PasswordHash>, cost: u32) -> bool {
     let hash = hash.and_then(|hash| std::str::from_utf8(&hash.0).ok());
     let compared = hash.map(|hash| bcrypt::verify(password, hash));

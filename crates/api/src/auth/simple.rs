@@ -1,5 +1,7 @@
 //! etcd's simple tokens, signed so that every member can verify them, even after a restart.
 //!
+//! A token holds a user name and its creation time, signed with a key in the replicated state.
+//!
 //! As in etcd, each use restarts a token's lifetime. A member counts only the uses that it has
 //! seen.
 //!
@@ -17,29 +19,37 @@ use jangada_kv::auth::{Auth, AuthInfo};
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
+/// The first byte of a token: the version of its format.
 const FORM: u8 = 1;
 
-/// Format, time and generation. The user name and the tag follow.
+/// The length of a token's format, creation time and user generation. The user name and the tag
+/// follow.
 const HEAD_BYTES: usize = 1 + 8 + 8;
 
-/// HMAC-SHA-256, truncated to half as RFC 2104 allows.
+/// The length of the tag: HMAC-SHA-256, truncated to half as RFC 2104 allows.
 const TAG_BYTES: usize = 16;
 
+/// The longest token that is decoded. User names are short, so no real token comes near it.
 const TOKEN_CHARACTERS_MAX: usize = 8 << 10;
 
-/// Beyond this many tokens, a lifetime counts from creation.
+/// How many tokens' last uses are remembered. The lifetime of any further token counts from its
+/// creation.
 const USES_MAX: usize = 1 << 16;
 
 type Tag = [u8; TAG_BYTES];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TokenError {
+    /// The token was not signed with this key, or its user has changed since.
     Invalid,
+    /// The token is too old by this member's view of the cluster time.
     Expired,
 }
 
+/// Issues and verifies simple tokens.
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
+    /// How long a token stays valid after its last use.
     ttl_ms: u64,
     /// Each token's last use, in the cluster's time.
     uses: Mutex<HashMap<Tag, u64>>,
@@ -51,7 +61,7 @@ impl SimpleTokens {
         SimpleTokens { ttl_ms, uses: Mutex::default() }
     }
 
-    /// `None` if the user does not exist or authentication was never enabled.
+    /// Creates a token. `None` if the user does not exist or authentication was never enabled.
     pub(super) fn issue(&self, auth: &Auth, now_ms: u64, user: &str) -> Option<String> {
         let generation = auth.users().get(user)?.generation;
         let mut token = Vec::with_capacity(HEAD_BYTES + user.len() + TAG_BYTES);
@@ -64,6 +74,8 @@ impl SimpleTokens {
         Some(BASE64.encode(token))
     }
 
+    /// Verifies a token, and counts this use. As in etcd, the current auth revision decides what
+    /// the user may do.
     pub(super) fn read(
         &self,
         auth: &Auth,
@@ -77,6 +89,7 @@ impl SimpleTokens {
         Ok(AuthInfo { user, revision: auth.revision() })
     }
 
+    /// Whether the token was created or used within its lifetime. If so, records this use.
     fn is_fresh(&self, tag: Tag, made_ms: u64, now_ms: u64) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |at_ms: u64| now_ms <= at_ms.saturating_add(self.ttl_ms);
@@ -94,7 +107,8 @@ impl SimpleTokens {
     }
 }
 
-/// Returns the tag, creation time and user.
+/// The tag, creation time and user of a token that was signed with this state's key for the user's
+/// current generation.
 fn verified(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
     if token.len() > TOKEN_CHARACTERS_MAX {
         return None;

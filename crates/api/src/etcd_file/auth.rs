@@ -11,8 +11,10 @@ use crate::proto::authpb;
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
 
+/// The keys and values of a bucket, sorted by key.
 pub(crate) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
+/// The entries of the bucket `auth`; none if authentication was never touched.
 pub(crate) fn settings(auth: &Auth) -> Entries {
     if *auth == Auth::default() {
         return Vec::new();
@@ -22,6 +24,7 @@ pub(crate) fn settings(auth: &Auth) -> Entries {
     vec![(ENABLED.to_vec(), enabled), (REVISION.to_vec(), revision)]
 }
 
+/// The entries of the bucket `authRoles`.
 pub(crate) fn roles(auth: &Auth) -> Entries {
     let entry = |(name, role): (&String, &Role)| {
         let permission = |permission: &Permission| authpb::Permission {
@@ -41,6 +44,7 @@ pub(crate) fn roles(auth: &Auth) -> Entries {
     auth.roles().iter().map(entry).collect()
 }
 
+/// The entries of the bucket `authUsers`.
 pub(crate) fn users(auth: &Auth) -> Entries {
     let entry = |(name, user): (&String, &User)| {
         let row = authpb::User {
@@ -73,7 +77,7 @@ pub struct AuthReader {
 }
 
 impl AuthReader {
-    /// Reads from `auth`.
+    /// Takes an entry of the bucket `auth`.
     pub fn setting(&mut self, key: &[u8], value: &[u8]) -> Result<(), MalformedEntry> {
         match key {
             ENABLED => self.enabled = value == [1],
@@ -87,7 +91,7 @@ impl AuthReader {
         Ok(())
     }
 
-    /// Reads from `authUsers`.
+    /// Takes a value of the bucket `authUsers`.
     pub fn user(&mut self, value: &[u8]) -> Result<(), MalformedEntry> {
         let row = authpb::User::decode(value).map_err(|_| bad("authUsers", "malformed user"))?;
         let name = name_of("authUsers", &row.name)?;
@@ -101,7 +105,7 @@ impl AuthReader {
         Ok(())
     }
 
-    /// Reads from `authRoles`.
+    /// Takes a value of the bucket `authRoles`.
     pub fn role(&mut self, value: &[u8]) -> Result<(), MalformedEntry> {
         let row = authpb::Role::decode(value).map_err(|_| bad("authRoles", "malformed role"))?;
         let name = name_of("authRoles", &row.name)?;
@@ -118,7 +122,8 @@ impl AuthReader {
         Ok(())
     }
 
-    /// The file holds no token key, so that a copy cannot forge tokens. Old tokens become invalid.
+    /// Returns the users and roles. The file holds no key for tokens, so that a copy of it cannot
+    /// be used to forge one. Old tokens therefore become invalid.
     pub fn finish(mut self) -> Result<Auth, MalformedEntry> {
         let AuthReader { enabled, revision, .. } = self;
         for user in self.users.values_mut() {

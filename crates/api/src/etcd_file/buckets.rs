@@ -8,33 +8,35 @@ use super::{Exported, auth};
 use crate::membership::Member;
 use crate::proto::etcdserverpb as pb;
 
-/// Rows.
+/// The bucket with all versions of all keys, by revision.
 pub const KEY: &[u8] = b"key";
-/// Metadata.
+/// The bucket with the applied index, compactions and the schema's version.
 pub const META: &[u8] = b"meta";
-/// Leases.
+/// The bucket of leases.
 pub const LEASE: &[u8] = b"lease";
-/// Auth settings.
+/// The bucket that says whether authentication is enabled, and its revision.
 pub const AUTH: &[u8] = b"auth";
-/// Roles.
+/// The bucket of roles.
 pub const ROLES: &[u8] = b"authRoles";
-/// Users.
+/// The bucket of users.
 pub const USERS: &[u8] = b"authUsers";
 
-/// The requested compaction.
+/// The key in [`META`] for the revision of the last requested compaction.
 pub const SCHEDULED: &[u8] = b"scheduledCompactRev";
-/// The finished compaction.
+/// The key in [`META`] for the revision of the last finished compaction.
 pub const FINISHED: &[u8] = b"finishedCompactRev";
-/// The applied index.
+/// The key in [`META`] for the applied index.
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
-/// The version of the schema.
+/// The key in [`META`] for the version of the schema.
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The oldest versioned schema. etcd rejects a schema that is newer than itself.
+/// The schema version that is written. It is the oldest that has a version, because etcd rejects a
+/// schema that is newer than itself.
 const SCHEMA: &[u8] = b"3.6.0";
 
+/// Receives buckets and their entries, both in order.
 pub(crate) trait Buckets<E> {
     fn bucket(&mut self, name: &[u8]) -> Result<(), E>;
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E>;
@@ -56,21 +58,24 @@ pub struct LeaseRow {
     /// The ID.
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// In seconds.
+    /// The granted TTL, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// In seconds; 0 for the whole TTL.
+    /// The remaining TTL in seconds; 0 for the whole TTL.
     #[prost(int64, tag = "3")]
     pub remaining: i64,
 }
 
+/// Which of the two passes over the content is running (see `jangada_bolt::plan`).
 #[derive(Clone, Copy)]
 pub(crate) enum Pass {
     /// Only the lengths of the rows matter.
     Plan,
+    /// The rows are read in full.
     Write,
 }
 
+/// Passes all buckets and their entries to `out`.
 pub(crate) fn fill<E: From<EngineError>>(
     exported: &Exported,
     pass: Pass,
@@ -128,7 +133,8 @@ pub(crate) fn fill<E: From<EngineError>>(
     out.put(TERM, &term.to_be_bytes())
 }
 
-/// As etcd's `Hash`, which skips the entries that differ between members.
+/// The CRC-32C of all buckets' names and entries. Like etcd's `Hash`, it skips the entries that
+/// differ between members.
 pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
     struct Hasher {
         hash: u32,
@@ -154,7 +160,8 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
     Ok(hasher.hash)
 }
 
-/// Keys have no leading zeros, so their order is not numeric.
+/// The entries of the bucket `members`. Their keys are IDs without leading zeros, so their order is
+/// not numeric.
 fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     let entry = |member: &Member| (name_of(member.id), member_json(member).to_string());
     let mut entries: Vec<_> = members.iter().map(entry).collect();
@@ -162,6 +169,7 @@ fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     entries
 }
 
+/// The keys of the bucket `alarm`, which are encoded messages. The values are empty.
 fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
     let message = |alarm: &Alarm| {
         let kind = match alarm.kind {
@@ -176,7 +184,7 @@ fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
     keys
 }
 
-/// IDs are signed and sorted by their encoding.
+/// The entries of the bucket `lease`. IDs are signed, and sorted by their encoding.
 fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
     let entry = |lease: &Lease| {
         let Lease { uid, ttl, remaining } = *lease;
@@ -207,6 +215,7 @@ fn member_json(member: &Member) -> Value {
     value
 }
 
+/// The configuration as etcd's `raftpb.ConfState` in JSON.
 fn conf_state(members: &[Member]) -> Value {
     let ids = |learners: bool| -> Vec<u64> {
         let of = members.iter().filter(|member| member.is_learner == learners);
@@ -220,11 +229,12 @@ fn conf_state(members: &[Member]) -> Value {
     value
 }
 
+/// A revision as `meta` stores it, which is the form of a row's key.
 fn revision_bytes(revision: i64) -> Vec<u8> {
     [revision.to_be_bytes().as_slice(), b"_", &0_u64.to_be_bytes()].concat()
 }
 
-/// A row's main revision.
+/// The main revision in a row's key; `None` if the key is too short.
 #[must_use]
 pub fn revision_of(row_key: &[u8]) -> Option<i64> {
     row_key.first_chunk().map(|main| i64::from_be_bytes(*main))

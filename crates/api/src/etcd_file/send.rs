@@ -10,9 +10,11 @@ use ring::digest::{Context, SHA256};
 use super::Exported;
 use super::buckets::{Pass, fill};
 
-/// Eight times etcd's, since each piece changes threads. Clients accept 4 MiB by default.
+/// The size of a snapshot's messages. It is eight times etcd's, since each piece changes threads,
+/// and well below the 4 MiB that clients accept by default.
 const PIECE_BYTES: usize = 256 << 10;
 
+/// A part of the file, for one message.
 pub(crate) struct Piece {
     pub(crate) bytes: Vec<u8>,
     /// How many bytes of the file follow, without its checksum.
@@ -21,6 +23,7 @@ pub(crate) struct Piece {
 
 pub(crate) enum SendError {
     Engine(EngineError),
+    /// The receiver has stopped.
     Gone,
 }
 
@@ -30,7 +33,8 @@ impl From<EngineError> for SendError {
     }
 }
 
-/// The last piece is the checksum. Stops if `take` returns false.
+/// Passes the file to `take` in pieces, of which the last is its SHA-256. Stops if `take` returns
+/// false.
 pub(crate) fn send(
     exported: &Exported,
     take: &mut dyn FnMut(Piece) -> bool,

@@ -1,4 +1,5 @@
-//! Converts response messages to JSON.
+//! Converts a call's response messages to JSON: a single value for a unary call, and one line per
+//! message for a stream.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -83,6 +84,7 @@ fn in_pieces<B: MemberApi>(
     HttpBody::new(StreamBody::new(futures_util::stream::try_unfold(conversion, Conversion::step)))
 }
 
+/// The state of a large response that is converted while it is sent.
 struct Conversion<B> {
     context: context::Context<B>,
     body: Body,
@@ -94,6 +96,7 @@ struct Conversion<B> {
 }
 
 impl<B: MemberApi> Conversion<B> {
+    /// Converts input until there is JSON to send. `None` at the end of the response.
     async fn step(self) -> Result<Option<(Frame<Bytes>, Conversion<B>)>, Status> {
         let Conversion { context, mut body, mut input, mut transcoder, mut json } = self;
         if transcoder.is_done() {
@@ -115,15 +118,21 @@ impl<B: MemberApi> Conversion<B> {
     }
 }
 
+/// Finds the messages in the pieces of a body, without copying them.
 #[derive(Default)]
 struct Splitter {
+    /// The rest of the last piece.
     rest: Bytes,
+    /// The current message's prefix, as far as it has arrived.
     prefix: Vec<u8>,
+    /// The current message so far.
     parts: Vec<Bytes>,
+    /// The length of `parts` together.
     bytes: usize,
 }
 
 impl Splitter {
+    /// The parts of the next message. `None` once `rest` is used up.
     fn next(&mut self) -> Option<Vec<Bytes>> {
         let missing = PREFIX_BYTES - self.prefix.len();
         self.prefix.extend_from_slice(&self.rest.split_to(missing.min(self.rest.len())));
@@ -143,6 +152,7 @@ impl Splitter {
     }
 }
 
+/// Converts the messages of a stream to lines, within the backlog of its connection.
 #[derive(Clone)]
 pub(super) struct LineWriter {
     pub(super) translator: Translator,
@@ -161,19 +171,24 @@ impl LineWriter {
     }
 }
 
+/// The status in the trailers, if it is an error.
 fn failure_of(trailers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(trailers).filter(|status| status.code() != Code::Ok)
 }
 
+/// The text before and after each message of a stream.
 const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
+/// The body of a stream: each message is a line `{"result":...}`, and an error is the last line.
 pub(super) struct Lines {
     body: Body,
     splitter: Splitter,
     writer: LineWriter,
+    /// The line that is being converted.
     pending: Pending,
-    /// The first line, read ahead.
+    /// The first line, which was read before the response began.
     ahead: Option<Bytes>,
+    /// The client's timeout.
     deadline: Option<Pin<Box<Sleep>>>,
     refusal: Refusal,
     errors: ErrorFormat,
@@ -204,6 +219,7 @@ impl Lines {
         Ok(lines)
     }
 
+    /// The next line, or the error that ends the stream.
     fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if self.is_over {

@@ -9,11 +9,12 @@ use super::{HttpResponse, with_json};
 use crate::http_common::text;
 use crate::settings::Versions;
 
-/// The major version of grpc-gateway.
+/// The major version of the library grpc-gateway, whose form of errors etcd has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ErrorFormat {
     /// Up to etcd 3.5.
     V1,
+    /// Since etcd 3.6.
     V2,
 }
 
@@ -22,6 +23,7 @@ impl ErrorFormat {
         if version.is_before(3, 6) { ErrorFormat::V1 } else { ErrorFormat::V2 }
     }
 
+    /// The response to a unary call that failed.
     pub(super) fn response(self, status: &Status) -> HttpResponse {
         let (code, message) = (status.code() as i32, status.message());
         let body = match self {
@@ -31,6 +33,7 @@ impl ErrorFormat {
         with_json(status_of(status.code()), body.to_string())
     }
 
+    /// The last line of a stream that failed.
     pub(super) fn line(self, status: &Status) -> Bytes {
         let (code, message, http) =
             (status.code() as i32, status.message(), status_of(status.code()));
@@ -63,6 +66,7 @@ impl ErrorFormat {
     }
 }
 
+/// The HTTP status for a gRPC code, as grpc-gateway maps it.
 pub(super) fn status_of(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -1,4 +1,4 @@
-//! Converts between protobuf and JSON.
+//! Converts messages between protobuf and JSON by their descriptors.
 
 use std::sync::OnceLock;
 
@@ -26,10 +26,13 @@ const WRITTEN: SerializeOptions = SerializeOptions::new()
     .use_proto_field_name(true)
     .skip_default_fields(true);
 
+/// Options for requests without unknown fields, as nearly all are.
 const KNOWN: DeserializeOptions = DeserializeOptions::new();
 
+/// Options for requests with unknown fields, which are ignored as in etcd.
 const UNKNOWN: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
+/// The descriptor of a method. The descriptors are decoded on first use.
 pub(super) fn described(method: Method, descriptors: fn() -> DescriptorPool) -> Described {
     static DESCRIPTORS: OnceLock<DescriptorPool> = OnceLock::new();
     let row = method.description();
@@ -38,7 +41,7 @@ pub(super) fn described(method: Method, descriptors: fn() -> DescriptorPool) -> 
     found.expect("the proto files have every method of the table")
 }
 
-/// As in etcd, `null` is an empty message.
+/// Converts a request from JSON to protobuf. As in etcd, `null` is an empty message.
 pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     if json.trim_ascii() == b"null" {
         return Ok(Bytes::new());
@@ -135,6 +138,7 @@ impl<'de> Visitor<'de> for EnumNames {
     }
 }
 
+/// Converts a message from protobuf to JSON, and appends that to `into`.
 pub(super) fn write(
     kind: &MessageDescriptor,
     bytes: Bytes,

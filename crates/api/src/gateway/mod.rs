@@ -1,7 +1,8 @@
 //! The JSON gateway: each gRPC method as an HTTP path.
 //!
-//! The format is etcd's. Each request becomes a gRPC call, so a new method needs only a row in
-//! [`paths::PATHS`].
+//! The format is etcd's: names from the proto files, 64-bit numbers as strings, bytes in base64,
+//! and default values omitted. Each request becomes a gRPC call, with the same checks and metrics.
+//! Descriptors drive the conversion, so a new method needs only a row in [`paths::PATHS`].
 
 mod answer;
 mod errors;
@@ -34,8 +35,10 @@ use translate::Translator;
 
 type Described = MethodDescriptor;
 
+/// HTTP headers with this prefix are passed on as gRPC metadata, without it.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
+/// Handles a request to one of the gateway's paths: a POST, or an upgrade to WebSocket.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     request: Request<HttpBody>,
@@ -64,15 +67,18 @@ pub(crate) async fn answer<B: MemberApi>(
     answer_post(context, method, sender, deadline, body, Rest::Read).await
 }
 
+/// An error response in the gateway's format.
 pub(crate) fn error<B>(context: &Context<B>, status: &Status) -> HttpResponse {
     ErrorFormat::of(&context.settings.version).response(status)
 }
 
+/// What a request says about its client.
 struct Sender {
     metadata: HeaderMap,
     remote: Option<Remote>,
 }
 
+/// Reads JSON requests from `body`, makes the gRPC call, and converts its responses.
 async fn answer_post<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -95,7 +101,7 @@ async fn answer_post<B: MemberApi>(
     let flow = method.description().flow;
     let begun = async {
         let is_small = messages.begin().await?;
-        // Before the conversion, which takes far longer.
+        // The sender is checked before the conversion, which takes far longer.
         grpc::check_sender(context, method, credentials, is_small).await?;
         match flow {
             Flow::Unary | Flow::ServerStream => messages.only(rest).await,
@@ -140,6 +146,8 @@ async fn answer_post<B: MemberApi>(
     }
 }
 
+/// Makes the call within this process. Returns the response body, or the status of a call that
+/// failed at once.
 async fn call_grpc<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -157,12 +165,14 @@ async fn call_grpc<B: MemberApi>(
     }
 }
 
-/// Twice the limit: base64 adds a third, and so do field names.
+/// The longest JSON request, in bytes. Base64 adds a third, and so do field names, so no valid
+/// request exceeds twice gRPC's limit.
 fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES).saturating_mul(2)
 }
 
-/// As in etcd, a client's certificate does not identify a user here.
+/// The gRPC metadata for a request's headers, including its token. As in etcd, a client's
+/// certificate does not identify a user here.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -182,6 +192,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
+/// The error when the client's timeout has passed, with Go's text.
 fn too_late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }

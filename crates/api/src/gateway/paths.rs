@@ -2,6 +2,7 @@
 
 use crate::methods::Method;
 
+/// All paths, in the order of etcd's own list.
 pub(crate) const PATHS: &[(&str, Method)] = &[
     ("/v3/kv/range", Method::Range),
     ("/v3/kv/put", Method::Put),
@@ -56,7 +57,7 @@ pub(crate) const PATHS: &[(&str, Method)] = &[
     ("/v3/election/resign", Method::Resign),
 ];
 
-/// As in etcd, `/v3beta/` is an alias of `/v3/`.
+/// The method at a path. As in etcd, `/v3beta/` is an alias of `/v3/`.
 pub(crate) fn method_of(path: &str) -> Option<Method> {
     let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     let found = PATHS.iter().find(|(path, _)| path.strip_prefix("/v3/") == Some(rest));

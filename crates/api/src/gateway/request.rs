@@ -26,7 +26,7 @@ use crate::grpc::body::BodyError;
 use crate::grpc::{framing, not_in_time};
 use crate::http_common::HttpBody;
 
-/// The error of an invalid request on a stream. It replaces the call's status.
+/// The error of an invalid request on an open stream. It replaces the call's own status.
 #[derive(Clone, Default)]
 pub(super) struct Refusal(Arc<OnceLock<Status>>);
 
@@ -36,18 +36,21 @@ impl Refusal {
     }
 
     fn set(&self, status: Status) {
+        // Only the first error counts, because no later request is read.
         let _ = self.0.set(status);
     }
 }
 
+/// How a stream ends when one of its requests is invalid.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// Completes the earlier requests.
+    /// Completes the earlier requests, for a call that ends with its requests.
     End,
-    /// Cancels the call.
+    /// Cancels the call, which would otherwise continue without requests.
     Break,
 }
 
+/// How to treat the rest of the body after a call's single message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rest {
     /// Discards the rest of the body, so that the connection can be reused.
@@ -56,26 +59,43 @@ pub(super) enum Rest {
     Leave,
 }
 
+/// How long the body of a refused request is read before the response is sent anyway: enough for a
+/// megabyte over a slow link.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The scan yields after this much, about 0.1 ms.
+/// How much is scanned for the end of a value before other tasks get the thread, which takes about
+/// 0.1 ms.
 const SCANNED_BYTES_MAX: usize = 64 << 10;
 
+/// The gRPC messages of a call, converted from consecutive JSON values.
 pub(super) struct JsonMessages {
     body: HttpBody,
+    /// The type of the requests.
     kind: MessageDescriptor,
+    /// The longest JSON value, in bytes.
     limit: usize,
+    /// Received bytes from the start of the current value.
     gathered: BytesMut,
+    /// The state of the search for that value's end.
     extent: Extent,
+    /// Whether the task has yielded since the last scan.
     has_yielded: bool,
+    /// The first value, until it is converted.
     value: Option<Bytes>,
     translator: Translator,
+    /// A later value that is being converted.
     pending: Pending,
+    /// A converted message with its prefix.
     ready: Option<Bytes>,
+    /// The client's memory budget.
     budget: Budget,
+    /// What a large value has taken from the budget.
     taken: Option<Taken>,
+    /// Set while a large value waits for the budget.
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    /// The timeout for the rest of the current value.
     deadline: Option<Pin<Box<Sleep>>>,
+    /// Whether no further value will be read.
     is_over: bool,
     refused: Refused,
     refusal: Refusal,
@@ -111,10 +131,12 @@ impl JsonMessages {
         }
     }
 
+    /// Changes the size limit of later values, in bytes.
     pub(super) fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
     }
 
+    /// A handle that receives the error if a later request is invalid.
     pub(super) fn refusal(&self) -> Refusal {
         self.refusal.clone()
     }
@@ -151,7 +173,7 @@ impl JsonMessages {
         Ok(taken)
     }
 
-    /// Keeps nothing, because these bytes are outside the budget.
+    /// Reads the body to its end. It keeps nothing, because these bytes are outside the budget.
     async fn skip_rest(&mut self) -> Result<(), Status> {
         let mut left = self.limit;
         while let Some(frame) = self.body.frame().await {
@@ -162,6 +184,7 @@ impl JsonMessages {
         Ok(())
     }
 
+    /// Reads the first message of a stream. An empty body is an error.
     pub(super) async fn first(&mut self) -> Result<(), Status> {
         let first = self.first_value().await?;
         let value = first.ok_or_else(|| {
@@ -171,7 +194,8 @@ impl JsonMessages {
         self.push(&message)
     }
 
-    /// Closing while the client still sends resets the connection, which may lose the response.
+    /// Reads and drops the body of a refused request. Closing a connection while its client still
+    /// sends resets it, and the client may then miss the response.
     pub(super) async fn discard(mut self) {
         (self.gathered, self.value) = (BytesMut::new(), None);
         let mut left = self.limit;
@@ -185,7 +209,7 @@ impl JsonMessages {
         let _ = tokio::time::timeout(DISCARD_TIMEOUT, discarding).await;
     }
 
-    /// `None` if there is only white space.
+    /// Waits for the first JSON value; `None` if the body has only white space.
     async fn first_value(&mut self) -> Result<Option<Bytes>, Status> {
         if self.value.is_some() || self.is_over {
             return Ok(self.value.take());
@@ -204,6 +228,8 @@ impl JsonMessages {
         std::future::poll_fn(|context| self.poll_more(context)).await
     }
 
+    /// Waits until there are more bytes to scan, within the timeout and the budget. Returns false
+    /// at the end of the body.
     fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         if self.extent.looked_at < self.gathered.len() {
             self.has_yielded = !self.has_yielded;
@@ -248,6 +274,7 @@ impl JsonMessages {
         Ok(())
     }
 
+    /// Removes the first value from the buffer, if its end has been found.
     fn next_value(&mut self, more: More) -> Option<Bytes> {
         let end = self.extent.find_end(&self.gathered, more)?;
         self.extent = Extent::default();
@@ -259,6 +286,7 @@ impl JsonMessages {
         Some(value)
     }
 
+    /// The rest of the buffer at the end of the body.
     fn last_value(&mut self) -> Result<Option<Bytes>, Status> {
         self.is_over = true;
         match self.next_value(More::None) {
@@ -270,6 +298,7 @@ impl JsonMessages {
         }
     }
 
+    /// Frames a converted message for the call, and releases its budget.
     fn push(&mut self, message: &[u8]) -> Result<(), Status> {
         let mut framed = BytesMut::with_capacity(framing::PREFIX_BYTES + message.len());
         framed.put_slice(&framing::prefix(message.len())?);
@@ -321,26 +350,35 @@ impl Body for JsonMessages {
     }
 }
 
+/// Whether more bytes may follow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum More {
     May,
     None,
 }
 
+/// Finds the end of a JSON value incrementally, without validating it.
 #[derive(Clone, Copy, Default)]
 struct Extent {
+    /// The number of bytes scanned so far.
     looked_at: usize,
     state: ScanState,
+    /// The number of open brackets.
     depth: usize,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum ScanState {
+    /// In the white space before the value.
     #[default]
     Before,
+    /// In a value without brackets.
     Bare,
+    /// In an object or an array, outside strings.
     Brackets,
+    /// In a string.
     Text,
+    /// After a backslash in a string.
     Escape,
 }
 
@@ -349,6 +387,8 @@ impl Extent {
         self.state != ScanState::Before
     }
 
+    /// The end of the value, if it is within the next [`SCANNED_BYTES_MAX`] bytes. A value without
+    /// brackets ends with white space or with the body.
     fn find_end(&mut self, bytes: &[u8], more: More) -> Option<usize> {
         let most = self.looked_at + SCANNED_BYTES_MAX;
         while self.looked_at < most

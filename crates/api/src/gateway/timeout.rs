@@ -9,6 +9,7 @@ use tonic::Status;
 
 use super::too_late;
 
+/// The timer for a call's timeout; `None` if the client has set none.
 pub(super) type Deadline = Option<Pin<Box<Sleep>>>;
 
 pub(super) fn of(headers: &HeaderMap) -> Result<Deadline, Status> {
@@ -19,6 +20,7 @@ pub(super) fn of(headers: &HeaderMap) -> Result<Deadline, Status> {
     Ok(Some(Box::pin(tokio::time::sleep(duration))))
 }
 
+/// Parses gRPC's form of a timeout: digits, then one letter for the unit.
 fn parse(text: &str) -> Option<Duration> {
     let digits = text.strip_suffix(['H', 'M', 'S', 'm', 'u', 'n'])?;
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -36,6 +38,7 @@ fn parse(text: &str) -> Option<Duration> {
     })
 }
 
+/// Runs `work`, and fails if the deadline passes first.
 pub(super) async fn within<T>(
     deadline: Deadline,
     work: impl Future<Output = Result<T, Status>>,

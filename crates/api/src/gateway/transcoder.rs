@@ -15,7 +15,8 @@ use tonic::Status;
 
 use super::json;
 
-/// A field up to this length is converted at once.
+/// A field up to this length is buffered and converted at once. A longer message is entered
+/// instead.
 const FIELD_BYTES_MAX: usize = 256 << 10;
 
 /// The key of a field and its length or number take at most this many bytes.
@@ -29,6 +30,7 @@ pub(super) struct Transcoder {
     input: BytesMut,
 }
 
+/// A message whose JSON object has begun and not ended.
 struct OpenMessage {
     kind: MessageDescriptor,
     /// The bytes of its fields that are yet to begin.

@@ -1,4 +1,5 @@
-//! Runs JSON conversions, large ones on another thread.
+//! Runs JSON conversions: inline for small messages, and on another thread for large ones, which
+//! would hold up the event thread.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ type Work = Box<dyn FnOnce() -> Result<Bytes, Status> + Send>;
 
 type Translation = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
+/// Converts the messages of one connection, within its client's limits.
 #[derive(Clone)]
 pub(super) struct Translator(Arc<dyn Fn(usize, Work) -> Translation + Send + Sync>);
 
@@ -33,11 +35,13 @@ impl Translator {
         Translator(Arc::new(|_, work| Box::pin(async move { work() })))
     }
 
+    /// Converts a client's request from JSON to protobuf.
     pub(super) fn read(&self, kind: &MessageDescriptor, json: Bytes) -> Translation {
         let kind = kind.clone();
         (self.0)(json.len(), Box::new(move || json::read(&kind, &json)))
     }
 
+    /// Converts a response to JSON, between two given texts.
     pub(super) fn write(
         &self,
         kind: &MessageDescriptor,
@@ -55,6 +59,7 @@ impl Translator {
     }
 }
 
+/// The conversion in progress, if any.
 #[derive(Default)]
 pub(super) struct Pending(Option<Translation>);
 
@@ -67,6 +72,7 @@ impl Pending {
         self.0 = Some(translation);
     }
 
+    /// The converted message; ready with `None` if there is none to wait for.
     pub(super) fn poll(
         &mut self,
         context: &mut Context<'_>,

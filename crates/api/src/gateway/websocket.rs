@@ -1,6 +1,8 @@
-//! Calls over WebSocket, as in etcd's gateway.
+//! Calls over WebSocket, as in etcd's gateway. Browsers need it for streams, because they cannot
+//! read an HTTP response while they still send the request.
 //!
-//! The client's messages form the body of a POST. Each line of the response is a message.
+//! The client's messages form the body of a POST to the same path. Each line of the response is a
+//! message, and the response's end closes the WebSocket.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
@@ -28,12 +30,14 @@ use crate::member_api::MemberApi;
 use crate::metered::Meter;
 use crate::methods::Method;
 
-/// Browsers send a token as `Sec-WebSocket-Protocol: Bearer, <token>`.
+/// The subprotocol with which browsers send a token: `Sec-WebSocket-Protocol: Bearer, <token>`.
 const BEARER: &str = "Bearer";
 
+/// The size of a WebSocket's read buffer. Most messages are smaller.
 const READ_BYTES: usize = 16 << 10;
 
-/// Larger messages are fragmented (RFC 6455 §5.4), since the library's send buffer never shrinks.
+/// The longest frame that is sent. Larger messages are fragmented (RFC 6455 §5.4), since the
+/// library's send buffer never shrinks.
 const FRAGMENT_BYTES: usize = 32 << 10;
 
 type WebSocket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
@@ -45,6 +49,8 @@ pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
     upgrade.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
+/// Accepts the upgrade, and spawns the task that makes the call. The task keeps the connection's
+/// slot and limits.
 pub(super) fn open<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -96,6 +102,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     (bearer.trim() == BEARER).then_some(token)
 }
 
+/// Passes messages between the WebSocket and the call, until either side ends.
 async fn converse<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -105,6 +112,7 @@ async fn converse<B: MemberApi>(
 ) {
     let (to_client, mut from_client) = socket.split();
     let to_client = Mutex::new(to_client);
+    // A capacity of one slows down a client that sends faster than the call reads.
     let (to_call, pieces) = mpsc::channel(1);
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
@@ -146,6 +154,7 @@ async fn converse<B: MemberApi>(
     let _ = to_client.into_inner().send(Message::Close(None)).await;
 }
 
+/// Sends each line of a response as a message. Fails if the client disconnects.
 async fn send_lines(mut body: HttpBody, to_client: &ToClient) -> Result<(), Error> {
     let mut kind = Data::Text;
     let mut send = async |fragment: Bytes, is_final: bool| {
@@ -170,8 +179,10 @@ async fn send_lines(mut body: HttpBody, to_client: &ToClient) -> Result<(), Erro
     if is_within_line { send(Bytes::new(), true).await } else { Ok(()) }
 }
 
+/// The client's messages as a body, with one message per line as in etcd.
 struct Pieces {
     pieces: mpsc::Receiver<Bytes>,
+    /// Whether the current line still needs its newline.
     ends: bool,
 }
 

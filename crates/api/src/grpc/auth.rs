@@ -1,4 +1,7 @@
-//! The Auth service. Commands contain hashes, never passwords. Reads are linearizable.
+//! The Auth service: logins, users and roles.
+//!
+//! A change is a command, which every member authorises when it applies it. Commands stay in the
+//! log, so they contain a bcrypt hash and never a password. Reads are linearizable.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,14 +22,18 @@ use crate::methods::Method;
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 
-/// A login is retried if the password changes during verification.
+/// Attempts of one login. A login starts again if the user's password changes while it is being
+/// verified.
 const LOGINS_MAX: usize = 8;
 
-/// Bounds the memory of queued logins.
+/// The largest login request. Any client may queue logins, and a thousand of this size take 8 MB.
+/// Passwords have at most 72 bytes, and longer user names get no valid token.
 const LOGIN_BYTES_MAX: usize = 8 << 10;
 
+/// etcd's error for a login at a member that has only the public key for tokens.
 const NO_SIGNING: &str = "auth: token signing attempted with verify-only key";
 
+/// Handles any method of the Auth service, and returns the encoded response.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -47,18 +54,21 @@ pub(crate) async fn answer<B: MemberApi>(
         _ => {
             let command = command(context, method, credentials, message).await?;
             let revision = change(context, credentials, command).await?;
+            // Every member logs the change when it applies it, but only this one knows the client's
+            // address.
             tracing::info!(
                 remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default(),
                 method = method.description().name,
                 "served a change of users or roles"
             );
             let header = header(&context.api, revision);
-            // All these responses have the same encoding.
+            // The response to every change is only a header, so they all have the same encoding.
             framing::encode(&pb::AuthEnableResponse { header: Some(header) })
         }
     }
 }
 
+/// Decodes a request that changes users or roles into its command, and hashes any password.
 async fn command<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -126,13 +136,14 @@ async fn command<B: MemberApi>(
     })
 }
 
+/// The command that enables authentication, with a new random key for signing tokens.
 fn enable<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
     let mut key = [0; TOKEN_KEY_BYTES];
     context.api.draw_secret(&mut key).map_err(without_randomness)?;
     Ok(AuthCommand::Enable { key: TokenKey(key) })
 }
 
-/// Returns the store's revision.
+/// Proposes a change of users or roles. Returns the store's revision.
 async fn change<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -144,14 +155,15 @@ async fn change<B: MemberApi>(
     Ok(revision)
 }
 
-/// An empty hash disables login by password.
+/// Decodes a base64 hash that the client has computed. An empty hash disables login by password.
 fn hashed(text: &str) -> Result<PasswordHash, Status> {
     let decoded = BASE64.decode(text);
     let hash = decoded.map_err(|error| Status::unknown(format!("hashedPassword: {error}")))?;
     Ok(PasswordHash(hash.into()))
 }
 
-/// Checks permission first, so that a client cannot cause useless work.
+/// Hashes a new password. The caller's permission is checked first, so that a client cannot cause
+/// useless work. A refusal is confirmed after a read index, because this member may lag.
 async fn hash<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -178,8 +190,10 @@ fn permission(permission: authpb::Permission) -> Result<Permission, ApiError> {
     Ok(Permission { kind, key: permission.key, range_end: permission.range_end })
 }
 
-/// The read index makes every member reject an old password at once. Neither the response nor its
-/// duration may reveal whether the user exists.
+/// Verifies a password and issues a token.
+///
+/// The password is verified after a read index, so that every member rejects an old one at once.
+/// Neither the response nor its duration may reveal whether the user exists.
 async fn authenticate<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -204,7 +218,7 @@ async fn authenticate<B: MemberApi>(
         let is_right = passwords.is_right(&context.api, requester, password.clone(), hash);
         let is_right = is_right.await?;
         let Some(generation) = generation.filter(|_| is_right) else {
-            // Not logged: an unknown user name may be a mistyped password.
+            // An unknown user name may be a mistyped password, so it is not logged.
             let user_name = if generation.is_some() { &name } else { "" };
             let remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default();
             tracing::info!(remote, user_name, "invalid user name or password");
@@ -227,6 +241,7 @@ async fn authenticate<B: MemberApi>(
     Err(ApiError::AuthOldRevision.into())
 }
 
+/// Waits for a read index, then authorises a read of users or roles. Returns the response header.
 async fn look<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

@@ -11,8 +11,11 @@ use crate::grpc::{OnceThenPending, Outgoing, framing};
 use crate::http_common::HttpBody;
 pub(crate) use crate::http_common::{BodyError, StreamBody};
 
+/// The body of a request.
 pub(crate) enum RequestBody {
+    /// From a client's HTTP/2 connection.
     Wire(jangada_http2::Incoming),
+    /// From the JSON gateway.
     Local(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError> + Send>>),
 }
 
@@ -51,15 +54,22 @@ impl http_body::Body for RequestBody {
     }
 }
 
+/// The body of a response.
 #[derive(Debug)]
 pub(crate) enum Body {
+    /// No content.
     Empty,
     /// One gRPC message, then the trailers of a successful call.
     Message(Bytes),
+    /// The trailers of a successful call, whose message has been sent.
     Trailers,
+    /// One gRPC message on a stream that then stays open.
     OnceThenPending(OnceThenPending),
+    /// gRPC messages that another task produces, then their status.
     Outgoing(Outgoing),
+    /// A stream of gRPC messages, then trailers.
     Stream(StreamBody),
+    /// A plain HTTP response.
     Http(HttpBody),
 }
 

@@ -1,4 +1,5 @@
-//! The Cluster service.
+//! The Cluster service, which lists and changes the members. The list is the one that this member
+//! has applied.
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -14,8 +15,8 @@ use crate::membership::{Change, Member, NewRole, Rules};
 use crate::proto::etcdserverpb as pb;
 use crate::{MemberId, Url};
 
-/// Metadata of `MemberAdd`: with `skip`, a new voter votes before it has caught up, which may cost
-/// the quorum.
+/// The metadata key with which a caller of `MemberAdd` skips the learner phase. With the value
+/// `skip`, a new voter votes at once, so the cluster may lack a quorum until it has caught up.
 pub const CATCH_UP_METADATA: &str = "jangada-catch-up";
 
 pub(crate) async fn member_list<B: MemberApi>(
@@ -24,7 +25,7 @@ pub(crate) async fn member_list<B: MemberApi>(
     request: Received<pb::MemberListRequest>,
 ) -> Result<Bytes, Status> {
     kv::before_read(context, !request.message.linearizable).await?;
-    // The user may have been deleted by then.
+    // The user may have been deleted while the call waited for the read index.
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
     let (header, members) = (header(&context.api, 0), listed(context));
     // A new member may have reached the read index and still know no members.
@@ -34,7 +35,8 @@ pub(crate) async fn member_list<B: MemberApi>(
     framing::encode(&pb::MemberListResponse { header: Some(header), members })
 }
 
-/// A new voter is a learner until it has caught up.
+/// Adds a member. A new voter is a learner until it has caught up, unless the caller sends
+/// [`CATCH_UP_METADATA`].
 pub(crate) async fn member_add<B: MemberApi>(
     context: &Context<B>,
     metadata: &HeaderMap,
@@ -96,7 +98,8 @@ async fn change<B: MemberApi>(context: &Context<B>, change: Change) -> Result<()
     api.change_members(change, rules).await
 }
 
-/// Like etcd's, a hash of the URLs, but with the applied index instead of the time.
+/// Chooses the ID of a new member. Like etcd's, it is a hash of the URLs, with this member's
+/// applied index where etcd uses the time of day.
 fn new_id<B: MemberApi>(context: &Context<B>, peer_urls: &[String]) -> Result<u64, ApiError> {
     let urls: Result<Vec<Url>, _> = peer_urls.iter().map(|url| url.parse()).collect();
     let urls = urls.map_err(|_| ApiError::MemberBadUrls)?;

@@ -15,26 +15,28 @@ use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-/// `prev_kv` of `PutResponse`.
+/// The field number of `prev_kv` of `PutResponse`.
 const PUT_PREV_KV: u8 = 2;
-/// `prev_kvs` of `DeleteRangeResponse`.
+/// The field number of `prev_kvs` of `DeleteRangeResponse`.
 const DELETE_PREV_KVS: u8 = 3;
-/// `responses` of `TxnResponse`.
+/// The field number of `responses` of `TxnResponse`.
 const TXN_RESPONSES: u8 = 3;
-/// The variants of `ResponseOp`.
+// The field numbers of the variants of `ResponseOp`.
 const RESPONSE_RANGE: u8 = 1;
 const RESPONSE_PUT: u8 = 2;
 const RESPONSE_DELETE_RANGE: u8 = 3;
 const RESPONSE_TXN: u8 = 4;
 
-/// The first values of a response are read with their keys. That spares a small response a second
-/// change of threads, and brings single keys back into the cache.
+/// How many bytes of a response are read together with their keys, instead of when they are sent.
+/// That spares a small response a second change of threads, and brings single keys back into the
+/// cache.
 const READ_AT_ONCE_BYTES: usize = 512 << 10;
 
 /// Why a response could not be built.
 pub(super) enum Unbuilt {
     /// The store could not read the keys.
     Read(KvError),
+    /// The response exceeds the memory limit, or gRPC's limit for a message.
     TooLarge(Status),
 }
 
@@ -59,8 +61,9 @@ impl Unbuilt {
     }
 }
 
-/// The store's error would tell the client that its write was refused. A timeout is what clients
-/// know as "it may have taken effect".
+/// Logs that an applied write's response cannot be read, and returns the error for its client. The
+/// store's error would tell the client that its write was refused. A timeout is what clients know
+/// as "it may have taken effect".
 fn lost_response(revision: i64, error: KvError) -> ApiError {
     tracing::warn!(revision, %error, "a write was applied, but the keys that it returns are lost");
     ApiError::Timeout
@@ -144,6 +147,8 @@ impl ResponseBuilder<'_> {
         message?.finish().map_err(Unbuilt::TooLarge)
     }
 
+    /// Encodes a transaction's response. `outline` lacks the keys; `reads` yields them, one item
+    /// for each operation.
     fn txn(
         &mut self,
         mut outline: pb::TxnResponse,
@@ -182,7 +187,7 @@ impl ResponseBuilder<'_> {
         Ok(message)
     }
 
-    /// A put or a deletion. The previous values are its last field.
+    /// Encodes the response to a put or a deletion. The previous values are its last field.
     fn previous(
         &mut self,
         outline: &impl prost::Message,
@@ -196,6 +201,7 @@ impl ResponseBuilder<'_> {
         Ok(message)
     }
 
+    /// Appends all keys of `slices` as the repeated field `field`, within the memory limit.
     fn keys(
         &mut self,
         message: &mut MessageEncoder,

@@ -1,4 +1,4 @@
-//! The Election service, built on `lock_queue.rs`.
+//! The Election service, which elects a leader among clients with the queue of `lock_queue.rs`.
 
 use bytes::Bytes;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
@@ -14,12 +14,14 @@ use crate::convert;
 use crate::member_api::MemberApi;
 use crate::proto::v3electionpb as pb;
 
-/// etcd's text.
+/// etcd's error for a candidate that is not the leader.
 const NOT_LEADER: &str = "election: not leader";
 
-/// etcd's text.
+/// etcd's error for an election without a leader.
 const NO_LEADER: &str = "election: no leader";
 
+/// Campaigns until the client is elected or cancels the call. A client that is a candidate already
+/// changes its value.
 pub(crate) async fn campaign<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -44,6 +46,7 @@ pub(crate) async fn campaign<B: MemberApi>(
     })
 }
 
+/// Changes the leader's value.
 pub(crate) async fn proclaim<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -54,7 +57,7 @@ pub(crate) async fn proclaim<B: MemberApi>(
     framing::encode(&pb::ProclaimResponse { header: Some(header(&context.api, revision)) })
 }
 
-/// Succeeds even if the client has lost leadership already.
+/// Gives up leadership. Succeeds even if the client has lost it already.
 pub(crate) async fn resign<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -71,6 +74,7 @@ pub(crate) async fn resign<B: MemberApi>(
     framing::encode(&pb::ResignResponse { header: Some(header(&context.api, revision)) })
 }
 
+/// Returns the current leader's key and value.
 pub(crate) async fn leader<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -86,6 +90,8 @@ pub(crate) async fn leader<B: MemberApi>(
     framing::encode(&leader_response(context, revision, leader))
 }
 
+/// Streams the current leader, then each new leader and each new value. Skips changes that a later
+/// one has replaced.
 pub(crate) async fn observe<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
@@ -122,6 +128,7 @@ fn leader_response<B: MemberApi>(
     pb::LeaderResponse { header, kv: Some(convert::key_value(leader)) }
 }
 
+/// The key that a client claims to hold.
 fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
     let missing = || Status::invalid_argument("\"leader\" field must be provided");
     let pb::LeaderKey { name, key, rev, lease } = leader.ok_or_else(missing)?;
@@ -129,6 +136,7 @@ fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
     Ok(LockWaiter { prefix, key, created: rev, lease, revision: rev })
 }
 
+/// Writes a value if the client's key still exists. Returns the revision.
 async fn say<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

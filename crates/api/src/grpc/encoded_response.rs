@@ -1,5 +1,8 @@
-//! Encodes a response in pieces. Large values are read and copied only when the connection
-//! takes their piece.
+//! Encodes a response in pieces.
+//!
+//! A list can be larger than the member's memory, so it cannot be encoded into one buffer. Its
+//! length is computed first, and large values are read and copied only when the connection takes
+//! their piece.
 //!
 //! Invariants:
 //! 1. The concatenated pieces equal the encoded message with its length prefix.
@@ -29,14 +32,16 @@ use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
+/// The protobuf tag of `header` in `RangeResponse`: field 1, length-delimited.
 const HEADER_TAG: u8 = 1 << 3 | 2;
 
-/// `kvs` of `RangeResponse`.
+/// The field number of `kvs` in `RangeResponse`.
 pub(super) const RANGE_KVS: u8 = 2;
 
+/// The field number of `count` in `RangeResponse`.
 const COUNT_FIELD: u8 = 4;
 
-/// Length-delimited.
+/// The protobuf tag of `kvs`, which is length-delimited.
 const KVS_TAG: u8 = RANGE_KVS << 3 | 2;
 
 /// Room for the few short fields that follow a response's keys, such as `more` and `count`.
@@ -46,16 +51,22 @@ const TAIL_BYTES: usize = 13;
 /// piece of their own.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
+/// A response message with its length prefix.
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
+    /// In one buffer.
     Whole(Bytes),
+    /// In pieces, which are sent in this order.
     Pieces(VecDeque<Piece>),
 }
 
+/// A part of a response message.
 #[derive(Debug)]
 pub(crate) enum Piece {
+    /// Bytes that are ready to be sent.
     Encoded(Bytes),
-    /// Keys, to be encoded as the field with this number.
+    /// Keys, to be encoded as the field with this number. The count is their charge to the
+    /// connection's backlog.
     Rows(u8, ListPart, Option<Count>),
 }
 
@@ -71,6 +82,7 @@ impl Piece {
         matches!(self, Piece::Rows(_, part, _) if part.needs_disk())
     }
 
+    /// Charges the piece to the backlog until it has been sent.
     fn counted_in(self, backlog: &Backlog) -> Piece {
         match self {
             Piece::Encoded(part) => Piece::Encoded(backlog.counted(part)),
@@ -82,6 +94,7 @@ impl Piece {
         }
     }
 
+    /// The piece's bytes. Values that are not in memory are read on another thread.
     async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
         let (field, part, count) = match self {
             Piece::Encoded(bytes) => return Ok(bytes),
@@ -98,7 +111,8 @@ impl Piece {
     }
 }
 
-/// A response's pieces, and the trailers.
+/// The body that sends a response's pieces and then the trailers. A task encodes one piece ahead of
+/// the connection.
 pub(crate) fn body<B: MemberApi>(
     context: &Context<B>,
     pieces: VecDeque<Piece>,
@@ -116,7 +130,8 @@ pub(crate) fn body<B: MemberApi>(
             room.send(piece.encode(&context).await);
         }
     };
-    // Only a task can let go of the files while flow control holds the body back.
+    // While flow control holds the body back, nothing polls it. So only a separate task can release
+    // the store's files when the time is up.
     spawn(async move {
         if tokio::time::timeout(limit, sending).await.is_err() {
             tracing::warn!(?limit, "ended a list that its client did not read in time");
@@ -143,13 +158,15 @@ pub(crate) fn body<B: MemberApi>(
     http_body_util::StreamBody::new(frames).boxed_unsync()
 }
 
-/// A list keeps removed files from being freed. It gets a second more for each MiB.
+/// How long a client may take to read a list of `bytes` bytes from the disk: [`STALL_MAX`], and a
+/// second for each MiB. Without a limit, a stalled client would keep removed files from being
+/// freed.
 fn time_limit(bytes: usize) -> Duration {
     STALL_MAX + Duration::from_secs(bytes as u64 >> 20)
 }
 
 impl EncodedResponse {
-    /// Excludes the prefix.
+    /// The length of the message without its prefix.
     pub(crate) fn message_bytes(&self) -> usize {
         let bytes = match self {
             EncodedResponse::Whole(bytes) => bytes.len(),
@@ -158,6 +175,7 @@ impl EncodedResponse {
         bytes - PREFIX_BYTES
     }
 
+    /// Charges the response to the backlog until it has been sent, unless it is small.
     pub(crate) fn counted_in(self, backlog: &Backlog) -> EncodedResponse {
         match self {
             small if small.message_bytes() < COUNTED_BYTES => small,
@@ -168,7 +186,7 @@ impl EncodedResponse {
         }
     }
 
-    /// Excludes the prefix.
+    /// The whole message in one buffer, without its prefix.
     pub(crate) async fn into_message<B: MemberApi>(
         self,
         context: &Context<B>,
@@ -187,7 +205,8 @@ impl EncodedResponse {
     }
 }
 
-/// Encodes a single key's latest version. `None` for any other request.
+/// Encodes the response to a read of a single key's latest version, directly from the store. `None`
+/// for any other request.
 pub(crate) fn newest(
     store: &ReadHandle,
     range: &RangeRequest,
@@ -218,7 +237,8 @@ pub(crate) fn newest(
     })
 }
 
-/// Several times faster than prost, which appends each byte as a slice.
+/// Appends a varint field, unless it has the default value 0. This is several times faster than
+/// prost, which appends each byte as a slice.
 fn push_number(frame: &mut Vec<u8>, field: u8, mut number: u64) {
     if number == 0 {
         return;
@@ -321,10 +341,12 @@ impl MessageEncoder {
         Ok(EncodedResponse::Pieces(self.pieces))
     }
 
+    /// The buffer that takes the next bytes.
     fn buffer(&mut self) -> &mut BytesMut {
         if self.pieces.is_empty() { &mut self.head } else { &mut self.tail }
     }
 
+    /// Appends a piece. A short encoded one is joined to the bytes before it.
     fn piece(&mut self, piece: Piece) {
         if let Piece::Encoded(bytes) = &piece
             && bytes.len() <= JOINED_BYTES_MAX

@@ -1,4 +1,7 @@
-//! gRPC framing of unary calls.
+//! gRPC framing: length prefixes, trailers, and the single message of a unary call. `messages.rs`
+//! reads streams.
+//!
+//! Messages are decoded without a copy, and encoded once, together with their prefix.
 //!
 //! Invariants:
 //! 1. The buffer for a message never exceeds the limit, whatever the prefix says.
@@ -13,9 +16,11 @@ use tonic::Status;
 
 use crate::grpc::body::Body;
 
-/// A compression flag and the length.
+/// The length of a message's prefix: a compression flag, and the length as a big-endian `u32`.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
+/// Reads a body that holds exactly one message of at most `limit` bytes. Returns the message
+/// without its prefix.
 pub(crate) async fn read_message<B>(mut body: B, limit: usize) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -32,6 +37,8 @@ where
     gathered.message()
 }
 
+/// Reads and checks only the prefix, so that the sender can be authenticated before a large message
+/// is buffered. Returns the message's length.
 pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usize, Status> {
     let prefix = body.take(PREFIX_BYTES).await.map_err(|error| broke_off(&error))?;
     match message_bytes(&prefix) {
@@ -44,6 +51,7 @@ pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usi
     }
 }
 
+/// Reads the message that follows [`read_length`], up to the end of the request.
 pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Bytes, Status> {
     // Waiting for a further byte keeps the message in the budget until the request has ended.
     let message = body.take(length + 1).await.map_err(|error| broke_off(&error))?;
@@ -54,6 +62,7 @@ pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Byte
     }
 }
 
+/// Rejects a compressed message, or one longer than `limit` bytes, with grpc-go's errors.
 pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), Status> {
     if flag != 0 {
         return Err(Status::internal("grpc: compressed flag set with identity or empty encoding"));
@@ -82,11 +91,14 @@ pub(super) fn several() -> Status {
     Status::internal("the request has more than one message")
 }
 
+/// The bytes of a request that have arrived so far.
 #[derive(Default)]
 enum Gathered {
     #[default]
     Nothing,
+    /// A single frame, which is the usual case and needs no copy.
     One(Bytes),
+    /// Several frames, joined.
     Many(BytesMut),
 }
 
@@ -119,6 +131,7 @@ impl Gathered {
         }
     }
 
+    /// Fails as soon as the prefix or the amount of data is wrong (invariant 1).
     fn check(&self, limit: usize) -> Result<(), Status> {
         let bytes = self.bytes();
         let Some(length) = message_bytes(bytes) else { return Ok(()) };
@@ -145,20 +158,30 @@ impl Gathered {
     }
 }
 
+/// The length in the prefix at the start of `bytes`; `None` if the prefix is incomplete.
 pub(crate) fn message_bytes(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(1..PREFIX_BYTES)?;
     let length = u32::from_be_bytes(length.try_into().expect("four bytes"));
     Some(length as usize)
 }
 
-/// Limits inline decoding to some 20 µs. A field takes at least two steps.
+/// The most steps for decoding a message on the event thread: some 20 µs, as long as a few
+/// hand-offs to another thread. Each field takes at least two steps, whatever its length.
 const STEPS_MAX: usize = 4096;
 
+/// The longest varint in protobuf, which holds 64 bits.
 const VARINT_BYTES_MAX: usize = 10;
 
+/// A buffer that ends early once the decoder has advanced it too often.
+///
+/// Decoding time depends on the number of fields, not on the length. A message of tiny fields could
+/// hold up the event thread, while a put with a large value is cheap. Counting steps tells them
+/// apart without a separate scan.
 struct Steps {
     rest: Bytes,
+    /// The steps that remain.
     left: usize,
+    /// Whether the step limit has cut off the rest.
     is_cut: bool,
 }
 
@@ -189,6 +212,7 @@ impl Buf for Steps {
     }
 }
 
+/// Decodes a message, however long that takes.
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     decode_from(&mut Steps { rest: bytes, left: usize::MAX, is_cut: false })
 }
@@ -198,7 +222,8 @@ fn decode_from<M: Message + Default>(steps: &mut Steps) -> Result<M, Status> {
         .map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
-/// Returns the message as the error if it has too many fields.
+/// Decodes a message within [`STEPS_MAX`] steps. If it has too many fields, the outer error returns
+/// it, so that the caller can decode it on another thread.
 pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M, Status>, Bytes> {
     if bytes.len() <= STEPS_MAX {
         return Ok(decode(bytes));
@@ -209,12 +234,14 @@ pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M
     if steps.is_cut { Err(whole) } else { Ok(decoded) }
 }
 
-/// No valid request of a stream has many fields.
+/// Decodes a request of a stream. Rejects one with many fields, which no valid request of a stream
+/// has.
 pub(crate) fn decode_of_stream<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     let problem = "the request has thousands of fields, most without a meaning; leave them out";
     decode_soon(bytes).unwrap_or_else(|_| Err(Status::resource_exhausted(problem)))
 }
 
+/// Encodes a message with its prefix.
 pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let prefix = prefix(length)?;
@@ -224,12 +251,14 @@ pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(frame.freeze())
 }
 
+/// The prefix of an uncompressed message. Fails if the length does not fit into 32 bits.
 pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     check_length(length, u32::MAX as usize)?;
     let [.., a, b, c, d] = (length as u64).to_be_bytes();
     Ok([0, a, b, c, d])
 }
 
+/// Rejects a response longer than `limit` bytes.
 pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     if length <= limit {
         return Ok(());
@@ -239,6 +268,7 @@ pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     )))
 }
 
+/// A gRPC response whose status follows in the body's trailers.
 pub(crate) fn success(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response
@@ -247,6 +277,7 @@ pub(crate) fn success(body: Body) -> Response<Body> {
     response
 }
 
+/// Converts either form of response into a general HTTP response.
 pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
     match answer {
         ServerResponse::Call(message) => success(Body::Message(message)),
@@ -254,11 +285,11 @@ pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
     }
 }
 
-/// As grpc-go writes them. Clients without a gRPC library expect `grpc-message` even on success,
-/// and compare it undecoded.
+/// The trailers that end a call, as grpc-go writes them. Clients without a gRPC library expect
+/// `grpc-message` even after a success, and compare it without decoding it.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut text = String::new();
-    // No leading or trailing blank (RFC 9113 §8.2.1).
+    // A field's value must not begin or end with a blank (RFC 9113 §8.2.1).
     for byte in status.message().trim().bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
@@ -271,6 +302,7 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     trailers
 }
 
+/// A response without a body, whose status is in its headers (gRPC's "Trailers-Only").
 pub(crate) fn failure(status: Status) -> Response<Body> {
     let mut response = success(Body::Empty);
     response.headers_mut().extend(trailers(&status));

@@ -1,6 +1,8 @@
-//! gzip for calls. As in grpc-go, a compressed request gets a compressed response.
+//! Calls with `grpc-encoding: gzip`. As in grpc-go, a compressed request gets a compressed
+//! response.
 //!
-//! A request can grow a thousandfold, so all limits apply to its decompressed size.
+//! A request can grow a thousandfold. So it counts with its decompressed size: for the size limit,
+//! for the check of credentials, and for the client's memory budget.
 
 use std::io::{Read, Write};
 
@@ -27,14 +29,17 @@ use crate::methods::{Flow, Method};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
+/// The first byte of a compressed message's prefix.
 const COMPRESSED: u8 = 1;
 
-/// A longer response is sent uncompressed, as gRPC allows for each message. Its compressed length
-/// must precede it, so it could not be streamed.
+/// The longest response that is compressed. The compressed length precedes a message, so all of it
+/// must be in memory. A longer response is streamed uncompressed, as gRPC allows for each message.
 const COMPRESSED_BYTES_MAX: usize = 32 << 20;
 
+/// How much is compressed before other clients get the thread: some milliseconds of work.
 const STEP_BYTES: usize = 256 << 10;
 
+/// How a call's messages are compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Encoding {
     Identity,
@@ -54,6 +59,7 @@ impl Encoding {
     }
 }
 
+/// The decompressed messages of a request. A client may leave any of them uncompressed.
 pub(super) fn requests<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -80,6 +86,7 @@ pub(super) fn requests<B: MemberApi>(
     next.fuse().boxed()
 }
 
+/// The single message of a request, decompressed.
 pub(super) async fn request<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -101,6 +108,7 @@ pub(super) async fn request<B: MemberApi>(
     }
 }
 
+/// Demands valid credentials for a message of more than [`UNCHECKED_BYTES_MAX`] bytes.
 async fn check_sender<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -113,6 +121,7 @@ async fn check_sender<B: MemberApi>(
     Ok(())
 }
 
+/// A decompressed message, which holds its part of the client's memory budget until it is dropped.
 struct Decompressed {
     message: Vec<u8>,
     _budget: Taken,
@@ -124,6 +133,7 @@ impl AsRef<[u8]> for Decompressed {
     }
 }
 
+/// Decompresses a message on another thread. Its declared length is checked and charged first.
 async fn decompress<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -140,13 +150,14 @@ async fn decompress<B: MemberApi>(
     }
     check_sender(context, method, credentials, length).await?;
     let _budget = context.share.budget().take(length + compressed.len()).await;
-    // Even a short message can take milliseconds to inflate.
+    // Even a short message can take milliseconds, since each of its blocks needs new tables.
     let inflate = context.share.charged(move || inflate(&compressed, length));
     let message = context.work_offloaded(inflate).await?;
     Ok(Bytes::from_owner(Decompressed { message, _budget }))
 }
 
-/// The client may have lied about `length`.
+/// Decompresses exactly `length` bytes. It stops there, because the client may have lied about the
+/// length.
 fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
     let mut message = Vec::with_capacity(length + 1);
     let read = GzDecoder::new(&mut compressed).take(length as u64 + 1).read_to_end(&mut message);
@@ -156,6 +167,7 @@ fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
     }
 }
 
+/// Compresses each message of a response.
 pub(super) fn response<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -192,6 +204,7 @@ pub(super) fn response<B: MemberApi>(
     })
 }
 
+/// Compresses the message that begins with `piece` and continues in `body`.
 async fn compress<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -200,7 +213,8 @@ async fn compress<B: MemberApi>(
 ) -> Result<Bytes, BodyError> {
     let prefix = piece.split_to(PREFIX_BYTES);
     let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
-    // Only watches reserve. Other responses count already, and must not wait for themselves.
+    // Watches share their events, so the backlog does not count them yet. Other responses count
+    // already, and must not wait for themselves.
     let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
     // Created lazily, so that a waiting response holds no tables.
     let mut encoder = None;

@@ -3,7 +3,8 @@
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb::ResponseHeader;
 
-/// The Cluster service uses revision 0, as in etcd.
+/// The header of a response at `revision`, with this member's cluster, ID and term. The Cluster
+/// service uses revision 0, as in etcd.
 pub(crate) fn header(api: &impl MemberApi, revision: i64) -> ResponseHeader {
     let status = api.status();
     ResponseHeader {

@@ -1,4 +1,5 @@
-//! gRPC's standard health service. The server is serving whenever it responds.
+//! gRPC's standard health service. Only the server as a whole has a state, named by the empty
+//! string: it is serving whenever it responds.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -14,6 +15,7 @@ pub(crate) fn check(request: Received<pb::HealthCheckRequest>) -> Result<Bytes, 
     framing::encode(&response(ServingStatus::Serving))
 }
 
+/// The only message of a health watch, since the state never changes.
 pub(crate) fn watch(request: Received<pb::HealthCheckRequest>) -> Result<Bytes, Status> {
     let known = request.message.service.is_empty();
     let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };

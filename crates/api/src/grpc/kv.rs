@@ -1,4 +1,9 @@
-//! The KV service. Checks run in etcd's order.
+//! The KV service: ranges, puts, deletions, transactions and compaction.
+//!
+//! Checks run in etcd's order: the request itself, its size, then the cluster and the store.
+//!
+//! Handlers run on the event thread, which also sends heartbeats and applies entries. So they read
+//! inline only what is short and in memory. Other reads go in slices, or on another thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +30,14 @@ use crate::member_api::{MemberApi, Startup};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 
-/// What etcd adds to a logged request: a header (tag, length, request ID) and the request's tag.
+/// What etcd adds to a request in its log, in bytes: a header (a tag of two bytes, a length, and a
+/// request ID of ten) and the request's tag. The request's length field is counted separately.
 const WRAPPING_BYTES: usize = 2 + 1 + 10 + 1;
 
-/// Not an `async fn`, whose future would hold the request three times. The future's size limits
-/// throughput.
+/// Checks a range request, and returns the future that reads it.
+///
+/// This is not an `async fn`, whose future would hold the request three times. Each call's future
+/// is copied once and then read from cold memory, so its size limits throughput.
 pub(crate) fn range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -76,7 +84,8 @@ pub(crate) fn range<B: MemberApi>(
     })
 }
 
-/// A count, or a range that is not sorted by key. Both may visit far more keys than they return.
+/// Reads a count, or a range that is not sorted by key, on another thread. Both may visit far more
+/// keys than they return.
 async fn long_range<B: MemberApi>(
     context: &Context<B>,
     range: RangeRequest,
@@ -96,6 +105,7 @@ async fn long_range<B: MemberApi>(
     Ok(response)
 }
 
+/// Runs `read`, and repeats it if it wants the latest state and a compaction has overtaken it.
 fn restart_if_compacted<T>(
     wants_newest: bool,
     read: impl Fn() -> Result<T, Unbuilt>,
@@ -109,13 +119,15 @@ fn restart_if_compacted<T>(
     read()
 }
 
-/// The most keys to read inline: about a millisecond.
+/// The most keys that a request examines on the event thread, which takes about a millisecond.
 pub(crate) const LONG_KEYS: u64 = 4096;
 
-/// The most time that reading one key takes.
+/// The most time that it takes to read and return one key. It gives the expected duration of a
+/// scan.
 const KEY_TIME: Duration = Duration::from_nanos(500);
 
-/// A long scan blocks the state machine, so the client must wait its turn.
+/// Waits until the client may cause a scan of `keys` keys. No entries are applied during a scan, so
+/// long ones are rationed.
 pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
     if keys > LONG_KEYS {
         let takes = KEY_TIME.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
@@ -124,15 +136,17 @@ pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) 
     }
 }
 
+/// Whether a range that cannot be read in slices has too many keys to read inline.
 fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
     store.read().keys_examined_by(range) > LONG_KEYS
 }
 
-/// Encoding this much inline takes some hundred microseconds.
+/// The most bytes of keys and values to encode on the event thread: some hundred microseconds of
+/// work.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// Bounds the memory for a transaction's response, unless the store holds more than half of it.
-/// Overlapping ranges could otherwise ask for any amount.
+/// The most memory for a transaction's response, or twice the store's size if that is more. Its
+/// ranges may overlap, so a small request could otherwise ask for any amount.
 const TXN_BYTES_MAX: u64 = 64 << 20;
 
 fn txn_bytes_max<B: MemberApi>(context: &Context<B>) -> usize {
@@ -174,7 +188,7 @@ async fn respond<B: MemberApi>(
         return encode();
     }
     Box::pin(async {
-        // Waits until the previous response counts.
+        // Waits until the previous large response has been charged to the backlog.
         let _permit = context.backlog.permit(0).await;
         context.work_offloaded(encode).await
     })
@@ -193,6 +207,8 @@ async fn offload<B: MemberApi, R: Send + 'static>(
     }
 }
 
+/// Waits for room in the backlog before a large result is copied into its response. Until then the
+/// result shares its keys and values with the store.
 pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
     if bytes >= COUNTED_BYTES {
         context.backlog.room().await;
@@ -230,10 +246,11 @@ fn encoded(
     framing::encode(&convert::range_response(response, header))
 }
 
-/// A read of the latest state restarts if its revision is compacted meanwhile.
+/// Attempts of a read of the latest state, which starts again if its revision is compacted
+/// meanwhile.
 const BEGINNINGS_MAX: usize = 8;
 
-/// Yields between slices, for the sake of heartbeats.
+/// Reads a list in key order. Between slices, the thread does other work, such as heartbeats.
 async fn range_in_slices<B: MemberApi>(
     context: &Context<B>,
     range: RangeRequest,
@@ -249,6 +266,7 @@ async fn range_in_slices<B: MemberApi>(
     range_in_slices_once(context, range, authorized).await
 }
 
+/// One attempt of [`range_in_slices`], at one revision.
 async fn range_in_slices_once<B: MemberApi>(
     context: &Context<B>,
     range: RangeRequest,
@@ -286,6 +304,7 @@ async fn range_in_slices_once<B: MemberApi>(
     encoder.finish()
 }
 
+/// Reads a slice: inline if its values are in memory, and otherwise on another thread.
 pub(super) async fn next_slice<B: MemberApi>(
     context: &Context<B>,
     mut slices: RangeSlices,
@@ -310,7 +329,8 @@ async fn prefetch<B: MemberApi>(
     }
 }
 
-/// A waiting write looks for a leader after this many election timeouts, about a request timeout.
+/// Election timeouts after which a write that waits for admission checks whether there still is a
+/// leader. That is about one request timeout.
 const WRITE_WAIT_ELECTIONS: u32 = 7;
 
 /// Waits for room in the leader's queue, as long as there is a leader.
@@ -340,6 +360,8 @@ async fn admit_write<B: MemberApi>(
     .await
 }
 
+/// Checks a put, and returns the future that proposes it. It is not an `async fn` for the same
+/// reason as [`range`].
 pub(crate) fn put<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -351,7 +373,7 @@ pub(crate) fn put<B: MemberApi>(
         let auth_info = context.guard.writer(&context.api, credentials).await?;
         let mut cost = jangada_kv::put_cost(&put.key, &put.value);
         let mut _permit = None;
-        // Such a put is small, and writes the stored value again.
+        // A put with `ignore_value` is a small request, but writes the stored value again.
         if put.ignore_value {
             _permit = Some(Box::pin(context.share.kept_values(1)).await);
             cost += context.api.store().read().value_bytes(&put.key);
@@ -391,6 +413,7 @@ pub(crate) fn put<B: MemberApi>(
     })
 }
 
+/// Deletes a key or a range. The deletion of a long range is rationed like any other scan.
 pub(crate) async fn delete_range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -408,7 +431,8 @@ pub(crate) async fn delete_range<B: MemberApi>(
         reach = context.api.store().read().keys_examined_by(&range);
         wait_to_scan(context, reach).await;
     }
-    // A stranger must not hold a permit.
+    // The caller is identified first, because an unauthenticated client must not hold a write
+    // permit.
     let command = context
         .guard
         .add_auth_info(&context.api, credentials, Command::DeleteRange(delete))
@@ -420,6 +444,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
     respond(context, revision, answer, reach).await
 }
 
+/// Runs a transaction. A read-only one needs no log entry.
 pub(crate) async fn txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -472,6 +497,8 @@ async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result
     Ok(reach)
 }
 
+/// Runs a read-only transaction on this member's store: inline if it is short and in memory, and
+/// otherwise on another thread.
 async fn read_txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -546,6 +573,7 @@ fn count_txn(metrics: &Metrics, response: &CommandResponse) {
     }
 }
 
+/// Counts a transaction's operations in the metrics as if they were single requests.
 fn count_operations(metrics: &Metrics, response: &TxnResponse) {
     for operation in &response.responses {
         match operation {
@@ -570,7 +598,8 @@ pub(crate) async fn compact<B: MemberApi>(
     framing::encode(&pb::CompactionResponse { header: Some(header) })
 }
 
-/// Fails with [`ApiError::Crashed`] if a serializable read could see an older revision than before.
+/// Waits for a read index, unless the read is serializable. A serializable read fails with
+/// [`ApiError::Crashed`] if it could see an older revision than clients saw before a crash.
 pub(crate) async fn before_read<B: MemberApi>(
     context: &Context<B>,
     serializable: bool,
@@ -584,6 +613,7 @@ pub(crate) async fn before_read<B: MemberApi>(
     }
 }
 
+/// Waits for a read index, after which a read of this member's store is linearizable.
 pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
     context.api.read_barrier().await.map_err(|error| {
         context.metrics.read_indexes_failed.increment();
@@ -594,6 +624,8 @@ pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), Ap
     })
 }
 
+/// Proposes a client's command, with its user and within the quota. Returns the revision and the
+/// response.
 pub(super) async fn propose_for<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -617,11 +649,12 @@ pub(super) async fn propose<B: MemberApi>(
     answer(context.api.propose(command).await?)
 }
 
+/// The revision and the result of a command.
 fn answer(reply: Reply) -> Result<(i64, CommandResponse), ApiError> {
     Ok((reply.revision, reply.result?))
 }
 
-/// Measures the size as etcd does.
+/// Rejects a request above the size limit, measured as in etcd.
 fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), ApiError> {
     let wrapped = WRAPPING_BYTES + prost::length_delimiter_len(bytes) + bytes;
     if context.settings.max_request_bytes < wrapped {
@@ -630,15 +663,18 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
     Ok(())
 }
 
+/// Whether `cost` more bytes would exceed the storage quota. A request that adds no data always
+/// fits.
 fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> bool {
     let Some(quota) = api.quota().filter(|_| cost > 0) else { return false };
-    // The alarm stops the whole cluster, so the count must be accurate. A member with a full disk
-    // still counts compacted rows.
+    // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
+    // a full disk, a member still counts the rows that a compaction has freed on the others.
     let in_use = api.store().read().size_in_use();
     quota <= in_use.saturating_add(cost) && !api.store().is_short_of_space() && !api.is_disk_full()
 }
 
-/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted.
+/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The
+/// state machine obeys only the replicated alarm, not this member's quota.
 async fn enforce_quota<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -648,7 +684,7 @@ async fn enforce_quota<B: MemberApi>(
     let Context { api, guard, .. } = context;
     guard.authorize_without_barrier(api, credentials, access).await?;
     if !api.store().read().is_raised(AlarmKind::NoSpace) {
-        // This member may lag.
+        // This member may not have applied a recent compaction yet.
         barrier(context).await?;
         if !exceeds_quota(context, cost) {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The Lease service, with etcd's order of checks.
+//! The Lease service, with etcd's order of checks. The leader counts TTLs, and other members ask it
+//! with leader calls (`crate::lease`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +21,14 @@ use crate::lease::LEASES_ASKED_MAX;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
+/// The most renewals of one stream in a single leader call.
 const KEEP_ALIVES_MAX: usize = 256;
 
+/// How many IDs a grant tries if the client has chosen none. IDs are spread over 63 bits, so a
+/// collision is rare.
 const IDS_TRIED_MAX: usize = 8;
 
+/// The TTL that etcd reports for a lease that does not exist.
 const GONE: i64 = -1;
 
 pub(crate) async fn grant<B: MemberApi>(
@@ -41,7 +46,8 @@ pub(crate) async fn grant<B: MemberApi>(
     })
 }
 
-/// An `id` of 0 picks a new one. Also returns the revision.
+/// Grants a lease of `ttl` seconds with this ID, or with a new one if `id` is 0. Also returns the
+/// revision.
 pub(super) async fn granted<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -87,6 +93,8 @@ pub(crate) async fn revoke<B: MemberApi>(
     framing::encode(&pb::LeaseRevokeResponse { header: Some(header(&context.api, revision)) })
 }
 
+/// Reports a lease's remaining time, which only the leader knows, and its keys if they are asked
+/// for.
 pub(crate) async fn time_to_live<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -117,6 +125,7 @@ pub(crate) async fn time_to_live<B: MemberApi>(
         let remaining = api.leases_remaining(vec![id]).await.map_err(ApiError::from)?;
         // The ID may have been reused meanwhile.
         kv::barrier(context).await?;
+        // The leader may have responded about another lease, granted with the same ID meanwhile.
         let now = api.store().read().lease(id);
         let same = now.is_some_and(|now| now.uid == lease.uid);
         match remaining.first().copied().flatten().filter(|_| same) {
@@ -128,7 +137,8 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     framing::encode(&response)
 }
 
-/// Sorted by remaining time, as by etcd's leader.
+/// Lists the leases by their remaining time, as etcd's leader does. The leader reports whole
+/// seconds, so within a second the order is that of the grants.
 pub(crate) async fn leases<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -155,7 +165,7 @@ pub(crate) async fn leases<B: MemberApi>(
     })
 }
 
-/// In seconds.
+/// The remaining seconds of the leases, as far as the leader reports them. A standby counts none.
 async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
     let mut remaining = BTreeMap::new();
     let leases = context.api.store().read().leases();
@@ -171,7 +181,8 @@ async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUi
     remaining
 }
 
-/// Responds in order. Requests that arrive together share one leader call.
+/// Renews leases, and responds in the order of the requests. Those that arrive together share one
+/// leader call, because a stream may keep thousands of leases alive.
 pub(crate) async fn keep_alive<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
@@ -191,7 +202,7 @@ pub(crate) async fn keep_alive<B: MemberApi>(
             kv::barrier(&context).await?;
             standby::refuse(&context)?;
         }
-        // Once for all requests, because verifying a signature is slow.
+        // Authenticates once for all requests, because verifying a signature is slow.
         let denied = match context.guard.caller(api, credentials.borrow()).await? {
             Some(auth_info) => denied(&context, &auth_info, &ids).await?,
             None => BTreeSet::new(),
@@ -211,7 +222,7 @@ pub(crate) async fn keep_alive<B: MemberApi>(
 }
 
 /// The leases whose keys the user may not write. They are reported as missing, since an error would
-/// end the stream.
+/// end the stream and affect the client's other leases.
 async fn denied<B: MemberApi>(
     context: &Context<B>,
     auth_info: &AuthInfo,
@@ -235,6 +246,7 @@ async fn denied<B: MemberApi>(
             Err(KvError::PermissionDenied) => drop(denied.insert(id)),
             Err(error) => return Err(error.into()),
         }
+        // A lease may have very many keys to check.
         tokio::task::yield_now().await;
     }
     Ok(denied)

@@ -1,7 +1,8 @@
-//! The Lock service, built on `lock_queue.rs`.
+//! The Lock service: mutual exclusion with the queue of `lock_queue.rs`.
 //!
-//! A lease can expire without the holder's knowledge, so strict mutual exclusion needs a fencing
-//! token (`docs/locks-and-elections.md`).
+//! A lock can end without its holder's knowledge, when the lease expires. Operations that need
+//! strict mutual exclusion must use the key's create revision as a fencing token
+//! (`docs/locks-and-elections.md`).
 
 use bytes::Bytes;
 use jangada_kv::{Command, CommandResponse, DeleteRangeRequest};
@@ -15,9 +16,10 @@ use crate::context::Context;
 use crate::member_api::MemberApi;
 use crate::proto::v3lockpb as pb;
 
-/// etcd's text.
+/// etcd's error for a client whose lease has expired while it waited.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
+/// Waits until the client holds the lock, and returns its key.
 pub(crate) async fn lock<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -38,7 +40,7 @@ pub(crate) async fn lock<B: MemberApi>(
     })
 }
 
-/// As in etcd, it does not matter which client holds the lock.
+/// Releases a lock by deleting its key. As in etcd, it does not matter which client holds the lock.
 pub(crate) async fn unlock<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

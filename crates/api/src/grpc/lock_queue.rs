@@ -26,15 +26,22 @@ use crate::context::{Context, spawn};
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
-/// In seconds, for clients that bring no lease. It is never renewed.
+/// The TTL in seconds of the lease that the server grants to a client without one. Nothing renews
+/// that lease.
 const SESSION_TTL: i64 = 60;
 
+/// The key of a client that waits for the lock or holds it.
 #[derive(Clone, Debug)]
 pub(super) struct LockWaiter {
+    /// The lock's name and a slash.
     pub(super) prefix: Bytes,
+    /// The prefix and the lease's ID.
     pub(super) key: Bytes,
+    /// The key's create revision, which is its place in the queue.
     pub(super) created: i64,
+    /// The lease that the key is attached to.
     pub(super) lease: i64,
+    /// The revision at which the key was written or found.
     pub(super) revision: i64,
 }
 
@@ -42,6 +49,7 @@ pub(super) fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
+/// Returns `lease`, or grants a new one if it is 0.
 pub(super) async fn session<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -56,7 +64,8 @@ pub(super) async fn session<B: MemberApi>(
     Ok(granted.uid.id)
 }
 
-/// Writes the client's key, or returns the existing one.
+/// Joins the queue by writing the client's key. If the key exists, the client keeps its place, and
+/// the stored key and value are returned too.
 pub(super) async fn take<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -89,6 +98,7 @@ pub(super) async fn take<B: MemberApi>(
     Ok((waiter, Some(known)))
 }
 
+/// Proposes a transaction with the client's permissions.
 pub(super) async fn transact<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -102,6 +112,7 @@ pub(super) async fn transact<B: MemberApi>(
     }
 }
 
+/// Compares a key's create revision, which is 0 for a key that does not exist.
 pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal,
@@ -111,6 +122,7 @@ pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
+/// Authorises a call that reads the queue for as long as its client waits or observes.
 pub(super) async fn begin<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -120,6 +132,7 @@ pub(super) async fn begin<B: MemberApi>(
     OpenCall::begin(&context.guard, &context.api, credentials, access).await
 }
 
+/// Authorises such a call again if users or permissions have changed.
 pub(super) fn check<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -129,7 +142,8 @@ pub(super) fn check<B: MemberApi>(
     user.check(&context.guard, &context.api, access)
 }
 
-/// Also returns the revision.
+/// The first key of a sorted range, and the revision of the read. Sorting scans all keys under the
+/// prefix, perhaps thousands.
 async fn find<B: MemberApi>(
     context: &Context<B>,
     range: &RangeRequest,
@@ -141,6 +155,7 @@ async fn find<B: MemberApi>(
     Ok((revision, response?.kvs.into_iter().next()))
 }
 
+/// The holder's key, and the revision of the read.
 pub(super) async fn first<B: MemberApi>(
     context: &Context<B>,
     prefix: &Bytes,
@@ -156,8 +171,10 @@ pub(super) async fn first<B: MemberApi>(
     find(context, &range).await
 }
 
-/// Returns false if the client's key is deleted. Each client watches the key before its own, so
-/// that a release wakes only one.
+/// Waits until no key is older than the client's. Returns false if the client's key is deleted, and
+/// fails if the user loses the permission.
+///
+/// Each client watches only the key before its own, so that a release does not wake them all.
 pub(super) async fn wait<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -192,6 +209,7 @@ pub(super) async fn wait<B: MemberApi>(
     }
 }
 
+/// Wakes a task when certain keys change.
 pub(super) struct Changes<'a, B> {
     context: &'a Context<B>,
     of: Vec<jangada_kv::RangeWatch>,
@@ -212,6 +230,8 @@ impl<'a, B: MemberApi> Changes<'a, B> {
         Changes { context, of: of.into() }
     }
 
+    /// Resolves once something may have changed since revision `seen`, or the user must be
+    /// authorised again. Fails when the member stops serving.
     pub(super) async fn after(&self, seen: i64, user: &OpenCall) -> Result<(), ApiError> {
         let store = self.context.api.store();
         let mut ended = self.context.shutdown.watch();
@@ -232,6 +252,7 @@ impl<'a, B: MemberApi> Changes<'a, B> {
     }
 }
 
+/// The command that deletes the client's key, unless it was created anew meanwhile.
 fn giving_up(waiter: &LockWaiter) -> Command {
     let delete = DeleteRangeRequest { key: waiter.key.clone(), ..DeleteRangeRequest::default() };
     Command::Txn(TxnRequest {
@@ -241,6 +262,8 @@ fn giving_up(waiter: &LockWaiter) -> Command {
     })
 }
 
+/// Leaves the queue on drop. Otherwise a client that has cancelled its call would get the lock
+/// unknowingly, and block the others until its lease expires.
 pub(super) struct QueuePosition<'a, B: MemberApi> {
     context: &'a Context<B>,
     credentials: Credentials<'a>,
@@ -256,6 +279,7 @@ impl<'a, B: MemberApi> QueuePosition<'a, B> {
         QueuePosition { context, credentials, waiter: Some(waiter.clone()) }
     }
 
+    /// Keeps the key: the client holds the lock now, and releases it itself.
     pub(super) fn keep(mut self) {
         self.waiter = None;
     }
@@ -273,12 +297,13 @@ impl<B: MemberApi> Drop for QueuePosition<'_, B> {
     }
 }
 
-/// Hexadecimal with a sign, as Go formats it.
+/// A lease's ID in hexadecimal with a sign, as Go formats it.
 pub(crate) fn hexadecimal(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
+/// The end of the range of keys with this prefix, which ends in a slash.
 fn end_of(prefix: &Bytes) -> Bytes {
     let mut end = prefix.to_vec();
     *end.last_mut().expect("a prefix ends in a slash") = b'/' + 1;

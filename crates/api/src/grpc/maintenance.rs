@@ -1,4 +1,5 @@
-//! The Maintenance service.
+//! The Maintenance service: status, alarms, leadership transfer, hashes, defragmentation and
+//! downgrades. Snapshots are in `snapshot.rs`.
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
+/// Returns this member's status without calling other members.
 pub(crate) fn status<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::StatusRequest>,
@@ -39,7 +41,7 @@ pub(crate) fn status<B: MemberApi>(
     if context.api.are_files_missing() {
         errors.push(FILES_MISSING.to_owned());
     }
-    // The trailing space is etcd's.
+    // The trailing space is etcd's, which prints a protobuf message here.
     errors.extend(alarms.into_iter().map(|alarm| {
         format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name())
     }));
@@ -79,8 +81,8 @@ pub(crate) fn with_own_version(
     ServerResponse::Http(response)
 }
 
-/// Deactivating for member 0 covers every member. As in etcd, an alarm without a type changes
-/// nothing.
+/// Lists, raises or clears alarms. Clearing those of member 0 covers every member. As in etcd, an
+/// alarm without a type changes nothing.
 pub(crate) async fn alarm<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -128,6 +130,7 @@ pub(crate) async fn alarm<B: MemberApi>(
     })
 }
 
+/// Waits for a read index, then authorises the read against the state that it sees.
 async fn look<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -137,14 +140,16 @@ async fn look<B: MemberApi>(
     context.guard.authorize(&context.api, credentials, access).await.map(|_| ())
 }
 
-/// Full disks are only listed as alarms. Raising them would make every member reject writes.
+/// Lists full disks as `NOSPACE` alarms, which etcd's clients know. They are not raised in the
+/// store, where they would make every member reject writes.
 fn add_full_disks(alarms: &mut Vec<Alarm>, members: impl IntoIterator<Item = u64>) {
     alarms.extend(members.into_iter().map(|member| Alarm { kind: AlarmKind::NoSpace, member }));
     alarms.sort_unstable();
     alarms.dedup();
 }
 
-/// Member 0 and `None` match any alarm. Also returns the revision.
+/// The revision, and the alarms of a member (0 for any) and kind (`None` for any). The members in
+/// `full` have full disks.
 fn raised<B: MemberApi>(
     context: &Context<B>,
     full: Vec<u64>,
@@ -161,6 +166,7 @@ fn raised<B: MemberApi>(
     (guard.revision(), alarms)
 }
 
+/// Transfers leadership to a voter. Only the leader accepts this call.
 pub(crate) async fn move_leader<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MoveLeaderRequest>,
@@ -180,6 +186,7 @@ pub(crate) async fn move_leader<B: MemberApi>(
     framing::encode(&pb::MoveLeaderResponse { header: None })
 }
 
+/// Hashes this member's keys and their history up to a revision, without calling other members.
 pub(crate) async fn hash_kv<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::HashKvRequest>,
@@ -195,6 +202,7 @@ pub(crate) async fn hash_kv<B: MemberApi>(
     })
 }
 
+/// Hashes everything that this member's snapshot file would contain, as etcd's tests ask for.
 pub(crate) async fn hash<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::HashRequest>,
@@ -206,12 +214,16 @@ pub(crate) async fn hash<B: MemberApi>(
     framing::encode(&pb::HashResponse { header: Some(header(&context.api, revision)), hash })
 }
 
+/// How often a call checks whether its defragmentation has ended.
 const DEFRAGMENT_POLL: Duration = Duration::from_millis(10);
 
+/// The error of a member whose files were removed from under it. Its open files may be the last
+/// copy.
 const FILES_MISSING: &str =
     "jangada: its data was deleted or moved; read its log before you stop it";
 
-/// As in etcd, only the client's deadline limits the call, and the work continues after it.
+/// Defragments the store, while the member goes on serving clients. As in etcd, only the client's
+/// deadline limits the call, and the work continues after it.
 pub(crate) async fn defragment<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::DefragmentRequest>,
@@ -236,7 +248,8 @@ pub(crate) async fn defragment<B: MemberApi>(
     framing::encode(&pb::DefragmentResponse { header: None })
 }
 
-/// Rejects even a valid target, since no other version could read these files.
+/// Validates a downgrade as etcd does, but also rejects a valid target, since no version of etcd
+/// could read this member's files.
 pub(crate) async fn downgrade<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::DowngradeRequest>,
@@ -263,6 +276,7 @@ pub(crate) async fn downgrade<B: MemberApi>(
     Err(crate::errors::no_downgrade(&request.version))
 }
 
+/// The major and minor number of a version.
 fn minor_of(version: &str) -> Option<(u32, u32)> {
     let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
     match numbers?.as_slice() {
@@ -279,6 +293,7 @@ fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
     }
 }
 
+/// Sizes are signed in etcd's messages, so larger ones are capped.
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

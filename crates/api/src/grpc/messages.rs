@@ -20,6 +20,7 @@ use crate::context;
 use crate::grpc::body::RequestBody;
 use crate::member_api::{MemberApi, Pause};
 
+/// The request messages of a streaming call.
 pub(crate) trait Requests: Unpin {
     /// The next message without its prefix; `None` at the end of the stream.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
@@ -37,6 +38,7 @@ impl Requests for BoxStream<'static, Result<Bytes, Status>> {
     }
 }
 
+/// Splits an uncompressed body into messages. An unauthenticated client gets a lower size limit.
 pub(crate) fn of_body<B: MemberApi>(
     context: &context::Context<B>,
     credentials: Credentials<'_>,
@@ -51,11 +53,17 @@ pub(crate) fn of_body<B: MemberApi>(
     }
 }
 
+/// The messages from a connection, which buffers each within the client's memory budget.
 pub(super) struct WireMessages {
     body: Incoming,
+    /// The longest message, in bytes.
     limit: usize,
+    /// The length in the current message's prefix, once that has been read.
     length: Option<usize>,
+    /// Starts the timer for a message.
     pause: Box<dyn Fn() -> Pause + Send>,
+    /// The timeout for the rest of the current message, so that a stalled client cannot hold
+    /// memory.
     deadline: Option<Pause>,
 }
 
@@ -73,6 +81,7 @@ impl WireMessages {
         poll_fn(|context| self.poll_prefix(context)).await
     }
 
+    /// The `length` bytes that follow a prefix.
     pub(super) async fn rest(&mut self, length: usize) -> Result<Bytes, Status> {
         poll_fn(|context| self.poll_rest(context, length)).await
     }
@@ -85,7 +94,7 @@ impl WireMessages {
             self.length = Some(length);
         }
         let Some(length) = self.length else { return Poll::Ready(Ok(None)) };
-        // Copied, to release the receive buffer.
+        // Copied, so that a small message does not keep the receive buffer alive.
         self.poll_rest(context, length).map_ok(|message| Some(Bytes::copy_from_slice(&message)))
     }
 
@@ -125,9 +134,12 @@ impl Requests for WireMessages {
     }
 }
 
+/// The messages from any other body, such as the JSON gateway's.
 pub(crate) struct Messages<B> {
     body: B,
+    /// Received bytes that do not form a whole message yet.
     gathered: BytesMut,
+    /// The longest message, in bytes.
     limit: usize,
     ended: bool,
 }
@@ -137,6 +149,7 @@ impl<B> Messages<B> {
         Messages { body, gathered: BytesMut::new(), limit, ended: false }
     }
 
+    /// Removes the first message from the buffer, if it is complete.
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(length) = message_bytes(&self.gathered) else { return Ok(None) };
         check_prefix(self.gathered[0], length, self.limit)?;
@@ -147,6 +160,7 @@ impl<B> Messages<B> {
         let message = Bytes::copy_from_slice(&self.gathered[..length]);
         self.gathered.advance(length);
         if self.gathered.is_empty() {
+            // Requests are rare, so no buffer is kept between them.
             self.gathered = BytesMut::new();
         }
         Ok(Some(message))

@@ -1,5 +1,6 @@
-//! Dispatches, checks and counts gRPC calls. Bypassing tonic's framing saves a fifth of a call's
-//! CPU time.
+//! Dispatches, checks and counts gRPC calls. Each service has a module of its own.
+//!
+//! Messages are framed here instead of in tonic, which saves a fifth of a call's CPU time.
 //!
 //! Invariants:
 //! 1. Every call of a known method is counted once when it starts and once when it ends, even if
@@ -60,6 +61,7 @@ use outgoing::Outgoing;
 use slow_call::TimedCall;
 use streams::{Ends, Inbound, Streaming};
 
+/// Handles one gRPC call: finds the method for `path`, checks the caller, and runs the handler.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     path: &str,
@@ -117,6 +119,7 @@ pub(crate) async fn answer<B: MemberApi>(
     }
 }
 
+/// Handles a call with a stream of responses, and perhaps a stream of requests.
 async fn answer_with_many<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -188,6 +191,7 @@ async fn answer_with_many<B: MemberApi>(
     begun.unwrap_or_else(|(call, status)| call.refused(status))
 }
 
+/// Handles a unary call whose message was received already: [`answer`] without a connection.
 pub(crate) async fn answer_message<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -210,6 +214,7 @@ pub(crate) async fn answer_message<B: MemberApi>(
     message
 }
 
+/// Handles a bidirectional call: [`answer`] without a connection.
 pub(crate) async fn answer_stream<B: MemberApi, R>(
     context: &Context<B>,
     method: Method,
@@ -230,6 +235,7 @@ where
     Ok(stream_of(context, method, credentials, requests, call))
 }
 
+/// Starts the handler of a bidirectional method, and returns its response body.
 fn stream_of<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -249,6 +255,7 @@ fn stream_of<B: MemberApi>(
     }
 }
 
+/// Handles a unary call, and logs it if it was slow.
 async fn unary<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -264,6 +271,7 @@ async fn unary<B: MemberApi>(
     answered
 }
 
+/// Decodes a unary call's message and runs its handler.
 async fn answer_unary<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -279,7 +287,8 @@ async fn answer_unary<B: MemberApi>(
             let putting = kv::put(context, credentials, decode(context, message).await?)?;
             putting.await.map(EncodedResponse::Whole)
         }
-        // Each inline branch enlarges every call's future.
+        // Each inline branch enlarges the future of every call, so the less frequent methods are
+        // boxed.
         Method::Txn => {
             // Checking thousands of nested operations takes milliseconds.
             if message.len() > INLINE_BYTES_MAX && context.api.store().is_auth_enabled() {
@@ -310,6 +319,7 @@ macro_rules! handle {
     };
 }
 
+/// Starts the handler of any unary method but a range, put, deletion or transaction.
 fn dispatch_other<'a, B: MemberApi>(
     context: &'a Context<B>,
     method: Method,
@@ -330,6 +340,7 @@ fn dispatch_other<'a, B: MemberApi>(
     }
 }
 
+/// Starts the handler of a rarely called method, such as an administrator's.
 pub(crate) fn dispatch_rare<'a, B: MemberApi>(
     context: &'a Context<B>,
     method: Method,
@@ -386,6 +397,7 @@ pub(crate) fn dispatch_rare<'a, B: MemberApi>(
     }
 }
 
+/// Handles the unary methods of the Lock and Election services.
 async fn dispatch_concurrency<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -401,20 +413,23 @@ async fn dispatch_concurrency<B: MemberApi>(
         Method::Leader => handle!(election::leader(context, user), message),
         other => panic!("{other:?} belongs to another service"),
     };
-    // etcd's internal client drops the status code. Only codes that make clients retry are kept.
+    // etcd serves these methods through an internal client, which drops the status code. Only the
+    // codes that make clients retry are kept here.
     response.await.map_err(|status| match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => status,
         _ => Status::unknown(status.message()),
     })
 }
 
+/// A decoded request.
 pub(crate) struct Received<M> {
     message: M,
+    /// The size of its encoding, without the prefix.
     bytes: usize,
 }
 
-/// A message that arrives after the headers is authorised again, since permissions may have
-/// changed.
+/// Receives a call's single message. A message that arrives after the headers is authorised again,
+/// since permissions may have changed.
 async fn receive<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -439,6 +454,8 @@ async fn receive<B: MemberApi>(
     Ok(message)
 }
 
+/// Waits for a message that did not arrive with its headers. A large one is buffered only for a
+/// sender with valid credentials, and only until [`MESSAGE_TIMEOUT`].
 async fn wait_for_message<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -461,13 +478,15 @@ async fn wait_for_message<B: MemberApi>(
     }
 }
 
-/// With another code, etcd's client would discard all leases that it renews on the stream.
+/// The status for a message that has not arrived in time. With any code but `Unavailable`, etcd's
+/// client would discard all leases that it renews on the stream.
 pub(crate) fn not_in_time() -> Status {
     let seconds = MESSAGE_TIMEOUT.as_secs();
     Status::unavailable(format!("the message did not arrive within {seconds} seconds; try again"))
 }
 
-/// Rejects an invalid token, or a large message without one, before the message is received.
+/// Rejects and counts a call with an invalid token, or a large message without one, before the
+/// message is received. A small message without a token is rejected by its handler, as in etcd.
 pub(crate) async fn check_sender<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -483,10 +502,13 @@ pub(crate) async fn check_sender<B: MemberApi>(
     })
 }
 
+/// The longest request message that is received, in bytes.
 fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
+/// Decodes a request. One with many fields is decoded on another thread, within the client's
+/// admission limits.
 fn decode<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -494,6 +516,8 @@ fn decode<B: MemberApi, M: Message + Default + 'static>(
     decode_checked(context, message, |_| Ok(()))
 }
 
+/// As [`decode`], for a message that may take much more memory decoded than encoded. If it has many
+/// fields, `check` runs first.
 async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -513,8 +537,12 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     Ok(Received { message, bytes })
 }
 
+/// How often a call to a starting member checks for a leader: about as long as a member takes to
+/// find the leader of a healthy cluster.
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
+/// Checks all that does not depend on a call's message: the member's state, the metadata and the
+/// user.
 pub(crate) async fn check_call<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -534,7 +562,8 @@ pub(crate) async fn check_call<B: MemberApi>(
 }
 
 /// Whether the call waits for a restarted member to catch up, since its state may be too old to
-/// authorise requests.
+/// authorise requests. After a crash, calls that use only that state fail with
+/// [`ApiError::Crashed`], because the client may have seen a higher revision.
 fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, ApiError> {
     use Method as M;
     let is_empty = status.applied_index == 0;
@@ -554,6 +583,8 @@ fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, 
     })
 }
 
+/// Rejects a call that this member cannot serve in its present role, or whose metadata demands what
+/// it lacks.
 fn check_metadata(
     status: member_api::Status,
     method: Method,
@@ -598,18 +629,24 @@ fn check_metadata(
     Ok(())
 }
 
+/// Whether the client has asked for an error while the member knows no leader (etcd's
+/// `WithRequireLeader`).
 pub(crate) fn wants_leader(metadata: &HeaderMap) -> bool {
     metadata.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// A call has so few headers that a scan is faster than hashing the name.
+/// The first value of a metadata key. A call has so few headers that a scan is faster than hashing
+/// the name.
 fn first_value<'a>(metadata: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     metadata.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_bytes())
 }
 
+/// A call in progress, which keeps its metrics (invariant 1). If it is dropped before its end, it
+/// counts as cancelled.
 pub(crate) struct Call {
     metrics: Arc<Metrics>,
     method: Method,
+    /// When the call began, if its duration is measured.
     began: Option<Instant>,
     ended: bool,
 }
@@ -641,19 +678,23 @@ impl Call {
         }
     }
 
+    /// A response of one message, which stays open until the member stops serving.
     fn standing(self, frame: Bytes, serving: Ended) -> Response<Body> {
         self.answered(frame.len() - framing::PREFIX_BYTES);
         framing::success(Body::OnceThenPending(OnceThenPending::new(frame, self, serving)))
     }
 
+    /// A response whose messages another task produces.
     fn outgoing(self, messages: outgoing::Messages, serving: Ended) -> Response<Body> {
         framing::success(Body::Outgoing(Outgoing::new(messages, self, serving)))
     }
 
+    /// A response whose messages are produced as the client reads them.
     fn streaming(self, body: impl FnOnce(Call) -> StreamBody) -> Response<Body> {
         framing::success(Body::Stream(body(self)))
     }
 
+    /// Counts a request, and a response of `bytes` bytes.
     fn answered(&self, bytes: usize) {
         self.received();
         self.sent(bytes);
@@ -677,6 +718,7 @@ impl Call {
         framing::failure(status)
     }
 
+    /// Counts the end of the call, once.
     pub(crate) fn end(&mut self, code: Code) {
         if !self.ended {
             self.ended = true;

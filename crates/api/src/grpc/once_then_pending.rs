@@ -9,6 +9,8 @@ use tonic::Status;
 use super::{Call, framing};
 use crate::shutdown::Ended;
 
+/// One message on a stream that then stays open, until the client cancels the call or the member
+/// stops serving.
 pub(crate) struct OnceThenPending {
     message: Option<Bytes>,
     /// Counted as cancelled when the response is dropped.
@@ -22,6 +24,8 @@ impl OnceThenPending {
         OnceThenPending { message: Some(message), call, serving, ended: false }
     }
 
+    /// The message, then a status once the member stops serving. The connection notices by itself
+    /// if the client has disconnected.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         if let Some(message) = self.message.take() {
             return Poll::Ready(Some(Frame::data(message)));

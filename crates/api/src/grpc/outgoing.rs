@@ -1,4 +1,5 @@
-//! A response whose messages another task produces, with backpressure.
+//! A response whose messages another task produces. The channel is bounded, so the producer waits
+//! for the client.
 
 use std::task::{Context, Poll, ready};
 
@@ -9,12 +10,15 @@ use tonic::{Code, Status};
 use super::{Call, framing};
 use crate::shutdown::Ended;
 
+/// The source of such a response.
 pub(crate) struct Messages {
+    /// Messages with their prefixes. An error ends the response.
     pub(crate) made: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
-    /// Called before each message, since the response may take hours.
+    /// Checks the permission before each message, since the response may take hours.
     pub(crate) is_permitted: Box<dyn FnMut() -> Result<(), Status> + Send>,
 }
 
+/// The body of the response.
 pub(crate) struct Outgoing {
     messages: Messages,
     call: Call,
@@ -46,6 +50,7 @@ impl Outgoing {
                 None => Status::new(Code::Ok, ""),
             },
         };
+        // Stops the producer.
         self.messages.made.close();
         self.ended = true;
         self.call.end(status.code());

@@ -29,6 +29,7 @@ use crate::grpc::body::{BodyError, StreamBody};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
+/// Checks and authorises a request. Nothing is read until the response is polled.
 pub(crate) async fn range_stream<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -50,6 +51,7 @@ pub(crate) async fn range_stream<B: MemberApi>(
     Ok(RangeStream { context, next, user, key, range_end, pause: false })
 }
 
+/// Rejects the options that etcd does not support in a stream, in its order.
 fn check(range: &RangeRequest) -> Result<(), Status> {
     if range.sort_target != SortTarget::Key || range.sort_order == SortOrder::Descend {
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
@@ -66,13 +68,16 @@ fn check(range: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
+/// The rest of a response.
 pub(crate) struct RangeStream<B> {
     context: Context<B>,
     /// `None` after the last message.
     next: Option<NextMessage>,
+    /// Authorised again for each message, because the response may take long.
     user: OpenCall,
     key: Bytes,
     range_end: Bytes,
+    /// Whether to yield before the next message, so that heartbeats continue.
     pause: bool,
 }
 
@@ -102,6 +107,7 @@ impl<B: MemberApi> RangeStream<B> {
         Poll::Ready(self.message(response).map(Some))
     }
 
+    /// Encodes a message, if the user may still read the range.
     fn message(&mut self, response: pb::RangeResponse) -> Result<Bytes, Status> {
         let Context { guard, api, .. } = &self.context;
         self.user.check(guard, api, Access::Read(&self.key, &self.range_end))?;
@@ -118,7 +124,8 @@ impl<B: MemberApi> RangeStream<B> {
     }
 }
 
-/// `kvs` are the message's keys, or empty for the first message.
+/// Reads slices until it knows whether a message is the last. `kvs` are that message's keys, or
+/// empty for the first message.
 fn read_message<B: MemberApi>(
     context: &Context<B>,
     mut slices: RangeSlices,
@@ -141,10 +148,13 @@ fn read_message<B: MemberApi>(
     })
 }
 
+/// The body that sends a [`RangeStream`], then its status.
 struct RangeBody<B> {
     answer: RangeStream<B>,
     call: Call,
+    /// Ready when the client has read enough of its backlog.
     room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// Whether the trailers were sent.
     done: bool,
 }
 

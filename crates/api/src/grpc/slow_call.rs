@@ -17,8 +17,11 @@ use crate::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as loc
 use crate::slow::{SlowCall, SlowRequests};
 use crate::{convert, request_text};
 
+/// How much of a put's key is kept for the log line. Every put pays for the copy.
 const KEY_BYTES_MAX: usize = 256;
 
+/// A unary call in progress, which keeps its request for the log line. A slow call is logged even
+/// if its client disconnects before the response.
 pub(super) struct TimedCall<'a> {
     slow: &'a SlowRequests,
     method: Method,
@@ -29,9 +32,12 @@ pub(super) struct TimedCall<'a> {
     has_ended: bool,
 }
 
+/// What is kept of a request.
 enum Kept {
-    /// The whole message would keep the connection's receive buffer alive.
+    /// A put's key. The whole message would keep the connection's receive buffer alive until the
+    /// put is applied.
     PutKey(Box<[u8]>),
+    /// The message of any other method.
     Whole(Bytes),
 }
 
@@ -51,6 +57,7 @@ impl<'a> TimedCall<'a> {
         TimedCall { slow, method, remote, began, request_bytes, request, has_ended: false }
     }
 
+    /// Logs the call if it was slow, and returns its duration.
     pub(super) fn end(mut self, answered: &Result<EncodedResponse, Status>) -> Duration {
         self.has_ended = true;
         let took = self.began.elapsed();
@@ -59,6 +66,8 @@ impl<'a> TimedCall<'a> {
         took
     }
 
+    /// Logs the call if it was slow. `response` is the response's size in bytes, or the error's
+    /// text.
     fn report(&self, took: Duration, response: Result<usize, &str>) {
         let (is_slow_call, is_slow_apply) =
             (self.slow.is_slow_call(took), self.slow.is_slow_apply(took));
@@ -95,7 +104,7 @@ impl Drop for TimedCall<'_> {
     }
 }
 
-/// The start of field 1, which every client encodes first.
+/// The start of field 1 of a message, which every client encodes first; empty if it is missing.
 fn first_field(message: &[u8]) -> &[u8] {
     const TAG: u8 = 1 << 3 | 2;
     let Some(mut rest) = message.strip_prefix(&[TAG]) else { return &[] };
@@ -103,6 +112,7 @@ fn first_field(message: &[u8]) -> &[u8] {
     rest.get(..length.min(KEY_BYTES_MAX)).unwrap_or_default()
 }
 
+/// A request as a log line shows it.
 struct Described {
     text: String,
     /// etcd's name for a read; `None` for a command.
@@ -115,6 +125,7 @@ impl From<String> for Described {
     }
 }
 
+/// Decodes a request again, and describes it without values or passwords.
 fn describe(method: Method, message: &Bytes) -> Described {
     fn read<M: Message + Default>(message: &Bytes) -> M {
         // A message that is malformed or slow to decode is shown as empty.

@@ -15,14 +15,17 @@ use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
+/// The most pieces of the file that wait for the client, which is 1 MiB.
 const PIECES_MAX: usize = 4;
 
-/// How long a client may read nothing. Meanwhile the store cannot free what the response needs, and
-/// its files grow.
+/// How long a client may read nothing before its call ends. Meanwhile the store cannot free what
+/// the response needs, and its files grow.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 
+/// How long a client waits for its turn to take a snapshot before it is refused.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Starts the response. A separate thread produces the file as fast as the client reads it.
 pub(crate) async fn begin<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -37,6 +40,7 @@ pub(crate) async fn begin<B: MemberApi>(
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
+        // Returns false if the client has stalled or disconnected.
         let give = |message| {
             let sending = tokio::time::timeout(STALL_MAX, sender.send(message));
             runtime.block_on(async { matches!(sending.await, Ok(Ok(()))) })

@@ -12,6 +12,7 @@ use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::jangadapb::{self as pb, change::Kind, step_request::Step};
 
+/// Carries out one step of a migration, and returns the state afterwards.
 pub(crate) async fn step<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -50,6 +51,7 @@ pub(crate) async fn step<B: MemberApi>(
     framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect(), keys })
 }
 
+/// Fails on a standby. It guards requests about the time of leases, which only the source counts.
 pub(super) fn refuse<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
     context.api.store().read().standby_epoch().map_or(Ok(()), |_| Err(ApiError::Standby))
 }

@@ -1,4 +1,5 @@
-//! Streaming calls whose work is one future, which the response body polls.
+//! Streaming calls whose work is one future. The response body polls that future, so the work
+//! continues only as fast as the client reads, and ends with the call.
 //!
 //! Invariants:
 //! 1. At most [`ANSWERS_WAITING_MAX`] responses of a call wait for its client.
@@ -28,8 +29,11 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::shutdown::Ended;
 
+/// The most responses that wait for the client: enough to send several at a time, and cheap if the
+/// client does not read.
 const ANSWERS_WAITING_MAX: usize = 8;
 
+/// The requests of a call, decoded and counted.
 pub(crate) struct Inbound<R> {
     requests: R,
     metrics: Arc<Metrics>,
@@ -41,10 +45,12 @@ impl<R: Requests> Inbound<R> {
         Inbound { requests, metrics: Arc::clone(&call.metrics), method: call.method }
     }
 
+    /// Waits for the next request; `None` at the end of the client's stream.
     pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
 
+    /// The next request, if it has arrived already.
     pub(crate) async fn now<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| {
             Poll::Ready(match self.poll_next(context) {
@@ -68,12 +74,14 @@ impl<R: Requests> Inbound<R> {
     }
 }
 
+/// Takes the responses of a call.
 #[derive(Clone)]
 pub(crate) struct Outbound {
     answers: mpsc::Sender<Bytes>,
 }
 
 impl Outbound {
+    /// Queues a response, once the client has read enough of the earlier ones.
     pub(crate) async fn send(&self, message: &impl Message) -> Result<(), Status> {
         self.send_encoded(framing::encode(message)?).await
     }
@@ -86,10 +94,14 @@ impl Outbound {
 
 type Work = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
+/// Ready when the member has had no leader for too long.
 type Lost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// The conditions that end a call from outside.
 pub(super) struct Ends {
+    /// Ready when the member stops serving.
     serving: Ended,
+    /// Set for a client that requires a leader.
     lost: Option<Lost>,
 }
 
@@ -112,15 +124,19 @@ impl Ends {
     }
 }
 
+/// The response body of such a call.
 pub(super) struct Streaming {
     call: Call,
+    /// `None` once the work has ended.
     work: Option<Work>,
     ends: Ends,
     answers: mpsc::Receiver<Bytes>,
+    /// The status that is sent after the queued responses.
     status: Option<Status>,
 }
 
 impl Streaming {
+    /// Creates the body. The result of `work` is the call's status.
     pub(super) fn body<F>(call: Call, ends: Ends, work: impl FnOnce(Outbound) -> F) -> StreamBody
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -158,6 +174,7 @@ impl Body for Streaming {
                         streaming.status = Some(outcome.err().unwrap_or_else(|| Status::ok("")));
                     }
                     Poll::Pending if streaming.answers.is_empty() => return Poll::Pending,
+                    // Sends what the future has produced meanwhile.
                     Poll::Pending => {}
                 }
                 continue;

@@ -1,4 +1,4 @@
-//! Implements RFC 7518 §3 for `jsonwebtoken` with `ring`.
+//! Gives `jsonwebtoken` the signature algorithms of RFC 7518 §3 from `ring`, which TLS uses too.
 
 use jsonwebtoken::Algorithm;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
@@ -16,6 +16,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
+/// Makes these algorithms the process's default, unless it has a provider already.
 pub(super) fn install() {
     let _ = PROVIDER.install_default();
 }
@@ -23,6 +24,7 @@ pub(super) fn install() {
 /// A secret, or a key in DER.
 struct Key(Algorithm, Vec<u8>);
 
+/// `ring`'s algorithms for signing and for verifying.
 enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn s::RsaEncoding, &'static dyn s::VerificationAlgorithm),

@@ -1,4 +1,6 @@
 //! JSON Web Tokens (RFC 7519, `--auth-token jwt,...`) with etcd's claims.
+//!
+//! A member accepts tokens that other members or services have signed with the same keys.
 
 mod algorithms;
 
@@ -16,9 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::duration::parse_duration;
 
-/// etcd's value.
+/// A token's lifetime without the option `ttl`, as in etcd.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
+/// How many verified tokens are cached. A full cache is emptied, which only costs signature checks.
 const VERIFIED_MAX: usize = 1024;
 
 /// Issues and verifies tokens. Clones share the keys.
@@ -34,7 +37,8 @@ struct Inner {
     signing: Option<EncodingKey>,
     verifying: DecodingKey,
     codec: Codec,
-    /// Tokens with a valid signature. Clients send the same one with each request.
+    /// A cache of tokens with a valid signature. Clients send the same token with each request, and
+    /// checking a signature is slow.
     verified: Mutex<HashMap<Vec<u8>, Claims>>,
 }
 
@@ -44,7 +48,7 @@ struct Codec {
     decode: fn(&[u8], &DecodingKey, &Validation) -> Option<Claims>,
 }
 
-/// Why the option is invalid.
+/// Why the value of `--auth-token` is invalid.
 #[derive(Debug)]
 pub struct JwtError {
     text: String,
@@ -69,14 +73,18 @@ impl Error for JwtError {
     }
 }
 
+/// etcd's claims.
 #[derive(Clone, Serialize, Deserialize)]
 struct Claims {
     username: String,
+    /// The auth revision at the login. etcd reads it as a floating-point number.
     revision: f64,
+    /// The expiry in seconds since the Unix epoch; 0 if the token has none.
     #[serde(default)]
     exp: u64,
 }
 
+/// The parts of `--auth-token jwt,...`. The keys are paths of files.
 #[derive(Default)]
 struct Options<'a> {
     sign_method: Option<&'a str>,
@@ -130,6 +138,7 @@ impl Jwt {
         let verified = Mutex::default();
         let jwt =
             Jwt { inner: Arc::new(Inner { algorithm, ttl, signing, verifying, codec, verified }) };
+        // With keys that are no pair, this member would issue tokens that no member accepts.
         match jwt.issue("probe", 1) {
             None if private.is_some() => Err(problem(
                 "priv-key does not fit the sign-method; RSA keys must have 2048 to 4096 bits",
@@ -141,6 +150,7 @@ impl Jwt {
         }
     }
 
+    /// Signs a token for a user at an auth revision. `None` if this member has no key to sign with.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Option<String> {
         let Inner { algorithm, ttl, signing, codec, .. } = &*self.inner;
         let exp = unix_time().saturating_add(*ttl).as_secs();
@@ -148,6 +158,7 @@ impl Jwt {
         (codec.encode)(&Header::new(*algorithm), &claims, signing.as_ref()?)
     }
 
+    /// The user of a token; `None` if the token is invalid or has expired.
     pub(crate) fn read(&self, token: &[u8]) -> Option<AuthInfo> {
         let is_current = |claims: &&Claims| claims.exp == 0 || unix_time().as_secs() < claims.exp;
         let known = self.verified().get(token).filter(is_current).cloned();
@@ -159,6 +170,7 @@ impl Jwt {
         self.inner.verified.lock().expect("nothing panics under the lock")
     }
 
+    /// Checks a token's signature and times, and caches its claims.
     fn verify(&self, token: &[u8]) -> Option<Claims> {
         let mut validation = Validation::new(self.inner.algorithm);
         validation.leeway = 0;

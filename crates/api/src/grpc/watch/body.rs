@@ -1,5 +1,8 @@
 //! The response body of a watch stream.
 //!
+//! The connection polls the body only when it has room to send. So a client that does not read
+//! costs one chunk and its watchers' positions, however many events it misses.
+//!
 //! Invariants:
 //! 1. At most [`CHUNK_BYTES`] and one response wait to be sent.
 //! 2. A watcher's `created` response comes before its other responses.
@@ -34,37 +37,57 @@ use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 
+/// How much is collected for the connection at a time: a few HTTP/2 frames.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// How many steps through the history, or pieces of data, a stream takes before it yields to other
+/// tasks on the thread.
 const STEPS_MAX: usize = 8;
 
+/// How many requests are handled in a row before their responses are sent.
 const REQUESTS_MAX: usize = 64;
 
-/// Watchers to authorise again before yielding. A stream may have 65,536.
+/// How many watchers are authorised in a row after a change of permissions. A stream may have
+/// 65,536, and others share the thread.
 const JUDGED_MAX: usize = 4096;
 
-/// Keeps streams created together from reporting progress all at once.
+/// The progress interval is extended by up to one part in this many, so that streams created
+/// together do not all send at once.
 const JITTER_FRACTION: u32 = 10;
 
+/// A read of the storage engine on another thread.
 type Reading = Pin<Box<dyn Future<Output = Result<HistoryPart, WatchError>> + Send>>;
 
+/// One watch stream: it takes requests, and produces the responses of all its watchers.
 pub(super) struct WatchBody<B: MemberApi, R> {
     context: Context<B>,
     user: OpenCall,
-    /// The auth version being checked, and the watch ID to continue from.
+    /// While watchers are being authorised again: the auth version, and the watch ID to continue
+    /// from.
     judging: Option<(u64, i64)>,
     requests: R,
+    /// Whether the client may send more requests. Its watchers outlive its side of the stream.
     requests_open: bool,
+    /// The watchers, and their positions in the history.
     stream: WatchStream,
+    /// Charges the watchers' memory to the client.
     memory: WatcherMemory,
+    /// Set while the next events are being read from the storage engine.
     reading: Option<Reading>,
+    /// Encoded responses that the connection has not taken yet.
     outgoing: Outgoing,
+    /// The timer for progress notifications, created with the first watcher that requests them.
     progress: Option<Ticks>,
+    /// Set if the client requires a leader.
     leader: Option<LeaderWatch>,
+    /// Ready when the member stops serving.
     serving: Ended,
     call: Call,
+    /// The status that ends the stream once `outgoing` is empty.
     ended: Option<Status>,
+    /// Whether the trailers were sent.
     done: bool,
+    /// Pieces sent since the stream last waited or yielded.
     pieces: usize,
 }
 
@@ -98,6 +121,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
     }
 
+    /// Handles the requests that have arrived. With JWTs it handles only one at a time, because
+    /// each may need a signature check.
     fn poll_requests(&mut self, task: &mut Task<'_>) -> Result<(), Status> {
         let most = if self.context.guard.verifies_signatures() { 1 } else { REQUESTS_MAX };
         for _ in 0..most {
@@ -137,7 +162,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
     }
 
-    /// Returns whether all watchers were checked. Fails if the user was deleted or changed.
+    /// Cancels the watchers that have lost their permission. Returns whether all watchers were
+    /// checked. Fails if the user was deleted or changed.
     fn check_permissions(&mut self) -> Result<bool, Status> {
         let (guard, api) = (&self.context.guard, &self.context.api);
         let store = api.store();
@@ -171,6 +197,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(self.user.is_judged(self.context.api.store()))
     }
 
+    /// Moves the watchers' events to the output, up to a chunk. Returns whether there may be more.
     fn pump(&mut self) -> Result<bool, Status> {
         for _ in 0..STEPS_MAX {
             if self.outgoing.bytes() >= CHUNK_BYTES {
@@ -200,6 +227,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(true)
     }
 
+    /// Queues the responses for events, a compaction or progress. Many events are split into
+    /// several responses.
     fn send_output(&mut self, output: WatchOutput) -> Result<(), Status> {
         let revision = self.stream.revision();
         match output {
@@ -248,6 +277,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(())
     }
 
+    /// Does one round of work: permissions, requests, timers, then events. Returns whether there
+    /// may be more work without waiting.
     fn go_on(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
         if let Poll::Ready(reason) = self.serving.poll(task) {
             return Err(reason.into());
@@ -300,6 +331,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
         if body.done {
             return Poll::Ready(None);
         }
+        // After a number of pieces, the stream yields to other tasks on the thread.
         let turn_over = body.pieces >= STEPS_MAX;
         if body.outgoing.bytes() == 0 && body.ended.is_none() && !turn_over {
             match body.go_on(task) {
@@ -322,6 +354,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
             return Poll::Pending;
         }
         if let Some(piece) = body.outgoing.take() {
+            // Small messages that were encoded together count as one piece.
             if body.outgoing.bytes() == 0 || piece.len() >= SHARED_BYTES {
                 body.pieces += 1;
                 body.stream.report();
@@ -333,6 +366,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
     }
 }
 
+/// The progress interval, with a different extension for each stream.
 fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
     let interval = context.settings.watch_progress_interval;
     // Multiples of the golden ratio are spread evenly.
@@ -342,6 +376,7 @@ fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
     interval + interval / JITTER_FRACTION * part / u32::from(u16::MAX)
 }
 
+/// The status that ends a stream. It makes the client reconnect, unless the store is corrupted.
 fn status_of(error: WatchError) -> Status {
     match error {
         WatchError::Store(KvError::Corrupt) => ApiError::Corrupt.into(),

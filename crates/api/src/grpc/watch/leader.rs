@@ -1,4 +1,7 @@
 //! Ends a stream whose client requires a leader, if the member has none.
+//!
+//! A member that is cut off from the cluster applies nothing, so its streams would fall silent
+//! without an error. Ending them lets the client try another member.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -6,11 +9,14 @@ use std::time::Duration;
 use super::ticks::Ticks;
 use crate::member_api::MemberApi;
 
-/// Election timeouts without a leader; etcd's value.
+/// How many election timeouts the member may be without a leader before the stream ends. This is
+/// etcd's value, and lets a stream survive an ordinary election.
 const TIMEOUTS_MAX: u32 = 3;
 
+/// Checks for a leader once per election timeout.
 pub(in crate::grpc) struct LeaderWatch {
     ticks: Ticks,
+    /// Consecutive checks that found no leader.
     missed: u32,
 }
 

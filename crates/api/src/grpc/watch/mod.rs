@@ -1,5 +1,7 @@
-//! The Watch service. A stream has no task or queue: the connection polls it when there is room to
-//! send.
+//! The Watch service. [`jangada_kv::WatchStream`] decides which events a watcher receives, and when
+//! to report progress.
+//!
+//! A stream has no task or queue: the connection polls it only when there is room to send.
 
 mod body;
 pub(super) mod leader;

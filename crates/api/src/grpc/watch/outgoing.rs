@@ -13,13 +13,18 @@ use tonic::Status;
 use crate::grpc::framing::{self, PREFIX_BYTES};
 use crate::proto::etcdserverpb as pb;
 
-/// Copying a larger piece costs more than a write of its own.
+/// From this length, a slice of a large message is sent without a copy. Copying it would cost more
+/// than a write of its own.
 pub(super) const SHARED_BYTES: usize = 4 << 10;
 
+/// The encoded responses of a stream, as pieces for the connection.
 #[derive(Default)]
 pub(super) struct Outgoing {
+    /// Finished pieces, oldest first.
     whole: VecDeque<Bytes>,
+    /// The piece that is being written.
     tail: BytesMut,
+    /// The length of all pieces.
     bytes: usize,
 }
 
@@ -28,7 +33,8 @@ impl Outgoing {
         self.bytes
     }
 
-    /// Returns the message's length.
+    /// Appends a message that consists of `head` and the encoded fields in `slices`. Returns the
+    /// message's length.
     pub(super) fn add(
         &mut self,
         head: &pb::WatchResponse,
@@ -60,6 +66,7 @@ impl Outgoing {
         Some(piece)
     }
 
+    /// Frees the buffers while there is nothing to send.
     pub(super) fn rest(&mut self) {
         if self.bytes == 0 {
             *self = Outgoing::default();

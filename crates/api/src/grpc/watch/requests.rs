@@ -1,4 +1,4 @@
-//! Requests of a watch stream.
+//! The requests of a watch stream, and the immediate responses to them.
 
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
@@ -13,9 +13,10 @@ use crate::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-/// The watch ID for no watcher, or for all of a stream's.
+/// The watch ID of a response that concerns no watcher, or all watchers of the stream.
 pub(super) const NO_WATCHER: i64 = -1;
 
+/// Carries out a request. Returns the immediate response, if there is one.
 pub(super) fn answer<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -43,6 +44,8 @@ pub(super) fn answer<B: MemberApi>(
     }
 }
 
+/// Handles a create request. As in etcd, a refusal is a response that is both `created` and
+/// `canceled`, and the stream continues.
 fn create<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -61,6 +64,7 @@ fn create<B: MemberApi>(
     }
 }
 
+/// Authorises and adds a watcher. Returns its ID, or the reason for the refusal.
 fn make<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,

@@ -1,10 +1,12 @@
-//! An interval timer by the member's clock. It skips missed ticks.
+//! An interval timer by the member's clock, for streams without a task of their own.
 
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::member_api::{MemberApi, Pause};
 
+/// Ticks once per period. Each period starts when the last tick was seen, so missed ticks are
+/// skipped.
 pub(super) struct Ticks {
     period: Duration,
     next: Pause,
