@@ -14,12 +14,14 @@ use jangada_raft::{
     NodeId, Output, Raft, RoleKind, Timer,
 };
 
+/// A message in flight.
 struct Letter {
     from: NodeId,
     to: NodeId,
     message: Message,
 }
 
+/// Three members and the network between them.
 struct Cluster {
     members: BTreeMap<NodeId, Raft>,
     network: VecDeque<Letter>,
@@ -65,12 +67,13 @@ fn main() {
 }
 
 impl Cluster {
-    /// One input, and then `Flush`, because no more are waiting.
+    /// Feeds a member one input, and then `Flush`, because no more are waiting.
     fn step(&mut self, id: NodeId, input: Input) {
         self.feed(id, input);
         self.feed(id, Input::Flush);
     }
 
+    /// Steps a member and carries out its outputs.
     fn feed(&mut self, id: NodeId, input: Input) {
         let mut outputs = Vec::new();
         self.members.get_mut(&id).expect("a member").step(input, &mut outputs);
@@ -130,6 +133,7 @@ impl Cluster {
     }
 }
 
+/// Describes the entries of a write.
 fn names(range: &Option<LogIdRange>) -> String {
     match range {
         None => "no entry".to_owned(),

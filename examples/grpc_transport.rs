@@ -27,7 +27,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// `rpc Deliver(stream google.protobuf.BytesValue) returns (google.protobuf.Empty);`
 const DELIVER: &str = "/example.Raft/Deliver";
 
-/// The leader itself limits the entries in flight. This bounds the rest while a peer does not read.
+/// Limits the messages queued for a stream while its peer does not read. The leader itself limits
+/// only the entries in flight.
 const QUEUE_MESSAGES_MAX: usize = 1024;
 
 // ---- sending ----
@@ -91,6 +92,7 @@ impl PeerTransport for GrpcTransport {
     }
 }
 
+/// Streams the queue's messages to a peer, until the queue is closed or the call fails.
 async fn call(channel: Channel, mut queue: mpsc::Receiver<Bytes>) -> Result<(), Failure> {
     let messages = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let (path, codec) = (PathAndQuery::from_static(DELIVER), ProstCodec::<Bytes, ()>::default());
@@ -122,6 +124,7 @@ impl tonic::server::ClientStreamingService<Bytes> for Deliver {
     }
 }
 
+/// The application's gRPC server.
 async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result<()> {
     loop {
         let (socket, _) = listener.accept().await?;
@@ -148,6 +151,7 @@ async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result
 
 // ---- three members ----
 
+/// Counts the bytes of all commands.
 struct Counter(u64);
 
 impl StateMachine for Counter {

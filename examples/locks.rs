@@ -9,12 +9,14 @@ use jangada::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Together with the size of a command, this bounds the state.
+/// Limits the locks. Together with the size of a command, this bounds the state.
 const LOCKS_MAX: usize = 10_000;
 
+/// Limits a command, and thus the name and owner that a lock stores.
 const COMMAND_BYTES_MAX: usize = 1024;
 
-/// Repeating a command does no harm, so clients retry without a session.
+/// A request to the lock service. Repeating a command does no harm, so clients retry without a
+/// session.
 #[derive(Serialize, Deserialize)]
 enum Command {
     /// Takes a free lock, or renews the owner's lease. Each client has an `owner` of its own.
@@ -31,7 +33,7 @@ enum Command {
 
 #[derive(PartialEq, Debug, Serialize)]
 enum Reply {
-    /// The token is greater than that of every earlier holder.
+    /// The caller holds the lock. The token is greater than that of every earlier holder.
     Granted {
         token: u64,
     },
@@ -45,7 +47,9 @@ enum Reply {
 #[derive(Serialize, Deserialize)]
 struct Lock {
     owner: String,
+    /// The fencing token: the index of the entry that granted the lock.
     token: u64,
+    /// When the lease ends, in milliseconds of cluster time.
     expires_ms: u64,
 }
 
@@ -53,7 +57,8 @@ struct Lock {
 struct Locks(BTreeMap<String, Lock>);
 
 impl Locks {
-    /// `index` and `now_ms` come from the log entry, so they are the same on every member.
+    /// Carries out a command. `index` and `now_ms` come from the log entry, so they are the same on
+    /// every member.
     fn execute(&mut self, command: Command, index: u64, now_ms: u64) -> Reply {
         match command {
             Command::Acquire { name, owner, lease_ms } => {
@@ -125,7 +130,8 @@ struct Storage {
 }
 
 impl Storage {
-    /// The check and the write must be one atomic step.
+    /// Writes unless a later holder has written already. The check and the write must be one atomic
+    /// step.
     fn write(&mut self, token: u64, text: &str) -> Result<(), String> {
         if token < self.token_max {
             return Err(format!("token {token} is older than token {}", self.token_max));
@@ -137,6 +143,7 @@ impl Storage {
 
 type Failure = Box<dyn std::error::Error>;
 
+/// Proposes a command, and repeats it while its outcome is unknown.
 fn request(member: &Handle<Locks>, command: &Command) -> Result<Reply, ProposeError> {
     loop {
         match member.propose(&json(command)).wait() {
@@ -146,6 +153,7 @@ fn request(member: &Handle<Locks>, command: &Command) -> Result<Reply, ProposeEr
     }
 }
 
+/// Waits for the lock, and returns its fencing token.
 fn acquire(member: &Handle<Locks>, name: &str, owner: &str, lease_ms: u64) -> Result<u64, Failure> {
     let command = Command::Acquire { name: name.into(), owner: owner.into(), lease_ms };
     loop {

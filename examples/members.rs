@@ -1,6 +1,7 @@
 //! A cluster that grows while it runs: two members, and a third that is added.
 //!
-//! `cargo run -p jangada --example members`
+//! Run it with `cargo run -p jangada --example members`. Usually each member is a process on its
+//! own machine; here they share one process and a folder.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -23,6 +24,7 @@ impl StateMachine for Counter {
 
 type Failure = Box<dyn std::error::Error>;
 
+/// An address that is not in use.
 fn free_address() -> Result<String, Failure> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }

@@ -9,15 +9,18 @@ use jangada::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A group that stops consuming must not fill the members' memory.
+/// Limits the stored messages, because a group that stops consuming must not fill the members'
+/// memory.
 const MESSAGES_MAX: usize = 10_000;
 
-/// Applies to bodies and names. A session stores each reply, and a reply holds a body.
+/// Limits bodies and names. They must be small because a session stores each reply, and a reply
+/// holds a body.
 const TEXT_BYTES_MAX: usize = 1024;
 
+/// Limits the consumer groups, all of which each acknowledgement looks at.
 const GROUPS_MAX: usize = 100;
 
-/// Bounds the search for a message whose consumer has failed.
+/// Limits a group's messages in flight, and thus the search for one whose consumer has failed.
 const UNACKNOWLEDGED_MAX: usize = 1000;
 
 #[derive(Serialize, Deserialize)]
@@ -123,6 +126,7 @@ impl Queue {
         }
     }
 
+    /// Drops the messages that every group has acknowledged.
     fn drop_consumed(&mut self) {
         let needed = |group: &Group| *group.unacknowledged.keys().next().unwrap_or(&group.next);
         let Some(needed) = self.groups.values().map(needed).min() else { return };
@@ -177,7 +181,8 @@ fn json(value: &impl Serialize) -> Vec<u8> {
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Retries through leader changes and lost replies. The command is applied once.
+/// Proposes a command. The session retries through leader changes and lost replies, and the command
+/// is applied once.
 fn request(session: &Session<Queue>, command: &Command) -> Result<Reply, Failure> {
     match session.propose(&json(command)).wait()? {
         Reply::Refused(why) => Err(why.into()),
@@ -185,6 +190,7 @@ fn request(session: &Session<Queue>, command: &Command) -> Result<Reply, Failure
     }
 }
 
+/// Runs one consumer of a group until no message is left. Returns the bodies that it has processed.
 fn consume(session: &Session<Queue>, group: &str) -> Result<Vec<String>, Failure> {
     let receive = Command::Receive { group: group.into(), timeout_ms: 600_000 };
     let mut bodies = Vec::new();

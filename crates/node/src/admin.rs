@@ -1,4 +1,5 @@
-//! Membership changes and leadership transfers.
+//! The admin requests of a [`Handle`] (membership changes and leadership transfers), and a watch on
+//! the membership.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -20,11 +21,13 @@ struct ResponseSlot<T> {
     waker: Option<Waker>,
 }
 
+/// The sending side of a [`ResponseFuture`].
 pub(crate) struct Responder<T> {
     slot: Arc<Mutex<ResponseSlot<T>>>,
 }
 
 impl<T> Responder<T> {
+    /// Whether the future was dropped.
     pub(crate) fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.slot) == 1
     }
@@ -78,6 +81,7 @@ impl<T> Future for ResponseFuture<T> {
     }
 }
 
+/// An admin request or a leader call that has no response yet.
 pub(crate) enum PendingRequest {
     Change(Responder<Result<Configuration, ChangeError>>),
     Transfer(Responder<Result<NodeId, TransferError>>),
@@ -85,6 +89,7 @@ pub(crate) enum PendingRequest {
 }
 
 impl PendingRequest {
+    /// Fails the request, because the member is stopping.
     pub(crate) fn stopped(self) {
         match self {
             PendingRequest::Change(responder) => responder.answer(Err(ChangeError::Stopped)),
@@ -97,7 +102,8 @@ impl PendingRequest {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Sets the complete membership. Any member accepts the request.
+    /// Changes the membership to the complete one that `change` lists. Any member accepts the
+    /// request, and the leader carries it out.
     ///
     /// Resolves with the configuration in force once this member has applied the change. New voters
     /// that must catch up ([`CatchUp::First`](crate::CatchUp)) count as added when they are
@@ -110,7 +116,8 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// As [`Handle::change_members`], but fails with [`ChangeError::Conflict`] unless the
-    /// membership still matches `tag`. This keeps concurrent changes from undoing each other.
+    /// membership still matches `tag`. A change lists all members, so without this check the later
+    /// of two concurrent changes would undo the earlier one.
     pub fn change_members_if_match(
         &self,
         tag: ConfigurationTag,
@@ -142,7 +149,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// As [`Handle::stop`], but a leader first tries to transfer leadership, for at most an
-    /// election timeout.
+    /// election timeout. The other members then need not detect that their leader is gone.
     pub fn transfer_leadership_and_stop(&self) {
         self.begin_leaving(Event::LeaveLeadership);
     }

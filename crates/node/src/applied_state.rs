@@ -1,4 +1,4 @@
-//! The node's own state.
+//! The state that the node keeps about the cluster, apart from the application's.
 //!
 //! The state machine stores [`AppliedState`] with every batch, and snapshots carry it.
 //! [`PeerIncarnations`] stays in this member's log.
@@ -12,15 +12,18 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::versions::Versions;
 
+/// The version of the encoding of [`PeerIncarnations`].
 const VERSION: u16 = 1;
 
-/// Version 1 had neither members nor the cluster version.
+/// The newest version of the encoding of [`AppliedState`]. Version 1 had neither members nor the
+/// cluster version.
 const RECORD_VERSION: u16 = 2;
 
+/// The bytes of the four words that follow the version: index, term, time and hash.
 const RECORD_BYTES: usize = 32;
 
-/// How many removed members are remembered. The handshake no longer rejects older ones, but they
-/// still have no vote.
+/// Limits the removed members that are remembered, since the list is stored with every batch. The
+/// handshake no longer rejects older ones, but they still have no vote.
 pub const REMOVED_MAX: usize = 128;
 
 /// What the node remembers of all applied entries.
@@ -81,7 +84,7 @@ impl Membership {
         &self.removed
     }
 
-    /// The membership once `next` is applied.
+    /// The membership once `next` is applied. Members that `next` does not list count as removed.
     #[must_use]
     pub fn followed_by(&self, next: Configuration) -> Membership {
         let mut removed = self.removed.clone();
@@ -114,6 +117,7 @@ impl Membership {
     }
 }
 
+/// All members that the configuration lists in any role. Some may occur twice.
 pub(crate) fn members_of(configuration: &Configuration) -> impl Iterator<Item = NodeId> + '_ {
     let Configuration { voters, outgoing, learners, pending_voters, .. } = configuration;
     [voters, outgoing, learners, pending_voters].into_iter().flatten().copied()
@@ -166,8 +170,8 @@ impl std::error::Error for MetadataError {
     }
 }
 
-/// The second factor is odd, since zero would cancel the other one. The last XOR makes that bit of
-/// `b` count.
+/// Hashes two words into one, by folding the halves of their product. The second factor is made
+/// odd, because a zero would cancel the other one. The last XOR makes that lowest bit of `b` count.
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd1b5_4a32_d192_ed03 | 1);
     (product as u64) ^ ((product >> 64) as u64) ^ b
@@ -180,7 +184,8 @@ impl AppliedState {
         Versions::decode(self.version)
     }
 
-    /// Adds one applied entry.
+    /// Advances the applied state by one entry, and chains the entry's log ID and effect digest
+    /// into the running hash.
     pub fn chain(&mut self, log_id: LogId, time_ms: u64, digest: u64) {
         assert!(log_id.index == self.applied.index.next(), "entries are applied in order");
         self.applied = log_id;

@@ -1,5 +1,8 @@
 //! Backups: a snapshot of one member as a byte stream.
 //!
+//! Each part has a checksum, so a state machine never receives a corrupted chunk, and a truncated
+//! backup is detected.
+//!
 //! All numbers are little-endian:
 //!
 //! | bytes | field |
@@ -33,6 +36,8 @@ use crate::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
 const MAGIC: [u8; 8] = *b"jngbckup";
 const VERSION: u16 = 1;
 
+/// The requested size of a chunk: large enough to make the nine bytes of a part's framing
+/// negligible.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a backup holds.
@@ -113,6 +118,7 @@ impl<M: StateMachine> Handle<M> {
         self.spawn_backup(to, || Ok(()))
     }
 
+    /// Writes a backup on a new thread, once `catch_up` has succeeded there.
     fn spawn_backup(
         &self,
         to: impl Write + Send + 'static,
@@ -171,6 +177,7 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
+/// The byte in the header for this kind of snapshot.
 pub(crate) fn kind_of(support: SnapshotSupport) -> Option<u8> {
     match support {
         SnapshotSupport::None => None,
@@ -184,6 +191,7 @@ pub(crate) struct Part {
     pub(crate) is_last: bool,
 }
 
+/// A backup that is being written or read, with its size and checksum so far.
 pub(crate) struct Stream<T> {
     inner: T,
     bytes: u64,
@@ -222,7 +230,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 }
 
 impl<R: Read> Stream<R> {
-    /// Also returns the kind of snapshot.
+    /// Reads the header, and returns the stream with the kind of snapshot in it.
     pub(crate) fn open(inner: R) -> io::Result<(Stream<R>, u8)> {
         let mut stream = Stream { inner, bytes: 0, crc: 0 };
         if stream.read(MAGIC.len())? != MAGIC {

@@ -1,9 +1,10 @@
-//! The only clocks that this crate reads.
+//! The host's clocks, for the drivers. A member itself never reads a clock.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::member::Now;
 
+/// A monotonic clock with its own origin, and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: Instant,

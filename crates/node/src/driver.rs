@@ -1,4 +1,5 @@
-//! Drives a member for any runtime, which provides the [`Io`].
+//! Drives a member: feeds it events, and passes its effects to clients or to an [`Io`]. The
+//! networked and the in-process runtime share this code, and differ in their [`Io`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,43 +20,56 @@ use crate::pending_requests::PendingRequests;
 use crate::saved::UnsavedState;
 use crate::worker::Worker;
 
+/// The log, the transport and the operator, as a runtime provides them. Each method carries out an
+/// [`Effect`].
 pub(crate) trait Io {
-    /// [`Event::LogWritten`] follows.
+    /// Persists a batch. [`Event::LogWritten`] follows.
     fn write(&mut self, batch: LogBatch);
-    /// [`Event::LogRead`] follows.
+    /// Reads entries back. [`Event::LogRead`] follows.
     fn read(&mut self, read: LogRead);
-    /// [`Event::LogPurged`] follows.
+    /// Purges the log. [`Event::LogPurged`] follows.
     fn purge(&mut self, purge: LogPurge);
-    /// [`Event::Repaired`] follows.
+    /// Carries out a repair command. [`Event::Repaired`] follows.
     fn repair(&mut self, command: RepairCommand);
-    /// [`Event::SnapshotWorked`] follows.
+    /// Works on a snapshot. [`Event::SnapshotWorked`] follows.
     fn work(&mut self, work: SnapshotWork);
-    /// [`Event::StateSaved`] follows.
+    /// Serialises and saves a state. [`Event::StateSaved`] follows.
     fn save(&mut self, state: UnsavedState);
-    /// Sends by the next [`Io::flush`]. [`Event::ConnectionLost`] follows a failure.
+    /// Sends to a peer, with the next [`Io::flush`] at the latest. [`Event::ConnectionLost`]
+    /// follows if that fails.
     fn send(&mut self, to: NodeId, message: PeerMessage);
+    /// Passes buffered messages to the operating system.
     fn flush(&mut self);
+    /// Reports a change of role, term or leader.
     fn changed(&mut self, soft_state: SoftState);
+    /// Reports that a peer shows another incarnation ID than it first did.
     fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
+    /// Sets the peers to connect to.
     fn peers(&mut self, peers: Peers);
     /// A write to the log has stalled, and the process must stop.
     fn abort(&mut self, stalled_us: u64);
     /// Handshakes show at least this boot count from now on.
     fn raise_boot_count(&mut self, boots: u32);
+    /// Reports a step in this member's recovery.
     fn recovery(&mut self, report: RecoveryReport);
+    /// Reports that this member's state differs from the majority's.
     fn quarantined(&mut self, quarantine: Quarantine);
+    /// Reports that the members' states differ, and that no majority agrees on one.
     fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>);
 }
 
+/// A member with its clients' requests and its worker.
 pub(crate) struct Driver<M: StateMachine> {
     member: Member<M>,
     pending: PendingRequests<M>,
     worker: Option<Worker<M>>,
+    /// The events for the next step.
     events: Vec<Event>,
     effects: Vec<Effect<M::Reply>>,
     stop_reason: Option<StopReason>,
 }
 
+/// Steps the member again when its state machine has finished a prefetch.
 struct PrefetchWaker<M: StateMachine>(Arc<Shared<M>>);
 
 impl<M: StateMachine> Wake for PrefetchWaker<M> {
@@ -73,7 +87,8 @@ impl<M: StateMachine> Driver<M> {
         (Driver { member, pending, worker: None, events, effects, stop_reason: None }, handle)
     }
 
-    /// The worker's thread outlives the driver, and may hold the state machine until it ends.
+    /// Starts a worker unless the state machine runs inline. The worker's thread outlives the
+    /// driver, and may hold the state machine until it ends.
     pub(crate) fn start_worker(&mut self) -> std::io::Result<Option<JoinHandle<()>>> {
         if self.member.machine().placement() == Placement::Inline {
             return Ok(None);
@@ -84,6 +99,7 @@ impl<M: StateMachine> Driver<M> {
         Ok(Some(thread))
     }
 
+    /// Takes the clients' requests. If there are none, registers the waker.
     pub(crate) fn collect(&mut self, waker: &Waker) -> Inbox {
         self.pending.collect(&mut self.events, waker)
     }
@@ -100,6 +116,7 @@ impl<M: StateMachine> Driver<M> {
         self.events.len()
     }
 
+    /// Whether a client waits for this member.
     pub(crate) fn is_awaited(&self) -> bool {
         self.pending.is_awaited()
     }
@@ -113,12 +130,14 @@ impl<M: StateMachine> Driver<M> {
         (self.stop_reason.is_none() && self.member.needs_flush()).then_some(self.member)
     }
 
-    /// Once this is set, the member must not be stepped.
+    /// Why the member has stopped by itself. Once this is set, the member must not be stepped.
     pub(crate) fn ended(&self) -> Option<StopReason> {
         self.stop_reason
     }
 
-    /// Returns whether a client received a response.
+    /// Runs one iteration, and returns whether a client received a response. Messages and log
+    /// writes leave before entries are applied, so that the disk and the followers work in
+    /// parallel.
     pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
         if let Some(worker) = &mut self.worker {
             worker.collect(&mut self.member);
@@ -139,6 +158,7 @@ impl<M: StateMachine> Driver<M> {
         answered
     }
 
+    /// Carries out the collected effects, and returns whether one of them responds to a client.
     fn carry_out(&mut self, io: &mut impl Io) -> bool {
         let mut answered = false;
         for effect in self.effects.drain(..) {

@@ -1,4 +1,5 @@
-//! The newest entries of the log, in memory.
+//! The newest entries of the log, in memory. They are written, sent and applied from here, so a
+//! healthy cluster never reads its log back.
 //!
 //! Invariants:
 //! 1. The entries are contiguous, and terms never fall along them.
@@ -13,8 +14,10 @@ use jangada_raft::{Index, LogId};
 
 #[derive(Debug)]
 pub(crate) struct EntryCache {
+    /// The log ID before the first entry held.
     before: LogId,
-    /// Reading it from the last entry often misses the CPU cache.
+    /// The last entry's log ID. It is kept here because reading it from the entry often misses the
+    /// CPU cache.
     last: LogId,
     entries: VecDeque<Entry>,
     bytes: u64,
@@ -30,7 +33,8 @@ impl EntryCache {
         self.last
     }
 
-    /// The log ID before the first entry held.
+    /// The log ID before the first entry held. All entries up to it are durable (invariant 2), so
+    /// they can be read back from the log.
     pub(crate) fn before(&self) -> LogId {
         self.before
     }
@@ -43,7 +47,7 @@ impl EntryCache {
         self.before.index < index && index <= self.last().index
     }
 
-    /// `log_id` becomes the last one even if no entry remains.
+    /// Drops all entries after `log_id`, which becomes the last one even if no entry remains.
     pub(crate) fn truncate_after(&mut self, log_id: LogId) {
         while log_id.index < self.last().index {
             match self.entries.pop_back() {
@@ -62,7 +66,8 @@ impl EntryCache {
         self.entries.push_back(entry);
     }
 
-    /// Returns at least one entry. The cache must hold `from`.
+    /// The entries from `from` to `last` that fit into `bytes_max`, but at least one. The cache
+    /// must hold `from`.
     pub(crate) fn read(&self, from: Index, last: Index, bytes_max: u64) -> Vec<Entry> {
         self.entries.range(self.positions(from, last, bytes_max)).cloned().collect()
     }
@@ -92,7 +97,8 @@ impl EntryCache {
         skip..skip + beyond.map_or(count, |beyond| beyond.max(1))
     }
 
-    /// Entries up to `releasable` must be durable here.
+    /// Drops the oldest entries while more than `bytes_max` are held, up to `releasable`, which
+    /// must be durable here.
     pub(crate) fn shrink(&mut self, bytes_max: u64, releasable: Index) {
         // entry cache invariant 2
         while self.bytes > bytes_max && self.before.index < releasable {

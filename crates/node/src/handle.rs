@@ -29,11 +29,13 @@ use crate::member::{
 use crate::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::spans::RequestSpan;
 
-/// Keeps the ring in the tens of megabytes.
+/// Limits the proposals in flight: far more than a server has connections, yet the ring stays in
+/// the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
 
-/// Limits the proposals that a blocked loop has not taken. No other limit counts those that clients
-/// have abandoned.
+/// Limits the bytes of proposals that the loop has not taken yet. It takes them every few
+/// milliseconds unless an inline state machine blocks it. Clients then time out and retry, and no
+/// other limit counts the commands that they have abandoned.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// Why a read was not served.
@@ -89,35 +91,47 @@ pub(crate) trait CallerRuns: Send + Sync {
     fn run(&self) -> bool;
 }
 
+/// What the handles of a member share with its loop.
 pub(crate) struct Shared<M: StateMachine> {
     boot_id: u64,
     group: u64,
+    /// Set if clients may run the members themselves.
     caller_runs: OnceLock<Weak<dyn CallerRuns>>,
-    /// Each query in flight holds a reference.
+    /// Counts the queries in flight: each holds a reference.
     pub(crate) query_permits: Arc<()>,
     pub(crate) is_backing_up: AtomicBool,
     inner: Mutex<Inner<M>>,
 }
 
+/// The part of [`Shared`] behind the lock.
 struct Inner<M: StateMachine> {
+    /// The events that the loop has not taken yet.
     events: Vec<Event>,
+    /// The bytes of the proposals in `events`.
     queued_bytes: usize,
-    /// The size of the last non-empty batch of events.
+    /// How many events the loop took when it last found any. Several suggest several clients.
     taken: usize,
     proposals: Ring<M::Reply>,
+    /// The batch that new linearizable reads join (invariant 2).
     open: Option<Arc<Batch<M>>>,
+    /// The batches of reads that the member has not answered.
     in_flight: BTreeMap<ReadBatch, Arc<Batch<M>>>,
     batch_last: u64,
     startup: Startup,
     loop_waker: Option<Waker>,
+    /// The admin requests and leader calls in flight.
     requests: BTreeMap<RequestId, PendingRequest>,
     request_id_last: u64,
     call_queue: LeaderCallQueue,
+    /// The tasks that wait for a change of membership or leadership, by watch number.
     watches: BTreeMap<u64, Option<Waker>>,
     watch_last: u64,
+    /// The member's status after its last step.
     status: Status,
     stop_reason: Option<StopReason>,
+    /// Whether the loop stops once the member has tried to transfer leadership.
     stops_when_left: bool,
+    /// Whether the loop was asked to stop, or has stopped.
     stopping: bool,
     stopped: bool,
 }
@@ -132,6 +146,7 @@ enum Startup {
     CaughtUp,
 }
 
+/// Reads that the member answers together.
 struct Batch<M> {
     is_linearizable: bool,
     state: Mutex<BatchState<M>>,
@@ -141,11 +156,14 @@ type ReadOutcome = Result<(), ReadError>;
 
 struct BatchState<M> {
     outcome: Option<ReadOutcome>,
+    /// One waker for each barrier that was polled.
     wakers: Vec<Waker>,
     queries: Vec<Query<M>>,
 }
 
+/// The proposals in flight. The sequence number of a proposal locates its slot.
 struct Ring<R> {
+    /// The sequence number of the first slot.
     first: u64,
     slots: VecDeque<Slot<R>>,
 }
@@ -168,6 +186,7 @@ impl<R> Ring<R> {
         self.slots.get_mut(at)
     }
 
+    /// Resolves a proposal, unless it is resolved already or its future was dropped.
     fn answer(&mut self, sequence: u64, answer: Result<R, ProposeError>, wake: &mut Vec<Waker>) {
         let Some(slot) = self.slot(sequence) else { return };
         if let Slot::Waiting(waker) = slot {
@@ -176,6 +195,7 @@ impl<R> Ring<R> {
         }
     }
 
+    /// Releases a slot. Slots are freed in order, so a released one may wait for earlier ones.
     fn leave(&mut self, sequence: u64) {
         if let Some(slot) = self.slot(sequence) {
             *slot = Slot::Left;
@@ -187,7 +207,8 @@ impl<R> Ring<R> {
     }
 }
 
-/// After a panic under the lock, the member's state is unknown.
+/// Locks a mutex. Panics if another thread has panicked under it, since the member's state is then
+/// unknown.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no thread has panicked while it held the lock")
 }
@@ -248,7 +269,8 @@ impl<M: StateMachine> Handle<M> {
         self.propose_traced(buffer, version, |builder| Event::ProposeInTerm { builder, term })
     }
 
-    /// The span begins outside the lock, since a subscriber is user code.
+    /// Proposes within a tracing span. The span begins outside the lock, since a subscriber is user
+    /// code.
     fn propose_traced(
         &self,
         buffer: BytesMut,
@@ -261,6 +283,8 @@ impl<M: StateMachine> Handle<M> {
         proposed
     }
 
+    /// Checks a command against the limits and versions, gives it a slot, and queues it for the
+    /// loop.
     fn propose_event(
         &self,
         buffer: BytesMut,
@@ -307,6 +331,7 @@ impl<M: StateMachine> Handle<M> {
         ReadBarrier { span, ..self.join_batch(ReadLevel::Linearizable, None) }
     }
 
+    /// Adds a read, with its query if it has one, to a batch for this level.
     pub(crate) fn join_batch(&self, level: ReadLevel, query: Option<Query<M>>) -> ReadBarrier<M> {
         let mut inner = lock(&self.shared.inner);
         let batch = inner.batch_for(level);
@@ -334,6 +359,7 @@ impl<M: StateMachine> Handle<M> {
         look(&lock(&self.shared.inner).status)
     }
 
+    /// Queues an admin request or a leader call under a new request ID.
     pub(crate) fn ask(&self, request: PendingRequest, event: impl FnOnce(RequestId) -> Event) {
         let mut inner = lock(&self.shared.inner);
         if inner.stopped {
@@ -391,8 +417,8 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// `None` once the member has stopped. Only a change of membership, role, term or leader wakes
-    /// the task.
+    /// Ready with what `find` finds in the status, or with `None` once the member has stopped. Only
+    /// a change of membership, role, term or leader wakes the task.
     pub(crate) fn poll_status<T>(
         &self,
         place: u64,
@@ -430,6 +456,7 @@ impl<M: StateMachine> Handle<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
+    /// The batch for a read at this level. Only linearizable reads share one.
     fn batch_for(&mut self, level: ReadLevel) -> Arc<Batch<M>> {
         let at_least = match level {
             ReadLevel::AtLeast(index) => Some(index),
@@ -458,6 +485,7 @@ impl<M: StateMachine> Inner<M> {
         batch
     }
 
+    /// Takes a batch that the member has answered, with the outcome for its reads.
     fn end_batch(
         &mut self,
         number: ReadBatch,
@@ -476,7 +504,7 @@ impl<M: StateMachine> Inner<M> {
     }
 }
 
-/// Unlocks first, since the loop needs the lock at once.
+/// Releases the lock and then wakes the loop, which needs the lock at once.
 fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
     let waker = inner.loop_waker.take();
     drop(inner);
@@ -485,6 +513,7 @@ fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
     }
 }
 
+/// What the loop finds when it looks for events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Inbox {
     Empty,
@@ -497,18 +526,21 @@ impl<M: StateMachine> Shared<M> {
         lock(&self.inner).status.applied_state.membership.removed().contains(&member)
     }
 
-    /// Catches up early, since there may be no quorum at the first local read.
+    /// Catches up with a leader as soon as there is one. The first local read may come much later,
+    /// when there is no quorum.
     pub(crate) fn confirm_startup(&self) {
         let mut inner = lock(&self.inner);
         inner.startup = Startup::Confirming;
         inner.batch_for(ReadLevel::Linearizable);
     }
 
+    /// Lets clients run the members from now on.
     pub(crate) fn lend(&self, members: Weak<dyn CallerRuns>) {
         assert!(self.caller_runs.set(members).is_ok(), "members have one loop");
     }
 
-    /// Processes a request on this thread if no other client is active.
+    /// Has a new request processed: on this thread if clients may run the members and no other is
+    /// active, and otherwise by the loop.
     fn go_on(&self, inner: MutexGuard<'_, Inner<M>>, is_alone: bool) {
         let is_alone = is_alone && inner.taken <= 1;
         let caller_runs = self.caller_runs.get().filter(|_| is_alone).and_then(Weak::upgrade);
@@ -519,6 +551,7 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
+    /// Whether an event, a proposal, a read or a request of this member's clients is in flight.
     pub(crate) fn is_awaited(&self) -> bool {
         let Inner { events, proposals, in_flight, requests, .. } = &*lock(&self.inner);
         let waits_for_nothing = events.is_empty() && in_flight.is_empty() && requests.is_empty();
@@ -539,12 +572,13 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// 0 before the first proposal.
+    /// The sequence number of the last proposal; 0 before the first.
     pub(crate) fn proposed_last(&self) -> u64 {
         let inner = lock(&self.inner);
         inner.proposals.first + inner.proposals.slots.len() as u64 - 1
     }
 
+    /// Takes all queued events. If there are none, registers the waker.
     pub(crate) fn take(&self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
         let mut inner = lock(&self.inner);
         if inner.stopping {
@@ -568,6 +602,8 @@ impl<M: StateMachine> Shared<M> {
         Inbox::Filled
     }
 
+    /// Responds to clients, and publishes the member's status. `run` receives the queries that may
+    /// now run on the state machine.
     pub(crate) fn answer(
         &self,
         answers: &mut Answers<M::Reply>,
@@ -635,7 +671,7 @@ impl<M: StateMachine> Shared<M> {
         lock(&self.inner).stopping
     }
 
-    /// For use after [`Shared::close`]. Drops all other events.
+    /// Takes the completion of a log write after [`Shared::close`], and drops all other events.
     pub(crate) fn take_log_written(&self) -> Option<LogWritten> {
         lock(&self.inner).events.drain(..).find_map(|event| match event {
             Event::LogWritten(written) => Some(written),
@@ -643,6 +679,7 @@ impl<M: StateMachine> Shared<M> {
         })
     }
 
+    /// Fails all requests that still wait, because the loop has stopped.
     pub(crate) fn close(&self) {
         let mut wake = Vec::new();
         // This also runs during unwinding, where a second panic would abort.
@@ -669,6 +706,7 @@ impl<M: StateMachine> Shared<M> {
     }
 }
 
+/// Resolves the batch's barriers, and returns its queries.
 fn settle<M>(
     batch: &Batch<M>,
     outcome: Result<(), ReadError>,
@@ -680,14 +718,18 @@ fn settle<M>(
     std::mem::take(&mut state.queries)
 }
 
+/// The responses of one iteration of the loop. They are delivered together, under one lock.
 pub(crate) struct Answers<R> {
+    /// The results of proposals, by sequence number.
     pub(crate) proposals: Vec<(u64, Result<R, ProposeError>)>,
+    /// Unanswered proposals up to this sequence number are in doubt.
     pub(crate) in_doubt_max: Option<u64>,
     pub(crate) reads: Vec<(ReadBatch, Result<(), ReadError>)>,
     pub(crate) requests: Vec<(RequestId, Answered)>,
     pub(crate) leader_calls: Vec<LeaderCall>,
     pub(crate) left_leadership: bool,
     pub(crate) stop_reason: Option<StopReason>,
+    /// A buffer that is kept to save allocations.
     wakers: Vec<Waker>,
 }
 
@@ -741,8 +783,9 @@ impl<R> Default for Answers<R> {
     }
 }
 
-/// A proposal in flight. Await it or drop it: an unpolled future holds the slots of all later
-/// proposals. After a million, the member is [busy](ProposeError::Busy).
+/// A proposal in flight. Await it or drop it: slots are freed in order, so a future that is kept
+/// without being polled holds the slots of all later proposals. After a million of them, the member
+/// rejects proposals as [busy](ProposeError::Busy).
 ///
 /// # Cancel safety
 /// Dropping this leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
@@ -750,7 +793,9 @@ impl<R> Default for Answers<R> {
 pub struct Proposed<M: StateMachine> {
     shared: Arc<Shared<M>>,
     sequence: u64,
+    /// Set if the proposal was rejected before it got a slot.
     refused: Option<ProposeError>,
+    /// Whether the future holds no slot any more.
     has_left: bool,
     span: RequestSpan,
 }
@@ -827,6 +872,7 @@ impl<M: StateMachine> Drop for Proposed<M> {
 /// Dropping this affects nothing else.
 pub struct ReadBarrier<M: StateMachine> {
     batch: Arc<Batch<M>>,
+    /// The index of this barrier's waker in the batch.
     place: Option<usize>,
     span: RequestSpan,
 }
@@ -871,6 +917,7 @@ impl Wake for Unpark {
     }
 }
 
+/// Waits for a future on the calling thread, without an async runtime.
 pub(crate) fn block_on<F: Future + Unpin>(mut future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut context = Context::from_waker(&waker);

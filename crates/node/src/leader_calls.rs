@@ -1,4 +1,5 @@
-//! Calls to the leader's application.
+//! The leader calls of a [`Handle`]: an application calls the leader's application, and responds to
+//! such calls while its own member leads.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
@@ -11,17 +12,21 @@ use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Event, LeaderCall, LeaderCallError, LeaderCaller, SpaceReport};
 
+/// Limits the calls that wait for the application: as many as a few members can have in flight.
+/// Further calls are rejected as busy.
 const WAITING_CALLS_MAX: usize = 4096;
 
+/// The calls that this member's application has not taken yet.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderCallQueue {
+    /// Whether the application accepts calls.
     open: bool,
     waiting: VecDeque<LeaderCall>,
     waker: Option<Waker>,
 }
 
 impl LeaderCallQueue {
-    /// Returns the call if it is rejected.
+    /// Queues a call and returns the application's waker, or returns the call if it is rejected.
     pub(crate) fn put(&mut self, call: LeaderCall) -> Result<Option<Waker>, LeaderCall> {
         if !self.open || self.waiting.len() >= WAITING_CALLS_MAX {
             return Err(call);

@@ -1,4 +1,4 @@
-//! A watch on who leads.
+//! A watch on who leads, for applications that do some work on one member only.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -28,7 +28,7 @@ impl Leadership {
         Leadership { term: state.term, leader: state.leader, is_leader }
     }
 
-    /// The term, if this member leads.
+    /// A token that rises with each leader: the term, if this member leads.
     ///
     /// A deposed leader may still act as one, but each later leader has a higher term (section 5.2
     /// of the paper). Send the token with each request to another system, which must reject tokens

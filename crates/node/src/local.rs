@@ -221,13 +221,19 @@ impl<M: StateMachine> LocalMembers<M> {
     }
 }
 
+/// A cluster that its loop lends to clients.
+///
+/// Waking the loop and being woken by it takes longer than members in memory need for a command. A
+/// client that is alone therefore runs the members itself. With several clients the loop runs them,
+/// since batches then cost less.
 struct Lender<M: StateMachine> {
     cluster: Mutex<Cluster<M>>,
     /// Keeps clients from taking the cluster while the loop waits for it.
     is_wanted: AtomicBool,
 }
 
-/// Ends the members when dropped, even if a client is running them.
+/// The loop's ownership of the cluster. Dropping it ends the members, even if a client is running
+/// them.
 struct Hold<M: StateMachine>(Arc<Lender<M>>);
 
 impl<M: StateMachine> Drop for Hold<M> {
@@ -238,7 +244,8 @@ impl<M: StateMachine> Drop for Hold<M> {
 }
 
 impl<M: StateMachine> Lender<M> {
-    /// With workers, a client could not finish its request itself.
+    /// Wraps the cluster. It is lent only if there are no workers, because a client could otherwise
+    /// not finish its request itself.
     fn open(cluster: Cluster<M>, handles: &[Handle<M>], workers: &[JoinHandle<()>]) -> Hold<M> {
         let (cluster, is_wanted) = (Mutex::new(cluster), AtomicBool::new(false));
         let lender = Arc::new(Lender { cluster, is_wanted });
@@ -257,12 +264,16 @@ impl<M: StateMachine> Lender<M> {
     }
 }
 
+/// One member, with its log in memory.
 struct LocalNode<M: StateMachine> {
     driver: Driver<M>,
     log: MemoryLog,
-    /// Each with the time at which it resumes (microseconds).
+    /// The snapshot work in progress, each piece with the time at which it continues
+    /// (microseconds).
     works: VecDeque<(u64, SnapshotWork)>,
+    /// The events from its own log.
     own: Vec<Event>,
+    /// When the member must run next if no event comes before.
     next_us: u64,
 }
 
@@ -292,7 +303,8 @@ impl<M: StateMachine> LocalNode<M> {
         if answered { Round::Answered } else { Round::Went }
     }
 
-    /// Never waits, since all members share this thread.
+    /// Advances the snapshot work that is due. Work that must wait is queued again, since all
+    /// members share this thread.
     fn work(&mut self, now_us: u64) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("as many as there were");
@@ -310,14 +322,17 @@ impl<M: StateMachine> LocalNode<M> {
         }
     }
 
+    /// Updates when the member must run next.
     fn look_ahead(&mut self) {
         let works = self.works.iter().map(|(at, _)| *at).min();
         self.next_us = works.unwrap_or(u64::MAX).min(self.driver.member().next_step_us());
     }
 }
 
+/// An event for another member.
 type Letter = (NodeId, Event);
 
+/// Carries out the effects of one member in memory.
 struct Memory<'a> {
     id: NodeId,
     log: &'a mut MemoryLog,
@@ -369,7 +384,7 @@ impl Io for Memory<'_> {
         unreachable!("members of one process keep their incarnation")
     }
 
-    /// A removed member may have missed the entry that removed it.
+    /// Tells removed members of their removal, because they may have missed its entry.
     fn peers(&mut self, peers: Peers) {
         let away = || Event::Rejected { by: self.id, reason: PeerRejection::Removed };
         self.sent.extend(peers.removed.into_iter().map(|removed| (removed, away())));
@@ -393,22 +408,32 @@ impl Io for Memory<'_> {
     fn hashes_differ(&mut self, _: Index, _: BTreeMap<NodeId, u64>) {}
 }
 
+/// Limits the rounds between two checks for client requests: several times what a command needs,
+/// and a fraction of a millisecond.
 const ROUNDS_MAX: usize = 32;
 
-/// A follower that the majority does not need runs once this many messages wait.
+/// A follower that the majority does not need runs once this many messages wait. One iteration for
+/// all of them costs little more than one for each message.
 const WAITING_MAX: usize = 8;
 
+/// The fewest entries that are purged at once: enough to make the check for them cheap, and few
+/// enough to fit into the CPU cache.
 const PURGE_ENTRIES: u64 = 1024;
 
+/// A log of this size is purged even if it holds fewer entries.
 const PURGE_BYTES: u64 = 16 << 20;
 
+/// The most that happened when members were run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Round {
     Idle,
+    /// At least one member had work.
     Went,
+    /// In addition, a client received a response.
     Answered,
 }
 
+/// All members, and the messages between them.
 struct Cluster<M: StateMachine> {
     nodes: Vec<LocalNode<M>>,
     clock: Clock,
@@ -455,6 +480,7 @@ impl<M: StateMachine> CallerRuns for Lender<M> {
 }
 
 impl<M: StateMachine> Cluster<M> {
+    /// Takes the requests of all members' clients, and registers the waker for later ones.
     fn collect(&mut self, waker: &Waker) -> Inbox {
         if let Some(panic) = self.panic.take() {
             resume_unwind(panic);
@@ -476,8 +502,8 @@ impl<M: StateMachine> Cluster<M> {
         if self.nodes.is_empty() { Inbox::Stopping } else { found }
     }
 
-    /// Runs the members until they are idle or a client has a result. Its next request then travels
-    /// with the commit index.
+    /// Runs the members until they are idle or a client has a result. That client runs first, so
+    /// that its next request reaches the followers together with the commit index.
     fn settle(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
@@ -487,7 +513,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Runs the members for a lone client.
+    /// Runs the members for a lone client: the leader, a follower, and the leader again. A follower
+    /// that the majority does not need processes its messages in batches.
     fn serve(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
@@ -508,7 +535,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Runs the leader first, so that a follower receives all its messages in one iteration.
+    /// Runs each member that has work. The leader goes first, so that a follower receives all its
+    /// messages in one iteration.
     fn round(&mut self, now: Now) -> Round {
         let leader = self.leader();
         let others = (0..self.nodes.len()).filter(|at| Some(*at) != leader);
@@ -520,11 +548,13 @@ impl<M: StateMachine> Cluster<M> {
         round
     }
 
-    /// May be a deposed leader.
+    /// The first member that leads. It may be a deposed leader that does not know of the new one
+    /// yet.
     fn leader(&self) -> Option<usize> {
         self.nodes.iter().position(LocalNode::leads)
     }
 
+    /// Runs a member if it has work, and delivers its messages.
     fn step(&mut self, at: usize, now: Now) -> Round {
         let round = self.nodes[at].step(now, &mut self.sent);
         for (to, event) in self.sent.drain(..) {
@@ -535,6 +565,7 @@ impl<M: StateMachine> Cluster<M> {
         round
     }
 
+    /// Drops members that have stopped, and purges long logs up to what all members have applied.
     fn tidy(&mut self) {
         self.nodes.retain(|node| node.driver.ended().is_none());
         let is_heavy = |node: &LocalNode<M>| node.log.bytes() >= PURGE_BYTES;
@@ -558,6 +589,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
+    /// Whether the loop must continue after a client has run the members, or must wake earlier than
+    /// planned. A follower's events can wait, unless a client waits for that follower.
     fn is_awaited(&self) -> bool {
         self.nodes.iter().any(|node| {
             let is_needed = node.leads() || node.driver.is_awaited();
@@ -582,6 +615,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 }
 
+/// The loop of a [`LocalCluster`].
 fn run_on_this_thread<M: StateMachine>(lender: &Lender<M>) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     loop {

@@ -1,4 +1,5 @@
-//! The log as the member sees it.
+//! The log as a member sees it. [`jangada_wal::Wal`] survives a crash, and [`MemoryLog`] is for
+//! members that end with their process.
 
 use std::collections::VecDeque;
 
@@ -43,7 +44,8 @@ pub trait Log: Send + 'static {
 }
 
 impl<D: Disk> Log for Wal<D> {
-    /// Splits a large batch. A crash in between leaves an unacknowledged prefix.
+    /// Splits a large batch into several batches of the log. A crash in between leaves a prefix
+    /// durable, of which nothing was acknowledged.
     fn append(&mut self, batch: &LogBatch) -> Result<(), WalError> {
         let mut rest = batch.entries.as_slice();
         let mut metadata = batch.metadata.clone();
@@ -95,13 +97,14 @@ impl<D: Disk> Log for Wal<D> {
                 Err(WalError::NotTheEntry { .. }) => Ok(RepairResult::Missing(self.faulty().len())),
                 repaired => repaired.map(RepairResult::Missing),
             },
-            RepairCommand::GiveUp => self.give_up_faulty().map(RepairResult::GaveUp),
+            RepairCommand::GiveUp => self.truncate_faulty().map(RepairResult::GaveUp),
             RepairCommand::EndRecovering => self.end_recovering().map(|()| RepairResult::Recovered),
         }
     }
 }
 
-/// `trailing` is where the log's trailing part begins, and `bytes` what it retains.
+/// The index up to which the log is purged. `trailing` is where the part for lagging followers
+/// begins, and `bytes` is the log's present size.
 pub(crate) fn up_to(purge: &LogPurge, trailing: Index, bytes: u64) -> Index {
     let needed = purge.needed.filter(|(_, bytes_max)| bytes <= *bytes_max);
     let needed = needed.map_or(purge.up_to.index, |(index, _)| index);
@@ -121,6 +124,7 @@ pub fn last_time_ms<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<u64,
     Ok(entries.last().map_or(0, |entry| entry.header().time_ms))
 }
 
+/// How many of the entries fit into one batch of the log.
 fn one_batch(entries: &[Entry]) -> usize {
     let mut bytes = 0;
     let fits = entries.iter().take(BATCH_ENTRIES_MAX).take_while(|entry| {
@@ -130,12 +134,14 @@ fn one_batch(entries: &[Entry]) -> usize {
     fits.count()
 }
 
-/// Leaves room for headers, and exceeds the largest entry.
+/// Limits the bytes of entries in one batch of the log. It leaves room for the batch's headers, and
+/// exceeds the largest entry.
 const BATCH_ENTRY_BYTES_MAX: u64 = BATCH_BYTES_MAX / 4;
 
-/// A log in memory.
+/// A log in memory, which ends with its process.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
+    /// The log ID before the first entry.
     begins: LogId,
     entries: VecDeque<Entry>,
     bytes: u64,
@@ -156,7 +162,7 @@ impl MemoryLog {
         self.begins
     }
 
-    /// Returns the log ID of the last purged entry.
+    /// Purges the entries up to `index`, and returns the log ID of the last purged one.
     pub(crate) fn purge_through(&mut self, index: Index) -> LogId {
         if self.begins.index < index {
             let place = self.place(index.next());
@@ -166,6 +172,7 @@ impl MemoryLog {
         self.begins
     }
 
+    /// Appends a batch without copying its entries.
     pub(crate) fn put(&mut self, batch: LogBatch) {
         if let Some(reset) = &batch.reset {
             *self = MemoryLog { begins: reset.0, ..MemoryLog::default() };

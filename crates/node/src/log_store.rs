@@ -1,5 +1,9 @@
 //! A log in an application's own storage.
 //!
+//! The application implements [`LogStore`], a map from indexes to bytes with one record next to it.
+//! [`StoredLog`] keeps the rules of the Raft log on top of that, so that the application need not
+//! know them. `docs/log-format.md` describes the record.
+//!
 //! Invariants:
 //! 1. The store holds exactly the entries that its record names.
 //! 2. The state in memory changes only after the store has accepted the write, so that it can be
@@ -89,6 +93,7 @@ impl LogWrite<'_> {
 
 const RECORD_VERSION: u16 = 1;
 
+/// Everything that a log holds in addition to its entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Record {
     identity: Identity,
@@ -148,10 +153,12 @@ impl Record {
         })
     }
 
+    /// The indexes of the entries after this one.
     fn after(&self, index: Index) -> Range<u64> {
         index.0 + 1..self.last.0 + 1
     }
 
+    /// The record of the same log without entries, after a snapshot that ends at `base`.
     fn reset(&self, base: LogId, configuration: &Configuration) -> Record {
         let configuration = encode_configuration(configuration).into();
         Record { base, last: base.index, configuration, ..self.clone() }
@@ -177,20 +184,24 @@ fn read_entry(store: &mut dyn LogStore, index: u64) -> io::Result<Entry> {
     Ok(entry)
 }
 
+/// A [`Log`] in a [`LogStore`].
 pub(crate) struct StoredLog {
     store: Box<dyn LogStore>,
     record: Record,
-    /// Each entry's term and size, so that a purge reads none.
+    /// Each entry's term and size in bytes, so that a purge need not read any entry.
     entries: VecDeque<(Term, u64)>,
     bytes: u64,
+    /// The encoded configurations among the entries.
     configurations: Vec<(Index, Bytes)>,
 }
 
 impl StoredLog {
+    /// Whose log the store holds; `None` if it is empty.
     pub(crate) fn owner(store: &mut dyn LogStore) -> io::Result<Option<Identity>> {
         store.record()?.map(|bytes| Ok(Record::decode(&bytes)?.identity)).transpose()
     }
 
+    /// Writes an empty log to an empty store.
     pub(crate) fn create(
         store: &mut dyn LogStore,
         identity: Identity,
@@ -207,7 +218,7 @@ impl StoredLog {
         store.write(&LogWrite { remove: 0..0, entries: &[], record: record.encode() })
     }
 
-    /// Also returns the time of the last entry, or 0.
+    /// Reads and verifies the whole log. Also returns the cluster time of the last entry, or 0.
     pub(crate) fn open(
         mut store: Box<dyn LogStore>,
         last_applied: &LastApplied,
@@ -270,6 +281,7 @@ impl StoredLog {
         self.bytes
     }
 
+    /// Writes to the store, and then updates the state in memory (invariant 2).
     fn write(&mut self, remove: Range<u64>, entries: &[Entry], record: Record) -> io::Result<()> {
         let write = LogWrite { remove, entries, record: record.encode() };
         self.store.write(&write)?;

@@ -13,8 +13,8 @@ use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupp
 pub struct ApplyResult<R> {
     /// The reply for the client.
     pub reply: R,
-    /// A digest of the command's *effects*: what it wrote, removed and replied. It reveals members
-    /// whose states differ.
+    /// A digest of the command's *effects*: what it wrote, removed and replied. The node chains it
+    /// into the running hash, which reveals members whose states differ.
     pub digest: u64,
 }
 
@@ -22,7 +22,8 @@ pub struct ApplyResult<R> {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum Placement {
-    /// On its own thread, where it may take any time. Each batch costs two thread switches.
+    /// On its own thread. Batches, queries and snapshots may take any time, and the member still
+    /// sends heartbeats, votes and replicates. Each batch costs two thread switches.
     #[default]
     Worker,
     /// On the member's thread. Only for calls that take microseconds: a call that takes an election
@@ -30,6 +31,8 @@ pub enum Placement {
     Inline,
 }
 
+/// The default of [`StateMachine::CHECKSUM_INTERVAL`]. A checksum of some megabytes then costs less
+/// than the commands in between.
 pub(crate) const CHECKSUM_INTERVAL: u64 = 1 << 16;
 
 /// A deterministic state machine (§2).
@@ -113,14 +116,16 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// The applied state of the last durable batch at opening. With `None`, the node applies the
-    /// whole log again.
+    /// The applied state that [`StateMachine::end_batch`] received with the last batch that was
+    /// durable when the state machine was opened. `None` if it starts empty; the node then applies
+    /// the log to it again.
     fn recovered(&self) -> Option<Bytes> {
         None
     }
 
     /// Whether the leader must accept this command although its disk is nearly full, because it
-    /// frees space or reports the lack of it.
+    /// frees space or reports the lack of it. The leader asks before the command is in the log, and
+    /// only while space is short.
     fn is_essential(&self, _version: u16, _command: &[u8]) -> bool {
         false
     }
@@ -149,12 +154,13 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// The last persisted index. The log is purged at most up to it.
+    /// The last index whose batch the state machine has persisted. The log is purged at most up to
+    /// it.
     fn durable_index(&self) -> Index {
         Index(0)
     }
 
-    /// Which snapshots it supports. This must never change.
+    /// Which snapshots the state machine supports. The value must never change.
     fn snapshots(&self) -> SnapshotSupport {
         SnapshotSupport::None
     }
@@ -190,9 +196,10 @@ pub trait StateMachine: Send + 'static {
         Err(SnapshotError::Invalid("it does not implement `load`".to_owned()))
     }
 
-    /// A view at least as new as [`StateMachine::durable_index`], for
-    /// [`SnapshotSupport::Streamed`]. It may continue after `resume`, the token of the receiver's
-    /// last staged chunk, which can come from an older view or another member.
+    /// Returns a view of a state that is at least as new as [`StateMachine::durable_index`], for
+    /// [`SnapshotSupport::Streamed`]. `resume` is the token of the last chunk that the receiver has
+    /// staged, perhaps from an older view or from another member. The view continues after that
+    /// chunk if the state machine can do so.
     ///
     /// # Errors
     /// If there is no view at present.

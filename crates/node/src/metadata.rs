@@ -22,10 +22,14 @@ use crate::applied_state::{MetadataError, PeerIncarnations};
 
 const VERSION: u16 = 2;
 
+/// The flag for a quarantined member.
 const QUARANTINED: u16 = 1;
+/// The flag for a member whose disk is an older image.
 const ROLLED_BACK: u16 = 2;
 
+/// The bytes before the peers' starts.
 const HEAD_BYTES: usize = 34;
+/// The bytes of one peer's start.
 const BOOT_BYTES: usize = 20;
 
 /// Why a member is quarantined.

@@ -1,4 +1,5 @@
-//! The event loop's side of the client [`Handle`]s.
+//! The event loop's side of the client [`Handle`]s. A custom runtime that steps a
+//! [`Member`](crate::Member) creates its own.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -80,6 +81,7 @@ impl<M: StateMachine> PendingRequests<M> {
         &self.shared
     }
 
+    /// As [`PendingRequests::answer`], but leaves the queries to a worker.
     pub(crate) fn answer_later(&mut self, status: Status, queries: &mut Vec<MachineQuery<M>>) {
         self.shared.answer(&mut self.answers, status, |query, _| queries.push(query));
     }

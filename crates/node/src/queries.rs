@@ -1,4 +1,7 @@
-//! Queries of the state machine.
+//! Queries of the state machine: their read levels, and their futures.
+//!
+//! A query waits in a batch of reads until the member has reached its level. It then runs where the
+//! state machine runs, or on a reader ([`crate::Readers`]), and responds to its client from there.
 
 use std::future::Future;
 use std::marker::PhantomData;
@@ -16,7 +19,8 @@ use crate::machine::StateMachine;
 use crate::member::Status;
 use crate::spans::RequestSpan;
 
-/// Bounds the memory of waiting and running queries.
+/// Limits the queries of a member that wait or run: far more than it has clients, yet their
+/// closures stay within megabytes.
 const QUERIES_MAX: usize = 1 << 16;
 
 /// How new the state that a query sees must be. It never sees uncommitted commands.
@@ -48,14 +52,14 @@ pub struct ReadContext {
     /// The last entry that the state includes. A [live](crate::ReaderKind::Live) reader may see
     /// later ones, too.
     pub applied: Index,
-    /// The highest index known to be committed.
+    /// The highest index known to be committed. If it is above `applied`, the state machine lags.
     pub commit: Index,
     /// The time since the leader's last heartbeat or entries. On a leader: since a quorum last
     /// responded. `None` before any leader is known.
     ///
     /// This estimates staleness, and guarantees nothing: that leader may have been deposed.
     pub leader_contact_age: Option<Duration>,
-    /// Detects readers whose state a snapshot has replaced.
+    /// How often a snapshot has replaced the state. Readers of an earlier state are obsolete.
     pub(crate) snapshots_installed: u64,
 }
 
@@ -70,27 +74,35 @@ impl ReadContext {
         }
     }
 
+    /// The context for a query that has waited this long for its thread.
     pub(crate) fn after(self, waited: Duration) -> ReadContext {
         ReadContext { leader_contact_age: self.leader_contact_age.map(|age| age + waited), ..self }
     }
 }
 
+/// A query that receives the state machine, or the reason why it cannot run.
 pub(crate) type MachineQuery<M> = Box<dyn FnOnce(Result<(&M, ReadContext), ReadError>) + Send>;
 
+/// What waits in a batch of reads.
 pub(crate) enum Query<M> {
     Machine(MachineQuery<M>),
+    /// Passes the query on to a thread with a reader.
     Reader(Box<dyn FnOnce(Result<ReadContext, ReadError>) + Send>),
 }
 
+/// The result of a query, or its panic.
 type Outcome<T> = Result<std::thread::Result<T>, ReadError>;
 
-/// Dropping it without a response reports that the member has stopped.
+/// Responds to the client of a query. Dropping it without a response reports that the member has
+/// stopped.
 pub(crate) struct QueryResponder<T> {
     responder: Option<Responder<Outcome<T>>>,
+    /// Counts the query towards [`QUERIES_MAX`].
     _permit: Option<Arc<()>>,
 }
 
 impl<T> QueryResponder<T> {
+    /// Whether the client has dropped its future.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.responder.as_ref().is_none_or(Responder::is_abandoned)
     }
@@ -99,7 +111,8 @@ impl<T> QueryResponder<T> {
         self.responder.take().expect("a query has one response").answer(outcome);
     }
 
-    /// A query only reads, so its panic leaves the state intact.
+    /// Wraps a query so that its result or its panic reaches the client. A query only reads, so its
+    /// panic leaves the state intact.
     fn into_query<M>(
         self,
         query: impl FnOnce(&M, ReadContext) -> T + Send + 'static,
@@ -176,6 +189,7 @@ impl<M: StateMachine> Handle<M> {
         self.with_status(|status| status.applied_state.applied.index)
     }
 
+    /// Puts a query into a batch for its level, or rejects it if too many are in flight.
     pub(crate) fn admit<T>(
         &self,
         level: ReadLevel,
@@ -193,6 +207,7 @@ impl<M: StateMachine> Handle<M> {
         read
     }
 
+    /// Runs a query on the present state, on behalf of a query that was admitted already.
     pub(crate) fn read_admitted<T: Send + 'static>(
         &self,
         query: impl FnOnce(&M, ReadContext) -> T + Send + 'static,

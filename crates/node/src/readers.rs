@@ -1,5 +1,8 @@
 //! A pool of threads for queries that run while entries are applied.
 //!
+//! A query on the state machine itself stops applying until it returns. A long query therefore runs
+//! on a *reader* instead: a handle that the state machine hands out, such as a database connection.
+//!
 //! Invariants:
 //! 1. A query enters the pool's queue only once the member has reached its read level.
 //! 2. A query runs on a reader that includes all that the member had applied by then.
@@ -32,6 +35,7 @@ pub enum ReaderKind {
 /// Cheap to clone. The threads end when all clones are dropped and their queries are done.
 pub struct Readers<M: StateMachine, R> {
     handle: Handle<M>,
+    /// The queue of the threads. The member's limit on queries bounds it.
     jobs: mpsc::Sender<Job<M, R>>,
 }
 
@@ -132,6 +136,7 @@ struct ReaderThread<M: StateMachine, R> {
     handle: Handle<M>,
     kind: ReaderKind,
     open: Arc<dyn Fn(&M) -> R + Send + Sync>,
+    /// The thread's reader, with the state from which it was created.
     reader: Option<(R, ReadContext)>,
 }
 
@@ -157,7 +162,8 @@ impl<M: StateMachine, R: Send + 'static> ReaderThread<M, R> {
         self.handle.read_admitted(move |machine, context| (open(machine), context)).wait()
     }
 
-    /// `reached` is the member's state when the query was queued, at `since`.
+    /// Runs a query on a reader that is recent enough. `reached` is the member's state when the
+    /// query was queued, at `since`. A query that panics takes its reader with it.
     fn query<T>(
         &mut self,
         reached: ReadContext,

@@ -32,6 +32,7 @@ const MAGIC: &[u8; 8] = b"jngstate";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 48;
 const PREFIX: &str = "state-";
+/// The name of a file until it is complete. After a crash, the next save replaces it.
 const UNFINISHED: &str = "state-unfinished";
 
 /// A state as of an applied entry.

@@ -14,8 +14,9 @@ use jangada_raft::Index;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SnapshotSupport {
-    /// The log is never purged. This suits state machines that are rebuilt at each start. A
-    /// persistent one causes a [`crate::StartupWarning`].
+    /// No snapshots, so the log is never purged. This suits state machines that are rebuilt at each
+    /// start. A persistent one causes a [`crate::StartupWarning`]: if its log ever loses its first
+    /// entries, no new member can catch up.
     None,
     /// The state machine persists nothing, and its whole state can be written as bytes: by
     /// [`crate::StateMachine::save`], or by [`crate::StateMachine::view`] for a large one, and back
@@ -83,7 +84,8 @@ impl std::fmt::Debug for WholeState {
 
 /// The state as of one applied index, read in chunks.
 pub trait SnapshotReader: Send {
-    /// What [`crate::StateMachine::end_batch`] received for that index.
+    /// The node's encoded applied state: what [`crate::StateMachine::end_batch`] received with the
+    /// batch that ended at this view's index.
     fn applied_state(&self) -> Bytes;
 
     /// Whether the first chunk continues after the token that [`crate::StateMachine::snapshot`]
@@ -109,10 +111,11 @@ pub struct Chunk {
     pub is_last: bool,
 }
 
-/// The most bytes of a chunk.
+/// The most bytes of a chunk: nearly as many as an entry may have, so that it can hold a large
+/// value.
 pub const CHUNK_BYTES_MAX: usize = 63 << 20;
 
-/// The most bytes of a resume token.
+/// The most bytes of a resume token: room for a few numbers and a key.
 pub const RESUME_BYTES_MAX: usize = 4 << 10;
 
 /// Receives a snapshot while the state machine keeps its present state. If it is dropped before it

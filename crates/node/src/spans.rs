@@ -1,4 +1,5 @@
-//! `tracing` spans of clients' requests.
+//! `tracing` spans of clients' requests. They have the level trace, since there is one for each
+//! request.
 //!
 //! A disabled span allocates nothing and hardly enlarges its future.
 
@@ -11,6 +12,7 @@ use tracing::{Level, Span, trace_span};
 
 use crate::queries::ReadLevel;
 
+/// Lasts from a request's call until its client has the result, or drops the future.
 #[derive(Default)]
 pub(crate) struct RequestSpan(Option<Box<Span>>);
 
@@ -35,6 +37,7 @@ impl RequestSpan {
         RequestSpan::of(|| trace_span!(target: "jangada::request", "read", ?level, error = Empty))
     }
 
+    /// Ends the span once the request has its result, and records an error.
     #[inline]
     pub(crate) fn observe<T, E: Debug>(&mut self, poll: &Poll<Result<T, E>>) {
         if let Poll::Ready(result) = poll

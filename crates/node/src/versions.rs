@@ -47,6 +47,7 @@ impl Versions {
         Versions { feature_level: encoded & 0xff, commands: (encoded >> 8) + 1 }
     }
 
+    /// What both support: the lower of each version.
     pub(crate) fn common(self, other: Versions) -> Versions {
         Versions {
             feature_level: self.feature_level.min(other.feature_level),
@@ -54,6 +55,7 @@ impl Versions {
         }
     }
 
+    /// The higher of each version.
     pub(crate) fn raised(self, other: Versions) -> Versions {
         Versions {
             feature_level: self.feature_level.max(other.feature_level),
@@ -62,6 +64,7 @@ impl Versions {
     }
 }
 
+/// Whether a program can run in a cluster. Both numbers are encoded [`Versions`].
 pub(crate) fn supports(program: u16, cluster: u16) -> bool {
     let cluster = Versions::decode(cluster);
     Versions::decode(program).common(cluster) == cluster

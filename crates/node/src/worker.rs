@@ -12,10 +12,11 @@ use crate::machine::StateMachine;
 use crate::member::{Event, MachineWork, Member};
 use crate::queries::{MachineQuery, ReadContext};
 
-/// Each channel holds one item at most: there is one state machine.
+/// The loop's side of the worker. Each channel holds one item at most: there is one state machine.
 pub(crate) struct Worker<M: StateMachine> {
     jobs: mpsc::Sender<Job<M>>,
     done: mpsc::Receiver<std::thread::Result<MachineWork<M>>>,
+    /// The queries that have reached their level, and wait for the state machine.
     pub(crate) queries: Vec<MachineQuery<M>>,
 }
 
@@ -25,6 +26,7 @@ struct Job<M: StateMachine> {
 }
 
 impl<M: StateMachine> Worker<M> {
+    /// Starts the thread. Once the worker is dropped, it ends as soon as the state machine returns.
     pub(crate) fn start(shared: Arc<Shared<M>>) -> std::io::Result<(Worker<M>, JoinHandle<()>)> {
         let ((jobs, queue), (results, done)) = (mpsc::channel::<Job<M>>(), mpsc::channel());
         let run = move || {
@@ -42,14 +44,16 @@ impl<M: StateMachine> Worker<M> {
         Ok((Worker { jobs, done, queries: Vec::new() }, thread))
     }
 
-    /// Call before each step. A panic of the state machine resumes here.
+    /// Returns finished work to the member. Call before each step. A panic of the state machine
+    /// resumes here.
     pub(crate) fn collect(&mut self, member: &mut Member<M>) {
         if let Ok(result) = self.done.try_recv() {
             member.return_machine(result.unwrap_or_else(|panic| resume_unwind(panic)));
         }
     }
 
-    /// Call after each step.
+    /// Lends the state machine to the thread, if tasks or queries wait for it. Call after each
+    /// step.
     pub(crate) fn dispatch(&mut self, member: &mut Member<M>) {
         if member.quarantine().is_some() {
             self.queries.drain(..).for_each(|query| query(Err(ReadError::Quarantined)));
@@ -62,7 +66,8 @@ impl<M: StateMachine> Worker<M> {
 }
 
 impl<M: StateMachine> Job<M> {
-    /// `None` if the member is stopping.
+    /// Runs the queries and then the task. Returns `None` if the member is stopping, which need not
+    /// wait for further queries.
     fn run(mut self, shared: &Shared<M>) -> Option<MachineWork<M>> {
         if let Some((queries, context)) = self.queries {
             let since = Instant::now();

@@ -9,8 +9,8 @@ use crate::sql;
 
 const FILE: &str = "database.sqlite";
 
-/// `RELEASE` is the newest command version that it understands. It is a parameter only to show an
-/// upgrade.
+/// A replicated SQLite database. `RELEASE` is the newest command version that it understands. A
+/// real application has a constant there; this one contains two releases, to show an upgrade.
 pub struct Database<const RELEASE: u16> {
     connection: Connection,
     /// Readers open this file, too.

@@ -18,11 +18,13 @@ use crate::sql;
 /// The database, with snapshots and exactly-once commands.
 pub type Machine<const RELEASE: u16> = Sessions<Durable<Database<RELEASE>>>;
 
-/// Each request in progress has a thread. Further requests wait.
+/// Limits the requests in progress, each of which has a thread. Further requests wait.
 const REQUESTS_MAX: usize = 32;
 
+/// The threads that run queries, each on its own connection.
 const READERS: NonZeroUsize = NonZeroUsize::new(4).expect("it is not zero");
 
+/// Limits a request's body, which may become one entry of the log.
 const SQL_BYTES_MAX: u64 = 1 << 20;
 
 /// Serves requests on background threads, until the process ends.
@@ -43,6 +45,7 @@ pub fn serve<const RELEASE: u16>(
                 let response = api.respond(&mut request).unwrap_or_else(|Failure(status, why)| {
                     text(format!("{why}\n")).with_status_code(status)
                 });
+                // The client may be gone.
                 let _ = request.respond(response);
             }
         })?;
@@ -50,6 +53,7 @@ pub fn serve<const RELEASE: u16>(
     Ok(())
 }
 
+/// A status code, and the reason for the client.
 struct Failure(u16, String);
 
 fn invalid(why: impl ToString) -> Failure {
@@ -64,6 +68,7 @@ fn text(body: String) -> ResponseBox {
     Response::from_string(body).boxed()
 }
 
+/// The query string of a URL.
 struct Parameters<'a>(&'a str);
 
 impl Parameters<'_> {
@@ -143,6 +148,7 @@ impl<const RELEASE: u16> Api<RELEASE> {
         rows.wait().map_err(unavailable)?.map(text)
     }
 
+    /// Adds the member with the address `peer`, or removes it if there is none.
     fn change_member(&self, id: u64, peer: Option<String>) -> Result<ResponseBox, Failure> {
         self.handle.read_barrier().wait().map_err(unavailable)?;
         let (id, membership) = (NodeId(id), self.handle.membership());
@@ -159,7 +165,8 @@ impl<const RELEASE: u16> Api<RELEASE> {
         Ok(self.status())
     }
 
-    /// Through a file, so that a failure has a status code and a slow client holds no checkpoint.
+    /// Sends a backup. It goes through a file, so that a failure has a status code and a slow
+    /// client holds no checkpoint.
     fn backup(&self) -> Result<ResponseBox, Failure> {
         let mut file = tempfile::tempfile().map_err(unavailable)?;
         self.handle.backup(file.try_clone().map_err(unavailable)?).wait().map_err(unavailable)?;

@@ -9,7 +9,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, Row};
 
-/// The result of a query is held in memory.
+/// Limits the result of a query, which is held in memory.
 const RESULT_BYTES_MAX: usize = 64 << 20;
 
 /// Functions that read a clock, random numbers, or the state of one connection or program.
@@ -17,7 +17,8 @@ const NONDETERMINISTIC: &str = "random randomblob date time datetime julianday u
     timediff current_date current_time current_timestamp changes total_changes last_insert_rowid \
     sqlite_version sqlite_source_id";
 
-/// Replaces the functions, since an authorizer does not see those in a column's `DEFAULT`.
+/// Makes the functions fail whose results could differ between members. They are replaced, since an
+/// authorizer does not see those in a column's `DEFAULT`.
 pub fn forbid_nondeterministic_functions(connection: &Connection) -> Result<(), Error> {
     for name in NONDETERMINISTIC.split_whitespace() {
         let refuse = move |_: &mut rusqlite::functions::Context<'_>| {
@@ -61,8 +62,8 @@ pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u6
     Ok(Ok(changed))
 }
 
-/// The first version 2 command creates the table, so the schema changes at the same entry on every
-/// member.
+/// Records a command and its author. The first command of version 2 creates the table, and not the
+/// upgrade of a member, so the schema changes at the same entry on every member.
 fn audit(connection: &Connection, time_ms: u64, author: &str, sql: &str) -> Result<(), Error> {
     connection.execute_batch(
         "CREATE TABLE IF NOT EXISTS jangada_audit (time_ms INTEGER, author TEXT, sql TEXT)",

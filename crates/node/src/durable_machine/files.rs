@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use crate::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError, SnapshotReader};
 
-/// A directory that is removed on drop, on another thread, since large files would block the
-/// member's.
+/// A directory that is removed on drop. Another thread removes it, because large files take long,
+/// and the member's thread drops it when a transfer fails.
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -37,7 +37,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A failure only wastes space until the next start.
+/// Removes a directory with its contents. A failure only wastes space until the next start.
 pub(super) fn remove(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != io::ErrorKind::NotFound
@@ -50,6 +50,7 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// Classifies a failed write: a full disk can be retried, and anything else stops the process.
 pub(super) fn not_written(error: io::Error) -> SnapshotError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => SnapshotError::Full,
@@ -61,6 +62,7 @@ fn broken(error: io::Error) -> SnapshotError {
     SnapshotError::Broken(format!("cannot write a snapshot; check the disk: {error}"))
 }
 
+/// The relative paths of everything below `root`, sorted.
 fn list(root: &Path) -> io::Result<Vec<String>> {
     let (mut paths, mut directories) = (Vec::new(), vec![String::new()]);
     while let Some(directory) = directories.pop() {
@@ -80,9 +82,12 @@ fn list(root: &Path) -> io::Result<Vec<String>> {
     Ok(paths)
 }
 
+/// Reads a checkpoint's files as chunks.
 pub(super) struct CheckpointReader {
     applied_state: Bytes,
+    /// What is still to be read, the next path last.
     paths: Vec<String>,
+    /// The partly read file, if there is one.
     file: Option<File>,
     scratch: Scratch,
 }
@@ -137,7 +142,9 @@ impl SnapshotReader for CheckpointReader {
     }
 }
 
+/// Writes received chunks as the files of a checkpoint.
 pub(super) struct CheckpointWriter {
+    /// The path and the file of the last chunk.
     file: Option<(String, File)>,
     scratch: Scratch,
 }
@@ -180,6 +187,7 @@ impl CheckpointWriter {
         Ok(())
     }
 
+    /// Makes all files and their names durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.file = None;
         for path in list(self.path())? {
@@ -188,7 +196,7 @@ impl CheckpointWriter {
         sync_directory(self.path())
     }
 
-    /// After a failure, a restart may find either state.
+    /// Renames the directory durably. After a failure, a restart may find either state.
     pub(super) fn move_to(&mut self, target: &Path) -> Result<(), SnapshotError> {
         // The state machine may have changed files since they were received.
         self.sync().map_err(not_written)?;
@@ -197,7 +205,8 @@ impl CheckpointWriter {
     }
 }
 
-/// `None` unless the path stays within the checkpoint's directory.
+/// Splits a chunk into its path and its bytes. `None` unless the path stays within the checkpoint's
+/// directory.
 fn decode(chunk: &[u8]) -> Option<(&str, &[u8])> {
     let (length, rest) = chunk.split_first_chunk::<2>()?;
     let (path, bytes) = rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))?;

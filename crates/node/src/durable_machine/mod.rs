@@ -95,10 +95,11 @@ pub trait DurableStateMachine: Send + 'static {
     }
 }
 
-/// Bounds what a restart applies again.
+/// The default for the bytes of entries between two syncs. A restart applies at most this much
+/// again, which takes seconds.
 const SYNC_AFTER_BYTES: u64 = 16 << 20;
 
-/// A mark holds this version, the index and the applied state.
+/// The version of a mark's encoding. The index and the applied state follow it.
 const MARK_VERSION: u16 = 1;
 
 const STATE: &str = "state-";
@@ -106,16 +107,20 @@ const SCRATCH: &str = "scratch-";
 
 type Open<D> = dyn Fn(&Path) -> Result<D, StorageError> + Send + Sync;
 
-/// Runs a [`DurableStateMachine`] as a [`StateMachine`].
+/// Runs a [`DurableStateMachine`] as a [`StateMachine`], with snapshots made of its checkpoints.
 pub struct Durable<D> {
     machine: D,
     open: Arc<Open<D>>,
     /// Holds the directory's lock.
     directory: FileDisk,
+    /// The `N` of the directory `state-N` that is in use.
     generation: u64,
+    /// The mark of the last commit.
     mark: Option<Mark>,
     in_transaction: bool,
+    /// The last entry that a sync has made durable.
     synced: Index,
+    /// The bytes of entries applied since then.
     unsynced_bytes: u64,
     sync_after_bytes: u64,
 }
@@ -156,7 +161,8 @@ impl<D: DurableStateMachine> Durable<D> {
         })
     }
 
-    /// Sets the bytes of entries between calls of [`DurableStateMachine::sync`]. By default 16 MiB.
+    /// Sets how many bytes of entries are applied between two calls of
+    /// [`DurableStateMachine::sync`]. The log keeps them until then. By default 16 MiB.
     #[must_use]
     pub fn sync_after_bytes(self, sync_after_bytes: u64) -> Durable<D> {
         Durable { sync_after_bytes, ..self }
@@ -173,7 +179,8 @@ impl<D: DurableStateMachine> Durable<D> {
         }
     }
 
-    /// The name is random, since an earlier member may still be removing its own.
+    /// Creates a directory for a checkpoint. Its name is random, since an earlier member in this
+    /// process may still be removing its own.
     fn scratch(&self) -> std::io::Result<Scratch> {
         let number = getrandom::u64().map_err(std::io::Error::other)?;
         Scratch::create(self.directory.path().join(format!("{SCRATCH}{number}")))
@@ -268,11 +275,13 @@ impl<D: DurableStateMachine> StateMachine for Durable<D> {
     }
 }
 
+/// Stops the member with a panic if the storage has failed.
 fn or_stop<T>(method: &str, result: Result<T, StorageError>) -> T {
     result.unwrap_or_else(|error| panic!("the state machine's `{method}` has failed: {error}"))
 }
 
-/// A killed process's commits may be only in the page cache (invariant 2).
+/// Opens the state machine and syncs it before its mark counts, because the commits of a killed
+/// process may be only in the page cache (invariant 2).
 fn open_synced<D: DurableStateMachine>(
     open: &Open<D>,
     path: &Path,
@@ -288,6 +297,7 @@ fn state_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(format!("{STATE}{generation}"))
 }
 
+/// Removes what a crash has left over, and returns the newest generation of the state.
 fn keep_newest(directory: &Path) -> std::io::Result<u64> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -303,6 +313,7 @@ fn keep_newest(directory: &Path) -> std::io::Result<u64> {
     Ok(newest)
 }
 
+/// What each commit stores: the last applied index, and the node's applied state there.
 struct Mark {
     applied: Index,
     applied_state: Bytes,
@@ -325,7 +336,7 @@ impl Mark {
     }
 }
 
-/// All work is left to `step`, which runs outside the member's thread.
+/// Receives a checkpoint. All work is left to `step`, which runs outside the member's thread.
 struct Stage<D> {
     files: CheckpointWriter,
     open: Arc<Open<D>>,
@@ -339,8 +350,8 @@ enum StageCommand {
 }
 
 impl<D: DurableStateMachine> Stage<D> {
-    /// Opens the copy first, so that an unusable one never replaces the state. A restored backup
-    /// needs a new mark.
+    /// Opens the received copy and commits `mark` in it, before the copy replaces the state. An
+    /// unusable copy thus does no harm, and a restored backup gets the mark of its new cluster.
     fn commit(&self, mark: &Mark) -> Result<(), StorageError> {
         let mut machine = (self.open)(self.files.path())?;
         machine.mark()?.ok_or("it has no mark; `checkpoint` must write the files of `open`")?;

@@ -1,4 +1,8 @@
-//! Sends each admin request to the leader, once, and returns one response.
+//! Routes admin requests (membership changes and leadership transfers) to the leader.
+//!
+//! Any member accepts such a request. A repeated one could undo a later change, so the member sends
+//! it to one leader, once, and reports it as in doubt if no response comes. The modules
+//! `membership` and `transfer` carry the requests out.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse, PeerMessage};
 use jangada_raft::{Configuration, Index, NodeId};
@@ -7,7 +11,8 @@ use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
 use crate::machine::StateMachine;
 
-/// Limits this member's unanswered requests, and those that a new leader holds for others.
+/// Limits this member's unanswered admin requests, together with those of other members that a new
+/// leader holds until its no-op is committed. This is far more than operators send by hand.
 pub(super) const ADMIN_REQUESTS_MAX: usize = 64;
 
 /// Why a membership change failed. Nothing was changed, unless the variant says otherwise.
@@ -160,19 +165,23 @@ impl From<AdminError> for TransferError {
     }
 }
 
+/// Who waits for the response to an admin request: this member's application, or another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AdminCaller {
     Own(RequestId),
     Peer { peer: NodeId, boot_id: u64, number: u64 },
 }
 
+/// An admin request that no leader has accepted yet.
 #[derive(Debug)]
 pub(super) struct Arrived {
     pub(super) caller: AdminCaller,
     pub(super) request: AdminRequest,
+    /// When it fails for lack of a leader, in monotonic microseconds.
     expires_us: u64,
 }
 
+/// An admin request of this member that was passed to a leader, which may be this member.
 #[derive(Debug)]
 pub(super) struct SentAdminRequest {
     request: AdminRequest,
@@ -183,6 +192,7 @@ pub(super) struct SentAdminRequest {
 pub(super) type AdminRequests = LeaderRequests<Arrived, Sent<SentAdminRequest>>;
 
 impl<M: StateMachine> Member<M> {
+    /// Accepts a request of this member's application, unless it is too large for a peer message.
     pub(super) fn admin_request(&mut self, request_id: RequestId, request: AdminRequest) {
         if let AdminRequest::ChangeMembers { change, .. } = &request
             && !jangada_net::wire::fits(change)
@@ -197,6 +207,7 @@ impl<M: StateMachine> Member<M> {
         self.admin_request_arrived(AdminCaller::Own(request_id), request);
     }
 
+    /// Queues a request of either origin, or rejects it as busy.
     pub(super) fn admin_request_arrived(&mut self, caller: AdminCaller, request: AdminRequest) {
         if self.admin_requests.len() + self.transfers.len() >= ADMIN_REQUESTS_MAX {
             self.tell(caller, &request, AdminResponse::Refused(AdminError::Busy));
@@ -206,6 +217,7 @@ impl<M: StateMachine> Member<M> {
         self.admin_requests.waiting.push(Arrived { caller, request, expires_us }, expires_us);
     }
 
+    /// Carries out the waiting requests if this member leads, and otherwise forwards its own.
     pub(super) fn send_admin_requests(&mut self) {
         for (arrived, _) in self.admin_requests.waiting.take_all() {
             let Some(leader) = self.leader() else {
@@ -226,6 +238,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Carries out a request as the leader.
     fn handle_admin_request(&mut self, arrived: Arrived) {
         let Arrived { caller, request, .. } = &arrived;
         let (change, tag) = match request {
@@ -249,7 +262,8 @@ impl<M: StateMachine> Member<M> {
         self.settle_admin_requests();
     }
 
-    /// A request that is too early waits. This member's own requests also wait for a leader.
+    /// Queues a request again if waiting can help, and otherwise rejects it. Waiting helps while a
+    /// new leader has not committed its no-op, and while this member's own request has no leader.
     fn keep_or_refuse(&mut self, arrived: Arrived, reason: AdminError) {
         let is_own = matches!(arrived.caller, AdminCaller::Own(_));
         if reason == AdminError::NoOpNotCommitted || reason == AdminError::NotLeader && is_own {
@@ -270,6 +284,8 @@ impl<M: StateMachine> Member<M> {
         self.admin_requests.sent.insert(Sent { request_id, leader, request }, in_doubt_us);
     }
 
+    /// Handles the leader's response. A successful change is reported only once this member has
+    /// applied it, so that the caller then sees the new membership here.
     pub(super) fn admin_response_arrived(
         &mut self,
         request_id: RequestId,
@@ -285,6 +301,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Responds to the requests whose changes are complete and applied here.
     pub(super) fn settle_admin_requests(&mut self) {
         self.settle_change();
         let applied = self.applier.applied();
@@ -303,7 +320,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The request must be in no list any more (requests invariant 2).
+    /// Sends the response to the caller. The request must already be out of the table, so that it
+    /// is answered only once (requests invariant 2).
     pub(super) fn tell(
         &mut self,
         caller: AdminCaller,
@@ -339,12 +357,13 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
-    /// The leader may be lost. Its responses get one election timeout to arrive.
+    /// Shortens the wait for sent requests to one election timeout, because the leader may be lost.
     pub(super) fn mark_admin_requests_in_doubt(&mut self) {
         let at = self.now.monotonic_us + self.options.election_timeout_us;
         self.admin_requests.sent.shorten_deadlines(at);
     }
 
+    /// Completes the transfer requests that this new leader fulfils.
     pub(super) fn leader_seen_by_admin_requests(&mut self, leader: NodeId) {
         let done = self.admin_requests.sent.take(|sent| match sent.request.request {
             AdminRequest::TransferLeadership(Some(to)) => to == leader,
@@ -356,6 +375,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Fails overdue requests: unsent ones for lack of a leader, and sent ones as in doubt.
     pub(super) fn expire_admin_requests(&mut self) {
         let now_us = self.now.monotonic_us;
         for Arrived { caller, request, .. } in self.admin_requests.waiting.take_expired(now_us) {

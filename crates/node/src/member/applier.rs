@@ -1,5 +1,7 @@
-//! The state machine with its running hash and [`AppliedState`], which can run apart from the
-//! member.
+//! Applies entries to the state machine, and keeps its running hash and [`AppliedState`].
+//!
+//! An applier knows neither peers nor clients nor the log, so that it can run on a worker apart
+//! from its member. The module `applying` decides when entries are applied.
 //!
 //! Invariants:
 //! 1. Entries are applied in order, each once.
@@ -21,17 +23,21 @@ use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
 use crate::versions::Versions;
 
+/// What an applied entry means for the member itself: a new membership or cluster version.
 pub(super) enum Change {
     Membership { index: Index, before: Arc<Membership>, after: Arc<Membership> },
     Version(u16),
 }
 
+/// A state machine, with what the member tracks about the entries applied to it.
 pub(super) struct Applier<M: StateMachine> {
     machine: M,
     state: AppliedState,
     hashes: RecentHashes,
+    /// A buffer for the results of a batch, kept to save allocations.
     results: Vec<ApplyResult<M::Reply>>,
-    /// Up to where the state machine may persist its state (invariant 2).
+    /// The last entry that is committed and durable in this member's log. The state machine may
+    /// persist its state up to there (invariant 2).
     log_safe: Index,
 }
 
@@ -55,17 +61,18 @@ impl<M: StateMachine> Applier<M> {
         self.state.applied.index
     }
 
+    /// The running hash as of an entry, if that is one of the newest.
     pub(super) fn hash_at(&self, index: Index) -> Option<u64> {
         self.hashes.at(index)
     }
 
-    /// The member needs the hashes while it has lent the applier.
+    /// Takes the recent hashes, with which the member answers the leader while the applier is lent.
     pub(super) fn take_hashes(&mut self) -> RecentHashes {
         let later = RecentHashes { hashes: VecDeque::new(), last: self.applied(), continues: true };
         std::mem::replace(&mut self.hashes, later)
     }
 
-    /// Does nothing if a snapshot has replaced the state meanwhile.
+    /// Puts back what [`Applier::take_hashes`] took, unless a snapshot has replaced that state.
     pub(super) fn restore_hashes(&mut self, earlier: RecentHashes) {
         if self.hashes.continues {
             let later = std::mem::replace(&mut self.hashes, earlier);
@@ -89,6 +96,8 @@ impl<M: StateMachine> Applier<M> {
         self.machine.poll_prefetch(entries, waker.unwrap_or(Waker::noop()))
     }
 
+    /// Applies the entries, and has the state machine store the applied state with them. `reply`
+    /// receives the reply to each command.
     pub(super) fn apply_batch(
         &mut self,
         entries: &[Entry],
@@ -117,6 +126,8 @@ impl<M: StateMachine> Applier<M> {
         changes
     }
 
+    /// Passes the commands among `entries` to the state machine, and chains every entry into the
+    /// running hash.
     fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
         let is_due = entries.first().is_some_and(is_checksum_due::<M>);
         let command_version = self.state.versions().commands;
@@ -148,7 +159,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Returns the previous membership.
+    /// Makes `next` the applied configuration, and returns the previous membership.
     fn configure(&mut self, next: Configuration) -> Arc<Membership> {
         let membership = Arc::new(self.state.membership.followed_by(next));
         std::mem::replace(&mut self.state.membership, membership)
@@ -158,7 +169,7 @@ impl<M: StateMachine> Applier<M> {
         self.state.version = self.state.versions().raised(Versions::decode(version)).encode();
     }
 
-    /// The entries up to `index` are committed, and durable here.
+    /// Tells the state machine that the entries up to `index` are committed, and durable here.
     pub(super) fn log_is_safe(&mut self, index: Index) {
         if self.log_safe < index {
             self.log_safe = index;
@@ -178,11 +189,13 @@ impl<M: StateMachine> Applier<M> {
         self.machine.snapshots()
     }
 
+    /// The whole state of a state machine that persists nothing, for the driver to save.
     pub(super) fn unsaved(&self) -> UnsavedState {
         let (applied, record) = (self.state.applied.index, self.state.encode());
         UnsavedState { applied, record, state: WholeState::of(&self.machine) }
     }
 
+    /// Opens a snapshot for reading. `resume` is the token at which an earlier transfer broke.
     pub(super) fn view(
         &mut self,
         resume: Option<&[u8]>,
@@ -201,12 +214,13 @@ impl<M: StateMachine> Applier<M> {
         self.machine.stage()
     }
 
-    /// [`Applier::installed`] must follow.
+    /// Replaces the state of a state machine that persists nothing. [`Applier::installed`] must
+    /// follow.
     pub(super) fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
         self.machine.load(state)
     }
 
-    /// The state machine now holds the state of a snapshot, durably.
+    /// Adopts the applied state of a snapshot that has become durable.
     pub(super) fn installed(&mut self, state: AppliedState) {
         let last = state.applied.index;
         if self.machine.snapshots() == SnapshotSupport::Streamed {
@@ -221,13 +235,17 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
+/// How many of the newest running hashes are kept for comparisons. A member is rarely this far
+/// ahead of the leader that asks it, and is asked again a second later.
 const RECENT_MAX: usize = 4096;
 
+/// The running hashes as of the last applied entries, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct RecentHashes {
     hashes: VecDeque<u64>,
+    /// The index that the newest hash belongs to.
     last: Index,
-    /// Whether these follow hashes that the member keeps.
+    /// Whether these continue the hashes that [`Applier::take_hashes`] has taken.
     continues: bool,
 }
 
@@ -244,7 +262,8 @@ impl RecentHashes {
         self.hashes.push_back(hash);
     }
 
-    /// If `later` has dropped its first hashes, it is full and displaces all of these.
+    /// Appends the hashes that follow these. If `later` has dropped its first hashes, it is full
+    /// and displaces all of these.
     fn extend(&mut self, later: RecentHashes) {
         later.hashes.into_iter().for_each(|hash| self.push(hash));
         self.last = later.last;

@@ -1,4 +1,11 @@
-//! Applies committed entries (member invariant 2).
+//! Decides when committed entries are applied (member invariant 2).
+//!
+//! Each step applies at most one batch, so that the member keeps handling messages in between. The
+//! entries come from the entry cache or, if they have left it, from the log.
+//!
+//! A state machine may stall writes, or wait for a prefetch. Its member still sends heartbeats, so
+//! no follower would replace a leader that applies nothing. Such a leader therefore transfers
+//! leadership by itself.
 
 use std::collections::VecDeque;
 use std::task::{Poll, Waker};
@@ -12,24 +19,35 @@ use super::{Effect, LogRead, LogReader, Member, Now};
 use crate::entry_cache::bytes_of;
 use crate::machine::StateMachine;
 
+/// How long the member waits before it polls a stalled state machine again: about the time in which
+/// a disk writes a few megabytes.
 const WRITE_STALL_US: u64 = 10_000;
 
+/// A period in which the state machine accepts no entries. Times are monotonic microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteStall {
+    /// When the stall began, or the state machine last made progress.
     since_us: u64,
+    /// When the state machine was last polled.
     asked_us: u64,
+    /// The state machine's durable index at that poll.
     durable_index: Index,
+    /// Whether this stall has already caused a leadership transfer.
     has_transferred: bool,
 }
 
+/// What applying waits for between two steps.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
+    /// Whether the last step has left work that can continue at once.
     has_more: bool,
+    /// Whether the next entries are being read back from the log.
     pub(super) is_reading: bool,
     pub(super) write_stall: Option<WriteStall>,
     /// The batch for which the state machine prefetches. Later entries do not join it.
     prefetching: VecDeque<Entry>,
-    /// Without one, the member polls as in a write stall.
+    /// Wakes the driver when a prefetch ends. Without a waker, the member polls as in a write
+    /// stall.
     waker: Option<Waker>,
 }
 
@@ -65,11 +83,12 @@ impl<M: StateMachine> Member<M> {
         self.applying.waker = Some(waker);
     }
 
+    /// Begins the next batch of committed entries, if the state machine can take one.
     pub(super) fn apply(&mut self) {
         self.applying.has_more = false;
         let applied = self.applier.applied();
         let commit = self.last_applicable();
-        // A snapshot will replace the state.
+        // A snapshot will replace the state, or the log lacks entries, so nothing is applied.
         let waits = self.is_paused() || self.is_quarantined();
         if applied == commit && !self.delays_commands() || self.applying.is_reading || waits {
             self.applying.write_stall = None;
@@ -77,7 +96,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if self.applier.is_busy() {
-            // A past deadline would make the loop spin.
+            // A busy state machine cannot be polled, and a past deadline would make the loop spin.
             self.applying.write_stall.iter_mut().for_each(|it| it.asked_us = self.now.monotonic_us);
             return;
         }
@@ -104,18 +123,21 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Read(read));
     }
 
+    /// Whether this leader holds commands back because of a write delay.
     fn delays_commands(&self) -> bool {
         let holds_back = self.raft.role() == RoleKind::Leader && self.proposals.holds_any();
         holds_back && self.applier.is_write_delayed()
     }
 
-    /// For the next batch, or to start polling for the end of a write delay.
+    /// Whether the member must run again at once: for the next batch, or to start polling for the
+    /// end of a write delay.
     fn needs_another_step(&self) -> bool {
         let waits = self.applier.is_busy() || !self.applying.prefetching.is_empty();
         !waits && (self.applier.applied() < self.last_applicable() || self.delays_commands())
     }
 
-    /// An inline state machine borrows the entries, since a clone costs two atomic operations.
+    /// Applies a batch from the entry cache. An inline state machine borrows the entries, since a
+    /// clone costs two atomic operations.
     fn apply_cached(&mut self, from: Index, last: Index) {
         let (cache, bytes_max) = (&self.log.entry_cache, self.options.apply_bytes_max);
         if let Some(applier) = self.applier.inline()
@@ -130,6 +152,7 @@ impl<M: StateMachine> Member<M> {
         self.apply_entries(cache.read(from, last, bytes_max));
     }
 
+    /// Applies entries that were read back from the log, if they are still the next ones.
     pub(super) fn log_read_to_apply(&mut self, entries: Vec<Entry>) {
         assert!(self.applying.is_reading, "the log answers what it was asked");
         self.applying.is_reading = false;
@@ -141,7 +164,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A stalled leader transfers leadership only once, since other disks may be no better.
+    /// Records that the state machine makes the member wait. A leader that waits too long transfers
+    /// leadership, but only once, because the other members' disks may be no better.
     fn wait_for_machine(&mut self) {
         let now_us = self.now.monotonic_us;
         let durable_index = self.applier.durable_index();
@@ -157,7 +181,8 @@ impl<M: StateMachine> Member<M> {
         if std::mem::replace(&mut write_stall.durable_index, durable_index) < durable_index {
             write_stall.since_us = now_us;
         }
-        // All members prefetch the same, so only a stuck read is a reason.
+        // All members prefetch the same values, so a slow prefetch would be slow on the next leader
+        // too. Only one that seems stuck justifies a transfer.
         let patience_us = match self.applying.prefetching.is_empty() {
             true => self.options.election_timeout_us,
             false => self.options.leader_wait_us,
@@ -169,6 +194,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Applies the first batch among `entries`, inline or on the worker.
     pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
         entries.truncate(batch_len::<M>(&entries));
         let last = entries.last().expect("at least one entry is read").log_id();
@@ -185,7 +211,7 @@ impl<M: StateMachine> Member<M> {
             (replies, changes)
         };
         self.with_machine("apply", task, |member, (mut replies, changes)| {
-            // After a quarantine, the commands are in doubt.
+            // If the state was found to be wrong meanwhile, the commands are in doubt instead.
             if !member.is_quarantined() {
                 member.effects.append(&mut replies);
             }
@@ -193,7 +219,8 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
-    /// Each entry may wait for its own prefetch, so the rest is neither copied nor scanned.
+    /// Applies the ready part of a batch on this thread, and keeps the rest for later. Each entry
+    /// may wait for its own prefetch, so the rest is neither copied nor scanned.
     fn apply_inline(&mut self, mut batch: VecDeque<Entry>) {
         let applier = self.applier.inline().expect("only an inline state machine prefetches");
         let entries = batch.make_contiguous();
@@ -213,6 +240,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Acts on the membership and version changes of an applied batch.
     fn follow_changes(&mut self, changes: Vec<Change>) {
         if changes.is_empty() {
             return;
@@ -230,12 +258,14 @@ impl<M: StateMachine> Member<M> {
         versions.into_iter().for_each(|version| self.version_applied(version));
     }
 
+    /// Whether a state machine on a worker lags so far that further commands must wait.
     pub(super) fn has_backlog(&self) -> bool {
         let unapplied = || self.raft.commit_index().0.saturating_sub(self.applier.applied().0);
         self.applier.has_worker() && unapplied() >= self.options.unapplied_entries_max
     }
 }
 
+/// Applies a batch, and replies to the clients of the process with this boot ID.
 fn apply_for<M: StateMachine>(
     boot_id: u64,
     applier: &mut Applier<M>,

@@ -16,6 +16,7 @@ use crate::machine::StateMachine;
 use crate::versions::supports;
 
 impl<M: StateMachine> Member<M> {
+    /// The last entry that may be applied now; never below the applied index.
     pub(super) fn last_applicable(&self) -> Index {
         let (applied, commit) = (self.applier.applied(), self.raft.commit_index());
         if !supports(self.levels.own, self.applier.state().version) {
@@ -28,11 +29,12 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
+/// Whether the checksum of the state before this entry goes into the running hash.
 pub(super) fn is_checksum_due<M: StateMachine>(entry: &Entry) -> bool {
     entry.log_id().index.0.is_multiple_of(M::CHECKSUM_INTERVAL)
 }
 
-/// Enforces invariants 2 and 3.
+/// How many of these entries form the next batch (invariants 2 and 3).
 pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
     const { assert!(0 < M::CHECKSUM_INTERVAL, "CHECKSUM_INTERVAL must be at least 1") };
     let Some(first) = entries.first() else { return 0 };

@@ -1,4 +1,4 @@
-//! Connections to peers: since when they are up, and what follows when they break.
+//! Tracks the connections to peers: since when they are up, and what follows when they break.
 //!
 //! A hung process keeps its connections open, so a leader counts a peer only while it answers
 //! heartbeats.
@@ -11,24 +11,31 @@ use jangada_raft::{Input, NodeId};
 use super::Member;
 use crate::machine::StateMachine;
 
-/// Each update of the status costs an allocation.
+/// The precision with which the status shows when a peer was last heard. Each update costs an
+/// allocation, which would be too much for every message.
 const HEARD_PRECISION_US: u64 = 20_000;
 
+/// An open control connection. Times are monotonic microseconds.
 #[derive(Clone, Copy, Debug)]
 struct Connection {
     since_us: u64,
+    /// When the peer's last message arrived.
     heard_us: u64,
-    /// Always true on a member that does not lead.
+    /// Whether the peer has responded within the last election timeout. Always true on a member
+    /// that does not lead, because followers send one another nothing.
     answers: bool,
 }
 
+/// The peers to which the control connection is open.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     open: BTreeMap<NodeId, Connection>,
-    /// Since when each answering peer is connected.
+    /// Since when each answering peer is connected. Each status shares this map.
     connected: Arc<BTreeMap<NodeId, u64>>,
+    /// See [`Status::heard_us`](super::Status::heard_us).
     pub(super) heard_us: Arc<BTreeMap<NodeId, u64>>,
     leads: bool,
+    /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
     pub(super) leader_contact_us: Option<u64>,
 }
 
@@ -62,7 +69,8 @@ impl Connections {
         }
     }
 
-    /// A new leader knows nothing about its peers until they answer a heartbeat.
+    /// Updates which peers count as answering. A new leader knows nothing about its peers until
+    /// they answer a heartbeat.
     pub(super) fn tick(&mut self, now_us: u64, leads: bool, election_timeout_us: u64) {
         let is_new = leads && !self.leads;
         self.leads = leads;
@@ -77,6 +85,7 @@ impl Connections {
         }
     }
 
+    /// Rebuilds the map of connected peers for the status.
     fn publish(&mut self) {
         let answering = self.open.iter().filter(|(_, connection)| connection.answers);
         let mut connected = BTreeMap::new();
@@ -100,14 +109,15 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::PeerDown(peer));
     }
 
+    /// Handles a broken entries connection: appends and forwarded commands may be lost.
     pub(super) fn entries_lost(&mut self, peer: NodeId) {
         self.mark_in_doubt_if_leader(peer);
         self.replication.forget(peer);
         self.input(Input::Unreachable(peer));
     }
 
-    /// Earlier send credits were lost, so a leader probes at once. To a follower, this says nothing
-    /// about who leads.
+    /// Handles a new entries connection. Earlier appends were lost, so a leader probes the peer at
+    /// once. A follower learns nothing about who leads from it.
     pub(super) fn entries_connection_up(&mut self, peer: NodeId) {
         self.proposals.connection_up(peer);
         if self.leads() {
@@ -115,6 +125,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// On a leader: records the latest time since which a quorum has responded.
     pub(super) fn note_quorum_contact(&mut self) {
         if !self.leads() {
             return;

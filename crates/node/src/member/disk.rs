@@ -1,15 +1,16 @@
-//! Stalled and full disks.
+//! Reacts to a log write that does not complete, or for which there is no space.
 //!
 //! A leader with a stalled disk still sends heartbeats, but serves no client (hashicorp/raft #503,
 //! #612, #614, #666). It transfers leadership after one election timeout, and steps down after two.
 //!
-//! It waits four times as long unless the other voters have persisted the stalled write, since
-//! their disks may be no faster. A single voter keeps its role.
+//! The leader waits four times as long unless the other voters have persisted the stalled write,
+//! since their disks may be no faster. A single voter keeps its role.
 //!
 //! A stalled member does not campaign. After [`Options::stall_abort_us`] the process stops, since a
 //! restart may help.
 //!
-//! The log reports a full disk early, while a reserve is left. Then:
+//! A full disk concerns this member alone, so the member stops competing for leadership. The log
+//! reports it early, while a reserve is left. Then:
 //!
 //! - A leader transfers leadership once.
 //! - A follower skips [`ELECTIONS_SKIPPED_MAX`] elections. If all are full, one still leads, so
@@ -29,20 +30,24 @@ use super::own_log::PURGE_INTERVAL_US;
 use super::{Effect, Member, Options, SpaceReport};
 use crate::machine::StateMachine;
 
-/// The member is stepped at least this often. A longer gap means a suspended process, not a stalled
-/// disk.
+/// Limits the time between two steps that counts towards a stall. The member is stepped at least
+/// this often, so a longer gap means that the process was suspended, and the write's completion may
+/// already be waiting.
 const STEP_US_MAX: u64 = PURGE_INTERVAL_US;
 
-/// How many times longer a leader waits if other voters have not proved faster.
+/// How many times longer a leader waits for its disk if the other voters have not proved faster.
 const UNPROVEN: u64 = 4;
 
-/// A voter with space campaigns within two timeouts, and a split vote may need a third.
+/// How many election timeouts in a row a member with a full disk leaves to the others. A voter that
+/// has space campaigns within two of them, and a split vote may need a third.
 const ELECTIONS_SKIPPED_MAX: u32 = 3;
 
-/// In election timeouts: one before the transfer, one for it, and two for the application to choose
-/// another target.
+/// For how many election timeouts a leader with a full disk accepts every proposal: one passes
+/// before it transfers leadership, the transfer may take a second, and the application gets two
+/// more to choose another target.
 const FULL_LEADER_TIMEOUTS: u64 = 4;
 
+/// The strongest reaction to the present stall so far.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 enum Done {
     #[default]
@@ -52,17 +57,23 @@ enum Done {
     Aborted,
 }
 
+/// What a member knows about its disk. Times are monotonic microseconds.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
+    /// When `stalled_us` was last updated.
     looked_us: u64,
     /// The age of the oldest incomplete write, without suspensions of the process.
     stalled_us: u64,
     done: Done,
+    /// Whether the log is short of space.
     is_full: bool,
-    /// Since when this leader's log has been full. Cleared by the leadership transfer.
+    /// When the log became full under this leader, until it transfers leadership for that reason.
     full_leader_us: Option<u64>,
+    /// Since when this member has been leading with a full log.
     full_since_us: Option<u64>,
+    /// What the application last reported.
     report: SpaceReport,
+    /// How many elections this member has left to the others since it last knew a leader.
     elections_skipped: u32,
 }
 
@@ -71,6 +82,7 @@ impl StallDetector {
         StallDetector { looked_us: now_us, ..StallDetector::default() }
     }
 
+    /// Ends the stall, if there is one.
     pub(super) fn progressed(&mut self) {
         self.stalled_us = 0;
         self.done = Done::Nothing;
@@ -84,6 +96,7 @@ impl StallDetector {
         self.stalled_us
     }
 
+    /// When the disk must be checked next.
     pub(super) fn next_us(&self, is_writing: bool, options: &Options) -> Option<u64> {
         let timeout_us = options.election_timeout_us;
         let full = self.full_leader_us.map(|since_us| since_us + timeout_us);
@@ -99,6 +112,7 @@ impl StallDetector {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// Whether the disk has stalled for so long that this member should not lead.
     pub(super) fn is_stalled(&self) -> bool {
         self.options.election_timeout_us <= self.disk.stalled_us
     }
@@ -108,6 +122,7 @@ impl<M: StateMachine> Member<M> {
         configuration.voters == [self.id] && !configuration.is_joint()
     }
 
+    /// Whether this leader rejects commands that are not essential, for lack of space.
     pub(super) fn refuses_for_space(&self) -> bool {
         let patience_us = FULL_LEADER_TIMEOUTS * self.options.election_timeout_us;
         let lasts = |since_us: u64| since_us + patience_us <= self.now.monotonic_us;
@@ -115,6 +130,7 @@ impl<M: StateMachine> Member<M> {
         is_alone || self.disk.report.quorum_is_full || self.disk.full_since_us.is_some_and(lasts)
     }
 
+    /// Whether this member leaves the due election to voters that have space. Counts the skip.
     pub(super) fn skips_election(&mut self) -> bool {
         let skips = self.lacks_space()
             && !self.is_only_voter()
@@ -127,6 +143,7 @@ impl<M: StateMachine> Member<M> {
         self.disk.is_full || self.disk.report.machine_is_full
     }
 
+    /// Gives up on forwarded commands early, because a full follower may never apply them.
     pub(super) fn mark_in_doubt_if_full(&mut self) {
         if self.lacks_space() && !self.leads() {
             self.mark_in_doubt();
@@ -142,6 +159,7 @@ impl<M: StateMachine> Member<M> {
         self.mark_in_doubt_if_full();
     }
 
+    /// Records that the log has become full, or has space again.
     pub(super) fn log_space(&mut self, is_full: bool) {
         let leads = self.raft.role() == RoleKind::Leader;
         if is_full && !self.disk.is_full && leads {
@@ -156,6 +174,8 @@ impl<M: StateMachine> Member<M> {
         self.disk.progressed();
     }
 
+    /// Updates the age of the write in flight, and transfers leadership, steps down or aborts when
+    /// the module's rules say so.
     pub(super) fn tick_disk(&mut self) {
         let now_us = self.now.monotonic_us;
         let since_us = now_us - std::mem::replace(&mut self.disk.looked_us, now_us);

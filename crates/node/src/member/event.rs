@@ -1,4 +1,4 @@
-//! Events and effects of a member.
+//! The events that a driver passes to a member, the effects that it carries out, and their errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ pub enum Event {
         /// The message.
         message: PeerMessage,
     },
-    /// A handshake in either direction completed.
+    /// A handshake with a peer, in either direction, has completed.
     HandshakeCompleted {
         /// The peer.
         peer: NodeId,
-        /// Its incarnation ID.
+        /// The incarnation ID of the peer's data directory.
         incarnation: u64,
-        /// Its encoded [`Versions`], or 0.
+        /// The encoded [`Versions`] that the peer supports; 0 if it reported none.
         level: u16,
     },
     /// A peer has dialled with a new boot ID or a higher boot count.
@@ -78,8 +78,8 @@ pub enum Event {
         /// The entries.
         entries: Vec<Entry>,
     },
-    /// The log has at most its reserve left, until [`Event::LogHasSpace`]. The batch in flight is
-    /// retried.
+    /// The log is short of space: only its reserve is left, or nothing. Reported once, until
+    /// [`Event::LogHasSpace`]. The batch in flight is retried until it is written.
     LogFull,
     /// The log has space again.
     LogHasSpace,
@@ -95,7 +95,7 @@ pub enum Event {
     StateSaved(StateSaved),
     /// A client proposes a command.
     Propose(EntryBuilder),
-    /// A proposal that is rejected unless this member leads in `term`.
+    /// A proposal that is rejected unless this member leads in `term`. It is never forwarded.
     ProposeInTerm {
         /// The command.
         builder: EntryBuilder,
@@ -116,7 +116,7 @@ pub enum Event {
         /// The response, or why there is none.
         outcome: Result<Bytes, LeaderCallRejection>,
     },
-    /// The application reports disk space.
+    /// The application reports disk space. The report holds until the next one.
     SpaceReported(SpaceReport),
     /// A batch of linearizable reads. Answered by [`Effect::ReadReady`], [`Effect::ReadExpired`] or
     /// [`Effect::ReadRejected`].
@@ -137,10 +137,11 @@ pub enum Event {
         /// `None` selects the most up-to-date voter.
         to: Option<NodeId>,
     },
-    /// Transfer leadership before stopping. Answered by [`Effect::LeftLeadership`] within an
-    /// election timeout.
+    /// The member is about to stop, and tries to transfer leadership first. Answered by
+    /// [`Effect::LeftLeadership`] within an election timeout.
     LeaveLeadership,
-    /// Reads that wait until an entry is applied. Answered like [`Event::Read`].
+    /// Reads that wait until an entry is applied, which needs no quorum. Answered like
+    /// [`Event::Read`].
     ReadAtLeast {
         /// Identifies the reads.
         batch: ReadBatch,
@@ -153,13 +154,14 @@ pub enum Event {
     Prefetched,
 }
 
-/// What the application knows about disk space, other than the log's.
+/// What the application knows about disk space. The member observes the log's disk itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct SpaceReport {
     /// The state machine's disk is full, so this member avoids leading.
     pub machine_is_full: bool,
     /// No quorum has space, so the leader accepts only
-    /// [essential](crate::StateMachine::is_essential) commands.
+    /// [essential](crate::StateMachine::is_essential) commands. The remaining space then serves
+    /// commands that free some.
     pub quorum_is_full: bool,
 }
 
@@ -201,7 +203,7 @@ impl PeerRejection {
 /// What a member asks its driver to do, in order.
 #[derive(Debug)]
 pub enum Effect<R> {
-    /// Persist this batch and report [`Event::LogWritten`].
+    /// Persist this batch and report [`Event::LogWritten`]. The next batch comes only after that.
     Write(LogBatch),
     /// Show at least this boot count in handshakes from now on. It is durable.
     RaiseBootCount(u32),
@@ -246,7 +248,8 @@ pub enum Effect<R> {
         /// The highest sequence number concerned.
         sequence_max: u64,
     },
-    /// The batch's reads may be served.
+    /// The batch's reads may be served: this member has applied everything that was committed
+    /// before they arrived, or the entry of [`Event::ReadAtLeast`].
     ReadReady(ReadBatch),
     /// No leader confirmed its leadership in time, or this member lags.
     ReadExpired(ReadBatch),
@@ -256,7 +259,7 @@ pub enum Effect<R> {
     SoftStateChanged(SoftState),
     /// A log write has stalled for so long that the process must stop.
     Abort {
-        /// For how long, in microseconds.
+        /// How long the write has taken, in microseconds.
         stalled_us: u64,
     },
     /// This member's state differs from the majority's. It serves no requests until it has
@@ -273,9 +276,9 @@ pub enum Effect<R> {
     IncarnationMismatch {
         /// The peer.
         peer: NodeId,
-        /// The first one.
+        /// The incarnation ID that it first reported.
         met: u64,
-        /// The present one.
+        /// The incarnation ID that it reports now.
         shown: u64,
     },
     /// The result of a membership change.

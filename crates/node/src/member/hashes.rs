@@ -1,5 +1,9 @@
 //! Compares the members' running hashes.
 //!
+//! Every applied entry is chained into a hash, together with its effects. Once a second, the leader
+//! asks all members for their hashes at one index. Without this, a member with a wrong state would
+//! serve wrong data unnoticed.
+//!
 //! A difference means a flipped bit, or a state machine that is not deterministic.
 //!
 //! A member that differs from a majority is *quarantined*, even across restarts, until a snapshot
@@ -21,16 +25,21 @@ use crate::machine::StateMachine;
 use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
+/// How often the leader requests hashes. A request costs a few bytes for each member.
 const ASK_INTERVAL_US: u64 = 1_000_000;
 
+/// Limits the requests that wait until this member has applied their index. A member that lags by
+/// more is asked again when it has caught up.
 const HASH_REQUESTS_MAX: usize = 8;
 
+/// Limits the comparisons that a leader keeps open. The oldest is dropped.
 const ROUNDS_MAX: usize = 64;
 
 /// How long the leader waits for missing responses: as long as a restarted member needs to catch
 /// up.
 const ROUND_US: u64 = 10_000_000;
 
+/// One comparison by the leader: the hashes that the members have reported for an index.
 #[derive(Debug)]
 struct Round {
     index: Index,
@@ -38,10 +47,14 @@ struct Round {
     answers: BTreeMap<NodeId, u64>,
 }
 
+/// The result of a comparison so far.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Verdict {
+    /// Responses are missing, and no member is known to be wrong.
     Open,
+    /// All members have reported the same hash.
     Equal,
+    /// A majority has the hash `right`, and the members in `diverged` do not.
     Diverged {
         right: u64,
         diverged: Vec<NodeId>,
@@ -50,10 +63,14 @@ enum Verdict {
     Split,
 }
 
+/// A member's part in the comparisons.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
+    /// Requests that wait until their index is applied here, and who sent them.
     requests: VecDeque<(Index, NodeId)>,
+    /// On the leader: the open comparisons, oldest first.
     rounds: VecDeque<Round>,
+    /// When the leader requests hashes next, in monotonic microseconds.
     ask_us: u64,
     /// Where the members disagree without a majority, until they agree again.
     split: Option<Index>,
@@ -76,6 +93,7 @@ impl Hashes {
     }
 }
 
+/// Judges the reported hashes (invariant 2). `members` are all members that were asked.
 fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId]) -> Verdict {
     let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
     for voter in voters {
@@ -113,6 +131,7 @@ impl<M: StateMachine> Member<M> {
         self.hashes.quarantine.is_some()
     }
 
+    /// Responds with this member's hash at `index`, at once or when it has applied that entry.
     pub(super) fn hash_asked(&mut self, from: NodeId, index: Index) {
         if let Some(hash) = self.applier.hash_at(index) {
             self.send(from, PeerMessage::HashResponse { index, hash });
@@ -124,6 +143,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Rejects waiting reads and proposals. Proposals in flight become in doubt.
     fn reject_clients(&mut self) {
         let held = self.proposals.take_held();
         self.refuse_all(held, ProposeError::Quarantined, ForwardRefusal::NotLeader);
@@ -131,6 +151,7 @@ impl<M: StateMachine> Member<M> {
         self.refuse_reads();
     }
 
+    /// Responds to the requests whose index has been applied since they arrived.
     fn answer_hashes(&mut self) {
         if self.hashes.requests.is_empty() {
             return;
@@ -151,6 +172,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Handles the leader's report that the majority has the hash `others` at `index`.
     pub(super) fn hash_differs(&mut self, from: NodeId, index: Index, others: u64) {
         if self.leader() != Some(from) {
             return;
@@ -161,6 +183,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Stops serving clients and snapshots, and persists the quarantine.
     fn enter_quarantine(&mut self, quarantine: Quarantine) {
         if self.is_quarantined() {
             return;
@@ -180,8 +203,9 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The quarantine survives a restart, unless the state is rebuilt from the beginning of the
-    /// log.
+    /// Resumes a quarantine after a restart, because the persisted state may be wrong. The
+    /// exception is a state that is rebuilt from the beginning of the log: its hashes are compared
+    /// again as it grows.
     pub(super) fn stay_quarantined(&mut self, quarantine: Quarantine) {
         if self.applier.offers() == SnapshotSupport::None && self.applier.applied() == Index(0) {
             self.queue_metadata();
@@ -190,7 +214,8 @@ impl<M: StateMachine> Member<M> {
         self.quarantined(quarantine);
     }
 
-    /// A snapshot has replaced the state, and its record has the hash.
+    /// Ends the quarantine and all comparisons, because a snapshot has replaced the state and its
+    /// hash.
     pub(super) fn replaced_by_snapshot(&mut self) {
         let ask_us = self.hashes.ask_us;
         let was_quarantined = self.is_quarantined();
@@ -206,6 +231,7 @@ impl<M: StateMachine> Member<M> {
         self.hashes.split = None;
     }
 
+    /// Answers waiting requests. A leader also closes overdue comparisons and begins the next one.
     pub(super) fn tick_hashes(&mut self) {
         self.answer_hashes();
         if self.raft.role() != RoleKind::Leader {
@@ -227,6 +253,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Asks the members for their hashes at this leader's applied index.
     fn ask_for_hashes(&mut self) {
         let index = self.applier.applied();
         let own = self.applier.hash_at(index).expect("the hash of the last entry applied is known");
@@ -251,6 +278,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// All members whose states must be equal.
     fn compared(&self) -> Vec<NodeId> {
         let configuration = self.raft.configuration();
         configuration.voters.iter().chain(&configuration.learners).copied().collect()
@@ -262,6 +290,7 @@ impl<M: StateMachine> Member<M> {
         compare(&round.answers, &self.raft.configuration().voters, &self.compared())
     }
 
+    /// Acts on the comparison at `index`: notifies diverged members, or alerts the operator.
     fn compare_round(&mut self, index: Index) {
         match self.verdict(index) {
             Verdict::Open => {}
@@ -280,6 +309,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Decides a comparison although some members have not responded, and perhaps never will.
     fn compare_late(&mut self, index: Index) {
         let round = self.hashes.rounds.iter().find(|round| round.index == index);
         let Some(round) = round else { return };
@@ -300,6 +330,8 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::HashesDiffer { index, hashes });
     }
 
+    /// Makes a quarantined leader transfer leadership to a member of the majority. If it still
+    /// leads after two election timeouts, it steps down.
     fn transfer_if_quarantined(&mut self) {
         let Some(quarantine) = self.hashes.quarantine else { return };
         let now_us = self.now.monotonic_us;
@@ -316,6 +348,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// A voter that has reported the majority's hash.
     fn right_voter(&self, quarantine: Quarantine) -> Option<NodeId> {
         let round = self.hashes.rounds.iter().find(|round| round.index == quarantine.index)?;
         let voters = &self.raft.configuration().voters;

@@ -1,5 +1,9 @@
 //! Leader calls: requests of a member's application to the leader's application.
 //!
+//! They serve work that only the leader can do and that needs no log entry, such as renewing a
+//! lease. Each call is sent to one leader, once. If that leader is lost, the caller does not learn
+//! whether the call arrived, so calls must be safe to repeat.
+//!
 //! Invariant: an application receives calls only while its member leads, and with the term.
 
 use bytes::Bytes;
@@ -11,6 +15,8 @@ use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
 use crate::machine::StateMachine;
 
+/// Limits a member's unanswered leader calls. An application can ask about many things in one call,
+/// so it reaches this limit only if the leader does not respond.
 pub(super) const LEADER_CALLS_MAX: usize = 1024;
 
 /// Why a leader call has no response.
@@ -112,6 +118,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Passes a call to this member's application, if this member leads.
     pub(super) fn leader_called(&mut self, from: LeaderCaller, bytes: Bytes) {
         if self.raft.role() != RoleKind::Leader {
             return self.respond_to_call(from, Err(LeaderCallRejection::NotLeader));
@@ -120,6 +127,7 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::LeaderCalled(LeaderCall { from, term, bytes }));
     }
 
+    /// Returns the application's response to the caller. An oversized one counts as no response.
     pub(super) fn respond_to_call(
         &mut self,
         to: LeaderCaller,

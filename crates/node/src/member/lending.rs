@@ -1,6 +1,9 @@
 //! Lends the state machine to a worker, one task at a time
 //! (`docs/adr/012-state-machine-worker.md`).
 //!
+//! A slow state machine on the member's own thread would delay heartbeats and depose a leader. A
+//! member without a worker runs each task at once.
+//!
 //! The [`Applier`] moves to the worker and back, so nothing is shared or locked. Meanwhile the
 //! member acts on a summary of its state.
 //!
@@ -21,6 +24,7 @@ use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
 
+/// Work that runs on the worker, and returns what the member then does with the result.
 type Task<M> = Box<dyn FnOnce(&mut Applier<M>) -> Completion<M> + Send>;
 
 type Completion<M> = Box<dyn FnOnce(&mut Member<M>) + Send>;
@@ -28,8 +32,10 @@ type Completion<M> = Box<dyn FnOnce(&mut Member<M>) + Send>;
 /// The state machine on its way to a worker and back: see [`Member::lend_machine`].
 pub struct MachineWork<M: StateMachine> {
     applier: Box<Applier<M>>,
+    /// Up to where the state machine may persist its state. It learns this before the task runs.
     log_safe: Index,
     name: &'static str,
+    /// `None` once it has run, or if the state machine is lent only for queries or `log_safe`.
     task: Option<Task<M>>,
     completion: Option<Completion<M>>,
     admits_queries: bool,
@@ -64,15 +70,18 @@ impl<M: StateMachine> MachineWork<M> {
     }
 }
 
+/// The applier, or what the member knows of it while it is lent.
 pub(super) struct ApplierSlot<M: StateMachine> {
     location: Location<M>,
     offers: SnapshotSupport,
     has_worker: bool,
-    /// What the state machine learns with its next work, at the latest.
+    /// The last entry that is committed and durable here. The state machine learns it with its next
+    /// work at the latest.
     log_safe: Index,
-    /// At most one batch and one save, and a task for each snapshot transfer or backup.
+    /// The tasks that wait for the worker: at most one batch, one save, and one task for each
+    /// snapshot transfer or backup.
     tasks: VecDeque<(&'static str, Task<M>)>,
-    /// Waits for [`Event::MachineReturned`](super::Event::MachineReturned).
+    /// Finished work, which waits for [`Event::MachineReturned`](super::Event::MachineReturned).
     returned: Option<MachineWork<M>>,
 }
 
@@ -81,6 +90,7 @@ enum Location<M: StateMachine> {
     Lent(Summary),
 }
 
+/// What the applier reported at the moment at which it was lent.
 struct Summary {
     state: AppliedState,
     hashes: RecentHashes,
@@ -107,6 +117,7 @@ impl<M: StateMachine> ApplierSlot<M> {
         }
     }
 
+    /// The applier, if this member has no worker.
     pub(super) fn inline(&mut self) -> Option<&mut Applier<M>> {
         match &mut self.location {
             Location::Here(applier) if !self.has_worker => Some(applier),
@@ -173,6 +184,7 @@ impl<M: StateMachine> ApplierSlot<M> {
         self.offers
     }
 
+    /// Whether the leader must accept this entry although space is short.
     pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
         let machine = || self.here().expect("commands wait for the state machine").machine();
         builder.kind() != EntryType::Command
@@ -240,7 +252,7 @@ impl<M: StateMachine> Member<M> {
         self.applier.returned = Some(work);
     }
 
-    /// Lending invariant 2.
+    /// Takes the applier back and completes its task in the same step (lending invariant 2).
     pub(super) fn machine_returned(&mut self) {
         let work = self.applier.returned.take().expect("the driver has returned the work");
         let MachineWork { mut applier, completion, .. } = work;
@@ -255,7 +267,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Runs `task` where the state machine runs, and then `completion` here, perhaps in a later
-    /// step.
+    /// step. `name` is the method of the state machine that the task is for.
     pub(super) fn with_machine<T: Send + 'static>(
         &mut self,
         name: &'static str,

@@ -76,26 +76,36 @@ pub struct LogPurge {
     pub needed: Option<(Index, u64)>,
 }
 
-/// Only votes and vote requests wait, so this covers a stall of hundreds of elections.
+/// Limits the messages that wait for a write. Only votes and vote requests wait, a few for each
+/// election, so this covers a disk stall of hundreds of elections.
 pub(super) const GATED_MESSAGES_MAX: usize = 1024;
 
+/// The writes that were merged while a batch was in flight. They form the next batch.
 #[derive(Debug)]
 struct Pending {
     number: WriteNumber,
     hard_state: HardState,
+    /// The newest of the merged writes that reset the log to a snapshot.
     reset: Option<Box<(LogId, Configuration)>>,
     /// The lowest truncation point of the merged writes; `None` if none changes entries.
     after: Option<Index>,
 }
 
+/// Merges writes into batches, and delays messages until the writes that they depend on are
+/// durable.
 #[derive(Debug)]
 pub(super) struct Writer {
     hard_state: HardState,
+    /// The completion that the batch in flight will report.
     outstanding: Option<LogWritten>,
     pending: Option<Pending>,
+    /// Changed metadata for the next batch.
     metadata: Option<Bytes>,
+    /// The newest queued write.
     number_last: WriteNumber,
+    /// The newest durable write.
     durable: WriteNumber,
+    /// The delayed messages, each with the write that it waits for and its receiver.
     gated: VecDeque<(WriteNumber, NodeId, Message)>,
 }
 
@@ -112,6 +122,7 @@ impl Writer {
         }
     }
 
+    /// Merges a write into the next batch.
     pub(super) fn queue(&mut self, write: &Write) {
         assert!(self.number_last < write.number, "writes are numbered upwards");
         self.number_last = write.number;
@@ -137,6 +148,7 @@ impl Writer {
         };
     }
 
+    /// Adds metadata to the next batch, and makes sure that there is one.
     pub(super) fn queue_metadata(&mut self, metadata: Bytes) {
         self.metadata = Some(metadata);
         if self.pending.is_none() {
@@ -145,6 +157,7 @@ impl Writer {
         }
     }
 
+    /// The log's last entry once the batch in flight is durable.
     pub(super) fn outstanding_last(&self) -> Option<LogId> {
         self.outstanding.map(|written| written.last)
     }
@@ -153,7 +166,7 @@ impl Writer {
         self.metadata.is_some()
     }
 
-    /// Returns the message if the write `after` is durable already.
+    /// Delays a message until the write `after` is durable. Returns the message if it is already.
     pub(super) fn gate(
         &mut self,
         after: WriteNumber,
@@ -171,7 +184,8 @@ impl Writer {
         None
     }
 
-    /// `None` if there is nothing to write or a batch is in flight.
+    /// Takes the next batch; `None` if there is nothing to write or a batch is in flight. `last` is
+    /// the log's last entry, and `entries` returns the entries after an index.
     pub(super) fn next(
         &mut self,
         last: LogId,
@@ -190,6 +204,7 @@ impl Writer {
         Some(LogBatch { number, last, hard_state, metadata, reset, after, entries })
     }
 
+    /// Completes the batch in flight, and returns the messages that waited for it.
     pub(super) fn written(
         &mut self,
         written: LogWritten,
@@ -212,6 +227,7 @@ impl Writer {
         self.outstanding.is_some()
     }
 
+    /// Whether a batch is in flight or waits.
     pub(super) fn is_busy(&self) -> bool {
         self.outstanding.is_some() || self.pending.is_some()
     }

@@ -20,14 +20,18 @@ use super::{Effect, LogRead, LogReader, Member};
 use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 
+/// How often the next peer is asked for missing entries.
 const ASK_US: u64 = 200_000;
 
+/// After this time without progress, entries that no responding peer has are given up, because the
+/// other peers may not come back soon.
 const GIVE_UP_US: u64 = 30_000_000;
 
-/// How often every peer is asked before entries are given up that one of them has purged.
+/// How often every peer is asked before entries are given up that one of them has purged. Their
+/// effects are in that peer's snapshots, and a silent peer may be gone for good.
 const PURGED_REQUESTS_MAX: usize = 2;
 
-/// A single entry may exceed this.
+/// Limits the entries in one response to a peer under repair. A single entry may exceed this.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// A command to repair a corrupted log.
@@ -53,18 +57,27 @@ pub enum RepairResult {
     Recovered,
 }
 
+/// A repair in progress. Times are monotonic microseconds.
 pub(super) struct LogRepair {
+    /// The state from which the consensus module starts again if the entries are given up.
     start: InitialState,
+    /// The corrupted entries, in order.
     missing: Vec<LogId>,
-    /// The peers that have acted as leaders. All members known here may be gone by now.
+    /// The peers that have sent messages as a leader. They are asked too, because all members in
+    /// this log's configuration may have been replaced by now.
     leaders: BTreeSet<NodeId>,
+    /// The peers that do not hold the first missing entry.
     without: BTreeSet<NodeId>,
-    /// Whether one of these has purged it. A snapshot then contains its effects.
+    /// Whether one of those peers has purged that entry. A snapshot then contains its effects.
     purged: bool,
+    /// How many requests were sent for that entry.
     asks: usize,
     asked_last: Option<NodeId>,
+    /// When the next peer is asked.
     ask_us: u64,
+    /// When the repair began, or last restored an entry.
     progress_us: u64,
+    /// Whether the log is carrying out a repair command.
     working: bool,
 }
 
@@ -111,6 +124,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Asks the peers in turn for the missing entries, or gives the entries up (invariant 2).
     pub(super) fn tick_repair(&mut self) {
         let now_us = self.now.monotonic_us;
         let Some(repair) = &mut self.repair else { return };
@@ -142,11 +156,13 @@ impl<M: StateMachine> Member<M> {
         self.send(peer, PeerMessage::EntriesRequest { first, last });
     }
 
+    /// Whether a repair command is changing the log at this moment.
     pub(super) fn is_being_repaired(&self) -> bool {
         self.repair.as_ref().is_some_and(|repair| repair.working)
     }
 
-    /// The peer's log holds the entries after `begins`.
+    /// Handles a peer's response for the entries from `first` on. Its log holds the entries after
+    /// `begins`.
     pub(super) fn entries_arrived(
         &mut self,
         from: NodeId,
@@ -170,6 +186,7 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Repair(RepairCommand::Repair(entries)));
     }
 
+    /// Continues after the log has carried out a repair command.
     pub(super) fn log_repaired(&mut self, result: RepairResult) {
         let now_us = self.now.monotonic_us;
         let Some(repair) = &mut self.repair else {
@@ -196,6 +213,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Restarts the consensus module as a recovering member, on a log that now ends at `last`.
     fn start_recovering(&mut self, last: LogId) {
         let repair = self.repair.take().expect("it was given up");
         let mut start = repair.start;
@@ -209,6 +227,7 @@ impl<M: StateMachine> Member<M> {
         self.members_changed();
     }
 
+    /// Serves a peer that repairs its log. An empty response says that this log lacks `first`.
     pub(super) fn entries_wanted(&mut self, from: NodeId, first: LogId, last: Index) {
         if self.repair.as_ref().is_some_and(|repair| repair.working) {
             // The log may soon end before them. The peer repeats its request.
@@ -233,6 +252,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Sends entries that were read for a repairing peer, unless the log has changed meanwhile.
     pub(super) fn entries_read(&mut self, peer: NodeId, entries: Vec<Entry>) {
         let Some(first) = self.replication.entries_for.remove(&peer) else { return };
         let same = entries.first().is_some_and(|entry| entry.log_id() == first);

@@ -1,4 +1,5 @@
-//! Membership changes, and the peers to connect to.
+//! Carries out membership changes, tells the driver which peers to connect to, and stops a member
+//! that was removed. What a configuration means for quorums belongs to the consensus module.
 //!
 //! Invariants:
 //! 1. A change is complete when its entry is committed and applied.
@@ -19,41 +20,51 @@ use super::{Effect, Member, Options, PeerRejection, Peers, StopReason};
 use crate::applied_state::{Membership, members_of};
 use crate::machine::StateMachine;
 
-/// How long a removed member stays connected. The leader sends it entries for two quorum checks at
-/// most.
+/// For how many election timeouts a removed member stays connected, so that it can learn of its
+/// removal. The leader sends it entries for two quorum checks at most, and the last need time to
+/// arrive.
 const DEPARTING_TIMEOUTS: u64 = 3;
 
+/// A membership change that the leader has begun.
 #[derive(Debug)]
 struct PendingChange {
     caller: AdminCaller,
     wanted: MemberChange,
+    /// The entry that must be applied before the change is complete.
     log_id: LogId,
 }
 
+/// A removed member that may not know of its removal yet.
 #[derive(Debug)]
 struct DepartingPeer {
     addresses: Vec<String>,
     until_us: u64,
 }
 
+/// The consensus module's response to a change: the entry that it appended, or its refusal.
 #[derive(Debug)]
 pub(super) enum Configured {
     As(LogId),
     Refused(ChangeMembershipError),
 }
 
+/// What a member tracks about the membership.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     /// The configuration in force. Shared with each status.
     pub(super) configuration: Arc<Configuration>,
+    /// The peers that the driver received last.
     peers_told: Peers,
+    /// The last applied entry that may have changed the membership.
     pub(super) index: Index,
     departing: BTreeMap<NodeId, DepartingPeer>,
+    /// On the leader: the change in progress.
     change: Option<PendingChange>,
     /// The consensus module's response to the change that it was just given.
     configured: Option<Configured>,
     /// The peers according to which this member has lost its data directory.
     rejected_by: BTreeSet<NodeId>,
+    /// When this member stops after its removal, in monotonic microseconds.
     ends_us: Option<u64>,
     pub(super) stop_reason: Option<StopReason>,
 }
@@ -73,7 +84,8 @@ impl Members {
     }
 }
 
-/// New voters may still have to catch up, but all voters that the change removes must be gone.
+/// Whether a change that has reached this configuration is complete. New voters may still have to
+/// catch up, but all voters that the change removes must be gone.
 fn is_done(configuration: &Configuration) -> bool {
     let Configuration { voters, pending_voters, .. } = configuration;
     !configuration.is_joint()
@@ -81,7 +93,8 @@ fn is_done(configuration: &Configuration) -> bool {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// If the change begins, the caller gets its response later.
+    /// Begins a change as the leader. On success, the caller gets its response when the change is
+    /// complete.
     pub(super) fn change_members(
         &mut self,
         caller: AdminCaller,
@@ -121,6 +134,7 @@ impl<M: StateMachine> Member<M> {
         self.members.configured = Some(configured);
     }
 
+    /// Responds to the caller of a complete change (invariant 1).
     pub(super) fn settle_change(&mut self) {
         let configuration = self.applier.state().membership.configuration();
         let applied = self.applier.applied();
@@ -131,7 +145,7 @@ impl<M: StateMachine> Member<M> {
         self.answer_change(&change, AdminResponse::Changed { index, configuration });
     }
 
-    /// After leadership is lost, an uncommitted change is in doubt.
+    /// Reports an uncommitted change as in doubt, because this member has lost leadership.
     pub(super) fn mark_change_in_doubt(&mut self) {
         let commit = self.raft.commit_index();
         let is_committed = |log_id: LogId| {
@@ -158,6 +172,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Records an applied configuration entry, and the members that it removed.
     /// [`Member::members_changed`] must follow.
     pub(super) fn configuration_applied(
         &mut self,
@@ -177,6 +192,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Tells the driver about the peers, if they have changed.
     pub(super) fn members_changed(&mut self) {
         self.know_configuration();
         let peers = self.peers();
@@ -186,7 +202,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The driver connects a member that starts to its peers without an effect.
+    /// Records the first peers. No effect is needed, because a driver asks for them at the start.
     pub(super) fn start_with_members(&mut self) {
         self.know_configuration();
         self.members.peers_told = self.peers();
@@ -198,7 +214,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The members of the current and the last applied configuration, and those just removed.
+    /// The peers to connect to: the members of the configuration in force and of the last applied
+    /// one, and members that were removed a moment ago.
     #[must_use]
     pub fn peers(&self) -> Peers {
         let (force, applied) =
@@ -225,6 +242,7 @@ impl<M: StateMachine> Member<M> {
         peers
     }
 
+    /// Handles a peer's rejection of this member, and stops if its reason is certain (invariant 3).
     pub(super) fn rejected(&mut self, by: NodeId, reason: PeerRejection) {
         let is_stranger = self.identities.known.of(by).is_none();
         let stop_reason = match reason {
@@ -267,8 +285,8 @@ impl<M: StateMachine> Member<M> {
         is_accepted && !configuration.is_voter(witness)
     }
 
-    /// Waits an election timeout, so that a leader can transfer leadership and the others receive
-    /// what they need.
+    /// Stops this member if it was removed. It first waits an election timeout, so that a leader
+    /// can transfer leadership and the others receive what they still need.
     pub(super) fn end_if_removed(&mut self) {
         if !self.applier.state().membership.removed().contains(&self.id) {
             return;
@@ -289,6 +307,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Forgets departing members whose time is over, and stops this member if it was removed.
     pub(super) fn expire_membership(&mut self) {
         let now_us = self.now.monotonic_us;
         let is_over = |departing: &DepartingPeer| departing.until_us <= now_us;

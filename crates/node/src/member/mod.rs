@@ -1,4 +1,9 @@
-//! Joins the consensus module, log, state machine and transport.
+//! A cluster member as a sans-I/O component, which joins the consensus module, log, state machine
+//! and transport.
+//!
+//! A driver passes in each [`Event`] and carries out each [`Effect`]. The member reads no clock and
+//! opens no file or socket, so the simulator runs the same code as a server. Each submodule keeps
+//! the state of one concern, and knows when it must run next.
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
@@ -84,9 +89,12 @@ use version::Levels;
 /// A cluster member as a sans-I/O component. Its driver passes in events and carries out effects.
 pub struct Member<M: StateMachine> {
     id: NodeId,
+    /// The group whose log this is.
     group: u64,
+    /// Names this run of the process in proposals and requests.
     boot_id: u64,
     options: Options,
+    /// The time of the present step.
     now: Now,
 
     raft: Raft,
@@ -94,6 +102,7 @@ pub struct Member<M: StateMachine> {
     time: ClusterTime,
     /// The last known leader, and the term in which it led.
     leader_last: Option<(Term, NodeId)>,
+    /// How many leader changes the member has seen since it started.
     leader_changes: u64,
 
     // The state machine
@@ -105,6 +114,7 @@ pub struct Member<M: StateMachine> {
     // The log and its health
     log: OwnLog,
     disk: StallDetector,
+    /// Set while entries of the log are corrupted.
     repair: Option<LogRepair>,
     recovery: Recovery,
     replication: Replication,
@@ -122,8 +132,11 @@ pub struct Member<M: StateMachine> {
     connections: Connections,
     levels: Levels,
 
+    /// `None` unless [`Member::keep_raft_inputs`] was called.
     raft_inputs: Option<Vec<(Raft, Input)>>,
+    /// A buffer for the consensus module's outputs, kept to save allocations.
     outputs: Vec<Output>,
+    /// The effects of the present step.
     effects: Vec<Effect<M::Reply>>,
 }
 
@@ -134,8 +147,8 @@ impl<M: StateMachine> Member<M> {
         self.apply_committed(effects);
     }
 
-    /// The first half of a step: all but applying. Its effects go first, so that the disk and the
-    /// followers work in parallel.
+    /// The first half of a step: everything except applying, which may take long. A driver carries
+    /// out these effects first, so that the disk and the followers work in parallel.
     pub(crate) fn take(
         &mut self,
         now: Now,
@@ -168,7 +181,7 @@ impl<M: StateMachine> Member<M> {
         std::mem::swap(&mut self.effects, effects);
     }
 
-    /// The second half of a step.
+    /// The second half of a step: applies committed entries, and responds to clients.
     pub(crate) fn apply_committed(&mut self, effects: &mut Vec<Effect<M::Reply>>) {
         std::mem::swap(&mut self.effects, effects);
         self.tell_log_durable();
@@ -282,6 +295,7 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Send { to, message });
     }
 
+    /// Passes an event to the part that it concerns.
     fn event(&mut self, event: Event) {
         match event {
             Event::Received { from, message } => self.received(from, message),
@@ -341,7 +355,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The metadata becomes durable with the next batch.
+    /// Encodes the member's metadata, which becomes durable with the next batch of the log.
     fn queue_metadata(&mut self) {
         let metadata = MemberMetadata {
             peer_incarnations: self.identities.known.clone(),
@@ -372,11 +386,13 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Timer(timer));
     }
 
-    /// A leader that needs a snapshot could neither apply entries nor serve requests.
+    /// Whether this member could serve as a leader. One that is stalled, quarantined or needs a
+    /// snapshot could neither apply entries nor serve requests.
     fn may_lead(&self) -> bool {
         !self.is_stalled() && !self.is_quarantined() && !self.needs_snapshot()
     }
 
+    /// Steps the consensus module, and acts on its outputs.
     fn input(&mut self, input: Input) {
         if self.is_repairing() {
             return; // log repair invariant 1
@@ -392,7 +408,8 @@ impl<M: StateMachine> Member<M> {
         self.outputs = outputs;
     }
 
-    /// Never steps the module again, so send credits are only collected.
+    /// Acts on one output of the consensus module. It must not step the module again, so send
+    /// credits are only collected.
     fn output(&mut self, output: Output) {
         match output {
             Output::Write(write) => self.write(&write),
@@ -430,12 +447,15 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Creates an entry that the leader itself appends: a no-op or a configuration.
     fn stamp_own(&mut self, log_id: LogId, kind: EntryType, version: u16, payload: &[u8]) {
         let builder = entry_builder(self.group, kind, version, ProposalId::default(), payload);
         let time_ms = self.cluster_time();
         self.log.incoming.push(builder.stamp(log_id, time_ms));
     }
 
+    /// Handles a change of role, term or leader: drops, repeats or doubts what depended on the old
+    /// one.
     fn changed(&mut self, soft_state: SoftState) {
         self.replication.forget_all();
         self.forget_rounds();
@@ -462,7 +482,8 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::SoftStateChanged(soft_state));
     }
 
-    /// Never falls below the time of earlier entries.
+    /// The time to stamp on a new entry, in milliseconds. It never falls below that of earlier
+    /// entries.
     fn cluster_time(&mut self) -> u64 {
         self.time.next(self.now)
     }

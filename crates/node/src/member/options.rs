@@ -8,10 +8,11 @@ use crate::snapshot::CHUNK_BYTES_MAX;
 /// The limits and intervals of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// The interval between a leader's heartbeats. By default 100 ms.
+    /// The interval between a leader's heartbeats, in microseconds like all times here. By default
+    /// 100 ms.
     pub heartbeat_interval_us: u64,
     /// The minimum time that a follower waits for its leader before it campaigns. It must cover
-    /// several heartbeats. By default one second.
+    /// several heartbeats, or healthy leaders are deposed. By default one second.
     pub election_timeout_us: u64,
     /// How long a request waits for a leader, and then a proposal for its result. By default seven
     /// seconds.
@@ -24,7 +25,8 @@ pub struct Options {
     /// The most bytes of commands that wait for a leader or for room in its log. Further ones are
     /// rejected as [busy](crate::ProposeError::Busy). By default 64 MiB.
     pub held_bytes_max: u64,
-    /// The most bytes applied in one batch. Replies and queries wait for its end. By default 4 MiB.
+    /// The most bytes of entries applied in one batch. Replies and queries wait for its end, and so
+    /// do heartbeats if the state machine runs inline. By default 4 MiB.
     pub apply_bytes_max: u64,
     /// How many committed entries may wait for a leader's state machine on a worker. Further
     /// commands wait before they enter the log. By default 65,536.
@@ -32,8 +34,8 @@ pub struct Options {
     /// The most bytes of persisted entries that the log retains for lagging followers, to spare
     /// them a snapshot. By default 64 MiB.
     pub trailing_bytes_max: u64,
-    /// The size in bytes up to which the log retains entries for the receiver of a snapshot. By
-    /// default 1 GiB.
+    /// The size in bytes up to which the log may grow while a snapshot is being sent. The receiver
+    /// needs the entries that are committed in the meantime. By default 1 GiB.
     pub transfer_log_bytes_max: u64,
     /// The most bytes of snapshots that are sent per second. By default 100 MiB.
     pub snapshot_bytes_per_second: u64,
@@ -56,18 +58,25 @@ impl Default for Options {
             // etcd's request timeout: five seconds and two election timeouts.
             leader_wait_us: 7_000_000,
             limits: Limits::default(),
-            // A follower that lags further is served from the page cache.
+            // A follower that lags further is served from the log, which is usually in the page
+            // cache.
             entry_cache_bytes_max: 1 << 20,
-            // As much as a leader accepts uncommitted.
+            // As much as a leader accepts uncommitted, so that a burst of large values can wait
+            // too.
             held_bytes_max: 64 << 20,
+            // A few milliseconds of work.
             apply_bytes_max: 4 << 20,
+            // More than all clients have in flight, and what a database applies within seconds.
             unapplied_entries_max: 1 << 16,
             // Covers a one-minute outage at one megabyte per second.
             trailing_bytes_max: 64 << 20,
+            // Covers a transfer of ten minutes at the same rate.
             transfer_log_bytes_max: 1 << 30,
-            // Less than a gigabit network carries.
+            // Less than a gigabit network carries, which leaves room for urgent messages.
             snapshot_bytes_per_second: 100 << 20,
+            // Makes a message's overhead negligible, yet is read or staged without a long pause.
             snapshot_chunk_bytes: 256 << 10,
+            // As much as the log retains anyway.
             save_after_bytes: 64 << 20,
             // Longer than a storage system needs to fail over.
             stall_abort_us: 60_000_000,
@@ -75,11 +84,12 @@ impl Default for Options {
     }
 }
 
-/// Counts as unlimited, in microseconds and bytes. Sums of a few of these do not overflow.
+/// The cap on options that are meant as unlimited, in microseconds or bytes. Sums of a few such
+/// values do not overflow.
 const UNLIMITED: u64 = 1 << 56;
 
 impl Options {
-    /// Also caps the unlimited options.
+    /// Rejects options that cannot work, and caps the unlimited ones.
     pub(super) fn checked(self) -> Result<Options, StartError> {
         let (heartbeat_us, timeout_us) = (self.heartbeat_interval_us, self.election_timeout_us);
         let positive = [

@@ -11,8 +11,11 @@ use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
 
+/// How often the log is purged. Purging is cheap, and the log holds one interval of entries more
+/// than necessary.
 pub(super) const PURGE_INTERVAL_US: u64 = 1_000_000;
 
+/// The member's side of its log. The driver holds the log itself.
 #[derive(Debug)]
 pub(super) struct OwnLog {
     pub(super) entry_cache: EntryCache,
@@ -23,6 +26,7 @@ pub(super) struct OwnLog {
     pub(super) incoming: Vec<Entry>,
     /// The entry before the first entry that the log retains.
     pub(super) last_purged: LogId,
+    /// When the next purge is due, in monotonic microseconds.
     purged_at_us: u64,
 }
 
@@ -47,6 +51,8 @@ impl OwnLog {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// Carries out a write of the consensus module: moves the incoming entries that it names into
+    /// the entry cache, and queues them for the next batch.
     pub(super) fn write(&mut self, write: &Write) {
         if let Some(range) = &write.range {
             if write.reset.is_some() {
@@ -77,6 +83,7 @@ impl<M: StateMachine> Member<M> {
         self.log.writer.queue(write);
     }
 
+    /// Passes the next batch to the driver, unless one is in flight.
     pub(super) fn write_log(&mut self) {
         // The repair may truncate the log, and the batch would begin after its end.
         if self.is_being_repaired() {
@@ -97,6 +104,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Releases what waited for the durable batch: messages, the consensus module, and peers whose
+    /// incarnation IDs it holds.
     pub(super) fn log_written(&mut self, written: LogWritten) {
         self.disk.progressed();
         for (to, message) in self.log.writer.written(written) {
@@ -114,7 +123,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Frees purged entries while they are still in the CPU cache.
+    /// Records a purge. With a log in memory, the entries are freed at once, while they are still
+    /// in the CPU cache.
     pub(super) fn log_purged(&mut self, log_id: LogId) {
         self.log.last_purged = log_id;
         self.raft.purge(log_id);
@@ -152,7 +162,8 @@ impl<M: StateMachine> Member<M> {
         self.log.entry_cache.shrink(self.options.entry_cache_bytes_max, releasable);
     }
 
-    /// The state machine may persist only what is durable here *and* committed:
+    /// Tells the state machine up to where it may persist its state: up to what is durable here
+    /// *and* committed. Durable alone is not enough, because such an entry can be replaced:
     ///
     /// ```text
     ///   log        7 8 9      9 is durable, but not committed
@@ -184,7 +195,8 @@ impl<M: StateMachine> Member<M> {
         })
     }
 
-    /// Without snapshots nothing is purged, since only the log can rebuild the state.
+    /// Purges up to the last index that the state machine has persisted, once per interval. Without
+    /// snapshots nothing is purged, since only the log can rebuild the state.
     pub(super) fn purge_log(&mut self) {
         if self.now.monotonic_us < self.log.purged_at_us {
             return;

@@ -1,4 +1,10 @@
-//! Submits, forwards and holds commands (member invariant 3).
+//! Submits, forwards and holds commands, so that each enters a log at most once (member invariant
+//! 3).
+//!
+//! A leader submits the commands of one step together, and a follower forwards them to its leader.
+//! Commands are held while there is no leader, or no room in the leader's log. A command that was
+//! sent is never sent again, because it could then be applied twice. If its result does not arrive
+//! in time, its client learns that it is in doubt.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +16,7 @@ use super::requests::{LeaderRequests, Pending, earliest};
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
 
+/// A command on its way into the log.
 #[derive(Debug)]
 pub(super) struct Submission {
     pub(super) builder: EntryBuilder,
@@ -29,19 +36,25 @@ impl Submission {
     }
 }
 
+/// The commands that this member has accepted and not answered.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
+    /// The commands to submit in this step.
     pub(super) submissions: Vec<Submission>,
-    /// Sent commands are grouped by deadline, as the highest sequence number of each group.
+    /// The held commands, and the deadlines of sent ones. There may be a million in flight, so
+    /// those with one deadline share an item, which is their highest sequence number.
     pub(super) requests: LeaderRequests<Submission, u64>,
+    /// The size of the held commands as entries.
     pub(super) held_bytes: u64,
+    /// How many of the held commands other members have forwarded.
     held_forwarded: usize,
     /// The leader to which commands could not be forwarded, until the entries connection to it is
     /// open.
     connection_awaited: Option<NodeId>,
     /// The highest sequence number of this member's commands in flight.
     pub(super) sequence_last: u64,
-    /// Groups with an earlier deadline, since their leader was lost.
+    /// Commands up to these sequence numbers are in doubt at these earlier deadlines, because their
+    /// leader was lost.
     in_doubt: Pending<u64>,
 }
 
@@ -50,7 +63,7 @@ impl Proposals {
         self.connection_awaited.take_if(|leader| *leader == peer);
     }
 
-    /// Takes the highest sequence number that is now in doubt.
+    /// Takes the highest sequence number that is now in doubt. All earlier ones are in doubt too.
     fn take_in_doubt(&mut self, now_us: u64) -> Option<u64> {
         let mut in_doubt = 0;
         for groups in [&mut self.in_doubt, &mut self.requests.sent] {
@@ -82,15 +95,17 @@ impl Proposals {
     }
 }
 
-/// Limits a leader's entries that are not durable or not applied. A disk or state machine that lags
+/// Limits the entries in a leader's memory that are not durable or not applied; further commands
+/// wait. It is twice the default limit for uncommitted entries: a disk or state machine that lags
 /// more will not catch up.
 pub(super) const UNSETTLED_BYTES_MAX: u64 = 128 << 20;
 
+/// Limits the commands in one forwarding or rejecting message, to what the codec accepts.
 const FORWARD_PROPOSALS_MAX: usize = 4096;
 const _: () = assert!(FORWARD_PROPOSALS_MAX <= jangada_net::wire::PROPOSALS_MAX);
 
-/// A full connection rejects the whole message, so it must be small. A single command may exceed
-/// this.
+/// Limits the payloads in one forwarding message. A full connection rejects the whole message, so
+/// it must be small compared with the connection's buffer. A single command may exceed this.
 const FORWARD_BYTES_MAX: u64 = 1 << 20;
 
 /// Deadlines are rounded up to multiples of this, so that a few dozen cover all commands in flight.
@@ -130,7 +145,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// These commands never left this member, so they can wait for the connection.
+    /// Holds commands that could not be forwarded until the connection to the leader is open. This
+    /// is safe because they never left this member.
     pub(super) fn not_forwarded(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
         self.proposals.connection_awaited = Some(leader);
         let mut refused = Vec::new();
@@ -140,6 +156,7 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
     }
 
+    /// Submits held commands again if there is now a leader, or room in this leader's log.
     fn submit_held(&mut self) {
         if self.raft.role() == RoleKind::Leader {
             return self.submit_what_fits();
@@ -155,8 +172,8 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions.splice(0..0, held);
     }
 
-    /// The rest waits, so that clients slow down to the pace of the disks instead of being
-    /// rejected.
+    /// On a leader: selects the oldest commands that fit into the log. The rest is held, so that
+    /// clients slow down to the pace of the disks instead of being rejected.
     fn submit_what_fits(&mut self) {
         let mut room = self.room_bytes();
         let arrived: u64 = self.proposals.submissions.iter().map(Submission::bytes).sum();
@@ -192,7 +209,8 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
     }
 
-    /// Other members may commit entries while the leader's own disk or state machine lags.
+    /// How many bytes a leader may accept into its log now. The limit on uncommitted entries is not
+    /// enough, because other members may commit while the leader's own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
         if self.log.entry_cache.bytes() > unsettled_bytes_max || self.applier.is_write_delayed() {
@@ -205,7 +223,8 @@ impl<M: StateMachine> Member<M> {
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())
     }
 
-    /// Room usually comes with an event, but the end of a step frees some, too.
+    /// Whether held commands could enter the log now. Room usually comes with an event, but the end
+    /// of a step frees some too, and the member must then run again.
     pub(super) fn can_submit_held(&self) -> bool {
         self.proposals.holds_any()
             && self.leads()
@@ -219,6 +238,7 @@ impl<M: StateMachine> Member<M> {
         self.submit();
     }
 
+    /// Passes all commands of this step to the consensus module as one proposal.
     fn submit(&mut self) {
         self.turn_away();
         self.drop_out_of_term();
@@ -235,6 +255,8 @@ impl<M: StateMachine> Member<M> {
         assert!(self.proposals.submissions.is_empty(), "every command was stamped or refused");
     }
 
+    /// Rejects commands because of a quarantine or a full disk, before the consensus module sees
+    /// them.
     fn turn_away(&mut self) {
         let leads = self.raft.role() == RoleKind::Leader;
         let (reason, refusal) = if self.is_quarantined() {
@@ -253,6 +275,7 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all::<Vec<_>>(refused, reason, refusal);
     }
 
+    /// Rejects commands that are bound to a term in which this member does not lead.
     fn drop_out_of_term(&mut self) {
         let soft_state = self.raft.soft_state();
         let leads = |term: Term| soft_state.role == RoleKind::Leader && soft_state.term == term;
@@ -267,6 +290,7 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
+    /// Turns the submitted commands into entries, with the assigned log IDs and the cluster time.
     pub(super) fn stamp(&mut self, range: &LogIdRange) {
         let time_ms = self.cluster_time();
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
@@ -284,6 +308,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions = submissions;
     }
 
+    /// Sets the deadline after which a command of this member's clients is in doubt.
     pub(super) fn note_in_flight(&mut self, builder: &EntryBuilder) {
         let proposal_id = builder.proposal_id();
         if proposal_id.boot_id != self.boot_id {
@@ -299,6 +324,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Rejects commands: this member's own with `reason`, and forwarded ones with `refusal`.
     pub(super) fn refuse_all<S: IntoIterator<Item = Submission>>(
         &mut self,
         submissions: S,
@@ -316,6 +342,7 @@ impl<M: StateMachine> Member<M> {
         self.send_refusals(refused_to, refusal);
     }
 
+    /// Disposes of the commands that the consensus module has not accepted.
     pub(super) fn forward_hold_or_reject(&mut self, refused: RejectReason) {
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
         let (reason, refusal) = match refused {
@@ -375,6 +402,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Sends commands to the leader, in messages of limited size.
     pub(super) fn forward(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -393,7 +421,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Returns the command if the queue is full.
+    /// Queues a command until it can be submitted. Returns the command if the queue is full.
     fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
         if self.proposals.held_bytes + bytes > self.options.held_bytes_max {
@@ -414,8 +442,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The next leader may still commit commands in flight, so they get one election timeout before
-    /// they are in doubt.
+    /// Shortens the wait for commands in flight, because their leader may be lost. The next leader
+    /// may still commit them, so they get one election timeout before they are in doubt.
     pub(super) fn mark_in_doubt(&mut self) {
         let sequence_max = self.proposals.sequence_last;
         if sequence_max == 0
@@ -427,6 +455,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.in_doubt.push(sequence_max, at);
     }
 
+    /// Reports overdue commands: sent ones as in doubt, and held ones as rejected.
     pub(super) fn expire_proposals(&mut self) {
         let now_us = self.now.monotonic_us;
         if let Some(sequence_max) = self.proposals.take_in_doubt(now_us) {

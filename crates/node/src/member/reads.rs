@@ -1,4 +1,8 @@
-//! Linearizable reads.
+//! Linearizable reads by read index (thesis §6.4).
+//!
+//! A deposed leader may not know of newer writes, so a read waits until a quorum has confirmed the
+//! leader's commit index, and this member has applied it. A batch that names its own index only
+//! waits until that is applied.
 //!
 //! Reads between two steps form a batch. On the leader, it waits for a read round (thesis §6.4),
 //! never one opened before it arrived. On a follower, all waiting batches request one read index.
@@ -18,12 +22,14 @@ use crate::machine::StateMachine;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadBatch(pub u64);
 
+/// What waits for a read round on the leader: a batch of its own clients, or a follower's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReadIndexCaller {
     Local { batch: ReadBatch, deadline_us: u64 },
     Peer { peer: NodeId, number: u64 },
 }
 
+/// A follower's request for a read index, with the batches that share it.
 #[derive(Debug)]
 struct ReadIndexRequest {
     number: u64,
@@ -36,16 +42,22 @@ impl Idempotent<ReadBatch> for ReadIndexRequest {
     }
 }
 
+/// The batches of reads that wait on this member.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
+    /// Batches without a read index, and on a follower the one request in flight.
     requests: LeaderRequests<ReadBatch, ReadIndexRequest>,
+    /// On the leader: the callers with the rounds that they wait for, in order.
     rounds: VecDeque<(ReadRound, ReadIndexCaller)>,
+    /// The number of the last request to the leader.
     request_last: u64,
     /// Batches with a known read index, which waits to be applied.
     ready: Pending<(Index, ReadBatch)>,
     /// The consensus module's response to the read that it was just given.
     pub(super) outcome: Option<Output>,
+    /// How long a batch waits before it expires.
     wait_us: u64,
+    /// How long a follower waits for a response before it asks again.
     retry_us: u64,
 }
 
@@ -81,6 +93,7 @@ impl Reads {
         self.rounds.push_back((round, caller));
     }
 
+    /// Puts all waiting batches into one request, and returns its number.
     pub(super) fn ask(&mut self, now_us: u64) -> u64 {
         assert!(self.requests.sent.is_empty(), "one request at a time");
         self.request_last = self.request_last.wrapping_add(1);
@@ -90,7 +103,8 @@ impl Reads {
         self.request_last
     }
 
-    /// Ignores a late response, since its batches have been requested again.
+    /// Handles the leader's response. A late one is ignored, since its batches have been requested
+    /// again.
     ///
     /// Without an index, the batches wait: asking again at once would be a busy loop.
     pub(super) fn answered(&mut self, number: u64, index: Option<Index>) {
@@ -104,7 +118,8 @@ impl Reads {
         }
     }
 
-    /// Returns the followers' requests that are now confirmed.
+    /// Records that the rounds up to `round` are confirmed at `index`. Returns the followers'
+    /// requests to respond to.
     pub(super) fn confirmed(&mut self, round: ReadRound, index: Index) -> Vec<(NodeId, u64)> {
         let mut tell = Vec::new();
         while self.rounds.front().is_some_and(|(waits, _)| *waits <= round) {
@@ -134,6 +149,7 @@ impl Reads {
         tell
     }
 
+    /// Gives up the request in flight, which may be lost. Its batches wait for another one.
     pub(super) fn ask_again(&mut self) {
         self.requests.retry(u64::MAX);
     }
@@ -150,6 +166,7 @@ impl Reads {
         earliest([self.requests.next_us(), rounds.chain(sent).min(), self.ready.next_us()])
     }
 
+    /// Removes the batches whose deadline has passed, at whichever stage they are.
     fn expire(&mut self, now_us: u64, mut take: impl FnMut(ReadBatch)) {
         self.requests.waiting.expire(now_us, &mut take);
         self.ready.expire(now_us, |(_, batch)| take(batch));
@@ -164,10 +181,11 @@ impl Reads {
     }
 }
 
-/// The minimum before a read index request is repeated, as in etcd.
+/// The shortest time before a read index request is repeated. etcd waits as long.
 const READ_RETRY_US: u64 = 500_000;
 
 impl<M: StateMachine> Member<M> {
+    /// Requests a read index for the waiting batches, from the consensus module or from the leader.
     pub(super) fn ask_for_reads(&mut self) {
         self.reads.requests.retry(self.now.monotonic_us);
         if self.reads.requests.waiting.is_empty() {
@@ -187,6 +205,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Joins `caller` to a read round, if this member leads.
     pub(super) fn read_for(&mut self, caller: ReadIndexCaller) {
         self.input(Input::Read);
         match (self.reads.outcome.take(), caller) {
@@ -200,6 +219,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Releases the batches whose read index is applied.
     pub(super) fn run_reads(&mut self) {
         if self.reads.ready.is_empty() || self.is_installing() {
             return;
@@ -216,6 +236,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Rejects all reads, because this member is quarantined.
     pub(super) fn refuse_reads(&mut self) {
         self.reads.expire(u64::MAX, |batch| self.effects.push(Effect::ReadRejected(batch)));
     }

@@ -1,4 +1,8 @@
 //! Dispatches messages from peers, and checks their identities (member invariant 4).
+//!
+//! A server that has lost its disk has forgotten its votes and acknowledgements, and must not count
+//! as the same member. So a member persists each peer's first incarnation ID before it acts on the
+//! peer's messages, and ignores a peer that shows another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +18,24 @@ use super::{Effect, Member, ProposeError, RequestId, StopReason};
 use crate::applied_state::{PeerIncarnations, members_of};
 use crate::machine::StateMachine;
 
+/// Limits the messages kept for a peer while its incarnation ID is being persisted. Only a handful
+/// arrive in that time, and the protocol repeats any that are dropped.
 pub(super) const UNMET_MESSAGES_MAX: usize = 256;
 
+/// Limits the remembered peers, except for those in the configuration. It allows for the members
+/// that a cluster replaces while this one lags.
 pub(super) const PEER_INCARNATIONS_MAX: usize = 512;
 
+/// Which peers' messages count.
 #[derive(Debug, Default)]
 pub(super) struct Identities {
+    /// The incarnation ID that each peer first reported.
     pub(super) known: PeerIncarnations,
     /// Peers whose incarnation ID is being persisted, with their messages since then.
     pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
+    /// Peers that now report another incarnation ID. Their messages are ignored.
     strangers: BTreeSet<NodeId>,
-    /// Its sender, term and commit index.
+    /// The sender, term and commit index of the last heartbeat, for detecting a rolled-back disk.
     pub(super) last_heartbeat: Option<(NodeId, Term, Index)>,
 }
 
@@ -35,6 +46,8 @@ impl Identities {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// Checks the incarnation ID of a handshake against the first one, or persists it for a new
+    /// peer.
     pub(super) fn hello(&mut self, peer: NodeId, incarnation: u64) {
         match self.identities.known.of(peer) {
             Some(met) if met == incarnation => {
@@ -59,7 +72,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A forced cluster uses terms again, so the old cluster may have a leader of the same term.
+    /// Whether a message to this leader may come from the cluster before it was forced. A forced
+    /// cluster uses terms again, so the old cluster may have a leader of the same term.
     fn is_from_old_cluster(&self, message: &PeerMessage) -> bool {
         if !self.raft.configuration().forced || !self.leads() {
             return false;
@@ -71,6 +85,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Checks a peer's message and passes it to the part that it concerns.
     pub(super) fn received(&mut self, from: NodeId, message: PeerMessage) {
         if self.identities.strangers.contains(&from) || self.identities.known.of(from).is_none() {
             return;
@@ -170,7 +185,8 @@ impl<M: StateMachine> Member<M> {
         self.raft.term_at(index).is_some_and(differs)
     }
 
-    /// Finds violations of leader completeness, which the consensus module would only assert.
+    /// Detects a leader that lacks committed entries, which means that a majority has lost data.
+    /// The consensus module would only fail an assertion, which gives the operator no advice.
     fn entries_lost_by_leader(&self, from: NodeId, message: &PeerMessage) -> Option<StopReason> {
         let raft = &self.raft;
         match message {
@@ -191,6 +207,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Whether only a member that may lead handles this message: a request to campaign and, while
+    /// the member is quarantined, a vote request.
     fn requires_leader_eligibility(&self, message: &PeerMessage) -> bool {
         match message {
             PeerMessage::Raft(Message::TimeoutNow(_)) => true,

@@ -25,7 +25,8 @@ use super::{Effect, Member, RepairCommand};
 use crate::machine::StateMachine;
 use crate::metadata::MemberMetadata;
 
-/// More peers than a cluster can have, and few enough for the log's limit on metadata.
+/// Limits the peers whose newest start is remembered: more than a cluster can have, and few enough
+/// for the log's limit on metadata.
 const PEER_BOOTS_MAX: usize = 256;
 
 /// A recovering member reports that it waits after this many election timeouts without a leader.
@@ -72,6 +73,7 @@ impl std::fmt::Display for RecoveryReport {
     }
 }
 
+/// What a member knows about lost data of its own, and about the starts of its peers.
 #[derive(Debug)]
 pub(super) struct Recovery {
     /// Whether the disk is known to be an older image, from which the member has not recovered.
@@ -133,6 +135,7 @@ impl<M: StateMachine> Member<M> {
         self.rolled_back(witness);
     }
 
+    /// Marks the disk as an older image, and begins to recover.
     pub(super) fn rolled_back(&mut self, witness: NodeId) {
         if !std::mem::replace(&mut self.recovery.is_rolled_back, true) {
             self.effects.push(Effect::Recovery(RecoveryReport::RolledBack { witness }));
@@ -141,7 +144,8 @@ impl<M: StateMachine> Member<M> {
         self.recover_if_rolled_back();
     }
 
-    /// A recovery that is in progress suffices, because it began after this start.
+    /// Starts a recovery if the member is marked (invariant 2). A recovery that is in progress
+    /// suffices, because it began after this start.
     pub(super) fn recover_if_rolled_back(&mut self) {
         if self.recovery.is_rolled_back && self.raft.recovering().is_none() {
             self.recovery.begun += 1;
@@ -150,7 +154,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Invariant 1. Call it only when all metadata is durable.
+    /// Tells the driver to show the raised boot count. Call it only when all metadata is durable
+    /// (invariant 1).
     pub(super) fn show_boot_count(&mut self) {
         let Recovery { boots_min, boots_min_told, .. } = &mut self.recovery;
         if std::mem::replace(boots_min_told, *boots_min) != *boots_min {
@@ -158,6 +163,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Clears the marks in the log and the metadata, because the recovery is complete.
     pub(super) fn recovered(&mut self) {
         self.recovery.is_corrupted = false;
         self.effects.push(Effect::Repair(RepairCommand::EndRecovering));
@@ -167,8 +173,8 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Recovery(RecoveryReport::Recovered));
     }
 
-    /// Tells the operator when only they can help. The election timer keeps a recovering member
-    /// stepping, so this needs no deadline of its own.
+    /// Tells the operator when a recovery cannot end because there is no leader. The election timer
+    /// keeps a recovering member stepping, so this needs no deadline of its own.
     pub(super) fn tick_recovery(&mut self) {
         let now_us = self.now.monotonic_us;
         let patience_us = WAIT_TIMEOUTS * self.options.election_timeout_us;

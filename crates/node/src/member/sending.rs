@@ -1,4 +1,7 @@
 //! Sends entries from memory or from the log, as the consensus module's send credits allow.
+//!
+//! The consensus module holds no payloads. It grants a *send credit*, which names a range of
+//! entries and a size, and this module fills the append and reports what it has sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +12,20 @@ use jangada_raft::{Index, Input, LogId, NodeId, SendCredit};
 use super::{Effect, LogRead, LogReader, Member};
 use crate::machine::StateMachine;
 
+/// The longest that a new commit index waits for entries to carry it.
 const PIGGYBACK_WAIT_US: u64 = 2_000;
 
-/// Lets the next entries carry the commit index, since sending it at once would double the
-/// messages.
+/// Delays a new commit index, since sending it at once would double the messages. If a client makes
+/// one request after the other, the next entries carry it. Times are monotonic microseconds.
 #[derive(Debug, Default)]
 pub(super) struct CommitPiggyback {
+    /// When entries were last sent.
     entries_us: u64,
     /// Whether other entries were sent shortly before them.
     in_a_row: bool,
     /// When a commit index that is held back must be sent at the latest.
     due_us: Option<u64>,
+    /// The commit index that was last sent to the followers.
     sent_commit: Index,
     /// The commit index that a client of a follower waits for.
     awaited: Index,
@@ -48,10 +54,13 @@ impl CommitPiggyback {
     }
 }
 
+/// The appends that a leader is preparing.
 #[derive(Debug, Default)]
 pub(super) struct Replication {
     pub(super) piggyback: CommitPiggyback,
+    /// The send credits that the consensus module has granted in this step.
     pub(super) credits: Vec<SendCredit>,
+    /// The credits whose entries are being read from the log.
     reading: BTreeMap<NodeId, SendCredit>,
     /// The peers for which the log is being read: one read each, even if the credit is no longer
     /// valid.
@@ -65,6 +74,7 @@ impl Replication {
         self.reading.remove(&peer);
     }
 
+    /// Drops all credits, which a change of role, term or leader has made invalid.
     pub(super) fn forget_all(&mut self) {
         self.credits.clear();
         self.reading.clear();
@@ -76,6 +86,7 @@ impl Replication {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// Sends appends until the consensus module grants no more.
     pub(super) fn send_granted(&mut self) {
         loop {
             self.input(Input::Flush);
@@ -102,7 +113,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Returns whether entries were sent.
+    /// Uses a credit, and returns whether entries were sent. If they have left the cache, it starts
+    /// a read of the log instead.
     pub(super) fn send_credit(&mut self, credit: SendCredit) -> bool {
         if credit.range.is_empty() {
             self.send_append(&credit, Vec::new());
@@ -130,6 +142,7 @@ impl<M: StateMachine> Member<M> {
         false
     }
 
+    /// Sends an append, if the entries still have the log IDs that the credit names.
     pub(super) fn send_append(&mut self, credit: &SendCredit, entries: Vec<Entry>) {
         let last = entries.last().map_or(credit.range.prev.index, |entry| entry.log_id().index);
         let named_alike = entries.iter().all(|entry| {
@@ -151,6 +164,7 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Sent { peer: credit.peer, last, bytes });
     }
 
+    /// Sends the entries that were read from the log for a lagging peer.
     pub(super) fn log_read_for(&mut self, peer: NodeId, entries: Vec<Entry>) {
         assert!(
             self.replication.reads_in_flight.remove(&peer),

@@ -246,6 +246,7 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
+/// Loads the saved state if there is one, and returns the applied state to start from.
 fn recovered<M: StateMachine>(
     machine: &mut M,
     saved: Option<&SavedState>,
@@ -262,7 +263,8 @@ fn recovered<M: StateMachine>(
     Ok((applied_state, SnapshotSaver::default()))
 }
 
-/// Returns the entry that a snapshot must cover before anything can be applied.
+/// Checks that the log and the state machine fit together. Returns the entry that a snapshot must
+/// cover before anything can be applied, if the log begins too late.
 fn check(
     start: &MemberStart,
     applied_state: &AppliedState,
@@ -287,7 +289,8 @@ fn check(
     Ok(is_needed.then_some(begins.index))
 }
 
-/// A server that joined begins with an empty configuration.
+/// Whether the cluster has other members. An empty configuration means that it has, because a
+/// server that joined begins with one.
 fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
     let newest = start.configurations.last().map(|(_, newest)| newest);
     let known =
@@ -297,6 +300,7 @@ fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
     members.peek().is_none() || members.any(|member| member != start.id)
 }
 
+/// Adds to the applied state what only the log says about the members.
 fn know_members(applied_state: &mut AppliedState, start: &MemberStart) {
     let applied = applied_state.applied.index;
     if applied_state.membership.configuration() == &Configuration::default() {

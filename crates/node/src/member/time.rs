@@ -6,14 +6,17 @@
 
 use super::Now;
 
+/// A member's estimate of the cluster time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClusterTime {
+    /// The highest time stamped on an entry, in milliseconds since the Unix epoch.
     latest_ms: u64,
-    /// A cluster time (ms) and its monotonic time (µs). `None` before this process sees an entry.
+    /// The cluster time (milliseconds) and monotonic time (microseconds) from which later times are
+    /// calculated. `None` before this process sees an entry; its first one may have any time.
     anchor: Option<(u64, u64)>,
 }
 
-/// Long compared with what rounding loses.
+/// How long an anchor is used: long compared with what rounding to milliseconds loses.
 const ANCHORED_US: u64 = 1_000_000;
 
 impl ClusterTime {
@@ -21,6 +24,7 @@ impl ClusterTime {
         ClusterTime { latest_ms, anchor: None }
     }
 
+    /// Records an entry's time. Sets a new anchor if the old one has expired or lags that time.
     pub(super) fn saw(&mut self, time_ms: u64, now: Now) {
         self.latest_ms = self.latest_ms.max(time_ms);
         let is_over = |(then_ms, at_us): (u64, u64)| {
@@ -32,6 +36,7 @@ impl ClusterTime {
         }
     }
 
+    /// The time for a new entry: the wall clock, limited by the allowed pace.
     pub(super) fn next(&mut self, now: Now) -> u64 {
         let time_ms = match self.anchor {
             None => now.wall_ms,
@@ -45,6 +50,7 @@ impl ClusterTime {
     }
 }
 
+/// An eighth of the time since `since_us`, in milliseconds.
 fn eighth_ms(since_us: u64, now: Now) -> u64 {
     (now.monotonic_us - since_us) / 8_000
 }

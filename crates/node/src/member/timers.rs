@@ -14,15 +14,18 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// The election timeout after the connection to the leader broke: long enough for followers not to
-/// collide.
+/// The range of the election timeout after the connection to the leader broke: long enough for
+/// followers not to collide, and too short for clients to notice.
 const FAST_ELECTION_US: std::ops::Range<u64> = 1_000..10_000;
 
+/// The deadlines of the consensus module's timers, which depend on the monotonic clock alone.
 #[derive(Debug)]
 pub(super) struct Timers {
     heartbeat_interval_us: u64,
     election_timeout_us: u64,
+    /// Whether no election timer has been set since the start.
     first: bool,
+    /// The deadline of each timer in [`ALL`], if it runs.
     deadlines: [Option<u64>; ALL.len()],
     random: fastrand::Rng,
 }
@@ -37,7 +40,11 @@ const ALL: [Timer; 6] = [
 ];
 
 impl Timers {
-    /// A pre-vote disturbs no other member, so the first election can come early.
+    /// Creates timers that do not run until the consensus module resets them.
+    ///
+    /// A pre-vote disturbs no other member, so the first election comes after only one to three
+    /// heartbeat intervals. An existing leader can send a heartbeat by then, and a new cluster
+    /// serves at once.
     pub(super) fn new(
         heartbeat_interval_us: u64,
         election_timeout_us: u64,
@@ -65,6 +72,7 @@ impl Timers {
         *self.place(timer) = Some(now.monotonic_us + after);
     }
 
+    /// Stops and returns the expired timer with the earliest deadline.
     pub(super) fn due(&mut self, now: Now) -> Option<Timer> {
         let at = (0..ALL.len())
             .filter(|at| self.deadlines[*at].is_some_and(|deadline| now.monotonic_us >= deadline))

@@ -1,4 +1,5 @@
-//! Leadership transfers (thesis §3.10).
+//! Starts leadership transfers (thesis §3.10), for an operator or before a shutdown, and reports
+//! their results.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse};
 use jangada_raft::{Input, NodeId, TransferAborted};
@@ -7,6 +8,7 @@ use super::admin::AdminCaller;
 use super::{Effect, Member};
 use crate::machine::StateMachine;
 
+/// A transfer that has begun, and whose caller waits for the result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PendingTransfer {
     caller: AdminCaller,
@@ -14,10 +16,13 @@ struct PendingTransfer {
     in_doubt_us: u64,
 }
 
+/// The transfers in progress on a leader.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     pending: Vec<PendingTransfer>,
+    /// The aborts that the consensus module has reported, and that are not handled yet.
     pub(super) aborted: Vec<TransferAborted>,
+    /// Until when a member that is about to stop tries to transfer leadership.
     leaving_leadership_us: Option<u64>,
 }
 
@@ -33,6 +38,7 @@ impl Transfers {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// Starts a transfer as the leader. It may replace an earlier one, whose callers are then told.
     pub(super) fn transfer_leadership(&mut self, caller: AdminCaller, to: Option<NodeId>) {
         // One election timeout for the transfer, and one for the next leader's heartbeat.
         let in_doubt_us = self.now.monotonic_us + 2 * self.options.election_timeout_us;
@@ -64,6 +70,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Responds to the callers of transfers that have ended. Without a leader, the outcome stays
+    /// open until its deadline.
     pub(super) fn settle_transfers(&mut self) {
         let is_idle =
             self.transfers.pending.is_empty() && self.transfers.leaving_leadership_us.is_none();

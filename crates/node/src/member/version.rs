@@ -15,12 +15,16 @@ use crate::applied_state::members_of;
 use crate::machine::StateMachine;
 use crate::versions::{Versions, supports};
 
+/// The version of the encoding of a version entry.
 const PAYLOAD_VERSION: u16 = 1;
 
+/// The versions that this member and its peers support.
 #[derive(Debug)]
 pub(super) struct Levels {
     pub(super) own: u16,
+    /// What each peer reported in its last handshake.
     peers: BTreeMap<NodeId, u16>,
+    /// The term and level of the last proposal, so that it is not repeated in each step.
     proposed: (Term, u16),
 }
 
@@ -29,6 +33,7 @@ impl Levels {
         Levels { own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
     }
 
+    /// Forgets the last proposal, which did not enter the log and must be made again.
     pub(super) fn refused(&mut self) {
         self.proposed = (Term(0), 0);
     }
@@ -42,6 +47,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// On a leader: proposes the highest version that all members support, if that is new.
     pub(super) fn raise_version(&mut self) {
         let cluster = self.applier.state().version;
         if !self.leads() || supports(cluster, self.levels.own) {
@@ -70,6 +76,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions.push(Submission::own(builder));
     }
 
+    /// Stops this member if it does not support the new cluster version.
     pub(super) fn version_applied(&mut self, version: u16) {
         if !supports(self.levels.own, version) {
             self.end(StopReason::Version { cluster: version, own: self.levels.own });

@@ -3,13 +3,15 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-/// After a failed write or sync, the file's state is unknown, so nothing is retried.
+/// Reports a failure and aborts the process. After a failed write or sync, the file's state is
+/// unknown, so nothing is retried; the next start decides by what it finds on the disk.
 pub(super) fn broken(error: &impl Display) -> ! {
     tracing::error!(target: "jangada::fatal", "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }
 
+/// Aborts the process because a write to the log has not finished.
 pub(super) fn stuck(stalled: Duration) -> ! {
     broken(&format!(
         "the log's disk has not finished a write for {} seconds, so the process stops instead of \
@@ -18,7 +20,8 @@ pub(super) fn stuck(stalled: Duration) -> ! {
     ))
 }
 
-/// After a panic in a log thread, the member would keep running but never respond.
+/// Aborts the process if its thread panics. The threads for the log and for snapshots hold one,
+/// because the member would otherwise keep running and never respond.
 pub(super) struct StopOnPanic;
 
 impl Drop for StopOnPanic {

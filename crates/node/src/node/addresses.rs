@@ -1,5 +1,9 @@
 //! Corrects the member list when members have moved.
 //!
+//! The log lists each member's addresses. A member that is restarted elsewhere would be unreachable
+//! for peers that rely on the list, so it advertises its new addresses, and the list follows. But
+//! an operator can change the list too, and outdated flags must not undo that.
+//!
 //! Where a member's flags and the member list differ, the newer addresses count:
 //!
 //! 1. Flags that differ from the list at the start are newer.
@@ -39,35 +43,45 @@ use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Peers, Status};
 
+/// The file, next to the log, with the overruled addresses (rule 2), one on each line.
 const OVERRULED: &str = "overruled-addresses";
 
 const OVERRULED_HEADER: &str = "jangada addresses 1";
 
-/// Each line holds the addresses of one start.
+/// The file with the unconfirmed addresses (rule 3). Each line holds those of one start.
 const UNCONFIRMED: &str = "unconfirmed-addresses";
 
 const UNCONFIRMED_HEADER: &str = "jangada unconfirmed addresses 1";
 
+/// Limits the starts whose addresses are remembered. The leader corrects the list within seconds,
+/// and a member rarely moves this often without a leader.
 const UNCONFIRMED_MAX: usize = 16;
 
+/// The first pause between attempts to correct the list: long enough to find a leader, or to finish
+/// a membership change.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
+/// The longest such pause. Two members may claim one address for a long time.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// A member's advertised addresses, and whether they are newer than the member list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OwnAddresses {
-    /// Sorted, like the next three fields.
+    /// The addresses in this member's flags; empty if it was given none. Sorted, like the next
+    /// three fields.
     advertised: Vec<String>,
+    /// This member's addresses in the member list.
     listed: Vec<String>,
     /// What the log's newest configuration listed at the start, until a later one is applied.
     logged: Vec<String>,
+    /// Advertised addresses that an operator's change of the list has overruled (rule 2).
     overruled: Vec<String>,
     /// The addresses that the list may still change to (rule 3): one comma-separated item for each
     /// start, the newest last.
     unconfirmed: Vec<String>,
 }
 
+/// Whether both lists name the same hosts and ports, and agree on which of them are secured.
 fn is_same(one: &[String], other: &[String]) -> bool {
     let is_among = |address: &str, all: &[String]| {
         all.iter()
@@ -76,6 +90,7 @@ fn is_same(one: &[String], other: &[String]) -> bool {
     one.iter().all(|it| is_among(it, other)) && other.iter().all(|it| is_among(it, one))
 }
 
+/// Whether the lists have a host and port in common.
 fn overlaps(one: &[String], other: &[String]) -> bool {
     one.iter().any(|address| other.iter().any(|other| host_port(address) == host_port(other)))
 }
@@ -98,11 +113,14 @@ impl OwnAddresses {
     /// # Errors
     /// If the disk is full or fails.
     pub fn save<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        // In this order: what is overruled clears what is unconfirmed.
+        // The overruled addresses are saved first, because they also clear the unconfirmed ones if
+        // a crash comes in between.
         lines::save(disk, OVERRULED, OVERRULED_HEADER, &self.overruled)?;
         lines::save(disk, UNCONFIRMED, UNCONFIRMED_HEADER, &self.unconfirmed)
     }
 
+    /// Compares the flags of a new start with the list (rule 1). Forgets what was overruled if the
+    /// member starts with other addresses, or with the listed ones.
     pub(super) fn started(mut self, advertised: &[String], listed: &[String]) -> OwnAddresses {
         [self.advertised, self.listed] = [advertised, listed].map(sorted);
         self.logged.clone_from(&self.listed);
@@ -126,6 +144,8 @@ impl OwnAddresses {
         self
     }
 
+    /// Loads the saved addresses, compares the flags with the list, and saves the result. A full
+    /// disk does not prevent the start.
     pub(super) fn open<D: Disk>(
         advertised: &[String],
         listed: &[String],
@@ -159,7 +179,8 @@ impl OwnAddresses {
         Ok(own)
     }
 
-    /// A member cannot tell an operator's change from the move of its own clone.
+    /// Warns that the list overrules the flags. A member cannot tell an operator's change from the
+    /// move of its own clone, so the text covers both.
     fn warn_overruled(&self) {
         tracing::warn!(
             advertised = self.advertised.join(","),
@@ -185,12 +206,14 @@ impl OwnAddresses {
         if is_moved { checksum_of(listed) } else { 0 }
     }
 
-    /// For an entry that the log may have held at the start (rule 4).
+    /// Takes the listed addresses from an applied entry that the log may have held at the start
+    /// (rule 4).
     pub(super) fn replay(&mut self, listed: &[String]) {
         self.listed = sorted(listed);
     }
 
-    /// For an entry written after the start. Returns whether there is something to save.
+    /// Takes the listed addresses from an applied entry that was written after the start (rules 2
+    /// and 3). Returns whether there is something to save.
     pub(super) fn update(&mut self, listed: &[String]) -> bool {
         let before = std::mem::replace(&mut self.listed, sorted(listed));
         let logged = std::mem::take(&mut self.logged);
@@ -239,6 +262,7 @@ pub struct Move {
 }
 
 impl Move {
+    /// Whether the list still has the addresses that this move replaces.
     fn is_due(&self, member: NodeId, list: &BTreeMap<NodeId, Vec<String>>) -> bool {
         list.get(&member).is_some_and(|listed| checksum_of(listed) == self.replaces)
     }
@@ -250,7 +274,9 @@ pub struct Moves {
     own: NodeId,
     /// Where this member has moved, unconfirmed by peers.
     own_move: RefCell<Option<Move>>,
+    /// The peers that have answered at new addresses.
     members: RefCell<BTreeMap<NodeId, Move>>,
+    /// Wakes the task that corrects the list.
     news: Notify,
 }
 
@@ -290,6 +316,7 @@ impl Moves {
         Some((ConfigurationTag::of(configuration), correction(configuration, due)?))
     }
 
+    /// The moves that this member may ask to have listed.
     fn due(&self, leader: NodeId, configuration: &Configuration) -> Corrections {
         let members = self.members.borrow();
         let list = &configuration.addresses;
@@ -313,7 +340,8 @@ impl Moves {
 
 type Corrections = BTreeMap<NodeId, Vec<String>>;
 
-/// Skips a member whose new address another member still holds.
+/// The change that lists members at their new addresses; `None` while the voters change. It skips a
+/// member whose new address another member still holds.
 fn correction(configuration: &Configuration, mut moved: Corrections) -> Option<MemberChange> {
     if configuration.is_joint() {
         return None;
@@ -339,6 +367,8 @@ fn correction(configuration: &Configuration, mut moved: Corrections) -> Option<M
     (!change.addresses.is_empty()).then_some(change)
 }
 
+/// The task that asks the leader to list moved members, with backoff, for as long as the member
+/// runs.
 pub(super) async fn correct_list<M: StateMachine>(handle: Handle<M>, moves: &Moves) {
     let mut pause = RETRY_MIN;
     loop {

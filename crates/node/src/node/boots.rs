@@ -22,14 +22,16 @@ const NAME: &str = "boots";
 const MAGIC: &[u8; 8] = b"jboots\n\n";
 const BYTES: usize = 32;
 
-/// One failure may be transient, and must not remove the mark of a copy.
+/// How often a read is tried before the sector counts as unreadable. One failure may be transient,
+/// and must not remove the mark of a copy.
 const READS_MAX: usize = 3;
 
-/// What the file holds.
+/// The contents of the file `boots`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Boots {
     /// Counts the starts, this one included.
     pub count: u32,
+    /// A random number that names the process that counted last.
     boot_id: u64,
     /// The member that recognised this directory as a clone, which ends its use.
     pub copy_seen_by: Option<NodeId>,

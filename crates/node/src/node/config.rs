@@ -83,7 +83,8 @@ pub struct Config {
     pub advertised: Vec<String>,
     /// The log's directory, which is created if it is missing.
     pub log_directory: PathBuf,
-    /// The log's directory, if the caller has opened and locked it already.
+    /// The log's directory, if the caller has opened it already, in order to hold its lock while
+    /// the state machine is opened.
     pub log_disk: Option<FileDisk>,
     /// Replaces the built-in log. `log_directory` then holds only saved states and small files, and
     /// `log_options` has no effect.
@@ -95,7 +96,7 @@ pub struct Config {
     pub transport: Option<Box<dyn PeerTransport>>,
     /// Observes each sync of the log.
     pub sync_observer: Option<SyncObserver>,
-    /// Where the member accepts peers. If empty, it binds its own addresses.
+    /// Where the member accepts peers. If empty, it binds its own addresses when it starts.
     pub listeners: Vec<PeerListener>,
     /// Secures the connections between members, if set.
     pub security: Option<Arc<dyn Security>>,
@@ -180,6 +181,7 @@ impl Config {
         })
     }
 
+    /// Checks that the log can store the members, and that the options fit together.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.members.len() > CONFIGURATION_MEMBERS_MAX {
             return Err(format!(
@@ -207,7 +209,7 @@ impl Config {
                             `security` and `listeners`";
             return Err(sentence.to_owned());
         }
-        // It rewrites the built-in log, and probes the others over TCP.
+        // Forcing rewrites the built-in log, and probes the other members over TCP.
         if self.force_new_cluster && (self.log_store.is_some() || self.transport.is_some()) {
             return Err("`force_new_cluster` needs the built-in log and transport".to_owned());
         }
@@ -226,6 +228,7 @@ impl Config {
         }
     }
 
+    /// All given addresses except this member's own. Any member may be found at them.
     pub(super) fn seed_addresses(&self) -> Vec<String> {
         let own = self.advertised_addresses();
         let given = self.members.iter().filter(|member| member.id != self.id);
@@ -237,6 +240,8 @@ impl Config {
         seeds
     }
 
+    /// The configuration of a new log. A joining member has none until it receives one from the
+    /// leader, so it has no vote and counts no voters.
     pub(super) fn first_configuration(&self) -> Configuration {
         match self.initial_cluster_state {
             InitialClusterState::Bootstrap => Configuration {

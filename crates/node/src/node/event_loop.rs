@@ -1,4 +1,5 @@
-//! The event thread runs the member's loop and the transport.
+//! The event thread, which runs the member's loop and the transport. The log, snapshots and by
+//! default the state machine have threads of their own, so that the loop never waits for a disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -116,7 +117,8 @@ impl<M: StateMachine> Opened<M> {
     }
 }
 
-/// Other tasks run between iterations, so batches form under load.
+/// Steps the member whenever it has events or a deadline passes. Returns why the member stopped by
+/// itself, if it did. Other tasks run between iterations, so batches form under load.
 async fn run_loop<M: StateMachine>(
     driver: &mut Driver<M>,
     clock: &Clock,
@@ -195,15 +197,17 @@ async fn flush_log<M: StateMachine>(
     }
 }
 
+/// How often a stopping member checks whether the log has completed its last write.
 const FLUSH_POLL: Duration = Duration::from_millis(1);
 
+/// Whether the member has applied all entries of earlier terms, and its leader is a known member.
 fn knows_members(Status { soft_state, applied_state, .. }: &Status) -> bool {
     let configuration = applied_state.membership.configuration();
     applied_state.applied.term == soft_state.term
         && soft_state.leader.is_some_and(|leader| configuration.is_member(leader))
 }
 
-/// Unlike `tokio::task::yield_now`, this does not look for new I/O.
+/// Lets the other ready tasks run. Unlike `tokio::task::yield_now`, this does not look for new I/O.
 async fn others_first() {
     let mut waits = true;
     poll_fn(|context| match std::mem::take(&mut waits) {
@@ -216,11 +220,14 @@ async fn others_first() {
     .await;
 }
 
-/// How long a stopping member stays to tell its peers the reason.
+/// How long a stopping member stays to tell its peers the reason. They redial at once, so a few
+/// round trips suffice.
 const FAREWELL: Duration = Duration::from_millis(500);
 
+/// How often the transport's counters are copied into the metrics.
 const METRICS_INTERVAL_US: u64 = 1_000_000;
 
+/// Logs an event of the transport, and passes it on to the member.
 fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: TransportEvent) {
     match event {
         TransportEvent::Moved { peer, advertised: Advertised { addresses, replaces } } => {
@@ -270,14 +277,19 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
     }
 }
 
+/// Carries out a member's effects with the transport and the threads for the log and snapshots.
 struct Network {
     transport: Transport,
+    /// The queue of the log thread.
     jobs: mpsc::Sender<Job>,
+    /// The queue of the snapshot thread.
     snapshots: mpsc::Sender<SnapshotJob>,
+    /// Failures to send, which the member learns in its next step.
     events: Rc<RefCell<Vec<Event>>>,
     directory: Directory,
     moves: Rc<Moves>,
-    /// The seeds, until they are saved as spent (`docs/adr/008-peer-keys.md`).
+    /// The seed addresses at which an unknown key is still trusted. They are saved as spent once
+    /// the member knows the current members (`docs/adr/008-peer-keys.md`).
     fresh_seeds: Option<Vec<String>>,
     metrics: Arc<NodeMetrics>,
 }
@@ -407,7 +419,8 @@ pub(super) fn tell_quarantine(Quarantine { index, own, others }: Quarantine) {
     );
 }
 
-/// Commands that were not sent are not in doubt: they wait for the connection, or fail.
+/// The event for commands that could not be forwarded. They never left, so they are not in doubt:
+/// they wait for the connection, or fail as if the leader had rejected them.
 fn not_sent(leader: NodeId, proposals: Vec<Proposal>, error: SendError) -> Event {
     let reason = match error {
         SendError::UnknownPeer | SendError::NotConnected => {

@@ -1,4 +1,5 @@
-//! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter.
+//! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter. Only an
+//! operator can know that the others will never come back.
 //!
 //! Once the entry ([`Configuration::forced`]) is applied, the others count as removed. Committed
 //! entries that this member lacks are lost. Its uncommitted entries are committed, since they may
@@ -123,16 +124,20 @@ impl std::error::Error for ForceError {
     }
 }
 
+/// How long a probe waits for another member's response. A running member responds at once.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// How to look for other members that still run.
 pub(super) struct Others<'a> {
+    /// Addresses to try in addition to those in the log.
     pub(super) seeds: Vec<String>,
     pub(super) security: Option<&'a dyn Security>,
 }
 
 impl Others<'_> {
-    /// A server opens its peer port first, so of two that force a new cluster at once, one finds
-    /// the other.
+    /// Fails if another member may still run, because two members that each continue alone would be
+    /// two clusters with one ID. A server opens its peer port before it calls this, so of two that
+    /// force a new cluster at once, at least one finds the other.
     pub(super) fn check_gone(
         &self,
         own: &[String],
@@ -249,8 +254,9 @@ fn ends_with<D: Disk>(
         .is_some_and(|entry| entry.kind() == kind && entry.payload()[..] == payload[..]))
 }
 
-/// The operator accepts what a member on an older image has forgotten. This must follow the forced
-/// entry, or a crash in between would let the member vote among its old peers.
+/// Clears the mark of a rolled-back disk: by forcing, the operator accepts what the member has
+/// forgotten. This must follow the forced entry, or a crash in between would let the member vote
+/// among its old peers.
 fn end_recovery<D: Disk>(
     metadata: MemberMetadata,
     wal: &mut Wal<D>,
@@ -276,6 +282,7 @@ pub(super) fn write_metadata<D: Disk>(
     Ok(())
 }
 
+/// Lowers the term to just above that of the last entry, if no elections explain the difference.
 fn reset_inflated_term<D: Disk + Clone>(
     own: NodeId,
     wal: &mut Wal<D>,
@@ -298,6 +305,7 @@ fn reset_inflated_term<D: Disk + Clone>(
     Ok(())
 }
 
+/// Lists the new addresses of `own` in its log, if it is the only member. Returns whether it did.
 pub(super) fn move_alone<D: Disk>(
     own: NodeId,
     addresses: &OwnAddresses,
@@ -337,7 +345,8 @@ impl Decision {
     }
 }
 
-/// Appends the entries in one batch, so that a crash leaves all of them or none.
+/// Appends entries in a new term, before the member runs. They form one batch, so that a crash
+/// leaves all of them or none.
 fn decide_alone<D: Disk>(
     weight: BatchPriority,
     wal: &mut Wal<D>,

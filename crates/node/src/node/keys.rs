@@ -20,6 +20,7 @@ use super::lines;
 
 const OWN: &str = "peer-key";
 
+/// Limits how much of the key file is read: more than a key pair needs as PKCS#8.
 const OWN_BYTES_MAX: u64 = 1 << 10;
 
 const PEERS: &str = "known-peers";
@@ -30,6 +31,7 @@ const SEEDS: &str = "spent-seeds";
 
 const SEEDS_HEADER: &str = "jangada spent seeds 1";
 
+/// Reads this member's key pair, or creates it at the first start.
 pub(super) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     let file = match disk.open(OWN) {
         Err(error) if error.kind() == ErrorKind::NotFound => return make(disk),
@@ -53,7 +55,7 @@ fn make<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     Ok(key)
 }
 
-/// Undecodable lines are skipped, and their peers count as new.
+/// Reads the keys of the known peers. Undecodable lines are skipped, and their peers count as new.
 pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
     let peer = |line: String| {
         let (id, key) = line.split_once(' ')?;

@@ -4,9 +4,11 @@ use std::io::{self, ErrorKind};
 
 use jangada_wal::{Disk, File};
 
+/// Limits how much of a file is read: more than the members of any cluster need.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// An unreadable file counts as empty.
+/// Reads the lines after the header. A file that is unreadable or has another header counts as
+/// empty.
 pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     let read = || -> io::Result<String> {
         let file = disk.open(name)?;
@@ -20,6 +22,7 @@ pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     lines.into_iter().flatten().map(str::to_owned).collect()
 }
 
+/// Saves the lines atomically, or removes the file if there are none.
 pub(super) fn save<D: Disk>(
     disk: &D,
     name: &str,
@@ -34,6 +37,7 @@ pub(super) fn save<D: Disk>(
     write(disk, name, text.as_bytes())
 }
 
+/// Replaces a file durably. A crash leaves the old file or the new one.
 pub(super) fn write<D: Disk>(disk: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = &format!("{name}-unfinished");
     remove(disk, unfinished)?;

@@ -1,4 +1,5 @@
-//! The log thread writes, syncs, reads and purges the log.
+//! The log thread, which writes, syncs, reads and purges the log. A second thread preallocates
+//! segments, so that no write waits for one.
 //!
 //! On a full disk, a batch waits unacknowledged and is retried.
 
@@ -28,6 +29,7 @@ pub(super) enum Job {
     Repair(RepairCommand),
 }
 
+/// The built-in log, or one in the application's store.
 pub(super) enum OpenLog {
     Wal(Box<Wal<FileDisk>>),
     Store(Box<StoredLog>),
@@ -55,13 +57,17 @@ impl OpenLog {
     }
 }
 
+/// How often the log checks whether a full disk has space again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Limits warnings, which may be written to the same full disk.
+/// The interval between errors about a full disk. The text log may be on the same disk, and must
+/// not grow by a line for each retry.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How often a log that waits for space checks whether the member must stop.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
+/// Starts both threads. They end once the sender is dropped and all jobs are done.
 pub(super) fn start<M: StateMachine>(
     log: OpenLog,
     disk: FileDisk,
@@ -90,6 +96,7 @@ pub(super) fn start<M: StateMachine>(
     Ok((jobs, handle))
 }
 
+/// The log thread's side of the thread that preallocates segments.
 struct Background {
     preallocations: mpsc::Sender<Preallocation>,
     prepared: mpsc::Receiver<Prepared>,
@@ -117,11 +124,14 @@ struct LogThread<M: StateMachine> {
     log: OpenLog,
     shared: Arc<Shared<M>>,
     jobs: mpsc::Receiver<Job>,
+    /// Jobs that need space, and that arrived while another one waited for it.
     postponed: VecDeque<Job>,
     sync_observer: SyncObserver,
     metrics: Arc<NodeMetrics>,
     background: Background,
+    /// Whether a preallocation is in progress.
     preparing: bool,
+    /// What the member last learned about space.
     is_full: bool,
 }
 
@@ -130,6 +140,7 @@ impl<M: StateMachine> LogThread<M> {
         let _whole = StopOnPanic;
         self.prepare();
         loop {
+            // While space is short, the thread checks for new space even if it has no jobs.
             let job = match self.postponed.pop_front() {
                 Some(job) => Ok(job),
                 None if self.is_full => self.jobs.recv_timeout(FULL_RETRY),
@@ -170,6 +181,7 @@ impl<M: StateMachine> LogThread<M> {
         thread.join().expect("the background thread does not panic");
     }
 
+    /// Does a job that needs no space, and returns any other.
     fn run_unless_it_needs_space(&mut self, job: Job) -> Option<Job> {
         match job {
             Job::Read(read) => {
@@ -189,7 +201,8 @@ impl<M: StateMachine> LogThread<M> {
         }
     }
 
-    /// A stopping member drops a batch that waits for space: it was not acknowledged.
+    /// Appends a batch, and waits for space if necessary. A stopping member drops a batch that
+    /// waits, which is safe because it was not acknowledged.
     fn write(&mut self, batch: &LogBatch) {
         let metrics = Arc::clone(&self.metrics);
         let mut took = Duration::ZERO;
@@ -211,7 +224,8 @@ impl<M: StateMachine> LogThread<M> {
         self.shared.push(Event::LogWritten(LogWritten { number, last }));
     }
 
-    /// Returns `None` if the member stops first. Other jobs continue, since a purge may free space.
+    /// Repeats `act` while the disk is full. Returns `None` if the member stops first. Jobs that
+    /// need no space continue meanwhile, since a purge may free some.
     fn until_there_is_space<T>(
         &mut self,
         mut act: impl FnMut(&mut dyn Log) -> Result<T, WalError>,
@@ -254,6 +268,7 @@ impl<M: StateMachine> LogThread<M> {
         Some(done)
     }
 
+    /// Adopts preallocated segments, requests the next one, and reports changes of space.
     fn prepare(&mut self) {
         let OpenLog::Wal(wal) = &mut self.log else { return };
         wal.record_newest();
@@ -272,6 +287,7 @@ impl<M: StateMachine> LogThread<M> {
         self.tell_space(space);
     }
 
+    /// Tells the member and the operator when the log becomes full, or has space again.
     fn tell_space(&mut self, space: Space) {
         let is_full = space == Space::Reserve;
         if std::mem::replace(&mut self.is_full, is_full) == is_full {

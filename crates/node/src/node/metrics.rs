@@ -10,7 +10,7 @@ use jangada_raft::{Index, NodeId, RoleKind, Term};
 
 use crate::member::Status;
 
-/// The live counters, of which [`Metrics`] is a copy.
+/// The counters that a running member updates. [`Metrics`] is a copy of them.
 #[derive(Debug, Default)]
 pub struct NodeMetrics {
     /// The bytes that the log retains.
@@ -21,6 +21,7 @@ pub struct NodeMetrics {
     pub log_blocked: AtomicBool,
     /// Heartbeats and votes dropped because a peer's queue was full.
     pub control_queue_full: AtomicU64,
+    /// When the log's write in progress began.
     log_write: Mutex<Option<Instant>>,
     log_writes: Mutex<LogWrites>,
     peers: Mutex<Vec<PeerStats>>,
@@ -75,7 +76,8 @@ pub struct LogWrites {
 }
 
 impl LogWrites {
-    /// The upper bounds of the buckets.
+    /// The upper bounds of the buckets, from a disk with a protected cache to one that costs a
+    /// leader its role.
     pub const BOUNDS: [Duration; 8] = [
         Duration::from_micros(250),
         Duration::from_millis(1),
@@ -106,7 +108,7 @@ pub struct Metrics {
     pub last_index: Index,
     /// The highest index known to be committed.
     pub commit_index: Index,
-    /// The last applied entry.
+    /// The last applied entry. Its distance from `commit_index` is the state machine's backlog.
     pub applied_index: Index,
     /// The last entry whose effects are durable.
     pub persisted_index: Index,
@@ -168,6 +170,7 @@ struct Prometheus<'a>(&'a Metrics);
 
 type PeerValue = fn(&PeerStats) -> u64;
 
+/// The name, help text and value of each metric that has a `peer` label.
 const PEER_METRICS: [(&str, &str, PeerValue); 5] = [
     ("peer_up", "Whether the peer is connected.", |peer| peer.up.into()),
     ("peer_sent_bytes_total", "Bytes sent to the peer.", |peer| peer.sent_bytes),

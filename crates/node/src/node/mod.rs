@@ -47,7 +47,8 @@ pub use open::{Opened, open, own_list_entry};
 pub use peers::{Contacts, Directory};
 pub use restore::{RestoreError, restore};
 
-/// A member on a thread of its own. It stops when this is dropped.
+/// A member on a thread of its own, for programs that have no event loop to share. It stops when
+/// this is dropped.
 pub struct Node<M: StateMachine> {
     handle: Handle<M>,
     metrics: Arc<NodeMetrics>,
@@ -70,6 +71,7 @@ impl<M: StateMachine> Node<M> {
                     .build()
                     .map_err(NodeError::System)?;
                 let ended = tokio::task::LocalSet::new().block_on(&runtime, opened.run());
+                // A lookup of a peer's name may take long, and its result is no longer needed.
                 runtime.shutdown_background();
                 ended
             })

@@ -1,4 +1,4 @@
-//! Opens a member and recovers its log.
+//! Opens a member: recovers its log, and checks that the log and the state machine belong to it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -42,7 +42,7 @@ pub struct Opened<M: StateMachine> {
     pub(super) log: OpenLog,
     pub(super) disk: FileDisk,
     pub(super) transport: TransportConfig,
-    /// `None` if the disk was full.
+    /// This start's boot count; `None` if the disk was too full to record it.
     pub(super) boots: Option<Boots>,
     pub(super) carrier: TransportSource,
     pub(super) peer_incarnations: PeerIncarnations,
@@ -209,13 +209,17 @@ fn transport_config<M: StateMachine>(
     }
 }
 
+/// An opened log, with what the member starts from.
 struct RecoveredLog {
     log: OpenLog,
     recovered: Recovered,
     own: OwnAddresses,
+    /// The cluster time of the last entry.
     time_ms: u64,
 }
 
+/// Opens the built-in log, and makes the changes that must precede the start: forcing a new
+/// cluster, marking an older copy as rolled back, and listing a single member's new addresses.
 fn recover_wal(
     config: &Config,
     disk: &FileDisk,
@@ -238,6 +242,7 @@ fn recover_wal(
     Ok(RecoveredLog { log: OpenLog::Wal(Box::new(wal)), recovered, own, time_ms })
 }
 
+/// Opens the log in the application's store, or creates it there at the first start.
 fn recover_store(
     config: &Config,
     mut store: Box<dyn LogStore>,
@@ -275,6 +280,8 @@ fn recover_store(
     Ok(RecoveredLog { log: OpenLog::Store(Box::new(log)), recovered, own, time_ms })
 }
 
+/// What the state machine has applied, so that the log can complete a reset to a snapshot that a
+/// crash has interrupted.
 fn last_applied(config: &Config, applied_state: &AppliedState) -> LastApplied {
     let configuration = match applied_state.membership.configuration() {
         none if none.voters.is_empty() => config.first_configuration(),
@@ -283,7 +290,8 @@ fn last_applied(config: &Config, applied_state: &AppliedState) -> LastApplied {
     LastApplied { applied: applied_state.applied, configuration }
 }
 
-/// Ignored when forcing a new cluster.
+/// The peer that has recognised this directory as a clone. It is ignored when a new cluster is
+/// forced, since no other member is then left that could hold more.
 fn copy_seen_by(config: &Config, disk: &FileDisk) -> Result<Option<NodeId>, NodeError> {
     let boots = Boots::load(disk).map_err(|error| disk_failed(config, error))?;
     Ok(boots.and_then(|boots| boots.copy_seen_by).filter(|_| !config.force_new_cluster))
@@ -299,7 +307,8 @@ fn count_boot(
     Boots::count(disk, random()?, time_s, boots_min).map_err(|error| disk_failed(config, error))
 }
 
-/// On a full disk, a member starts without a key and neither gives nor demands proof.
+/// Loads the keys by which members prove their identity. On a full disk, a member starts without a
+/// key and neither gives nor demands proof.
 fn proof(config: &Config, disk: &FileDisk) -> Result<Option<Proof>, NodeError> {
     let key = match keys::own(disk) {
         Ok(key) => Arc::new(key),
@@ -329,6 +338,7 @@ fn random() -> Result<u64, NodeError> {
     Ok(drawn | 1) // never zero, which stands for "none"
 }
 
+/// Opens the built-in log if it is this member's, or creates it at the first start.
 fn open_log(
     config: &Config,
     disk: FileDisk,
@@ -353,7 +363,8 @@ fn open_log(
         if config.force_new_cluster {
             return Err(NodeError::Force(ForceError::NoLog));
         }
-        // Creates nothing: the next start would find an empty log, which looks like a reset log.
+        // No log is created, because the next start would mistake an empty one for a log that was
+        // being reset to a snapshot.
         if applied_state.applied != LogId::default() {
             return Err(StartError::NoLog { applied: applied_state.applied }.into());
         }
@@ -375,7 +386,8 @@ fn open_log(
     Ok((wal, recovered))
 }
 
-/// Compares members, since the applied state has no cluster ID.
+/// Whether the state machine belongs to another cluster than the log. The applied state has no
+/// cluster ID, so this checks whether the two have any member in common.
 fn is_foreign_state(
     own: NodeId,
     disk: &FileDisk,
@@ -431,6 +443,7 @@ pub fn own_list_entry<D: Disk>(
     }
 }
 
+/// Forces a new cluster if the configuration asks for it, and tells the operator what to do next.
 fn force(
     config: &Config,
     mut wal: Wal<FileDisk>,
@@ -464,6 +477,7 @@ fn force(
     Ok((wal, recovered))
 }
 
+/// Takes the given listeners, or binds this member's own addresses.
 fn listen(config: &mut Config) -> Result<Vec<PeerListener>, NodeError> {
     let given = std::mem::take(&mut config.listeners);
     if !given.is_empty() {

@@ -1,4 +1,7 @@
-//! The peers that a member connects to.
+//! The peers that a member connects to, both in the transport and in the simulator.
+//!
+//! The log names the members, but a new member's log does not yet. The members and addresses given
+//! at the start fill such gaps. Where the two differ, the module `addresses` decides.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,10 +36,13 @@ pub struct Contacts {
 #[derive(Clone, Debug)]
 pub struct Directory {
     id: NodeId,
+    /// The members' addresses as given at the start.
     given: BTreeMap<NodeId, Vec<String>>,
     initial_cluster_state: InitialClusterState,
     own: OwnAddresses,
+    /// The index of the log's newest configuration at the start. It may not be committed.
     newest: Index,
+    /// The last applied membership.
     membership: Arc<Membership>,
 }
 
@@ -54,6 +60,7 @@ impl Directory {
         Directory { id, given, initial_cluster_state, own, newest, membership: Arc::default() }
     }
 
+    /// The peers to connect to, with the given addresses where the log has none.
     pub(super) fn peers(&self, latest: &Peers) -> Vec<Peer> {
         let mut all: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         // A new member replays older configurations, so it also needs the members that it was
@@ -71,6 +78,7 @@ impl Directory {
         all.into_iter().map(|(id, addresses)| Peer { id, addresses }).collect()
     }
 
+    /// The list that a new server fetches in order to join.
     fn member_list(&self, latest: &Peers) -> MemberList {
         let configuration = latest.membership.configuration();
         let mut ids: Vec<NodeId> = members_of(configuration).collect();
@@ -92,6 +100,7 @@ impl Directory {
         self.given.get(&id).cloned().unwrap_or_default()
     }
 
+    /// Takes in a newly applied membership. Returns this member's addresses if they must be saved.
     fn update(&mut self, latest: &Peers) -> Option<OwnAddresses> {
         let before = std::mem::replace(&mut self.membership, latest.membership.clone());
         let addresses = &latest.membership.configuration().addresses;

@@ -19,9 +19,10 @@ use crate::saved::SavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport, StepResult};
 use crate::versions::{Versions, supports};
 
-/// The new log begins at the next multiples of these, since old clients may hold session IDs
-/// (indexes) and fencing tokens (terms). Members given different backups then begin at the same log
-/// ID, and their running hashes reveal the mistake.
+/// The new log begins at the next multiples of this index and of [`TERM_STEP`], far beyond what the
+/// old cluster reached after the backup. Its clients may still hold session IDs, which are indexes,
+/// and fencing tokens, which are terms. Members that were given different backups also begin at the
+/// same log ID, so the first comparison of their running hashes reveals the mistake.
 const INDEX_STEP: u64 = 1_000_000_000_000;
 const TERM_STEP: u64 = 1_000_000;
 
@@ -143,6 +144,7 @@ pub fn restore<M: StateMachine>(
     Ok(stream.summary(&old))
 }
 
+/// Opens the log's directory, if the member has neither a log nor a state.
 fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDisk, RestoreError> {
     config.check().map_err(RestoreError::Config)?;
     let is_member = config.members.iter().any(|member| member.id == config.id);
@@ -164,6 +166,7 @@ fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDi
     Ok(disk)
 }
 
+/// Reads a whole state from the backup, and returns it once the state machine has accepted it.
 fn load<M: StateMachine>(
     stream: &mut Stream<impl Read>,
     machine: &mut M,
@@ -179,6 +182,7 @@ fn load<M: StateMachine>(
     }
 }
 
+/// Stages the chunks of a streamed backup, and makes them the state machine's state.
 fn install<M: StateMachine>(
     stream: &mut Stream<impl Read>,
     machine: &mut M,

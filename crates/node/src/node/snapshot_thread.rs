@@ -1,4 +1,7 @@
-//! The snapshot thread reads views, stages chunks and saves states.
+//! The snapshot thread, which reads views, stages chunks, and saves states and small files, so that
+//! neither the event thread nor the log waits for them.
+//!
+//! Pieces of work alternate, so that a slow transfer does not delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
@@ -28,8 +31,10 @@ pub(super) enum SnapshotJob {
     SaveSpentSeeds(Vec<String>),
 }
 
+/// How often saving a state is retried on a full disk.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
+/// Starts the thread. It ends once the sender is dropped, even if work is in progress.
 pub(super) fn start<M: StateMachine, D: Disk>(
     disk: D,
     shared: Arc<Shared<M>>,
@@ -45,7 +50,9 @@ pub(super) fn start<M: StateMachine, D: Disk>(
 struct SnapshotThread<M: StateMachine, D: Disk> {
     disk: D,
     shared: Arc<Shared<M>>,
+    /// The work in progress, each piece with the time at which it continues.
     works: VecDeque<(Instant, SnapshotWork)>,
+    /// A state that must be saved, and when to try it.
     unsaved: Option<(Instant, SavedState)>,
 }
 
@@ -90,6 +97,7 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
         }
     }
 
+    /// Advances each piece of work that is due by one step, and saves the state if that is due.
     fn step(&mut self) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("as many as there were");

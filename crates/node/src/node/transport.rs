@@ -14,11 +14,13 @@ use super::peers::Contacts;
 use crate::applied_state::PeerIncarnations;
 use crate::member::Options;
 
+/// What a transport is started from.
 pub(super) enum TransportSource {
     Tcp(Vec<PeerListener>),
     Custom(Box<dyn PeerTransport>),
 }
 
+/// A running transport of either kind. Calls that only TCP supports do nothing on a custom one.
 pub(super) enum Transport {
     Tcp(jangada_net::Transport),
     Custom(CustomTransport),
@@ -75,7 +77,7 @@ impl Transport {
         match self {
             Transport::Tcp(tcp) => {
                 tcp.set_peers(contacts.peers, contacts.removed);
-                tcp.replace(contacts.replaces);
+                tcp.set_replaced_addresses(contacts.replaces);
                 if let Some(member_list) = contacts.member_list {
                     tcp.set_member_list(member_list);
                 }

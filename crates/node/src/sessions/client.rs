@@ -1,4 +1,4 @@
-//! The client's side of a session.
+//! The client's side of a session, which repeats a command until it has the reply.
 
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
@@ -12,7 +12,8 @@ use crate::handle::{Handle, block_on};
 use crate::machine::StateMachine;
 use crate::member::ProposeError;
 
-/// Limits commands in flight. It must stay below the default number of stored replies.
+/// Limits a session's commands in flight. It stays below the default of
+/// `SessionLimits::replies_max`, beyond which the state machine would reject them.
 const WINDOW: u64 = 32;
 
 /// Why a command of a session has no reply.
@@ -104,17 +105,24 @@ impl<R> std::fmt::Debug for SessionAnswer<'_, R> {
 /// It needs no async runtime.
 pub struct Session<M: StateMachine<Reply: StoredReply>> {
     handles: Vec<Handle<Sessions<M>>>,
+    /// The position in `handles` of the member that is tried first.
     at: AtomicUsize,
     id: SessionId,
     window: Mutex<Window>,
+    /// Whether an earlier process may have proposed the same commands.
     is_resumed: bool,
 }
 
+/// The serial numbers in flight.
 #[derive(Debug, Default)]
 struct Window {
+    /// The highest number handed out.
     serial_last: u64,
+    /// All commands up to this number have their reply, or were abandoned.
     answered_up_to: u64,
+    /// Commands that have their reply although an earlier one does not.
     answered_beyond: BTreeSet<u64>,
+    /// The commands that wait for room in the window.
     wakers: Vec<Waker>,
 }
 
@@ -169,8 +177,10 @@ impl<R> Future for SessionAnswer<'_, R> {
     }
 }
 
+/// The outcome of all attempts to propose a command.
 struct Repeated<R> {
     reply: Result<SessionReply<R>, SessionError>,
+    /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
 }
 
@@ -306,6 +316,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         }))
     }
 
+    /// Takes the next serial number once there is room in the window.
     async fn place(&self) -> Serial<'_> {
         let serial = poll_fn(|context| {
             let mut window = lock(&self.window);
@@ -321,6 +332,8 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     }
 }
 
+/// Proposes a command to the members in turn, until it has a reply or an error that a retry cannot
+/// mend. `make` builds the command anew for each attempt, with the newest acknowledgement.
 async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
     handles: &[Handle<Sessions<M>>],
     at: &AtomicUsize,
@@ -368,6 +381,7 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
     Repeated { reply: Err(SessionError::Stopped { in_doubt }), in_doubt }
 }
 
+/// The position of the first handle from `first` on whose member has not stopped.
 fn running<M: StateMachine>(handles: &[Handle<M>], first: usize) -> Option<usize> {
     let mut in_turn = (0..handles.len()).map(|step| (first + step) % handles.len());
     in_turn.find(|place| !handles[*place].is_stopped())

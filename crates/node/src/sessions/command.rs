@@ -3,7 +3,7 @@
 use bytes::{BufMut, BytesMut};
 use jangada_entry::EntryBuilder;
 
-/// The index of the entry that opened the session.
+/// The ID of a session: the index of the entry that opened it, so that no two sessions share one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 

@@ -73,7 +73,9 @@ pub enum SessionRefusal {
 pub struct Sessions<M> {
     machine: M,
     table: Table,
+    /// The table of a snapshot that is being received.
     staged: Staged,
+    /// A buffer for the entry that the inner state machine receives.
     inner: Vec<Entry>,
 }
 
@@ -127,6 +129,8 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         self.table.holds(session)
     }
 
+    /// Expires idle sessions, and applies one session command. Every change of the table goes into
+    /// the digest, so that members with different tables are detected.
     fn apply_one(&mut self, entry: &Entry) -> ApplyResult<SessionReply<M::Reply>> {
         let header = entry.header();
         let (index, now_ms) = (header.log_id.index, header.time_ms);
@@ -167,6 +171,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         }
     }
 
+    /// Carries out the table's verdict on a session's command (invariant 1).
     fn carry_out(
         &mut self,
         entry: &Entry,
@@ -200,8 +205,8 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         }
     }
 
-    /// One command at a time: whether the next is applied may depend on this reply, but not on
-    /// batching.
+    /// Applies one command to the inner state machine. Commands go one at a time, because whether
+    /// the next is applied may depend on this reply, and must not depend on batching.
     fn apply_within(&mut self, entry: &Entry, command: &[u8]) -> ApplyResult<M::Reply> {
         let header = entry.header();
         let mut buffer = EntryBuilder::buffer(command.len());
@@ -221,6 +226,7 @@ fn refused<R>(refusal: SessionRefusal, expired: u64) -> ApplyResult<SessionReply
     ApplyResult { reply: SessionReply::Refused(refusal), digest: mix(refusal as u64, expired) }
 }
 
+/// Appends the table to the node's record, so that the state machine stores both (invariant 2).
 fn extend(metadata: &[u8], table: &Table) -> Bytes {
     let mut bytes = BytesMut::with_capacity(8 + metadata.len() + table.bytes());
     bytes.put_u32_le(MARK);
@@ -230,11 +236,13 @@ fn extend(metadata: &[u8], table: &Table) -> Bytes {
     bytes.freeze()
 }
 
+/// Splits a stored record into the node's record and the table.
 fn split(record: &Bytes) -> Result<(Bytes, Bytes), SessionsError> {
     let (metadata, table) = divide(record)?;
     Ok((record.slice_ref(metadata), record.slice_ref(table)))
 }
 
+/// Splits marked bytes into the part whose length they state, and the rest.
 fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
     let (mark, rest) = marked.split_first_chunk::<4>().ok_or(SessionsError::Without)?;
     if u32::from_le_bytes(*mark) != MARK {

@@ -1,8 +1,9 @@
-//! Storable replies.
+//! Replies that a session can store and return again.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// A reply that can be stored with its session and returned again.
+/// A reply that can be stored with its session and returned again, on any member and after any
+/// restart.
 pub trait StoredReply: Clone + Send + 'static {
     /// Appends the encoded reply.
     fn store(&self, bytes: &mut BytesMut);

@@ -12,11 +12,14 @@ use super::table::{SessionLimits, Table};
 use super::{extend, split};
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
-/// Marks the table's chunk, and a token with no inner state staged.
+/// Tags the chunk that holds the table, and a token after which nothing of the inner state is
+/// staged.
 const TABLE: u8 = 0;
 
+/// Tags a chunk or a token of the inner state machine.
 const MACHINE: u8 = 1;
 
+/// The inner state machine's token within a token of [`Reader`].
 pub(super) fn within(resume: Option<&[u8]>) -> Option<&[u8]> {
     match resume?.split_first()? {
         (&MACHINE, token) => Some(token),
@@ -31,9 +34,11 @@ fn marked(kind: u8, bytes: &[u8]) -> Bytes {
     marked.freeze()
 }
 
+/// A view of the inner state machine, with the sessions as of the same index.
 pub(super) struct Reader {
     machine: Box<dyn SnapshotReader>,
     metadata: Bytes,
+    /// The table's chunk, until it is read.
     table: Option<Chunk>,
     resumes: bool,
 }
@@ -46,6 +51,7 @@ impl Reader {
         let broken = |error| SnapshotError::Broken(format!("{error}"));
         let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
         let continues = within(resume).is_some() && machine.resumes();
+        // After the table alone, nothing of the inner state is staged, so any view continues it.
         let resumes = continues || resume == Some(&[TABLE]);
         let resume = match resume {
             Some(token) if continues => Bytes::copy_from_slice(token),
@@ -74,12 +80,14 @@ impl SnapshotReader for Reader {
     }
 }
 
+/// The table of a staged snapshot, until the snapshot is installed.
 pub(super) type Staged = Arc<Mutex<Option<Table>>>;
 
 pub(super) fn lock(staged: &Staged) -> MutexGuard<'_, Option<Table>> {
     staged.lock().expect("nothing panics while the staged table is held")
 }
 
+/// Receives the table itself, and passes all other chunks to the inner state machine's stage.
 pub(super) struct Stage {
     machine: Box<dyn SnapshotStage>,
     limits: SessionLimits,
@@ -87,6 +95,7 @@ pub(super) struct Stage {
     last_command: LastCommand,
 }
 
+/// Who handles the last command: the inner stage, or this one, which has the result already.
 enum LastCommand {
     StateMachine,
     Own(Result<(), SnapshotError>),

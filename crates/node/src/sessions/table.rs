@@ -37,17 +37,21 @@ pub struct SessionLimits {
 impl Default for SessionLimits {
     fn default() -> SessionLimits {
         SessionLimits {
+            // A session stands for one client process, and costs a few dozen bytes.
             sessions_max: 1024,
+            // Twice what a `Session` has in flight.
             replies_max: 64,
             session_bytes_max: 64 << 10,
+            // A durable state machine writes the table with each batch, so it must stay small.
             table_bytes_max: 1 << 20,
-            // As in LogCabin.
+            // As in LogCabin. An hour is longer than any interruption that a client should outlive.
             timeout_ms: 3_600_000,
         }
     }
 }
 
 impl SessionLimits {
+    /// Whether the table can hold one session of the largest size.
     pub(super) fn fit_one_session(&self) -> bool {
         let replies =
             self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
@@ -55,6 +59,7 @@ impl SessionLimits {
         self.sessions_max > 0 && self.replies_max > 0 && largest <= self.table_bytes_max as u128
     }
 
+    /// A hash of the limits. It is stored with the table, so that a change of limits is detected.
     pub(super) fn fingerprint(&self) -> u64 {
         let words = [
             self.sessions_max as u64,
@@ -68,18 +73,20 @@ impl SessionLimits {
 
 const VERSION: u16 = 1;
 
-/// Version, limits, number of sessions.
+/// The encoded size of an empty table: version, fingerprint of the limits, number of sessions.
 const TABLE_BYTES: usize = 2 + 8 + 4;
 
-/// ID, last use (index and time), acknowledged, replies.
+/// The encoded size of a session without replies: ID, last use (index and time), acknowledged
+/// serial number, number of replies.
 const SESSION_BYTES: usize = 8 + 8 + 8 + 8 + 4;
 
-/// Serial number and length.
+/// The bytes of a stored reply in addition to its own: serial number and length.
 const REPLY_BYTES: usize = 8 + 4;
 
 /// The length that marks an unstored reply.
 const NOT_KEPT: u32 = u32::MAX;
 
+/// The reply to an applied command, unless it was too large to keep.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Stored {
     Kept(Bytes),
@@ -95,12 +102,18 @@ impl Stored {
     }
 }
 
+/// An open session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Open {
+    /// The last entry that used the session.
     used_at: Index,
+    /// The cluster time of that entry.
     used_ms: u64,
+    /// The client has acknowledged all replies up to this serial number.
     answered_up_to: u64,
+    /// The unacknowledged replies, by serial number.
     replies: BTreeMap<u64, Stored>,
+    /// The bytes of the replies alone.
     reply_bytes: usize,
 }
 
@@ -110,12 +123,18 @@ impl Open {
     }
 }
 
+/// What to do with a command of a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
+    /// The command is new.
     Apply,
+    /// The command was applied before, with this reply.
     Again(Stored),
+    /// The client has acknowledged the reply.
     Answered,
+    /// Too many replies are unacknowledged.
     TooMany,
+    /// The session has ended, or never existed.
     Unknown,
 }
 
@@ -123,7 +142,9 @@ pub(super) enum Verdict {
 pub(super) struct Table {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Open>,
+    /// The sessions in the order of their last use, the least recently used one first.
     by_use: BTreeSet<(Index, SessionId)>,
+    /// The encoded size of the table.
     bytes: usize,
 }
 
@@ -149,7 +170,8 @@ impl Table {
         self.bytes
     }
 
-    /// Returns a digest of the expired IDs, or 0.
+    /// Ends the sessions that are idle for too long at the cluster time `now_ms`. Returns a digest
+    /// of their IDs; 0 if there are none.
     pub(super) fn expire(&mut self, now_ms: u64) -> u64 {
         let mut digest = 0;
         while let Some((_, session)) = self.by_use.first() {
@@ -164,7 +186,7 @@ impl Table {
         digest
     }
 
-    /// Returns a digest of the evicted sessions.
+    /// Opens a session. Returns a digest of the sessions that were evicted to make room.
     pub(super) fn open(&mut self, session: SessionId, now_ms: u64) -> u64 {
         let mut digest = 0;
         if self.sessions.len() == self.limits.sessions_max {
@@ -185,6 +207,7 @@ impl Table {
         self.fit(digest)
     }
 
+    /// Ends a session. Returns false if it does not exist.
     pub(super) fn close(&mut self, session: SessionId) -> bool {
         let Some(open) = self.sessions.remove(&session) else { return false };
         self.bytes -= open.bytes();
@@ -193,6 +216,7 @@ impl Table {
         true
     }
 
+    /// Records a use of a session. Returns false if it does not exist.
     pub(super) fn touch(&mut self, session: SessionId, index: Index, now_ms: u64) -> bool {
         let Some(open) = self.sessions.get_mut(&session) else { return false };
         self.by_use.remove(&(open.used_at, session));
@@ -201,6 +225,7 @@ impl Table {
         true
     }
 
+    /// Drops the replies that the client has acknowledged, and judges the command `serial`.
     pub(super) fn check(
         &mut self,
         session: SessionId,
@@ -228,7 +253,7 @@ impl Table {
         Verdict::Apply
     }
 
-    /// Returns a digest of the evicted sessions.
+    /// Stores a reply. Returns a digest of the sessions that were evicted to make room.
     pub(super) fn store(&mut self, session: SessionId, serial: u64, reply: Bytes) -> u64 {
         let open = self.sessions.get_mut(&session).expect("its command was just judged");
         let fits = open.reply_bytes + reply.len() <= self.limits.session_bytes_max;
@@ -240,6 +265,8 @@ impl Table {
         self.fit(0)
     }
 
+    /// Evicts sessions until the table is within its limit. The most recently used one always
+    /// remains, since it fits alone.
     fn fit(&mut self, mut digest: u64) -> u64 {
         while self.bytes > self.limits.table_bytes_max {
             digest = mix(digest, self.close_oldest());

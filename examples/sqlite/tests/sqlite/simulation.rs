@@ -38,8 +38,8 @@ fn members_stay_equal_whatever_sql_their_clients_send() {
     let simulation =
         Simulation::durable("sqlite", |disk, _| open_durable(disk, Database::<1>::open), command);
     let held = explore(&options(&simulation)).unwrap_or_else(|found| panic!("{found}"));
-    println!("{} commands, {} snapshots", held.requests, held.deeds.snapshots);
-    assert!(held.deeds.snapshots > 0);
+    println!("{} commands, {} snapshots", held.requests, held.operator_actions.snapshots);
+    assert!(held.operator_actions.snapshots > 0);
 }
 
 struct Unguarded(Connection);

@@ -1,5 +1,9 @@
 //! Snapshot transfers between members (§7), and saving the state of a state machine that persists
 //! nothing.
+//!
+//! The consensus module decides who needs a snapshot and what it means for the log. This module
+//! moves the bytes: the leader offers a transfer, the peer accepts it, and chunks follow within a
+//! window and a rate limit. A broken transfer can resume after the last staged chunk.
 
 mod counts;
 mod receiver;
@@ -25,53 +29,69 @@ pub(super) use whole::{SnapshotSaver, WholeReader};
 pub use work::SnapshotWork;
 use work::Task;
 
-/// The unstaged chunks in flight. Four keep both disk and network busy.
+/// Limits what is sent and not yet staged, in chunks of full size. Four keep a disk and a network
+/// busy at the same time.
 const WINDOW_CHUNKS: u64 = 4;
 
-/// Each transfer needs a view of the state machine, which costs more with every applied entry.
+/// Limits the snapshots that a leader sends at once. Each needs a view of the state machine, which
+/// costs more with every entry that is applied meanwhile.
 const TRANSFERS_MAX: usize = 2;
 
-/// Far more than a leader's window holds, unless chunks are tiny.
+/// Limits the received chunks that wait to be staged. It is far more than a leader's window holds,
+/// unless chunks are tiny.
 const QUEUED_CHUNKS_MAX: usize = 1024;
 
+/// A transfer is given up if the other side is silent for this long: ten keepalives.
 const SILENCE_US: u64 = 10 * ALIVE_US;
 
-/// The keepalive interval while the other side waits.
+/// How often either side sends a keepalive while the other waits for its work.
 const ALIVE_US: u64 = 1_000_000;
 
 /// The pause before a snapshot is offered or requested again.
 const RETRY_US: u64 = 500_000;
 
+/// How long the staged chunks of a broken transfer are kept for resuming. A reachable leader offers
+/// another transfer within seconds.
 const STAGE_KEPT_US: u64 = 120_000_000;
 
-/// The first and longest pause after two rejected snapshots in a row. A single one may just come
-/// from a diverged member.
+/// The first and the longest backoff after the state machine has rejected two snapshots in a row.
+/// One may just have come from a diverged member, but a second rejection will recur, and each
+/// attempt costs the whole state. The backoff doubles only up to about a minute, so that an
+/// operator's fix soon takes effect.
 const REST_US: (u64, u64) = (1_000_000, 64_000_000);
 
+/// The snapshots that this member sends and receives. Times are monotonic microseconds.
 pub(super) struct SnapshotTransfers {
+    /// On the leader: the peers that need a snapshot and have no transfer yet.
     wanted: BTreeMap<NodeId, Wanted>,
+    /// On the leader: the transfers in progress.
     sender: BTreeMap<NodeId, SnapshotSender>,
     /// The transfers for which a view is being opened or read. Some may have been given up since.
     reading: BTreeSet<(NodeId, u64)>,
+    /// When the last transfer to each peer failed.
     failed_us: BTreeMap<NodeId, u64>,
+    /// The number of the last offered transfer.
     transfer_last: u64,
     /// When the next chunk may be sent, to respect the rate limit.
     free_us: u64,
-    /// What was delivered recently, and until when the log keeps the entries after it.
+    /// The last index of the snapshot that each peer has received, and until when the log keeps the
+    /// entries after it.
     delivered: BTreeMap<NodeId, (Index, u64)>,
     pub(super) sent: u64,
 
     receiver: Option<SnapshotReceiver>,
+    /// The staged part of a broken incoming transfer.
     kept: Option<Kept>,
     /// A transfer that was given up while work on its stage was in progress.
     returning: Option<(NodeId, u64)>,
-    /// How many snapshots in a row the state machine has rejected, and until when no other is
-    /// accepted.
+    /// How many snapshots in a row the state machine has rejected.
     unfit: u32,
+    /// No snapshot is accepted before this time.
     rests_until_us: u64,
     pub(super) installed: u64,
     /// The index that a snapshot must cover at least before this member can apply anything.
     pub(super) needed: Option<Index>,
+    /// When the needed snapshot may be requested again.
     ask_us: u64,
     responded: Option<Responded>,
 

@@ -28,22 +28,30 @@ use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 use crate::versions::supports;
 
+/// Where received chunks are collected.
 pub(super) enum Stage {
+    /// In the state machine's own stage.
     Streamed(Box<dyn SnapshotStage>),
+    /// In memory, for a state machine that persists nothing.
     Whole(Vec<u8>),
 }
 
+/// An incoming transfer.
 pub(super) struct SnapshotReceiver {
     from: NodeId,
     transfer: u64,
+    /// The term in which the sender leads.
     term: Term,
+    /// Set once the first chunk has arrived.
     head: Option<Head>,
     /// `None` while work on it is in progress.
     stage: Option<Stage>,
+    /// The chunks that wait to be staged.
     queue: VecDeque<SnapshotChunk>,
     /// The last chunk that has arrived, and the last chunk that is staged.
     arrived: u64,
     staged: u64,
+    /// The resume token of the last staged chunk.
     resume: Option<Bytes>,
     phase: Phase,
     /// When the leader's last message arrived, and when this member last sent it a sign of life.
@@ -51,28 +59,35 @@ pub(super) struct SnapshotReceiver {
     told_us: u64,
 }
 
+/// The description of the snapshot in its first chunk.
 struct Head {
     last: LogId,
     applied_state: AppliedState,
     record_bytes: Bytes,
 }
 
+/// How far an incoming transfer has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Staging,
+    /// All chunks are staged.
     Complete,
-    /// The state machine makes them its state (invariant 2).
+    /// The state machine is making the staged chunks its state (invariant 2).
     Finishing,
 }
 
-/// The sender waits for this response, so it is repeated after the connection broke.
+/// The last response to a sender. The sender waits for it, so it is repeated if the connection
+/// breaks.
 pub(super) struct Responded {
     to: NodeId,
     response: SnapshotMessage,
+    /// When the sender no longer waits.
     until_us: u64,
+    /// When the response is repeated, if it may be lost.
     again_us: Option<u64>,
 }
 
+/// What is left of a broken transfer, so that the next one can resume.
 pub(super) struct Kept {
     stage: Stage,
     resume: Bytes,
@@ -80,7 +95,8 @@ pub(super) struct Kept {
 }
 
 impl super::SnapshotTransfers {
-    /// The state machine has rejected a snapshot. Returns for how long no other is accepted.
+    /// Backs off after the state machine has rejected a snapshot. Returns for how many microseconds
+    /// no other is accepted.
     fn rest(&mut self, now_us: u64) -> u64 {
         let (first_us, longest_us) = REST_US;
         let rest_us = match self.unfit {
@@ -113,11 +129,13 @@ impl super::SnapshotTransfers {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Whether nothing may be applied.
+    /// Whether nothing may be applied: a snapshot is replacing the state or must replace it first,
+    /// or the log is being repaired.
     pub(in crate::member) fn is_paused(&self) -> bool {
         self.is_installing() || self.snapshots.needed.is_some() || self.is_repairing()
     }
 
+    /// Whether a snapshot is replacing the state, which then does not match the applied index.
     pub(in crate::member) fn is_installing(&self) -> bool {
         self.snapshots.receiver.as_ref().is_some_and(|receiver| receiver.phase == Phase::Finishing)
     }
@@ -126,6 +144,7 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.needed.is_some()
     }
 
+    /// Records that a snapshot that covers at least this entry must replace the state.
     pub(in crate::member) fn want_snapshot(&mut self, at_least: Index) {
         let needed = self.snapshots.needed.get_or_insert(at_least);
         *needed = at_least.max(*needed);
@@ -169,6 +188,7 @@ impl<M: StateMachine> Member<M> {
         self.respond(to, SnapshotMessage::Refused { transfer, reason });
     }
 
+    /// Accepts or refuses an offered transfer. A repeated offer is the sender's keepalive.
     fn offered(&mut self, from: NodeId, transfer: u64, term: Term) {
         let is_it =
             |t: &&mut SnapshotReceiver| (t.from, t.transfer, t.term) == (from, transfer, term);
@@ -219,6 +239,7 @@ impl<M: StateMachine> Member<M> {
         self.respond(from, SnapshotMessage::Accept { transfer, resume });
     }
 
+    /// Abandons the incoming transfer unless it is finishing. Keeps the staged chunks for resuming.
     fn give_up_receiving(&mut self) {
         let Some(receiver) = self.snapshots.receiver.take_if(|t| t.phase != Phase::Finishing)
         else {
@@ -250,6 +271,7 @@ impl<M: StateMachine> Member<M> {
         self.drop_receiver();
     }
 
+    /// Queues the next chunk, or refuses the transfer if the chunk is out of order.
     fn chunk_arrived(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let now_us = self.now.monotonic_us;
         let known = self.snapshots.receiver.as_mut();
@@ -275,6 +297,7 @@ impl<M: StateMachine> Member<M> {
         self.stage_next();
     }
 
+    /// Checks the description in the first chunk, and opens a stage or continues the kept one.
     fn begin_receiving(
         &mut self,
         SnapshotMeta { last, record: record_bytes, resumes }: SnapshotMeta,
@@ -339,6 +362,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Whether this member needs a snapshot that ends at `last`.
     fn is_news(&self, last: LogId) -> bool {
         match self.snapshots.needed {
             Some(needed) => needed <= last.index && self.applier.applied() <= last.index,
@@ -346,6 +370,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Ends a transfer that is no longer needed, and reports success so that the sender stops.
     fn skip_redundant_snapshot(&mut self, last: Index) {
         if let Some(SnapshotReceiver { from, transfer, .. }) = &self.snapshots.receiver {
             let (from, transfer) = (*from, *transfer);
@@ -355,6 +380,7 @@ impl<M: StateMachine> Member<M> {
         self.drop_receiver();
     }
 
+    /// Stages the next queued chunk, unless work on the stage is in progress.
     fn stage_next(&mut self) {
         let Some(receiver) = &mut self.snapshots.receiver else { return };
         if receiver.phase != Phase::Staging || receiver.head.is_none() {
@@ -391,6 +417,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Continues the transfer after its stage has carried out a command.
     pub(super) fn staged(
         &mut self,
         from: NodeId,
@@ -446,6 +473,7 @@ impl<M: StateMachine> Member<M> {
         self.refuse_snapshot(SnapshotRefusal::Invalid);
     }
 
+    /// Installs a complete snapshot, sends keepalives, and gives up on a silent sender.
     pub(super) fn tick_receiving(&mut self) {
         self.finish_receiving();
         let now_us = self.now.monotonic_us;
@@ -475,8 +503,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The sender's term must be durable here first: see "The term comes first" in the consensus
-    /// module.
+    /// Begins to install a completely staged snapshot. The sender's term must be durable here
+    /// first: see "The term comes first" in the consensus module.
     fn finish_receiving(&mut self) {
         let Some(receiver) = &self.snapshots.receiver else { return };
         let Some(head) = &receiver.head else { return };
@@ -515,7 +543,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Returns whether the saved state is the received snapshot.
+    /// Completes the installation if the state that was just saved is the received snapshot.
+    /// Returns whether it is.
     pub(super) fn installed_state_saved(&mut self, applied: Index) -> bool {
         let is_it = |receiver: &SnapshotReceiver| {
             receiver.phase == Phase::Finishing
@@ -529,7 +558,8 @@ impl<M: StateMachine> Member<M> {
         is_snapshot
     }
 
-    /// Updates the applied state, and then the consensus module (invariant 1).
+    /// Completes an installation that is durable: updates the applied state, and then the consensus
+    /// module (invariant 1).
     fn finished(&mut self) {
         let head = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.head.as_ref());
         let state = head.expect("what is finished has a head").applied_state.clone();
@@ -540,6 +570,7 @@ impl<M: StateMachine> Member<M> {
         );
     }
 
+    /// Tells the consensus module and the sender that the snapshot is installed.
     fn installed(&mut self) {
         let receiver = self.snapshots.receiver.take().expect("it was being finished");
         let SnapshotReceiver { from, transfer, head, .. } = receiver;
@@ -564,8 +595,8 @@ impl<M: StateMachine> Member<M> {
         self.respond(from, installed);
     }
 
-    /// The snapshot may cover commands of this member's clients, whose replies will never be known
-    /// here.
+    /// Reports all commands in flight as in doubt. The snapshot may cover some, and their replies
+    /// will then never be known here.
     fn mark_all_in_doubt(&mut self) {
         if self.proposals.sequence_last > 0 {
             self.effects.push(Effect::InDoubt { sequence_max: self.proposals.sequence_last });

@@ -22,6 +22,7 @@ use crate::machine::StateMachine;
 use crate::member::Effect;
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 
+/// Who has asked for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RequestedBy {
     /// The consensus module, since the peer needs purged entries.
@@ -30,13 +31,17 @@ pub(super) enum RequestedBy {
     Peer,
 }
 
+/// A requested snapshot whose transfer has not begun.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
     by: RequestedBy,
+    /// The index that the snapshot must cover.
     at_least: Index,
+    /// The earliest time of the offer, which a failure postpones.
     not_before_us: u64,
 }
 
+/// An outgoing transfer.
 pub(super) struct SnapshotSender {
     transfer: u64,
     term: Term,
@@ -45,34 +50,45 @@ pub(super) struct SnapshotSender {
     /// The last sign of life from the peer, and the last one sent to it.
     heard_us: u64,
     told_us: u64,
+    /// Whether the peer has accepted, so that the state machine was asked for a view.
     is_accepted: bool,
+    /// Set once there is a view.
     stream: Option<Stream>,
 }
 
 impl SnapshotSender {
+    /// Whether the peer waits for this member's state machine.
     fn is_reading(&self) -> bool {
         self.stream.as_ref().map_or(self.is_accepted, Stream::is_being_read)
     }
 }
 
+/// The view that a transfer sends, and its window.
 struct Stream {
+    /// The last entry that the view covers.
     last: LogId,
+    /// The snapshot's description, until it is sent with the first chunk.
     meta: Option<SnapshotMeta>,
     /// `None` while it is being read.
     reader: Option<Box<dyn SnapshotReader>>,
+    /// A chunk that was read, and waits for the window or the rate limit.
     chunk: Option<Chunk>,
+    /// The number of the last chunk that was sent.
     number: u64,
     /// The sizes of the chunks sent and not yet staged.
     outstanding: VecDeque<u64>,
+    /// Whether the last chunk was read.
     is_read: bool,
 }
 
 impl Stream {
-    /// For a state machine that persists nothing, the first read serialises the whole state.
+    /// Whether the next chunk is being read, which can take long. For a state machine that persists
+    /// nothing, the first read serialises the whole state.
     fn is_being_read(&self) -> bool {
         self.reader.is_none() && self.chunk.is_none() && !self.is_read
     }
 
+    /// Whether a chunk of `bytes` fits into the window. `full` is the size of a full chunk.
     fn has_room_for(&self, bytes: u64, full: usize) -> bool {
         let outstanding: u64 = self.outstanding.iter().sum();
         self.outstanding.is_empty() || outstanding + bytes <= WINDOW_CHUNKS * full as u64
@@ -107,6 +123,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Records a request for a snapshot, merged with any earlier one for the same peer.
     fn want_to_send(&mut self, peer: NodeId, by: RequestedBy, at_least: Index) {
         if let Some(sender) = self.snapshots.sender.get_mut(&peer) {
             if by == RequestedBy::Raft {
@@ -132,12 +149,13 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.failed_us.clear();
     }
 
-    /// A quarantined member's state must not be sent.
+    /// Fails all outgoing transfers, because a quarantined member's state must not spread.
     pub(in crate::member) fn withdraw_snapshots(&mut self) {
         let peers: Vec<NodeId> = self.snapshots.sender.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.sending_failed(peer));
     }
 
+    /// Gives up on silent peers, begins due transfers, and continues the others.
     pub(super) fn tick_sending(&mut self) {
         if self.snapshots.sender.is_empty() {
             return self.offer();
@@ -169,6 +187,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Whether another transfer may begin (invariants 1 and 3).
     pub(in crate::member) fn may_offer(&self) -> bool {
         let snapshots = &self.snapshots;
         let given_up = |(peer, transfer): &&(NodeId, u64)| {
@@ -206,6 +225,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Handles a receiver's response. Responses about earlier transfers are ignored.
     pub(super) fn sending_acknowledged(&mut self, peer: NodeId, message: SnapshotMessage) {
         let now_us = self.now.monotonic_us;
         let (SnapshotMessage::Accept { transfer, .. }
@@ -256,6 +276,7 @@ impl<M: StateMachine> Member<M> {
         );
     }
 
+    /// Begins to send a view that the state machine has opened, if it is new enough for the peer.
     fn begin_stream(
         &mut self,
         peer: NodeId,
@@ -294,6 +315,7 @@ impl<M: StateMachine> Member<M> {
         self.send_chunks(peer);
     }
 
+    /// Sends the waiting chunk if the window and the rate limit allow it, and reads the next one.
     fn send_chunks(&mut self, peer: NodeId) {
         let (now_us, rate) = (self.now.monotonic_us, self.options.snapshot_bytes_per_second);
         let bytes_max = self.options.snapshot_chunk_bytes;

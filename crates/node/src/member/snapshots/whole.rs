@@ -1,4 +1,7 @@
 //! Saves, sends and receives the whole state of a state machine that persists nothing.
+//!
+//! Without a saved state, the log of such a state machine could never be purged. The member decides
+//! when to save, and the driver writes the file ([`crate::SavedState::save`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
@@ -8,14 +11,18 @@ use crate::machine::StateMachine;
 use crate::saved::StateSaved;
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport, WholeState};
 
-/// The whole state is held in memory during a transfer.
+/// Limits a received state, because all of it is held in memory during the transfer.
 pub(super) const WHOLE_BYTES_MAX: usize = 1 << 30;
 
+/// Tracks when the state must be saved next.
 #[derive(Debug, Default)]
 pub(in crate::member) struct SnapshotSaver {
+    /// The last entry that the saved state covers.
     pub(in crate::member) saved: Index,
     saving: bool,
+    /// The bytes of entries applied since the last save began.
     since_bytes: u64,
+    /// The size of the saved state.
     state_bytes: u64,
 }
 
@@ -30,6 +37,7 @@ impl SnapshotSaver {
 }
 
 impl<M: StateMachine> Member<M> {
+    /// The last entry whose effects are durable, in the state machine or in a saved state.
     pub(in crate::member) fn machine_durable(&self) -> Index {
         match self.applier.offers() {
             SnapshotSupport::Whole => self.snapshots.saver.saved,
@@ -37,8 +45,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Due once the applied bytes exceed the state's size, so that saving at most doubles the
-    /// disk's writes.
+    /// Whether the state should be saved. The bytes applied since the last save must exceed the
+    /// state's size, so that saving at most doubles the disk's writes.
     pub(in crate::member) fn is_save_due(&self) -> bool {
         let saver = &self.snapshots.saver;
         self.applier.offers() == SnapshotSupport::Whole
@@ -77,6 +85,7 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
+/// Reads a whole state in chunks. The first read serialises it, away from the member's thread.
 pub(in crate::member) struct WholeReader {
     record: Bytes,
     state: Reading,
@@ -84,11 +93,13 @@ pub(in crate::member) struct WholeReader {
 }
 
 enum Reading {
-    /// Holds the resume token, until the first read.
+    /// Nothing was read yet. Holds the resume token, if there is one.
     Unwritten(WholeState, Option<Bytes>),
+    /// The serialised state, and the position of the next chunk.
     At(WrittenState, usize),
 }
 
+/// A state as bytes, and the checksum that identifies it in resume tokens.
 struct WrittenState {
     state: Bytes,
     name: u32,

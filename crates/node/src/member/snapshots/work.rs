@@ -5,14 +5,15 @@ use jangada_raft::NodeId;
 
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
-/// The driver calls [`SnapshotWork::step`] on any thread until the work is done, then returns it to
-/// the member.
+/// Work on a snapshot. The driver calls [`SnapshotWork::step`] on any thread until the work is
+/// done, and then returns it to the member.
 pub struct SnapshotWork {
     pub(super) peer: NodeId,
     pub(super) transfer: u64,
     pub(super) task: Task,
 }
 
+/// Reading a chunk on the sender, or staging on the receiver. `outcome` is set when it is done.
 pub(super) enum Task {
     Read {
         reader: Box<dyn SnapshotReader>,
@@ -26,6 +27,7 @@ pub(super) enum Task {
     },
 }
 
+/// What a stage was asked to do: take one chunk, or make all chunks the state machine's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum StageCommand {
     Push { number: u64, resume: Bytes, is_last: bool },
