@@ -71,7 +71,7 @@ pub trait Application {
 
     /// The command that a faulty state machine applies instead of `command`. Its effects differ,
     /// but its reply has the same type. `None` if there is no such command.
-    fn mistaken(_command: &[u8]) -> Option<Bytes> {
+    fn wrong_command(_command: &[u8]) -> Option<Bytes> {
         None
     }
 
@@ -88,29 +88,33 @@ pub trait Application {
 }
 
 /// The observations of a [`Witness`] that the world has not processed yet.
-pub(crate) type Seen = Arc<Mutex<Sight>>;
+pub(crate) type SharedObservations = Arc<Mutex<Observations>>;
 
+/// What a [`Witness`] has recorded, and the fault that the world has planned for it.
 #[derive(Debug, Default)]
-pub(crate) struct Sight {
+pub(crate) struct Observations {
+    /// The commands applied since the world last took the observations.
     pub(crate) commands: Vec<AppliedCommand>,
-    /// Whether to replace the next command that [`Application::mistaken`] can replace.
-    pub(crate) errs: bool,
-    pub(crate) erred: bool,
+    /// Whether to replace the next command that [`Application::wrong_command`] can replace.
+    pub(crate) fault_pending: bool,
+    /// Whether a command was replaced since then.
+    pub(crate) fault_injected: bool,
 }
 
-fn lock(seen: &Seen) -> MutexGuard<'_, Sight> {
+fn lock(seen: &SharedObservations) -> MutexGuard<'_, Observations> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Takes the observations and keeps the pending fault.
-pub(crate) fn take(seen: &Seen) -> Sight {
-    let mut sight = lock(seen);
-    let errs = sight.errs;
-    std::mem::replace(&mut sight, Sight { errs, ..Sight::default() })
+pub(crate) fn take(seen: &SharedObservations) -> Observations {
+    let mut observed = lock(seen);
+    let fault_pending = observed.fault_pending;
+    std::mem::replace(&mut observed, Observations { fault_pending, ..Observations::default() })
 }
 
-pub(crate) fn let_err(seen: &Seen, errs: bool) {
-    lock(seen).errs = errs;
+/// Plans or cancels the replacement of a command.
+pub(crate) fn set_fault_pending(seen: &SharedObservations, fault_pending: bool) {
+    lock(seen).fault_pending = fault_pending;
 }
 
 /// Wraps a state machine. Records the commands that it applies, and replaces one when a fault is
@@ -118,21 +122,28 @@ pub(crate) fn let_err(seen: &Seen, errs: bool) {
 #[derive(Debug)]
 pub struct Witness<M> {
     machine: M,
-    mistaken: fn(&[u8]) -> Option<Bytes>,
-    seen: Seen,
+    wrong_command: fn(&[u8]) -> Option<Bytes>,
+    seen: SharedObservations,
     replica: Option<Replica>,
 }
 
 impl<M: StateMachine> Witness<M> {
-    pub(crate) fn new<A>(machine: M, application: &A, member: NodeId) -> (Witness<M>, Seen)
+    pub(crate) fn new<A>(
+        machine: M,
+        application: &A,
+        member: NodeId,
+    ) -> (Witness<M>, SharedObservations)
     where
         A: Application<StateMachine = M>,
     {
-        let seen = Seen::default();
+        let seen = SharedObservations::default();
         let follow =
             |comparison: &Comparison| comparison.follow(format!("member {member}"), &machine);
         let replica = application.comparison().map(follow);
-        (Witness { machine, mistaken: A::mistaken, seen: Arc::clone(&seen), replica }, seen)
+        (
+            Witness { machine, wrong_command: A::wrong_command, seen: Arc::clone(&seen), replica },
+            seen,
+        )
     }
 
     /// The wrapped state machine.
@@ -140,17 +151,18 @@ impl<M: StateMachine> Witness<M> {
         &self.machine
     }
 
-    /// `None` if no fault is pending or no command can be replaced.
-    fn as_taken(&self, commands: &[Entry]) -> Option<Vec<Entry>> {
-        let mut sight = lock(&self.seen);
-        if !sight.errs {
+    /// A copy of the batch in which one command is replaced by a wrong one. Returns `None` if no
+    /// fault is pending or no command can be replaced.
+    fn with_wrong_command(&self, commands: &[Entry]) -> Option<Vec<Entry>> {
+        let mut observed = lock(&self.seen);
+        if !observed.fault_pending {
             return None;
         }
-        let mistaken = |entry: &Entry| (self.mistaken)(entry.payload());
+        let wrong_command = |entry: &Entry| (self.wrong_command)(entry.payload());
         let (place, other) = commands
             .iter()
             .enumerate()
-            .find_map(|(place, entry)| Some((place, mistaken(entry)?)))?;
+            .find_map(|(place, entry)| Some((place, wrong_command(entry)?)))?;
         let Header { log_id, version, time_ms, proposal_id: origin, group, .. } =
             commands[place].header();
         let mut buffer = EntryBuilder::buffer(other.len());
@@ -158,7 +170,7 @@ impl<M: StateMachine> Witness<M> {
         let builder = EntryBuilder::new(buffer, EntryType::Command, version, group, origin);
         let mut taken = commands.to_vec();
         taken[place] = builder.stamp(log_id, time_ms);
-        (sight.errs, sight.erred) = (false, true);
+        (observed.fault_pending, observed.fault_injected) = (false, true);
         Some(taken)
     }
 }
@@ -184,7 +196,7 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
 
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<M::Reply>>) {
         let before = results.len();
-        let taken = self.as_taken(commands);
+        let taken = self.with_wrong_command(commands);
         if let Some(replica) = &self.replica {
             replica.applying(commands);
         }
@@ -193,10 +205,10 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
         if let Some(replica) = &mut self.replica {
             replica.applied(commands, &results[before..]);
         }
-        let mut sight = lock(&self.seen);
+        let mut observed = lock(&self.seen);
         for (entry, result) in commands.iter().zip(&results[before..]) {
             let header = entry.header();
-            sight.commands.push(AppliedCommand {
+            observed.commands.push(AppliedCommand {
                 log_id: header.log_id,
                 payload_crc: header.payload_crc,
                 time_ms: header.time_ms,

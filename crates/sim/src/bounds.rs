@@ -1,5 +1,8 @@
 //! Checks the members' queues, windows and buffers against their production limits, and records the
 //! highest size of each.
+//!
+//! A queue that grows without bound breaks no safety property, so no other check would notice it in
+//! a run of a few seconds.
 
 use jangada::{Bound, Event, Overshoot};
 use jangada_entry::HEADER_BYTES;
@@ -7,7 +10,8 @@ use jangada_net::PeerMessage;
 
 use crate::invariants::Violation;
 
-/// Bounds a configuration entry, which [`Bounds::arrives`] does not measure.
+/// An upper bound for the size of a configuration entry. Members create these entries themselves,
+/// so [`Bounds::record_inbox`] does not measure them.
 const CONFIGURATION_BYTES: u64 = 2 << 10;
 
 /// The highest size that a queue reached.
@@ -25,6 +29,7 @@ pub struct Highest {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Bounds {
     highest: Vec<Highest>,
+    /// The size of the largest entry so far. Some queues may exceed their limit by one entry.
     frame_bytes: u64,
     /// The most bytes of proposals that one member received in one step.
     step_bytes: u64,
@@ -46,7 +51,7 @@ impl Bounds {
     }
 
     /// Measures the input of the next step. Proposals that arrive in one step count as one piece.
-    pub fn arrives(&mut self, inbox: &[Event]) {
+    pub fn record_inbox(&mut self, inbox: &[Event]) {
         let mut step_bytes = 0;
         for event in inbox {
             match event {
@@ -63,14 +68,14 @@ impl Bounds {
             }
         }
         self.step_bytes = self.step_bytes.max(step_bytes);
-        self.tell("events in one step", inbox.len() as u64);
+        self.record_size("events in one step", inbox.len() as u64);
     }
 
     /// Checks a queue against its limit.
     ///
     /// # Errors
     /// If it exceeds the limit.
-    pub fn see(&mut self, bound: Bound) -> Result<(), Violation> {
+    pub fn check(&mut self, bound: Bound) -> Result<(), Violation> {
         let Bound { name, held, max, overshoot } = bound;
         let max = max.saturating_add(match overshoot {
             Overshoot::Strict => 0,
@@ -91,7 +96,7 @@ impl Bounds {
     }
 
     /// Records the size of a queue without a limit.
-    pub fn tell(&mut self, name: &'static str, held: u64) {
+    pub fn record_size(&mut self, name: &'static str, held: u64) {
         let highest = self.of(name);
         highest.held = highest.held.max(held);
     }
@@ -155,32 +160,33 @@ mod tests {
     #[test]
     fn a_queue_above_its_limit_is_a_violation() {
         let mut bounds = Bounds::new(0);
-        assert_eq!(bounds.see(bound(5, 5, Overshoot::Strict)), Ok(()));
-        let above = bounds.see(bound(6, 5, Overshoot::Strict)).expect_err("it is above its limit");
+        assert_eq!(bounds.check(bound(5, 5, Overshoot::Strict)), Ok(()));
+        let above =
+            bounds.check(bound(6, 5, Overshoot::Strict)).expect_err("it is above its limit");
         assert_eq!(above.invariant, "every queue stays within its limit");
         assert_eq!(bounds.highest(), [Highest { name: "a queue", held: 6, max: Some(5) }]);
     }
 
     #[test]
-    fn a_piece_goes_beyond_a_limit_by_itself_and_no_more() {
+    fn overshoot_is_limited_to_one_entry_or_step() {
         let frame = HEADER_BYTES as u64 + 100;
         let mut bounds = Bounds::new(7);
-        bounds.arrives(&[proposal(100), proposal(50)]);
-        assert!(bounds.see(bound(5 + frame, 5, Overshoot::Entry)).is_ok());
-        assert!(bounds.see(bound(6 + frame, 5, Overshoot::Entry)).is_err());
+        bounds.record_inbox(&[proposal(100), proposal(50)]);
+        assert!(bounds.check(bound(5 + frame, 5, Overshoot::Entry)).is_ok());
+        assert!(bounds.check(bound(6 + frame, 5, Overshoot::Entry)).is_err());
         let step = frame + HEADER_BYTES as u64 + 50;
-        assert!(bounds.see(bound(5 + step + 7, 5, Overshoot::Step)).is_ok());
-        assert!(bounds.see(bound(6 + step + 7, 5, Overshoot::Step)).is_err());
-        assert!(bounds.see(bound(6, 5, Overshoot::Strict)).is_err());
+        assert!(bounds.check(bound(5 + step + 7, 5, Overshoot::Step)).is_ok());
+        assert!(bounds.check(bound(6 + step + 7, 5, Overshoot::Step)).is_err());
+        assert!(bounds.check(bound(6, 5, Overshoot::Strict)).is_err());
     }
 
     #[test]
-    fn the_highest_of_several_runs_is_the_highest() {
+    fn merging_runs_keeps_the_peak_size() {
         let mut one = Bounds::new(0);
         let mut other = Bounds::new(0);
-        one.see(bound(3, 5, Overshoot::Strict)).expect("within");
-        other.see(bound(4, 6, Overshoot::Strict)).expect("within");
-        other.tell("a number", 9);
+        one.check(bound(3, 5, Overshoot::Strict)).expect("within");
+        other.check(bound(4, 6, Overshoot::Strict)).expect("within");
+        other.record_size("a number", 9);
         one.add(&other);
         assert_eq!(one.to_string(), "a queue 4 of 6, a number 9");
     }

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_answers() {
+    fn same_seed_gives_same_decisions() {
         let mut one = Choices::of_seed(7);
         let mut two = Choices::of_seed(7);
         let mut other = Choices::of_seed(8);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_used_one_decision_each_and_then_the_generator_takes_over() {
+    fn seed_bytes_are_consumed_before_the_generator() {
         let mut choices = Choices::of_bytes(&[3, 200, 5]);
         assert_eq!([choices.below(256), choices.below(100), choices.below(10)], [3, 0, 5]);
         let mut again = Choices::of_bytes(&[3, 200, 5]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_keep_their_bounds_and_reach_all_of_them() {
+    fn decisions_stay_in_range_and_cover_it() {
         let mut choices = Choices::of_seed(1);
         let mut seen = [false; 5];
         for _ in 0..1000 {

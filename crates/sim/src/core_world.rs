@@ -26,15 +26,15 @@ use crate::choices::{Choices, MILLION};
 use crate::failure::Failure;
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{Violation, require};
-use crate::specification::{Fact, Glimpse, Name, Specification, observe, recovery};
+use crate::specification::{Fact, Name, Specification, StateSummary, observe, recovery};
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::observer::{Conditions, Observation, cut_links, emit};
 use crate::world::panics::caught;
 use crate::world::queue::{Queue, take_first};
 use crate::world::trace::Trace;
 
-use network::{Network, Way};
-use node::{CoreNode, Look};
+use network::{Delivery, Network};
+use node::{CoreNode, TimerCheck};
 use snapshots::Transfer;
 
 pub use chaos::CORE_FAULTS;
@@ -51,20 +51,23 @@ pub const LEADER_US: u64 = 10 * ELECTION_US;
 /// Once faults stop, all logs must be equal and committed within this time.
 pub const FINISH_US: u64 = 2 * LEADER_US;
 
+/// The duration of a normal sync. Like all pairs here, it gives the lowest and the highest value.
 const SYNC_US: (u64, u64) = (50, 500);
 
-/// Up to two election timeouts.
+/// The duration of a slow sync: up to two election timeouts.
 const SYNC_SLOW_US: (u64, u64) = (10_000, 2_000_000);
 
-/// The delay of a fast election.
-const SOON_US: (u64, u64) = (1_000, 10_000);
+/// The timeout of a fast election. Other short delays, such as that of a hint, use it too.
+const FAST_ELECTION_US: (u64, u64) = (1_000, 10_000);
 
+/// The size of every command. Entries have no payload here, but the limits count bytes.
 const ENTRY_BYTES: u64 = 100;
 
 /// The interval between log purges.
 const PURGE_US: u64 = 2_000_000;
 
-/// The cluster invariants compare whole logs, which costs more than a step.
+/// The events between two checks of the cluster invariants. These compare whole logs, which costs
+/// more than a step.
 const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 
 /// The settings of a simulation.
@@ -154,7 +157,8 @@ pub struct CoreWorld {
     configured: BTreeMap<Name, Configuration>,
     trace: Trace,
     /// The member that clients take for the leader.
-    believed: NodeId,
+    presumed_leader: NodeId,
+    /// Whether faults and new requests have stopped.
     is_calm: bool,
     acknowledged: u64,
     reads: u64,
@@ -162,6 +166,7 @@ pub struct CoreWorld {
     scratch: Scratch,
 }
 
+/// Buffers that every step reuses, to avoid allocations.
 #[derive(Clone, Debug, Default)]
 struct Scratch {
     outputs: Vec<Output>,
@@ -197,13 +202,13 @@ pub fn run(
 ) -> Result<CoreReport, Box<Failure>> {
     let _earlier = marks::take();
     let mut world = CoreWorld::new(options, choices);
-    let result = caught(|| world.live(duration_us));
+    let result = caught(|| world.simulate(duration_us));
     let (invariant, reason) = match result {
         Ok(Ok(())) => return Ok(world.report()),
         Ok(Err(violation)) => (violation.invariant.to_owned(), violation.to_string()),
         Err(panic) => {
-            let invariant = format!("the assertion at {}", panic.place);
-            (invariant, format!("the module stopped at {}: {}", panic.place, panic.said))
+            let invariant = format!("the assertion at {}", panic.location);
+            (invariant, format!("the module stopped at {}: {}", panic.location, panic.message))
         }
     };
     Err(Box::new(Failure {
@@ -249,7 +254,7 @@ impl CoreWorld {
             trace: Trace::new(options.lines_max),
             counts: FaultCounts::default(),
             queue: Queue::new(),
-            believed: NodeId(1),
+            presumed_leader: NodeId(1),
             is_calm: false,
             acknowledged: 0,
             reads: 0,
@@ -269,7 +274,7 @@ impl CoreWorld {
         world.queue.push(PURGE_US, CoreEvent::Purge);
         world.queue.push(HEARTBEAT_US, CoreEvent::Propose);
         world.queue.push(HEARTBEAT_US, CoreEvent::Read);
-        world.begins_changes();
+        world.schedule_first_changes();
         world
     }
 
@@ -285,21 +290,23 @@ impl CoreWorld {
         self.nodes[id.0 as usize - 1].raft.as_ref()
     }
 
-    fn live(&mut self, duration_us: u64) -> Result<(), Violation> {
+    fn simulate(&mut self, duration_us: u64) -> Result<(), Violation> {
         while let Some(event) = self.queue.pop_until(duration_us) {
-            self.happens(event)?;
+            self.handle_event(event)?;
         }
-        self.calm();
-        self.settles()
+        self.stop_faults();
+        self.settle()
     }
 
-    fn settles(&mut self) -> Result<(), Violation> {
+    /// Runs without faults until all work is finished. Fails after [`LEADER_US`] without a leader,
+    /// or after [`FINISH_US`].
+    fn settle(&mut self) -> Result<(), Violation> {
         let begin_us = self.queue.now_us();
         let mut leader_us = None;
         while let Some(event) = self.queue.pop_until(begin_us + FINISH_US) {
-            self.happens(event)?;
+            self.handle_event(event)?;
             let now_us = self.queue.now_us();
-            if leader_us.is_none() && self.is_led() {
+            if leader_us.is_none() && self.has_leader() {
                 leader_us = Some(now_us);
             }
             let in_time = leader_us.is_some() || now_us <= begin_us + LEADER_US;
@@ -316,9 +323,9 @@ impl CoreWorld {
         })
     }
 
-    fn calm(&mut self) {
+    fn stop_faults(&mut self) {
         self.is_calm = true;
-        self.injector.rest();
+        self.injector.disable();
         self.network.heal();
         let now_us = self.queue.now_us();
         for member in self.members() {
@@ -332,18 +339,20 @@ impl CoreWorld {
     }
 
     /// Whether all members of the newest configuration follow its leader.
-    fn is_led(&self) -> bool {
-        let Some((leader, members)) = self.newest() else { return false };
+    fn has_leader(&self) -> bool {
+        let Some((leader, members)) = self.newest_leader() else { return false };
         let follows = |raft: &Raft| raft.leader() == Some(leader.id());
         let mut nodes = self.nodes.iter().filter(|node| members.is_member(node.id));
         nodes.all(|node| node.raft.as_ref().is_some_and(follows))
     }
 
+    /// Whether the configuration is stable, and every member has the leader's whole log durable and
+    /// committed.
     fn is_finished(&self) -> bool {
-        let Some((leader, members)) = self.newest() else { return false };
+        let Some((leader, members)) = self.newest_leader() else { return false };
         let end = leader.last_log_id();
         let stays = !members.is_joint() && members.pending_voters.is_empty();
-        self.is_led()
+        self.has_leader()
             && stays
             && members.voters.contains(&leader.id())
             && leader.transfer_target().is_none()
@@ -358,7 +367,7 @@ impl CoreWorld {
             })
     }
 
-    fn happens(&mut self, event: CoreEvent) -> Result<(), Violation> {
+    fn handle_event(&mut self, event: CoreEvent) -> Result<(), Violation> {
         self.process(event)?;
         let now_us = self.queue.now_us();
         emit(now_us, || {
@@ -384,17 +393,17 @@ impl CoreWorld {
                     self.queue.push(at_us, CoreEvent::Arrive { from, to, message });
                     return Ok(());
                 }
-                self.takes(to, Input::Receive { from, message })
+                self.handle_input(to, Input::Receive { from, message })
             }
-            CoreEvent::Timer { member, timer, life } => self.timer_is_due(member, timer, life),
-            CoreEvent::Synced { member, life } => self.sync_completes(member, life),
-            CoreEvent::Hint { member, peer, hint } => self.hint_arrives(member, peer, hint),
-            CoreEvent::Snapshot(transfer) => self.arrives(transfer),
+            CoreEvent::Timer { member, timer, life } => self.handle_timer(member, timer, life),
+            CoreEvent::Synced { member, life } => self.complete_sync(member, life),
+            CoreEvent::Hint { member, peer, hint } => self.deliver_hint(member, peer, hint),
+            CoreEvent::Snapshot(transfer) => self.deliver_snapshot(transfer),
             CoreEvent::SnapshotEnds { member, peer, life, last } => {
                 if self.node(member).life != life {
                     return Ok(());
                 }
-                self.takes(
+                self.handle_input(
                     member,
                     match last {
                         Some(last) => Input::SnapshotDelivered { peer, last },
@@ -402,28 +411,28 @@ impl CoreWorld {
                     },
                 )
             }
-            CoreEvent::Start(member) => self.starts(member),
+            CoreEvent::Start(member) => self.start_member(member),
             CoreEvent::Propose => {
                 let entries = 1;
-                self.asks(
+                self.send_request(
                     CoreEvent::Propose,
                     self.options.proposals_per_second,
                     Input::Propose { entries, bytes: entries * ENTRY_BYTES },
                 )
             }
             CoreEvent::Read => {
-                self.asks(CoreEvent::Read, self.options.reads_per_second, Input::Read)
+                self.send_request(CoreEvent::Read, self.options.reads_per_second, Input::Read)
             }
-            CoreEvent::Change => self.changes(),
+            CoreEvent::Change => self.request_change(),
             CoreEvent::TransferLeadership => self.transfer_leadership(),
             CoreEvent::Purge => {
                 self.queue.push(now_us + PURGE_US, CoreEvent::Purge);
-                self.purges();
+                self.purge_logs();
                 Ok(())
             }
             CoreEvent::Chaos => {
                 self.queue.push(now_us + chaos::PERIOD_US, CoreEvent::Chaos);
-                self.chaos();
+                self.run_fault_period();
                 Ok(())
             }
             CoreEvent::Heal => {
@@ -433,28 +442,28 @@ impl CoreWorld {
         }
     }
 
-    fn timer_is_due(&mut self, member: NodeId, timer: Timer, life: u32) -> Result<(), Violation> {
+    fn handle_timer(&mut self, member: NodeId, timer: Timer, life: u32) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.node(member);
         if node.life != life {
             return Ok(());
         }
-        match node.look(timer, now_us) {
-            Look::Stale => Ok(()),
-            Look::Again(at_us) => {
+        match node.check_timer(timer, now_us) {
+            TimerCheck::Stale => Ok(()),
+            TimerCheck::Again(at_us) => {
                 self.queue.push(at_us, CoreEvent::Timer { member, timer, life });
                 Ok(())
             }
-            Look::Fires if now_us < node.paused_until_us => {
+            TimerCheck::Fires if now_us < node.paused_until_us => {
                 let at_us = node.paused_until_us;
-                self.sets(member, timer, at_us);
+                self.set_timer(member, timer, at_us);
                 Ok(())
             }
-            Look::Fires => self.takes(member, Input::Timer(timer)),
+            TimerCheck::Fires => self.handle_input(member, Input::Timer(timer)),
         }
     }
 
-    fn sync_completes(&mut self, member: NodeId, life: u32) -> Result<(), Violation> {
+    fn complete_sync(&mut self, member: NodeId, life: u32) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.node(member);
         if node.life != life {
@@ -465,14 +474,14 @@ impl CoreWorld {
             self.queue.push(at_us, CoreEvent::Synced { member, life });
             return Ok(());
         }
-        let (write, last) = node.ends_sync();
+        let (write, last) = node.end_sync();
         let mut released = std::mem::take(&mut self.scratch.released);
         self.node(member).release(write, &mut released);
         self.scratch.released = released;
-        self.takes(member, Input::Persisted { write, last })
+        self.handle_input(member, Input::Persisted { write, last })
     }
 
-    fn hint_arrives(&mut self, member: NodeId, peer: NodeId, hint: Hint) -> Result<(), Violation> {
+    fn deliver_hint(&mut self, member: NodeId, peer: NodeId, hint: Hint) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let paused_until_us = self.node(member).paused_until_us;
         if now_us < paused_until_us {
@@ -484,29 +493,37 @@ impl CoreWorld {
             Hint::Up => Input::PeerUp(peer),
             Hint::Lost => Input::Unreachable(peer),
         };
-        self.takes(member, input)
+        self.handle_input(member, input)
     }
 
     /// Sends a client's request to the presumed leader and schedules the next one.
-    fn asks(&mut self, next: CoreEvent, per_second: u64, input: Input) -> Result<(), Violation> {
+    fn send_request(
+        &mut self,
+        next: CoreEvent,
+        per_second: u64,
+        input: Input,
+    ) -> Result<(), Violation> {
         if self.is_calm || per_second == 0 {
             return Ok(());
         }
         let gap_us = self.choices.between(0, 2_000_000 / per_second);
         self.queue.push(self.queue.now_us() + gap_us, next);
-        let member = self.believed;
+        let member = self.presumed_leader;
         match self.raft(member) {
             Some(raft) if raft.role() == RoleKind::Leader => {}
-            Some(raft) if raft.leader().is_some() => self.believed = raft.leader().expect("some"),
-            _ => self.believed = NodeId(member.0 % self.nodes.len() as u64 + 1),
+            Some(raft) if raft.leader().is_some() => {
+                self.presumed_leader = raft.leader().expect("some")
+            }
+            _ => self.presumed_leader = NodeId(member.0 % self.nodes.len() as u64 + 1),
         }
         if self.queue.now_us() < self.nodes[member.0 as usize - 1].paused_until_us {
             return Ok(());
         }
-        self.takes(member, input)
+        self.handle_input(member, input)
     }
 
-    fn takes(&mut self, id: NodeId, input: Input) -> Result<(), Violation> {
+    /// Steps a member with an input, flushes it, and starts a sync if writes are pending.
+    fn handle_input(&mut self, id: NodeId, input: Input) -> Result<(), Violation> {
         if self.raft(id).is_none() {
             self.scratch.released.clear();
             return Ok(());
@@ -516,9 +533,9 @@ impl CoreWorld {
             |hash| (now_us, id, &input).hash(hash),
             format_args!("{now_us:>10} {id}: {input:?}"),
         );
-        self.steps(id, input)?;
-        while self.steps(id, Input::Flush)? == Flushed::More {}
-        if self.node(id).begins_sync() {
+        self.step_module(id, input)?;
+        while self.step_module(id, Input::Flush)? == Flushed::More {}
+        if self.node(id).begin_sync() {
             let is_slow = self.injector.should_inject(Fault::SyncSlow, &mut self.choices);
             if is_slow {
                 self.counts.count(Fault::SyncSlow);
@@ -534,29 +551,30 @@ impl CoreWorld {
         Ok(())
     }
 
-    fn steps(&mut self, id: NodeId, input: Input) -> Result<Flushed, Violation> {
+    /// Steps a module once, checks the step against the specification, and carries out its outputs.
+    fn step_module(&mut self, id: NodeId, input: Input) -> Result<Flushed, Violation> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let Scratch { outputs, facts, credits, released } = &mut scratch;
-        let raft = self.nodes[id.0 as usize - 1].raft.as_mut().expect("it runs");
+        let raft = self.nodes[id.0 as usize - 1].raft.as_mut().expect("the member runs");
         emit(self.queue.now_us(), || Observation::step(id, raft.clone(), input.clone()));
-        let before = Glimpse::of(raft);
+        let before = StateSummary::of(raft);
         raft.step(input.clone(), outputs);
         raft.check_invariants();
         observe(&before, &input, outputs, released, raft, facts);
         self.specification.accept_all(id, facts)?;
         facts.clear();
         for (to, message) in released.drain(..) {
-            self.sends(id, to, message);
+            self.send(id, to, message);
         }
         for output in outputs.drain(..) {
             match output {
                 Output::SendCredit(credit) => credits.push(credit),
-                output => self.does(id, output),
+                output => self.handle_output(id, output),
             }
         }
         let mut flushed = Flushed::All;
         for credit in credits.drain(..) {
-            if self.honours(id, &credit) {
+            if self.use_credit(id, &credit) {
                 flushed = Flushed::More;
             }
         }
@@ -564,22 +582,22 @@ impl CoreWorld {
         Ok(flushed)
     }
 
-    /// Returns whether there may be more to send.
-    fn honours(&mut self, id: NodeId, credit: &SendCredit) -> bool {
+    /// Sends the append request that a credit allows. Returns whether there may be more to send.
+    fn use_credit(&mut self, id: NodeId, credit: &SendCredit) -> bool {
         let entries = (credit.bytes_max / ENTRY_BYTES).max(1).min(credit.range.len());
         let last = Index(credit.range.prev.index.0 + entries);
-        self.sends(id, credit.peer, Message::AppendRequest(credit.request(last)));
+        self.send(id, credit.peer, Message::AppendRequest(credit.request(last)));
         let bytes = entries * ENTRY_BYTES;
-        let raft = self.nodes[id.0 as usize - 1].raft.as_mut().expect("it runs");
+        let raft = self.nodes[id.0 as usize - 1].raft.as_mut().expect("the member runs");
         raft.step(Input::Sent { peer: credit.peer, last, bytes }, &mut self.scratch.outputs);
         assert!(self.scratch.outputs.is_empty(), "the module accepts its own send credit");
         last < raft.last_index()
     }
 
-    fn does(&mut self, id: NodeId, output: Output) {
+    fn handle_output(&mut self, id: NodeId, output: Output) {
         match output {
             Output::Write(write) => self.node(id).write(write),
-            Output::Send { to, message } => self.sends(id, to, message),
+            Output::Send { to, message } => self.send(id, to, message),
             Output::SendAfter { after, to, message } => self.node(id).hold(after, to, message),
             Output::LogIdsAssigned { range } => {
                 let last = range.last_log_id();
@@ -610,15 +628,17 @@ impl CoreWorld {
                     Timer::Heartbeat => HEARTBEAT_US,
                     Timer::QuorumCheck | Timer::MinElectionTimeout | Timer::Transfer => ELECTION_US,
                     Timer::Election => self.choices.between(ELECTION_US, 2 * ELECTION_US),
-                    Timer::FastElectionTimeout => self.choices.between(SOON_US.0, SOON_US.1),
+                    Timer::FastElectionTimeout => {
+                        self.choices.between(FAST_ELECTION_US.0, FAST_ELECTION_US.1)
+                    }
                 };
                 let delay_us = delay_us * self.node(id).tick_parts / u64::from(MILLION);
-                self.sets(id, timer, self.queue.now_us() + delay_us);
+                self.set_timer(id, timer, self.queue.now_us() + delay_us);
             }
-            Output::SendSnapshot { peer, .. } => self.sends_snapshot(id, peer),
-            Output::Recovered => self.node(id).disk.recovers(),
+            Output::SendSnapshot { peer, .. } => self.send_snapshot(id, peer),
+            Output::Recovered => self.node(id).disk.finish_recovery(),
             Output::ConfigurationAppended { log_id, configuration } => {
-                self.keeps(log_id, *configuration)
+                self.record_configuration(log_id, *configuration)
             }
             // The entries are in the write that follows. A client repeats a rejected request.
             Output::NoOp { .. }
@@ -631,7 +651,7 @@ impl CoreWorld {
         }
     }
 
-    fn sets(&mut self, member: NodeId, timer: Timer, at_us: u64) {
+    fn set_timer(&mut self, member: NodeId, timer: Timer, at_us: u64) {
         let node = self.node(member);
         let life = node.life;
         if let Some(at_us) = node.set(timer, at_us) {
@@ -639,14 +659,16 @@ impl CoreWorld {
         }
     }
 
-    fn sends(&mut self, from: NodeId, to: NodeId, message: Message) {
+    fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
         let now_us = self.queue.now_us();
         emit(now_us, || Observation::sent(from, to, message.clone()));
         let faults = (&mut self.injector, &mut self.counts);
         match self.network.send((from, to), now_us, &mut self.choices, faults) {
-            Way::Lost => {}
-            Way::Arrives(at_us) => self.queue.push(at_us, CoreEvent::Arrive { from, to, message }),
-            Way::Doubled(one_us, two_us) => {
+            Delivery::Lost => {}
+            Delivery::Arrives(at_us) => {
+                self.queue.push(at_us, CoreEvent::Arrive { from, to, message })
+            }
+            Delivery::Duplicated(one_us, two_us) => {
                 let again = CoreEvent::Arrive { from, to, message: message.clone() };
                 self.queue.push(one_us, CoreEvent::Arrive { from, to, message });
                 self.queue.push(two_us, again);
@@ -654,29 +676,30 @@ impl CoreWorld {
         }
     }
 
-    fn starts(&mut self, member: NodeId) -> Result<(), Violation> {
+    /// Starts a member from its disk, and lets its peers know that it has reconnected.
+    fn start_member(&mut self, member: NodeId) -> Result<(), Violation> {
         if self.raft(member).is_some() {
             return Ok(());
         }
-        self.may_corrupt(member);
+        self.inject_corruption(member);
         let limits = self.limits;
         let (log, start) = self.node(member).disk.kept();
-        let held = self.held_by(member, &log, start);
+        let held = self.configurations_of(member, &log, start);
         let start = self.node(member).start(held, limits);
         self.specification.accept(member, &recovery(&start))?;
         let now_us = self.queue.now_us();
         for peer in self.members().filter(|peer| *peer != member) {
-            let at_us = now_us + self.choices.between(SOON_US.0, SOON_US.1);
+            let at_us = now_us + self.choices.between(FAST_ELECTION_US.0, FAST_ELECTION_US.1);
             self.queue.push(at_us, CoreEvent::Hint { member: peer, peer: member, hint: Hint::Up });
             let hint = CoreEvent::Hint { member: peer, peer: member, hint: Hint::Lost };
             self.queue.push(at_us, hint);
         }
-        self.takes(member, Input::Flush)
+        self.handle_input(member, Input::Flush)
     }
 
     /// Purges logs up to the last index that every member holds, or up to the member's own applied
     /// index. In the second case a lagging follower needs a snapshot.
-    fn purges(&mut self) {
+    fn purge_logs(&mut self) {
         let held = |node: &CoreNode| node.applied().min(node.durable());
         let least = self.nodes.iter().map(held).min().unwrap_or_default();
         for member in self.members() {

@@ -69,6 +69,7 @@ pub enum Moment {
     Resized,
 }
 
+/// All moments at which a crash can be planned.
 pub(crate) const MOMENTS: [Moment; 5] = [
     Moment::Renamed,
     Moment::FolderSynced,
@@ -84,17 +85,22 @@ pub(crate) type DirectoryImage = Arc<[(std::path::PathBuf, Option<Vec<u8>>)]>;
 #[derive(Debug, Default)]
 struct State {
     directory_image: Option<DirectoryImage>,
+    /// The files as a process sees them.
     names: BTreeMap<String, Shared>,
+    /// The files as of the last directory sync.
     durable_names: BTreeMap<String, Shared>,
+    /// The changes of names since that sync.
     pending: Vec<NameChange>,
     counts: DiskCounts,
     /// Counts the ended processes. Handles of an earlier process fail.
     life: u64,
     /// The fault that ended the process during an operation.
     dead: Option<Fault>,
+    /// The number of the operation in which the process crashes, and the fault to count for it.
     die_at: Option<(u64, Fault)>,
     /// How many operations after a moment the process crashes.
     die_after: Option<(Moment, u64)>,
+    /// The number of the sync that fails. The next two fields plan the same for writes and reads.
     sync_fails_at: Option<u64>,
     write_fails_at: Option<(u64, Fault)>,
     read_fails_at: Option<u64>,
@@ -106,10 +112,12 @@ struct State {
     /// A failed read of the current process that no longer counts as a failure.
     forgiven: Option<Fault>,
     /// Faults that the world has not counted yet.
-    struck: Vec<Fault>,
+    injected: Vec<Fault>,
+    /// The limit on the total length of all files, in bytes.
     capacity: Option<u64>,
 }
 
+/// A planned misdirection of the write with the number `at`.
 #[derive(Clone, Copy, Debug)]
 struct Misdirection {
     at: u64,
@@ -151,7 +159,8 @@ pub struct SimFile {
     observes: bool,
 }
 
-enum Fate {
+/// Whether an operation completes.
+enum OperationOutcome {
     Done,
     /// The process crashes during it, after this many millionths of it.
     DiesAt(u64),
@@ -184,28 +193,32 @@ impl State {
         Ok(())
     }
 
-    fn begin(&mut self, life: u64) -> io::Result<Fate> {
+    /// Counts an operation that changes the disk, and decides whether the process crashes in it.
+    fn begin(&mut self, life: u64) -> io::Result<OperationOutcome> {
         self.check_alive(life)?;
         self.counts.operations += 1;
-        let Some((at, fault)) = self.die_at else { return Ok(Fate::Done) };
+        let Some((at, fault)) = self.die_at else { return Ok(OperationOutcome::Done) };
         if self.counts.operations < at {
-            return Ok(Fate::Done);
+            return Ok(OperationOutcome::Done);
         }
         self.dead = Some(fault);
         self.die_at = None;
-        self.struck.push(fault);
-        Ok(Fate::DiesAt(mix(self.counts.operations ^ self.counts.bytes << 20) % 1_000_001))
+        self.injected.push(fault);
+        Ok(OperationOutcome::DiesAt(
+            mix(self.counts.operations ^ self.counts.bytes << 20) % 1_000_001,
+        ))
     }
 
-    fn comes(&mut self, moment: Moment) {
+    /// Arms the crash that waits for this moment, if one is planned.
+    fn reach_moment(&mut self, moment: Moment) {
         if let Some((_, number)) = self.die_after.take_if(|(wanted, _)| *wanted == moment) {
             self.die_at = Some((self.counts.operations + 1 + number, Fault::CrashAtWorst));
         }
     }
 
-    fn fails(&mut self, fault: Fault) {
+    fn record_failure(&mut self, fault: Fault) {
         self.failed.get_or_insert(fault);
-        self.struck.push(fault);
+        self.injected.push(fault);
     }
 
     fn record_corruption(
@@ -213,7 +226,7 @@ impl State {
         fault: Fault,
         places: impl IntoIterator<Item = CorruptedRange>,
     ) {
-        self.struck.push(fault);
+        self.injected.push(fault);
         self.corrupted.extend(places);
     }
 
@@ -229,8 +242,8 @@ impl State {
     /// As [`State::begin`], for an operation that happens completely or not at all.
     fn begin_whole(&mut self, life: u64) -> io::Result<()> {
         match self.begin(life)? {
-            Fate::Done => Ok(()),
-            Fate::DiesAt(_) => Err(dead()),
+            OperationOutcome::Done => Ok(()),
+            OperationOutcome::DiesAt(_) => Err(dead()),
         }
     }
 
@@ -335,12 +348,12 @@ impl SimDisk {
         state.failed
     }
 
-    pub(crate) fn take_struck(&self) -> Vec<Fault> {
-        std::mem::take(&mut lock(&self.state).struck)
+    pub(crate) fn take_injected(&self) -> Vec<Fault> {
+        std::mem::take(&mut lock(&self.state).injected)
     }
 
     /// Cancels all planned faults.
-    pub fn die_never(&self) {
+    pub fn cancel_faults(&self) {
         lock(&self.state).disarm();
     }
 
@@ -413,7 +426,7 @@ impl SimDisk {
                 continue;
             }
             if !matches!(change, NameChange::Remove { .. }) {
-                state.struck.push(Fault::NameLost);
+                state.injected.push(Fault::NameLost);
             }
         }
         // A file that regains its name has lost the same data.
@@ -489,7 +502,7 @@ impl SimDisk {
         })
     }
 
-    /// Includes unreadable bytes.
+    /// Reads bytes of a file, even if their sectors are unreadable.
     pub(crate) fn content(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let held =
             self.with_contents(name, |contents| contents.held(offset as usize, bytes as usize))?;
@@ -541,7 +554,7 @@ impl DiskHandle {
         lock(&self.state).directory_image.clone()
     }
 
-    /// Does nothing if the process has ended.
+    /// Stores the image from which the next process starts. Does nothing if this one has ended.
     pub(crate) fn keep_directory_image(&self, image: DirectoryImage) {
         let mut state = lock(&self.state);
         if state.check_alive(self.life).is_ok() {
@@ -565,7 +578,7 @@ impl Disk for DiskHandle {
 
     fn create(&self, name: &str) -> io::Result<SimFile> {
         let mut state = lock(&self.state);
-        state.comes(Moment::Resized);
+        state.reach_moment(Moment::Resized);
         state.begin_whole(self.life)?;
         if state.names.contains_key(name) {
             let text = format!("there is a file {name} already");
@@ -585,7 +598,7 @@ impl Disk for DiskHandle {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.comes(Moment::Renamed);
+        state.reach_moment(Moment::Renamed);
         state.begin_whole(self.life)?;
         if !state.names.contains_key(from) {
             return Err(missing(from));
@@ -596,7 +609,7 @@ impl Disk for DiskHandle {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.comes(Moment::Resized);
+        state.reach_moment(Moment::Resized);
         state.begin_whole(self.life)?;
         if !state.names.contains_key(name) {
             return Err(missing(name));
@@ -620,11 +633,12 @@ impl Disk for DiskHandle {
     }
 }
 
-/// Spare segments count, too.
+/// Whether a file is a segment of the log, in use or spare.
 pub(crate) fn is_of_log(name: &str) -> bool {
     name.starts_with("segment-") || name.starts_with("spare-")
 }
 
+/// The files with a member's own state, which belong neither to the log nor to the storage engine.
 const MEMBER_FILES: [&str; 3] = ["boots", "overruled-addresses", "unconfirmed-addresses"];
 
 pub(crate) fn is_of_engine(name: &str) -> bool {
@@ -636,18 +650,18 @@ impl State {
         self.check_alive(life)?;
         self.counts.reads += 1;
         if self.read_fails_at.take_if(|at| *at <= self.counts.reads).is_some() {
-            self.fails(Fault::ReadFailed);
+            self.record_failure(Fault::ReadFailed);
             return Err(io::Error::other("the disk failed to read"));
         }
         Ok(())
     }
 
     fn begin_sync(&mut self, life: u64, moment: Moment) -> io::Result<()> {
-        self.comes(moment);
+        self.reach_moment(moment);
         self.begin_whole(life)?;
         self.counts.syncs += 1;
         if self.sync_fails_at.take_if(|at| *at <= self.counts.syncs).is_some() {
-            self.fails(Fault::SyncFailed);
+            self.record_failure(Fault::SyncFailed);
             return Err(io::Error::other("the disk failed to make its contents durable"));
         }
         Ok(())
@@ -655,13 +669,14 @@ impl State {
 }
 
 impl SimFile {
+    /// Writes the part of `bytes` that a planned crash, a planned failure and the free space allow.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = lock(&self.state);
         let fate = state.begin(self.life)?;
         let offset = offset as usize;
         let mut done = bytes.len();
         let mut result = Ok(());
-        if let Fate::DiesAt(part) = fate {
+        if let OperationOutcome::DiesAt(part) = fate {
             done = (bytes.len() as u64 * part / 1_000_000) as usize;
             let over = (offset + done) % SECTOR_BYTES;
             done = done.saturating_sub(over);
@@ -679,8 +694,8 @@ impl SimFile {
         if let (Some((_, fault)), true) = (fails, result.is_ok()) {
             match fault {
                 // Lack of space is no disk failure: the caller may retry.
-                Fault::WriteShort => state.struck.push(fault),
-                _ => state.fails(fault),
+                Fault::WriteShort => state.injected.push(fault),
+                _ => state.record_failure(fault),
             }
             // The page cache accepts whole pages, so a partial write ends at a sector boundary.
             done =
@@ -693,7 +708,7 @@ impl SimFile {
         }
         state.counts.bytes += done as u64;
         let bytes = &bytes[..done];
-        if let Some(lands) = state.misdirects(&self.name).filter(|_| result.is_ok()) {
+        if let Some(lands) = state.take_misdirection(&self.name).filter(|_| result.is_ok()) {
             return state.misdirect(self, offset, bytes, lands);
         }
         lock(&self.contents).write(offset, bytes).map_err(read_error)?;
@@ -706,7 +721,7 @@ impl SimFile {
     /// If the process has ended or the disk is full.
     pub fn set_length(&self, length: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.comes(Moment::Resized);
+        state.reach_moment(Moment::Resized);
         state.begin_whole(self.life)?;
         let present = lock(&self.contents).length();
         if state.room_for(present, &self.contents) < (length as usize).saturating_sub(present) {
@@ -719,7 +734,7 @@ impl SimFile {
 
 impl State {
     /// Whether to misdirect the current write, and where to.
-    fn misdirects(&mut self, name: &str) -> Option<Option<u64>> {
+    fn take_misdirection(&mut self, name: &str) -> Option<Option<u64>> {
         let writes = self.counts.writes;
         if is_of_log(name) {
             return None;
@@ -759,6 +774,7 @@ impl State {
         Ok(())
     }
 
+    /// How many bytes can be written to a file at `offset` before the disk is full.
     fn room_for(&self, offset: usize, file: &Shared) -> usize {
         let Some(capacity) = self.capacity else {
             return usize::MAX;

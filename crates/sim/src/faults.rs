@@ -178,7 +178,8 @@ pub const OPERATIONS: [Fault; 11] = [
     Fault::BulkLoaded,
 ];
 
-/// Choosing the first fault of a pair enables the second.
+/// Faults that take effect only together with another one. A seed that enables the first fault of a
+/// pair also enables the second.
 const NEEDS: [(Fault, Fault); 4] = [
     (Fault::NameLost, Fault::PowerLost),
     (Fault::NameLost, Fault::CrashAtWorst),
@@ -420,7 +421,7 @@ impl FaultRates {
         let mut of_workers = choices.apart(Fault::MachineSlow as u64);
         for fault in FAULTS {
             // Later faults use the same sequence, so that seeds keep their meaning.
-            let is_later = Fault::MachineSlow <= fault;
+            let is_later = fault >= Fault::MachineSlow;
             let choices = if is_later { &mut of_workers } else { &mut *choices };
             let on = choices.below(4) == 0;
             let parts = choices.between(1, u64::from(fault.rate_max())) as u32;
@@ -508,7 +509,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_is_in_the_order_of_the_numbers() {
+    fn fault_list_is_in_discriminant_order() {
         for (place, fault) in FAULTS.iter().enumerate() {
             assert_eq!(*fault as usize, place);
             assert_eq!(Fault::of_name(fault.name()), Some(*fault));
@@ -516,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swarm_leaves_most_faults_off_and_reaches_each_within_some_seeds() {
+    fn swarm_disables_most_faults_but_covers_all_across_seeds() {
         let mut reached = FaultCounts::default();
         for seed in 0..100 {
             let rates = FaultRates::swarm(&mut Choices::of_seed(seed), &FAULTS);

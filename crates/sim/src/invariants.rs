@@ -12,21 +12,14 @@ use jangada_raft::{
 use jangada_wal::Recovered;
 
 /// A violated invariant.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{invariant} is violated: {seen}")]
 pub struct Violation {
     /// The invariant.
     pub invariant: &'static str,
     /// The observed values.
     pub seen: String,
 }
-
-impl std::fmt::Display for Violation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} is violated: {}", self.invariant, self.seen)
-    }
-}
-
-impl std::error::Error for Violation {}
 
 pub(crate) fn require(
     holds: bool,
@@ -87,7 +80,7 @@ impl Names {
 /// The contents of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// The disk's state once the batch is durable.
+    /// What its last completed write has made durable.
     pub durable: Durable,
     /// The batch first truncates the log after this entry.
     pub after: Index,
@@ -140,15 +133,18 @@ impl From<&LogBatch> for Written {
     }
 }
 
+/// What the checks know about one member.
 #[derive(Clone, Debug, Default)]
 struct Known {
     durable: Durable,
+    /// The terms of its durable log.
     names: Names,
     /// The batch that is being written, and may or may not be durable.
     in_flight: Option<Written>,
     /// Whether corruption may have destroyed durable data.
     corrupted: bool,
-    /// The values of the current process.
+    /// The newest term of the current process. This field and the next two start again at a
+    /// restart.
     term: Term,
     commit: Index,
     applied: Index,
@@ -157,27 +153,33 @@ struct Known {
 /// The observations of a run so far.
 #[derive(Clone, Debug, Default)]
 pub struct Invariants {
+    /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
-    /// A member with copies may vote for several candidates.
+    /// The candidates for which each member has voted in each term. Only a copied member may have
+    /// several.
     votes: BTreeMap<(NodeId, Term), BTreeSet<NodeId>>,
     /// The terms of the committed entries, from index 1.
     committed: Vec<Term>,
-    /// `None` if the entry is not applied yet or is no command.
+    /// The applied commands by index; `None` if the entry is not applied yet or is no command.
     commands: Vec<Option<AppliedCommand>>,
     commands_seen: usize,
     /// Indexes whose recorded digest comes from a diverged state machine, until another one applies
     /// the command.
     unsure: BTreeSet<Index>,
+    /// The index at which each proposal was applied, by boot ID and sequence number.
     origins: BTreeMap<(u64, u64), Index>,
+    /// The proposals that were rejected, and therefore must never be applied.
     refused: BTreeSet<(u64, u64)>,
     /// The index and the cluster time of the last command.
     time_last: (Index, u64),
+    /// The running hash at each index, as the first member reported it.
     hashes: Vec<Option<u64>>,
+    /// The highest index of a command that was acknowledged to a client.
     acknowledged: Index,
     members: BTreeMap<NodeId, Known>,
     /// The hosts that run a clone of a member, with that member.
     clones: BTreeMap<NodeId, NodeId>,
-    /// Members that run, or ran, on a copy of their disk.
+    /// Members that run, or ran, on a copy of their disk, and have not recovered since.
     copied: BTreeSet<NodeId>,
     /// The terms that members led before their disks were restored from older images.
     forgotten: BTreeSet<(NodeId, Term)>,
@@ -210,8 +212,8 @@ impl Invariants {
         Invariants { configurations: vec![(LogId::default(), first)], ..Invariants::default() }
     }
 
-    /// `None` if undecided. False if another term is committed at the index, or a later term has
-    /// committed entries. A deposed leader may still use such a configuration.
+    /// Whether an entry is committed; `None` if that is undecided. It never will be if another term
+    /// is committed at its index, or if a later term has committed entries.
     fn is_committed(&self, log_id: LogId) -> Option<bool> {
         let Some(place) = log_id.index.0.checked_sub(1) else { return Some(true) };
         match self.committed.get(place as usize) {
@@ -220,6 +222,8 @@ impl Invariants {
         }
     }
 
+    /// The configurations that may be in force: the newest committed one, and all later ones that
+    /// may still commit.
     fn in_force(&self) -> impl Iterator<Item = &Configuration> {
         let log_ids = self.configurations.iter().map(|(at, _)| *at);
         let committed = log_ids.filter(|at| self.is_committed(*at) == Some(true));
@@ -252,7 +256,7 @@ impl Invariants {
 
     /// Records that a leader uses this configuration, whose entry has this log ID. Returns whether
     /// it is new.
-    pub fn configures(&mut self, log_id: LogId, configuration: &Configuration) -> bool {
+    pub fn record_configuration(&mut self, log_id: LogId, configuration: &Configuration) -> bool {
         if self.configurations.iter().any(|(known, _)| *known == log_id) {
             return false;
         }
@@ -289,7 +293,7 @@ impl Invariants {
     }
 
     /// Records that a member begins to write a batch.
-    pub fn writes(&mut self, member: NodeId, batch: Written) {
+    pub fn begin_write(&mut self, member: NodeId, batch: Written) {
         self.members.entry(member).or_default().in_flight = Some(batch);
     }
 
@@ -297,12 +301,12 @@ impl Invariants {
     ///
     /// # Errors
     /// If it replaces an acknowledged entry that a quorum of the disks must keep.
-    pub fn wrote(&mut self, member: NodeId) -> Result<(), Violation> {
+    pub fn finish_write(&mut self, member: NodeId) -> Result<(), Violation> {
         let known = self.members.entry(member).or_default();
         let Some(in_flight) = known.in_flight.take() else { return Ok(()) };
         known.durable = in_flight.durable;
         let lost = in_flight.splice_into(&mut known.names, &self.committed);
-        self.still_held(lost)
+        self.check_still_on_quorum(lost)
     }
 
     /// Records that a member's disk has lost durable data. The member still counts as a holder of
@@ -317,8 +321,8 @@ impl Invariants {
         self.forgotten.extend(led.map(|(term, _)| (member, *term)));
     }
 
-    /// What the member has forgotten excuses nothing from now on. It may repeat a term's vote,
-    /// because its earlier votes can no longer elect a leader.
+    /// Records that a rolled-back member has recovered, so that what it forgot excuses nothing from
+    /// now on. It may repeat a term's vote, because its earlier votes can no longer elect a leader.
     pub(crate) fn recovered(&mut self, member: NodeId) {
         if self.copied.remove(&member) {
             self.forgotten.retain(|(leader, _)| *leader != member);
@@ -340,7 +344,8 @@ impl Invariants {
         self.led_by_copies
     }
 
-    fn elects(&mut self, leader: NodeId, term: Term) {
+    /// Notes whether a leader could only have been elected with the vote of a copied member.
+    fn record_election(&mut self, leader: NodeId, term: Term) {
         if self.forgotten.contains(&(leader, term)) {
             self.led_by_copies.get_or_insert(term);
         }
@@ -358,7 +363,7 @@ impl Invariants {
         }
     }
 
-    /// The first entry represents the backup.
+    /// The state of a cluster that was restored from a backup, which its first entry represents.
     pub(crate) fn restored(members: &[NodeId], configuration: Configuration) -> Invariants {
         let first = LogId { index: Index(1), term: Term(1) };
         let hard_state = HardState { term: first.term, vote: None };
@@ -376,7 +381,7 @@ impl Invariants {
     }
 
     /// Makes the survivor the only voter. Returns the last committed entry that it holds.
-    pub(crate) fn go_on_with(&mut self, survivor: NodeId) -> Index {
+    pub(crate) fn keep_only(&mut self, survivor: NodeId) -> Index {
         let known = self.members.remove(&survivor).unwrap_or_default();
         let pairs = known.names.terms.iter().zip(&self.committed);
         let held = pairs.take_while(|(one, other)| one == other).count();
@@ -402,7 +407,7 @@ impl Invariants {
         last
     }
 
-    pub(crate) fn clones(&mut self, machine: NodeId, member: NodeId) {
+    pub(crate) fn record_clone(&mut self, machine: NodeId, member: NodeId) {
         self.clones.insert(machine, member);
         self.corrupted(machine);
     }
@@ -411,7 +416,7 @@ impl Invariants {
     ///
     /// # Errors
     /// If durable data is missing or differs.
-    pub fn holds(
+    pub fn check_disk(
         &self,
         member: NodeId,
         hard_state: HardState,
@@ -453,17 +458,17 @@ impl Invariants {
     }
 
     /// Checks that a quorum of the disks still holds every acknowledged entry from `lost` on.
-    fn still_held(&self, lost: Option<Index>) -> Result<(), Violation> {
+    fn check_still_on_quorum(&self, lost: Option<Index>) -> Result<(), Violation> {
         let Some(lost) = lost else { return Ok(()) };
         for index in lost.0..=self.acknowledged.0 {
-            self.is_held(Index(index))?;
+            self.check_on_quorum(Index(index))?;
         }
         Ok(())
     }
 
     /// Checks that a quorum of the disks holds an acknowledged entry, on which leader completeness
     /// rests (figure 3).
-    fn is_held(&self, index: Index) -> Result<(), Violation> {
+    fn check_on_quorum(&self, index: Index) -> Result<(), Violation> {
         let Some(command) = self.commands.get(index.0 as usize).and_then(Option::as_ref) else {
             return Ok(());
         };
@@ -490,7 +495,7 @@ impl Invariants {
     ///
     /// # Errors
     /// If durable entries are missing, or it contains an entry that was never written.
-    pub fn recovers(
+    pub fn check_recovery(
         &mut self,
         member: NodeId,
         hard_state: HardState,
@@ -540,7 +545,7 @@ impl Invariants {
     ///
     /// # Errors
     /// If a property of figure 3 is violated.
-    pub fn stands(
+    pub fn check_state(
         &mut self,
         member: NodeId,
         soft_state: SoftState,
@@ -562,23 +567,23 @@ impl Invariants {
             format!("member {member} commits {commit} of a log that ends at {last}")
         })?;
         if soft_state.role == RoleKind::Leader {
-            self.leads(member, soft_state.term, term_at)?;
+            self.check_leader(member, soft_state.term, term_at)?;
         }
         for index in commit_before.0 + 1..=commit.0 {
             let Some(term) = term_at(Index(index)) else { continue };
-            self.commits(member, LogId { index: Index(index), term })?;
+            self.check_commit(member, LogId { index: Index(index), term })?;
         }
         Ok(())
     }
 
     /// Election safety (§5.2) and leader completeness (§5.4).
-    fn leads(
+    fn check_leader(
         &mut self,
         member: NodeId,
         term: Term,
         term_at: &dyn Fn(Index) -> Option<Term>,
     ) -> Result<(), Violation> {
-        self.elects(member, term);
+        self.record_election(member, term);
         let before = *self.leaders.entry(term).or_insert(member);
         require(before == member, "election safety", || {
             format!("members {before} and {member} both lead in term {term}")
@@ -598,7 +603,7 @@ impl Invariants {
     }
 
     /// State machine safety for entries (§5.4.3): all members commit the same entry at an index.
-    fn commits(&mut self, member: NodeId, entry: LogId) -> Result<(), Violation> {
+    fn check_commit(&mut self, member: NodeId, entry: LogId) -> Result<(), Violation> {
         let place = entry.index.0 as usize - 1;
         if place == self.committed.len() {
             self.committed.push(entry.term);
@@ -618,7 +623,12 @@ impl Invariants {
     ///
     /// # Errors
     /// If it depends on state that is not durable (figure 2), or contradicts an earlier message.
-    pub fn says(&mut self, member: NodeId, to: NodeId, message: &Message) -> Result<(), Violation> {
+    pub fn check_message(
+        &mut self,
+        member: NodeId,
+        to: NodeId,
+        message: &Message,
+    ) -> Result<(), Violation> {
         let durable = self.members.entry(member).or_default().durable;
         let stable = |term: Term| durable.hard_state.term >= term;
         const NAME: &str = "durability before answer";
@@ -652,16 +662,16 @@ impl Invariants {
     }
 
     /// Checks a command that a member's state machine has applied. If the state machine has
-    /// diverged (`astray`), the digest of the effects is not compared.
+    /// diverged (`has_diverged`), the digest of the effects is not compared.
     ///
     /// # Errors
     /// If another member applied another command at this index, or if this one skipped or repeated
     /// a command.
-    pub fn applies(
+    pub fn check_applied(
         &mut self,
         member: NodeId,
         mut command: AppliedCommand,
-        astray: bool,
+        has_diverged: bool,
     ) -> Result<(), Violation> {
         let known = self.members.entry(member).or_default();
         let index = command.log_id.index;
@@ -674,9 +684,9 @@ impl Invariants {
         let is_new = place.is_none();
         self.commands_seen += usize::from(is_new);
         let first = place.get_or_insert(command);
-        if astray && is_new {
+        if has_diverged && is_new {
             self.unsure.insert(index);
-        } else if astray {
+        } else if has_diverged {
             command.digest = first.digest;
         } else if self.unsure.remove(&index) {
             first.digest = command.digest;
@@ -706,7 +716,12 @@ impl Invariants {
     ///
     /// # Errors
     /// If another member has another hash there.
-    pub fn hashes(&mut self, member: NodeId, applied: Index, hash: u64) -> Result<(), Violation> {
+    pub fn check_hash(
+        &mut self,
+        member: NodeId,
+        applied: Index,
+        hash: u64,
+    ) -> Result<(), Violation> {
         let first = *place_for(&mut self.hashes, applied).get_or_insert(hash);
         require(first == hash, "members are equal at equal indexes", || {
             format!("member {member} has hash {hash:x} at {applied}, another has {first:x}")
@@ -723,21 +738,21 @@ impl Invariants {
     ///
     /// # Errors
     /// If no member has applied it, or too few disks hold it.
-    pub fn acknowledged(&mut self, proposal_id: ProposalId) -> Result<(), Violation> {
+    pub fn check_acknowledged(&mut self, proposal_id: ProposalId) -> Result<(), Violation> {
         let place = self.place_of(proposal_id);
         require(place.is_some(), "only what is applied is acknowledged", || {
             format!("{proposal_id:?} is acknowledged and was applied nowhere")
         })?;
         let place = place.unwrap_or_default();
         self.acknowledged = self.acknowledged.max(place);
-        self.is_held(place)
+        self.check_on_quorum(place)
     }
 
     /// Checks a rejected proposal, which must never take effect.
     ///
     /// # Errors
     /// If a member has applied it.
-    pub fn refused(&mut self, proposal_id: ProposalId) -> Result<(), Violation> {
+    pub fn check_rejected(&mut self, proposal_id: ProposalId) -> Result<(), Violation> {
         self.refused.insert((proposal_id.boot_id, proposal_id.sequence));
         let place = self.place_of(proposal_id);
         require(place.is_none(), "a refused proposal never happens", || {

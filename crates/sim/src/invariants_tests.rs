@@ -35,11 +35,11 @@ fn stand(
         let place = (index.0 as usize).checked_sub(1)?;
         log.get(place).copied().map(Term)
     };
-    violated(seen.stands(who, soft_state, Index(commit), Index(log.len() as u64), &term_at))
+    violated(seen.check_state(who, soft_state, Index(commit), Index(log.len() as u64), &term_at))
 }
 
 #[test]
-fn two_leaders_in_one_term() {
+fn second_leader_in_a_term_is_a_violation() {
     let mut seen = Invariants::new();
     assert_eq!(stand(&mut seen, A, leader(1), 0, &[]), "nothing");
     assert_eq!(stand(&mut seen, A, leader(1), 0, &[]), "nothing");
@@ -48,7 +48,7 @@ fn two_leaders_in_one_term() {
 }
 
 #[test]
-fn a_leader_without_a_committed_entry() {
+fn leader_that_lacks_a_committed_entry_is_a_violation() {
     let mut seen = Invariants::new();
     assert_eq!(stand(&mut seen, A, leader(1), 2, &[1, 1]), "nothing");
     assert_eq!(stand(&mut seen, B, leader(2), 0, &[1, 1, 2]), "nothing");
@@ -56,7 +56,7 @@ fn a_leader_without_a_committed_entry() {
 }
 
 #[test]
-fn a_leader_of_the_past_need_not_hold_what_came_after() {
+fn deposed_leader_may_lack_later_commits() {
     let mut seen = Invariants::new();
     assert_eq!(stand(&mut seen, A, leader(1), 1, &[1]), "nothing");
     assert_eq!(stand(&mut seen, B, leader(2), 2, &[1, 2]), "nothing");
@@ -67,16 +67,16 @@ fn a_leader_of_the_past_need_not_hold_what_came_after() {
 fn configurations_of_deposed_leaders_are_ignored() {
     let mut seen = Invariants::of(&[A, B]);
     assert_eq!(stand(&mut seen, A, follower(2), 3, &[1, 1, 2]), "nothing");
-    seen.configures(at(3, 2), &Configuration::of_voters([A]));
+    seen.record_configuration(at(3, 2), &Configuration::of_voters([A]));
     assert!(!seen.is_member(B));
-    seen.configures(at(5, 1), &Configuration::of_voters([A, B]));
+    seen.record_configuration(at(5, 1), &Configuration::of_voters([A, B]));
     assert!(!seen.is_member(B), "it stands behind what is committed in a later term");
-    seen.configures(at(5, 2), &Configuration::of_voters([A, B]));
+    seen.record_configuration(at(5, 2), &Configuration::of_voters([A, B]));
     assert!(seen.is_member(B));
 }
 
 #[test]
-fn two_entries_committed_at_one_index() {
+fn conflicting_commits_are_a_violation() {
     let mut seen = Invariants::new();
     assert_eq!(stand(&mut seen, A, follower(2), 2, &[1, 1]), "nothing");
     assert_eq!(stand(&mut seen, B, follower(2), 2, &[1, 2]), "state machine safety");
@@ -116,44 +116,44 @@ fn messages_sent_before_durability_are_violations() {
     const NAME: &str = "durability before answer";
 
     let mut seen = Invariants::new();
-    seen.writes(A, batch(2, Some(B), 0, at(4, 1)));
+    seen.begin_write(A, batch(2, Some(B), 0, at(4, 1)));
     for message in [&vote(2), &stand, &ack] {
-        assert_eq!(violated(seen.clone().says(A, B, message)), NAME);
+        assert_eq!(violated(seen.clone().check_message(A, B, message)), NAME);
     }
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    assert_eq!(violated(seen.says(A, B, &vote(2))), "nothing");
-    assert_eq!(violated(seen.says(A, B, &stand)), "nothing");
-    assert_eq!(violated(seen.says(A, B, &ack)), NAME);
-    assert_eq!(violated(seen.clone().says(A, C, &vote(2))), "one vote in a term");
-    seen.writes(A, batch(2, Some(B), 4, at(5, 2)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    assert_eq!(violated(seen.says(A, B, &ack)), "nothing");
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    assert_eq!(violated(seen.check_message(A, B, &vote(2))), "nothing");
+    assert_eq!(violated(seen.check_message(A, B, &stand)), "nothing");
+    assert_eq!(violated(seen.check_message(A, B, &ack)), NAME);
+    assert_eq!(violated(seen.clone().check_message(A, C, &vote(2))), "one vote in a term");
+    seen.begin_write(A, batch(2, Some(B), 4, at(5, 2)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    assert_eq!(violated(seen.check_message(A, B, &ack)), "nothing");
 }
 
 #[test]
-fn a_log_that_comes_back_short_or_strange() {
+fn short_or_unexpected_recovered_log_is_a_violation() {
     const NAME: &str = "durability before acknowledgement";
     let log = |last: u64| LogIdRange::of_term(at(0, 0), Term(1), Index(last));
     let state = |term| HardState { term: Term(term), vote: None };
     let mut seen = Invariants::new();
-    seen.writes(A, batch(1, None, 0, at(3, 1)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    seen.writes(A, batch(2, None, 3, at(6, 1)));
-    assert_eq!(violated(seen.clone().recovers(A, state(1), &log(3))), "nothing");
-    assert_eq!(violated(seen.clone().recovers(A, state(2), &log(6))), "nothing");
-    assert_eq!(violated(seen.clone().recovers(A, state(1), &log(2))), NAME);
-    assert_eq!(violated(seen.clone().recovers(A, state(2), &log(5))), NAME);
-    assert_eq!(violated(seen.clone().recovers(A, state(0), &log(3))), NAME);
+    seen.begin_write(A, batch(1, None, 0, at(3, 1)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    seen.begin_write(A, batch(2, None, 3, at(6, 1)));
+    assert_eq!(violated(seen.clone().check_recovery(A, state(1), &log(3))), "nothing");
+    assert_eq!(violated(seen.clone().check_recovery(A, state(2), &log(6))), "nothing");
+    assert_eq!(violated(seen.clone().check_recovery(A, state(1), &log(2))), NAME);
+    assert_eq!(violated(seen.clone().check_recovery(A, state(2), &log(5))), NAME);
+    assert_eq!(violated(seen.clone().check_recovery(A, state(0), &log(3))), NAME);
 }
 
 #[test]
-fn a_log_that_comes_back_with_other_entries() {
+fn recovered_log_with_other_entries_is_a_violation() {
     let state = HardState { term: Term(2), vote: None };
     let mut seen = Invariants::new();
-    seen.writes(A, batch(2, None, 0, at(2, 1)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    seen.writes(A, batch(2, None, 2, at(4, 2)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
+    seen.begin_write(A, batch(2, None, 0, at(2, 1)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    seen.begin_write(A, batch(2, None, 2, at(4, 2)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
     let log = |second_from: u64| LogIdRange {
         prev: at(0, 0),
         last: Index(4),
@@ -162,15 +162,15 @@ fn a_log_that_comes_back_with_other_entries() {
     };
     let (right, wrong) = (log(3), log(2));
     const ON_DISK: &str = "what is durable is on the disk";
-    assert_eq!(violated(seen.holds(A, state, &right)), "nothing");
-    assert_eq!(violated(seen.holds(A, state, &wrong)), ON_DISK);
+    assert_eq!(violated(seen.check_disk(A, state, &right)), "nothing");
+    assert_eq!(violated(seen.check_disk(A, state, &wrong)), ON_DISK);
     let short = LogIdRange::of_term(at(0, 0), Term(1), Index(2));
-    assert_eq!(violated(seen.holds(A, state, &short)), ON_DISK);
+    assert_eq!(violated(seen.check_disk(A, state, &short)), ON_DISK);
     let voted = HardState { term: Term(2), vote: Some(A) };
-    assert_eq!(violated(seen.holds(A, voted, &right)), ON_DISK);
+    assert_eq!(violated(seen.check_disk(A, voted, &right)), ON_DISK);
     const RECOVERED: &str = "durability before acknowledgement";
-    assert_eq!(violated(seen.clone().recovers(A, state, &right)), "nothing");
-    assert_eq!(violated(seen.recovers(A, state, &wrong)), RECOVERED);
+    assert_eq!(violated(seen.clone().check_recovery(A, state, &right)), "nothing");
+    assert_eq!(violated(seen.check_recovery(A, state, &wrong)), RECOVERED);
 }
 
 /// The log has reported a lack of space although it has written the batch.
@@ -178,15 +178,15 @@ fn a_log_that_comes_back_with_other_entries() {
 fn a_batch_in_flight_is_recovered_completely_or_not_at_all() {
     let state = HardState { term: Term(1), vote: None };
     let mut seen = Invariants::new();
-    seen.writes(A, batch(1, None, 0, at(2, 1)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    seen.writes(A, batch(1, None, 2, at(4, 1)));
+    seen.begin_write(A, batch(1, None, 0, at(2, 1)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    seen.begin_write(A, batch(1, None, 2, at(4, 1)));
     let log = |last, term| LogIdRange::of_term(at(0, 0), Term(term), Index(last));
     for last in [2, 4] {
-        assert_eq!(violated(seen.holds(A, state, &log(last, 1))), "nothing", "up to {last}");
+        assert_eq!(violated(seen.check_disk(A, state, &log(last, 1))), "nothing", "up to {last}");
     }
     for log in [log(1, 1), log(3, 1), log(5, 1), log(4, 2)] {
-        assert_eq!(violated(seen.holds(A, state, &log)), "what is durable is on the disk");
+        assert_eq!(violated(seen.check_disk(A, state, &log)), "what is durable is on the disk");
     }
 }
 
@@ -194,13 +194,13 @@ fn a_batch_in_flight_is_recovered_completely_or_not_at_all() {
 fn acknowledged_by_two() -> Invariants {
     let mut seen = Invariants::of(&[A, B, C]);
     for member in [A, B] {
-        seen.writes(member, batch(1, None, 0, at(3, 1)));
-        assert_eq!(violated(seen.wrote(member)), "nothing");
+        seen.begin_write(member, batch(1, None, 0, at(3, 1)));
+        assert_eq!(violated(seen.finish_write(member)), "nothing");
     }
     for index in 1..=3 {
-        assert_eq!(violated(seen.applies(A, command(index, 7, index), false)), "nothing");
+        assert_eq!(violated(seen.check_applied(A, command(index, 7, index), false)), "nothing");
         let proposal_id = ProposalId { boot_id: 9, sequence: index };
-        assert_eq!(violated(seen.acknowledged(proposal_id)), "nothing");
+        assert_eq!(violated(seen.check_acknowledged(proposal_id)), "nothing");
     }
     seen
 }
@@ -208,31 +208,35 @@ fn acknowledged_by_two() -> Invariants {
 const ON_QUORUM: &str = "what is acknowledged is on a quorum of disks";
 
 #[test]
-fn an_acknowledgement_that_only_one_disk_holds() {
+fn acknowledging_without_a_durable_quorum_is_a_violation() {
     let mut seen = acknowledged_by_two();
-    seen.writes(A, batch(1, None, 3, at(4, 1)));
-    assert_eq!(violated(seen.wrote(A)), "nothing");
-    seen.writes(B, batch(1, None, 3, at(4, 1)));
-    assert_eq!(violated(seen.applies(A, command(4, 7, 4), false)), "nothing");
+    seen.begin_write(A, batch(1, None, 3, at(4, 1)));
+    assert_eq!(violated(seen.finish_write(A)), "nothing");
+    seen.begin_write(B, batch(1, None, 3, at(4, 1)));
+    assert_eq!(violated(seen.check_applied(A, command(4, 7, 4), false)), "nothing");
     let proposal_id = ProposalId { boot_id: 9, sequence: 4 };
-    assert_eq!(violated(seen.clone().acknowledged(proposal_id)), ON_QUORUM, "B has not written it");
-    assert_eq!(violated(seen.wrote(B)), "nothing");
-    assert_eq!(violated(seen.acknowledged(proposal_id)), "nothing");
+    assert_eq!(
+        violated(seen.clone().check_acknowledged(proposal_id)),
+        ON_QUORUM,
+        "B has not written it"
+    );
+    assert_eq!(violated(seen.finish_write(B)), "nothing");
+    assert_eq!(violated(seen.check_acknowledged(proposal_id)), "nothing");
 }
 
 #[test]
-fn an_acknowledged_entry_that_is_overwritten() {
+fn overwriting_an_acknowledged_entry_is_a_violation() {
     let mut seen = acknowledged_by_two();
-    seen.writes(C, batch(2, None, 0, at(1, 2)));
-    assert_eq!(violated(seen.wrote(C)), "nothing", "it held none of them");
+    seen.begin_write(C, batch(2, None, 0, at(1, 2)));
+    assert_eq!(violated(seen.finish_write(C)), "nothing", "it held none of them");
     let mut other = seen.clone();
-    seen.writes(B, batch(2, None, 1, at(3, 1)));
-    assert_eq!(violated(seen.wrote(B)), "nothing", "the same again is no loss");
-    seen.writes(B, batch(2, None, 2, at(3, 2)));
-    assert_eq!(violated(seen.wrote(B)), ON_QUORUM);
+    seen.begin_write(B, batch(2, None, 1, at(3, 1)));
+    assert_eq!(violated(seen.finish_write(B)), "nothing", "the same again is no loss");
+    seen.begin_write(B, batch(2, None, 2, at(3, 2)));
+    assert_eq!(violated(seen.finish_write(B)), ON_QUORUM);
     other.corrupted(C);
-    other.writes(B, batch(2, None, 2, at(3, 2)));
-    assert_eq!(violated(other.wrote(B)), "nothing", "what C's disk lost may have been it");
+    other.begin_write(B, batch(2, None, 2, at(3, 2)));
+    assert_eq!(violated(other.finish_write(B)), "nothing", "what C's disk lost may have been it");
 }
 
 fn command(index: u64, crc: u32, sequence: u64) -> AppliedCommand {
@@ -246,44 +250,50 @@ fn command(index: u64, crc: u32, sequence: u64) -> AppliedCommand {
 }
 
 #[test]
-fn commands_applied_twice_or_differently() {
+fn repeated_or_different_application_is_a_violation() {
     let mut seen = Invariants::new();
-    assert_eq!(violated(seen.applies(A, command(1, 7, 1), false)), "nothing");
-    assert_eq!(violated(seen.applies(B, command(1, 7, 1), false)), "nothing");
-    assert_eq!(violated(seen.applies(B, command(1, 7, 1), false)), "entries are applied in order");
-    assert_eq!(violated(seen.applies(C, command(1, 8, 1), false)), "state machine safety");
-    let twice = violated(seen.applies(A, command(2, 7, 1), false));
+    assert_eq!(violated(seen.check_applied(A, command(1, 7, 1), false)), "nothing");
+    assert_eq!(violated(seen.check_applied(B, command(1, 7, 1), false)), "nothing");
+    assert_eq!(
+        violated(seen.check_applied(B, command(1, 7, 1), false)),
+        "entries are applied in order"
+    );
+    assert_eq!(violated(seen.check_applied(C, command(1, 8, 1), false)), "state machine safety");
+    let twice = violated(seen.check_applied(A, command(2, 7, 1), false));
     assert_eq!(twice, "a proposal happens at most once");
     let proposal_id = ProposalId { boot_id: 9, sequence: 3 };
-    assert_eq!(violated(seen.acknowledged(proposal_id)), "only what is applied is acknowledged");
-    assert_eq!(violated(seen.refused(proposal_id)), "nothing");
-    let refused = violated(seen.applies(A, command(3, 7, 3), false));
+    assert_eq!(
+        violated(seen.check_acknowledged(proposal_id)),
+        "only what is applied is acknowledged"
+    );
+    assert_eq!(violated(seen.check_rejected(proposal_id)), "nothing");
+    let refused = violated(seen.check_applied(A, command(3, 7, 3), false));
     assert_eq!(refused, "a refused proposal never happens");
-    assert_eq!(violated(seen.acknowledged(proposal_id)), "nothing");
-    assert_eq!(violated(seen.refused(proposal_id)), "a refused proposal never happens");
+    assert_eq!(violated(seen.check_acknowledged(proposal_id)), "nothing");
+    assert_eq!(violated(seen.check_rejected(proposal_id)), "a refused proposal never happens");
 }
 
 #[test]
-fn members_that_differ_at_one_index() {
+fn different_hashes_at_one_index_are_a_violation() {
     let mut seen = Invariants::new();
-    assert_eq!(violated(seen.hashes(A, Index(5), 1)), "nothing");
-    assert_eq!(violated(seen.hashes(B, Index(6), 2)), "nothing");
-    assert_eq!(violated(seen.hashes(C, Index(5), 3)), "members are equal at equal indexes");
+    assert_eq!(violated(seen.check_hash(A, Index(5), 1)), "nothing");
+    assert_eq!(violated(seen.check_hash(B, Index(6), 2)), "nothing");
+    assert_eq!(violated(seen.check_hash(C, Index(5), 3)), "members are equal at equal indexes");
 }
 
 #[test]
-fn outcomes_are_compared_among_members_that_never_erred() {
+fn digests_of_diverged_members_are_not_compared() {
     let with = |digest: u64| AppliedCommand { digest, ..command(1, 7, 1) };
     let mut seen = Invariants::of(&[A, B, C]);
-    assert_eq!(violated(seen.applies(A, with(9), true)), "nothing");
-    assert_eq!(violated(seen.applies(B, with(5), false)), "nothing");
-    assert_eq!(violated(seen.applies(C, with(9), false)), "state machine safety");
+    assert_eq!(violated(seen.check_applied(A, with(9), true)), "nothing");
+    assert_eq!(violated(seen.check_applied(B, with(5), false)), "nothing");
+    assert_eq!(violated(seen.check_applied(C, with(9), false)), "state machine safety");
     let mut seen = Invariants::of(&[A, B, C]);
-    assert_eq!(violated(seen.applies(B, with(5), false)), "nothing");
-    assert_eq!(violated(seen.applies(A, with(9), true)), "nothing");
+    assert_eq!(violated(seen.check_applied(B, with(5), false)), "nothing");
+    assert_eq!(violated(seen.check_applied(A, with(9), true)), "nothing");
     let other = AppliedCommand { payload_crc: 8, ..with(9) };
-    assert_eq!(violated(seen.applies(C, other, true)), "state machine safety");
+    assert_eq!(violated(seen.check_applied(C, other, true)), "state machine safety");
     assert!(!seen.is_the_hash(Index(1), 3));
-    assert_eq!(violated(seen.hashes(B, Index(1), 3)), "nothing");
+    assert_eq!(violated(seen.check_hash(B, Index(1), 3)), "nothing");
     assert!(seen.is_the_hash(Index(1), 3) && !seen.is_the_hash(Index(1), 4));
 }

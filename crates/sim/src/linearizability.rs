@@ -16,8 +16,6 @@ mod agreement_tests;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
 use crate::history::History;
 use by_revision::{Summary, Violation};
 use search::Verdict;
@@ -38,12 +36,18 @@ pub struct Approval {
 }
 
 /// The reason why a history is not linearizable.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
     /// The order of revisions contradicts it.
+    #[error("{0}")]
     ByRevision(Violation),
     /// The search found no order that explains the responses.
+    #[error(
+        "no order of the {} operations on one group of keys explains their answers; the longest \
+         one cannot go past operation {stuck_at}",
+        .operations.len()
+    )]
     BySearch {
         /// The operations of the group, as positions in the history.
         operations: Vec<usize>,
@@ -51,22 +55,6 @@ pub enum Fault {
         stuck_at: usize,
     },
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Fault::ByRevision(violation) => violation.fmt(f),
-            Fault::BySearch { operations, stuck_at } => write!(
-                f,
-                "no order of the {} operations on one group of keys explains their answers; the \
-                 longest one cannot go past operation {stuck_at}",
-                operations.len()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Fault {}
 
 /// Checks `history` with both methods.
 pub fn check(history: &History) -> Result<Approval, Fault> {

@@ -22,8 +22,8 @@ use crate::world::operator::OperatorActions;
 use crate::world::panics::caught;
 use crate::world::{World, WorldOptions};
 
-/// Covers the restart of all members, ten election timeouts for a leader, and as much again to
-/// replay the logs and finish pending work.
+/// The time for all work to finish once faults stop. It covers the restart of all members, ten
+/// election timeouts for a leader, and as much again to replay the logs.
 const SETTLE_US: u64 = 30_000_000;
 
 /// The result of a run without a violation.
@@ -46,7 +46,7 @@ pub struct Report {
     /// How the run settled after the faults.
     pub rest: Rest,
     /// Counts the operator's actions, and the members' reactions to disk faults.
-    pub deeds: OperatorActions,
+    pub operator_actions: OperatorActions,
 }
 
 /// How the members settled once faults had stopped. The slowest member counts.
@@ -136,10 +136,11 @@ fn report<A: Application>(world: &World<A>, rest: Rest) -> Report {
         corruption: world.corruption(),
         bounds: world.bounds().clone(),
         rest,
-        deeds: world.deeds(),
+        operator_actions: world.operator_actions(),
     }
 }
 
+/// Runs the phase with faults, then the calm phase, and finally the clients' own checks.
 fn drive<A: Application>(
     world: &mut World<A>,
     duration_us: u64,
@@ -149,13 +150,13 @@ fn drive<A: Application>(
     while !clients.have_enough() && world.advance(duration_us)? {
         clients.turn(world)?;
     }
-    world.calm();
+    world.stop_faults();
     clients.finish();
     let calm_us = world.now_us();
     let end_us = calm_us + SETTLE_US;
     while world.advance(end_us)? {
         clients.turn(world)?;
-        world.look_for_leader()?;
+        world.check_leader_elected()?;
         let Some(leader_after_us) = world.leader_after_us() else { continue };
         if clients.is_idle() && world.has_settled() {
             clients.judge(world)?;

@@ -52,6 +52,7 @@ pub const MEMBERS_MAX: u64 = 9;
 /// The minimum election timeout. The maximum is twice that.
 const ELECTION_US: u64 = 150_000;
 
+/// The heartbeat interval: a third of the minimum election timeout.
 const HEARTBEAT_US: u64 = 50_000;
 
 /// A cluster that only fails on request.
@@ -237,7 +238,8 @@ impl Sandbox {
             Some(id) if self.is_responsive(id) => {
                 self.requests += 1;
                 let sequence = self.requests;
-                let running = self.host(id).node.running.as_mut().expect("it responds");
+                let running =
+                    self.host(id).node.running.as_mut().expect("a responsive member runs");
                 running.inbox.push(event(ProposalId { boot_id: running.boot_id, sequence }));
                 return self.step(id);
             }

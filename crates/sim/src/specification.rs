@@ -6,7 +6,7 @@
 //! votes and quorums independently of the module.
 //!
 //! Every step must map to legal actions whose result equals the member's final state
-//! ([`Fact::Is`]).
+//! ([`Fact::HasState`]).
 //!
 //! A term's history is dropped once all members have durably left it, so that states with equal
 //! futures are equal.
@@ -24,7 +24,7 @@ use jangada_raft::{Configuration, Index, NodeId, ReadRound, RoleKind, Term, Writ
 use crate::invariants::{Violation, require};
 use names::Names;
 
-pub use facts::{Fact, Glimpse, facts, observe, recovery};
+pub use facts::{Fact, StateSummary, facts, observe, recovery};
 pub use membership::Halves;
 pub use names::{Name, Splice};
 
@@ -82,6 +82,7 @@ enum Role {
     Leader,
 }
 
+/// What has happened in one term.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct History {
     /// The durable votes, by voter.
@@ -91,6 +92,7 @@ struct History {
     leadership: Option<Leadership>,
 }
 
+/// The leader of a term.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct Leadership {
     leader: NodeId,
@@ -102,10 +104,14 @@ struct Leadership {
     reign: Option<Reign>,
 }
 
+/// A leader's volatile state, which ends when it steps down.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Reign {
+    /// The highest index that each follower has acknowledged.
     acknowledged: BTreeMap<NodeId, Index>,
+    /// The newest read round that the leader has sent.
     opened: ReadRound,
+    /// The newest read round that each follower has confirmed.
     confirmed: BTreeMap<NodeId, ReadRound>,
     /// Acknowledgements and confirmations of recovering members, which do not count.
     withheld: BTreeMap<NodeId, (Index, ReadRound)>,
@@ -163,50 +169,56 @@ impl Specification {
     /// If the member is unknown.
     pub fn accept(&mut self, id: NodeId, fact: &Fact) -> Judgement {
         match fact {
-            Fact::Persists { write, last } => self.persists(id, *write, *last),
-            Fact::RaisesTerm(term) => self.raises_term(id, *term),
-            Fact::Stands(term) => self.stands(id, *term),
-            Fact::Votes { candidate, last } => self.votes(id, *candidate, *last),
-            Fact::Leads(term) => self.leads(id, *term),
-            Fact::StepsDown => self.steps_down(id),
+            Fact::Persists { write, last } => self.persist(id, *write, *last),
+            Fact::RaisesTerm(term) => self.raise_term(id, *term),
+            Fact::Campaigns(term) => self.campaign(id, *term),
+            Fact::Votes { candidate, last } => self.vote(id, *candidate, *last),
+            Fact::Leads(term) => self.become_leader(id, *term),
+            Fact::StepsDown => self.step_down(id),
             Fact::Writes { number, term, vote, splice } => {
                 match (splice, self.members[&id].role) {
-                    (Some(splice), Role::Leader) => self.appends(id, splice)?,
-                    (Some(splice), _) => self.takes(id, splice)?,
+                    (Some(splice), Role::Leader) => self.append_as_leader(id, splice)?,
+                    (Some(splice), _) => self.append_as_follower(id, splice)?,
                     (None, _) => {}
                 }
                 let (term, vote, splice) = (*term, *vote, splice.clone());
-                self.writes(id, Pending { number: *number, term, vote, splice, reset: None })
+                self.request_write(id, Pending { number: *number, term, vote, splice, reset: None })
             }
-            Fact::Begins { number, term, vote, last } => {
-                self.begins(id, *number, (*term, *vote), *last)
+            Fact::ResetsLog { number, term, vote, last } => {
+                self.reset_log(id, *number, (*term, *vote), *last)
             }
-            Fact::AsksForVotes { term, last } => self.asks_for_votes(id, *term, *last),
-            Fact::GivesVote { term, to } => self.gives_vote(id, *term, *to),
-            Fact::Offers { term, splice, commit } => self.offers(id, *term, splice, *commit),
-            Fact::Acknowledges { term, to, index } => self.acknowledges(id, *term, *to, *index),
-            Fact::Beats { term, to, round, commit } => self.beats(id, *term, *to, *round, *commit),
-            Fact::Confirms { term, to, round } => self.confirms(id, *term, *to, *round),
-            Fact::Configures { name, halves } => self.configures(id, *name, halves),
-            Fact::GoesBy { at, start } => self.goes_by(id, *at, *start),
-            Fact::Summons { term, to } => self.summons(id, *term, *to),
+            Fact::AsksForVotes { term, last } => self.send_vote_request(id, *term, *last),
+            Fact::GivesVote { term, to } => self.send_vote(id, *term, *to),
+            Fact::SendsAppend { term, splice, commit } => {
+                self.send_append(id, *term, splice, *commit)
+            }
+            Fact::Acknowledges { term, to, index } => {
+                self.send_acknowledgement(id, *term, *to, *index)
+            }
+            Fact::SendsHeartbeat { term, to, round, commit } => {
+                self.send_heartbeat(id, *term, *to, *round, *commit)
+            }
+            Fact::Confirms { term, to, round } => self.confirm_round(id, *term, *to, *round),
+            Fact::Configures { name, halves } => self.append_configuration(id, *name, halves),
+            Fact::UsesConfiguration { at, start } => self.check_configuration(id, *at, *start),
+            Fact::SendsTimeoutNow { term, to } => self.send_timeout_now(id, *term, *to),
             Fact::Commits(index) => match self.members[&id].role {
-                Role::Leader => self.commits(id, *index),
-                Role::Follower | Role::Candidate => self.learns_commit(id, *index),
+                Role::Leader => self.commit_as_leader(id, *index),
+                Role::Follower | Role::Candidate => self.learn_commit(id, *index),
             },
-            Fact::QueuesRead(round) => self.queues_read(id, *round),
-            Fact::ServesReads { round, index } => self.serves_reads(id, *round, *index),
-            Fact::Is { term, vote, role, last, commit } => {
-                self.is(id, (*term, *vote, *role), *last, *commit)
+            Fact::QueuesRead(round) => self.queue_read(id, *round),
+            Fact::ServesReads { round, index } => self.serve_reads(id, *round, *index),
+            Fact::HasState { term, vote, role, last, commit } => {
+                self.check_state(id, (*term, *vote, *role), *last, *commit)
             }
-            Fact::Recovers { term, vote, log, commit } => {
-                self.recovers(id, (*term, *vote), log, *commit)
+            Fact::Restarts { term, vote, log, commit } => {
+                self.restart(id, (*term, *vote), log, *commit)
             }
-            Fact::RecoversLess { term, vote, log, commit } => {
-                self.recovers_less(id, (*term, *vote), log, *commit)
+            Fact::RestartsWithLoss { term, vote, log, commit } => {
+                self.restart_with_loss(id, (*term, *vote), log, *commit)
             }
-            Fact::Regains => self.regains(id),
-            Fact::LearnsCommit(index) => self.learns_commit(id, *index),
+            Fact::FinishesRecovery => self.finish_recovery(id),
+            Fact::LearnsCommit(index) => self.learn_commit(id, *index),
         }
     }
 

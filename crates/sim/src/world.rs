@@ -64,7 +64,7 @@ use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
 use crate::faults::{FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
-use crate::world::checks::LOOK_PERIOD_US;
+use crate::world::checks::CHECK_PERIOD_US;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
 use crate::world::liveness::{Calm, LeftOut};
@@ -117,21 +117,49 @@ impl Default for WorldOptions {
     }
 }
 
+/// An event in the queue. One with a `life` is dropped if that process has ended meanwhile.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
     Network(NetworkEvent<PeerMessage>),
-    Step { member: NodeId, life: u64, at_us: u64 },
-    LogDone { member: NodeId, life: u64 },
-    Prepared { member: NodeId, life: u64 },
-    Work { member: NodeId, life: u64, at_us: u64 },
-    MachineWorked { member: NodeId, life: u64 },
+    Step {
+        member: NodeId,
+        life: u64,
+        at_us: u64,
+    },
+    LogDone {
+        member: NodeId,
+        life: u64,
+    },
+    Prepared {
+        member: NodeId,
+        life: u64,
+    },
+    Work {
+        member: NodeId,
+        life: u64,
+        at_us: u64,
+    },
+    MachineWorked {
+        member: NodeId,
+        life: u64,
+    },
     Start(NodeId),
+    /// Draws the faults of the next period.
     Chaos,
-    Look,
+    /// Runs the periodic checks.
+    Check,
     Heal,
-    Keeper { member: NodeId, life: u64 },
-    Restart { member: NodeId, life: u64 },
+    Supervisor {
+        member: NodeId,
+        life: u64,
+    },
+    Restart {
+        member: NodeId,
+        life: u64,
+    },
+    /// A full disk has space again.
     Freed(NodeId),
+    /// The operator removes a clone.
     Retire(NodeId),
     Timer(u64),
 }
@@ -142,12 +170,15 @@ pub struct World<A: Application> {
     pub(crate) options: WorldOptions,
     pub(crate) choices: Choices,
     pub(crate) injector: FaultInjector,
+    /// The faults that have taken effect.
     pub(crate) counts: FaultCounts,
     pub(crate) queue: Queue<ScheduledEvent>,
     pub(crate) network: SimNetwork<PeerMessage>,
+    /// All hosts that ever existed, by host ID.
     pub(crate) nodes: BTreeMap<NodeId, SimNode<A>>,
     pub(crate) invariants: Invariants,
     pub(crate) bounds: Bounds,
+    /// The state of the calm phase, which follows the last fault.
     pub(crate) calm: Calm,
     pub(crate) trace: Trace,
     pub(crate) timeline: Timeline,
@@ -158,11 +189,15 @@ pub struct World<A: Application> {
     pub(crate) past: Invariants,
     /// Whether the current event belongs to that cluster.
     pub(crate) is_past: bool,
+    /// What the last forced or restored cluster has kept of the old one.
     remains: Option<Remains>,
+    /// The members that were lost with the quorum, until the survivor has started alone.
     lost: Vec<NodeId>,
+    /// Events that the clients have not taken yet.
     happened: VecDeque<Happened<<A::StateMachine as StateMachine>::Reply>>,
     /// The commands that a member has applied first, if the clients read them.
     new_commands: Option<VecDeque<AppliedCommand>>,
+    /// The highest index of a command that any member has applied.
     applied_max: Index,
 }
 
@@ -211,12 +246,12 @@ impl<A: Application> World<A> {
         };
         let given = world.addresses();
         for id in ids {
-            world.nodes.get_mut(&id).expect("it was just made").given.clone_from(&given);
+            world.nodes.get_mut(&id).expect("the node exists").given.clone_from(&given);
             let at = world.choices.between(0, 50_000);
             world.queue.push(at, ScheduledEvent::Start(id));
         }
         world.queue.push(FAULT_PERIOD, ScheduledEvent::Chaos);
-        world.queue.push(LOOK_PERIOD_US, ScheduledEvent::Look);
+        world.queue.push(CHECK_PERIOD_US, ScheduledEvent::Check);
         world
     }
 
@@ -239,8 +274,8 @@ impl<A: Application> World<A> {
     }
 
     /// Adds a line to the timeline.
-    pub fn tell(&mut self, who: Who, what: std::fmt::Arguments<'_>) {
-        self.timeline.tell(self.queue.now_us(), who, what);
+    pub fn record(&mut self, who: Who, what: std::fmt::Arguments<'_>) {
+        self.timeline.record(self.queue.now_us(), who, what);
     }
 
     /// Formats a command.
@@ -282,7 +317,7 @@ impl<A: Application> World<A> {
     /// Announces that a workload asks for the removal of `member`. From now on, corruption affects
     /// at most a minority of the voters that would remain.
     pub fn expect_removal(&mut self, member: NodeId) {
-        self.ledger.expects_removal(member);
+        self.ledger.expect_removal(member);
     }
 
     /// The invariants, with all observations so far.
@@ -300,7 +335,7 @@ impl<A: Application> World<A> {
     /// All members, including those that are joining and those that were removed and still run.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
-        let present = self.nodes.values().filter(|node| !node.gone && node.is_known());
+        let present = self.nodes.values().filter(|node| !node.gone && node.is_known_to_clients());
         present.map(|node| node.id).collect()
     }
 
@@ -312,7 +347,7 @@ impl<A: Application> World<A> {
     /// and those that the calm phase leaves out.
     #[must_use]
     pub fn standing_members(&self) -> Vec<NodeId> {
-        self.nodes.values().filter(|node| self.counts_on(node)).map(|node| node.id).collect()
+        self.nodes.values().filter(|node| self.must_settle(node)).map(|node| node.id).collect()
     }
 
     /// A member's disk.
@@ -402,10 +437,10 @@ impl<A: Application> World<A> {
             ScheduledEvent::Start(member) => {
                 self.in_its_cluster(member, |world| world.start(member))?
             }
-            ScheduledEvent::Chaos => self.chaos(),
-            ScheduledEvent::Look => self.look_at_all()?,
+            ScheduledEvent::Chaos => self.run_fault_period(),
+            ScheduledEvent::Check => self.run_periodic_checks()?,
             ScheduledEvent::Heal => self.heal(),
-            ScheduledEvent::Keeper { member, life } => self.keeper(member, life),
+            ScheduledEvent::Supervisor { member, life } => self.kill_if_hung(member, life),
             ScheduledEvent::Restart { member, life } => {
                 if self.nodes[&member].life == life {
                     self.end(member, Death::Killed);
@@ -415,7 +450,7 @@ impl<A: Application> World<A> {
             ScheduledEvent::Retire(clone) => self.retire(clone),
             ScheduledEvent::Timer(token) => self.happened.push_back(Happened::Timer(token)),
         }
-        self.timeline.counts(self.queue.now_us(), &self.counts);
+        self.timeline.record_faults(self.queue.now_us(), &self.counts);
         self.observe_conditions();
         Ok(true)
     }
@@ -424,7 +459,7 @@ impl<A: Application> World<A> {
     /// The operator's mistake then explains every later violation.
     pub(crate) fn is_led_by_copies(&mut self) -> bool {
         let is = self.invariants.led_by_copies().is_some();
-        self.operator.deeds.copies_unrecognised = u64::from(is);
+        self.operator.actions.copies_unrecognised = u64::from(is);
         is
     }
 
@@ -451,15 +486,16 @@ impl<A: Application> World<A> {
     /// Corruption may affect at most a minority of the voters, now and after a requested change. A
     /// future voter is exempt until it has caught up, because a change must not wait for a member
     /// that stays down.
-    pub(crate) fn may_strike(&self, member: NodeId) -> bool {
+    pub(crate) fn may_corrupt(&self, member: NodeId) -> bool {
         let decides = self.invariants.configuration().is_none_or(|members| {
             members.voters.contains(&member) || members.outgoing.contains(&member)
         });
-        let may = decides || !self.ledger.is_to_decide(member) || self.ledger.is_struck(member);
+        let may = decides || !self.ledger.may_be_voter(member) || self.ledger.is_affected(member);
         // A survivor that has yet to force its cluster is already the only voter.
-        may && !self.nodes[&member].forces && self.ledger.may_strike(member)
+        may && !self.nodes[&member].forces_new_cluster && self.ledger.may_corrupt(member)
     }
 
+    /// Adds an event to the trace. Its text is part of the trace hash.
     pub(crate) fn note(&mut self, event: std::fmt::Arguments<'_>) {
         let now_us = self.queue.now_us();
         self.trace.note(format_args!("{now_us} {event}"));

@@ -78,7 +78,7 @@ fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
         clients.turn(&mut world).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
     assert!(clients.acknowledged() > 0 && clients.reads() > 0);
-    let leaders = |member| world.status(member).expect("it runs").leader_changes;
+    let leaders = |member| world.status(member).expect("the member runs").leader_changes;
     (world.counts().of(fault), world.members().into_iter().map(leaders).max().unwrap_or(0))
 }
 
@@ -109,7 +109,7 @@ fn seeds_that_once_failed_hold() {
 }
 
 #[test]
-fn the_same_seed_does_the_same_twice() {
+fn same_seed_gives_same_trace() {
     for seed in 0..5 {
         let once = simulate(seed, |choices| FaultRates::swarm(choices, &survivable()), 5).0;
         let again = simulate(seed, |choices| FaultRates::swarm(choices, &survivable()), 5).0;

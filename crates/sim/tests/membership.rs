@@ -25,8 +25,8 @@ fn hold(first: u64, seeds: u64, allowed: &[Fault]) {
         let result = run(TallyApplication, options, choices, 15_000_000, &mut clients);
         let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         faults.add(&report.faults);
-        changes += report.deeds.changes;
-        transfers += report.deeds.transfers;
+        changes += report.operator_actions.changes;
+        transfers += report.operator_actions.transfers;
         acknowledged += clients.acknowledged();
     }
     println!(

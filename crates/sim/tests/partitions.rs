@@ -162,7 +162,7 @@ fn one_way_partition_an_isolated_follower_does_not_disturb_the_leader() {
 }
 
 #[test]
-fn bridge_the_leaders_side_and_the_bridge_go_on() {
+fn bridge_partition_keeps_the_leaders_side_available() {
     let (mut cluster, leader) = Cluster::of(5, 5);
     let others = cluster.others(leader);
     let topology = Topology::Bridge { bridge: others[0], side: vec![leader, others[1]] };

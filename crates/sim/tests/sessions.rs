@@ -49,7 +49,7 @@ fn the_counter_is_exact_with_slow_snapshots() {
         let report = run(ExactlyOnce, options, Choices::of_seed(seed), 30_000_000, &mut clients)
             .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         slow += report.faults.of(Fault::MachineSlow);
-        snapshots += report.deeds.snapshots;
+        snapshots += report.operator_actions.snapshots;
     }
     println!("{slow} slow calls, {snapshots} snapshots");
     assert!(slow > 0 && snapshots > 0);

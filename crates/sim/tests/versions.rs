@@ -12,11 +12,11 @@ use jangada_sim::world::programs::Program;
 use jangada_sim::{Choices, FaultRates, OperatorActions, Plan, Seed, WorldOptions, run};
 
 #[test]
-fn members_are_upgraded_and_back_and_nothing_is_lost() {
+fn upgrades_and_downgrades_lose_no_write() {
     let old = Program { wire: NEWEST_VERSION, level: FEATURE_LEVEL };
     let wire = Program { wire: NEXT_VERSION, ..old };
     let new = Program { level: FEATURE_LEVEL + 1, ..wire };
-    let (mut deeds, mut acknowledged) = (OperatorActions::default(), 0);
+    let (mut operator_actions, mut acknowledged) = (OperatorActions::default(), 0);
     for seed in 0..40 {
         // In half of the runs the cluster version can rise, which rules out a downgrade.
         let programs = if seed % 2 == 0 { vec![old, wire] } else { vec![old, new, new] };
@@ -29,11 +29,11 @@ fn members_are_upgraded_and_back_and_nothing_is_lost() {
         let mut clients = TallyClients::new(6);
         let result = run(TallyApplication, options, choices, 15_000_000, &mut clients);
         let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-        deeds.add(report.deeds);
+        operator_actions.add(report.operator_actions);
         acknowledged += clients.acknowledged();
     }
-    let OperatorActions { upgrades, downgrades, too_old, .. } = deeds;
+    let OperatorActions { upgrades, downgrades, too_old, .. } = operator_actions;
     println!("{upgrades} upgrades, {downgrades} back, {too_old} too old; {acknowledged} answers");
-    assert!(upgrades > 40 && downgrades > 40, "{deeds:?}");
-    assert!(too_old > 0, "the cluster's version rises in some runs: {deeds:?}");
+    assert!(upgrades > 40 && downgrades > 40, "{operator_actions:?}");
+    assert!(too_old > 0, "the cluster's version rises in some runs: {operator_actions:?}");
 }

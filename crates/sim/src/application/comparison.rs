@@ -1,5 +1,8 @@
 //! Compares the replies and the whole states of all copies of a state machine, and describes a
 //! difference in the application's own words.
+//!
+//! The world's own checks know a command only by its checksum and digest. They would miss a
+//! difference that the digest does not cover, and could not name its likely cause.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -13,24 +16,28 @@ use jangada_raft::{Index, LogId, Term};
 use crate::invariants::Violation;
 
 /// Formats a command.
-pub(crate) type Words = dyn Fn(&[u8]) -> String + Send + Sync;
+pub(crate) type FormatCommand = dyn Fn(&[u8]) -> String + Send + Sync;
 
+/// The names of the two invariants that a comparison checks.
 const SAME_RESULT: &str = "a command has the same result on every member";
 pub(crate) const SAME_STATE: &str = "the same commands lead to the same state";
 
 /// How many of the commands before a difference are shown.
 const COMMANDS_SHOWN_MAX: usize = 16;
 
+/// Advice for two copies that differ although nothing has happened to either.
 pub(crate) const NOT_DETERMINISTIC: &str = "Look for a clock, random numbers or iteration over a \
     hash map.\nIf only the bytes of `save` differ, implement `checksum`.";
+/// Advice for a copy that differs after it has loaded a snapshot.
 const NOT_SAVED: &str = "Check that a snapshot covers every field of the state.";
+/// Advice for a copy that differs after a restart.
 const NOT_ATOMIC: &str = "Check that the effects of a batch and its mark are stored in one \
     transaction.";
 
 /// What all copies of a state machine have shown in one run.
 #[derive(Clone)]
 pub struct Comparison {
-    words: Arc<Words>,
+    words: Arc<FormatCommand>,
     /// Whole states are compared after the entries whose index is a multiple of this.
     stride: u64,
     seen: Arc<Mutex<Seen>>,
@@ -44,8 +51,9 @@ impl Debug for Comparison {
 
 #[derive(Default)]
 struct Seen {
-    /// The first reply and digest for each command, and the first state after each entry.
+    /// The first result seen for each command: the copy that produced it, the reply and the digest.
     results: BTreeMap<(Index, Term), (Arc<History>, String, u64)>,
+    /// The first state seen after each entry: the copy that had it, and its hash.
     states: BTreeMap<(Index, Term), (Arc<History>, u64)>,
     /// The commands that a copy is applying. They stay here if it panics.
     applying: Option<(Arc<History>, Vec<Entry>)>,
@@ -75,7 +83,7 @@ pub(crate) fn state_of<M: StateMachine>(machine: &M) -> Option<u64> {
 }
 
 impl Comparison {
-    pub(crate) fn new(words: Arc<Words>, stride: u64) -> Comparison {
+    pub(crate) fn new(words: Arc<FormatCommand>, stride: u64) -> Comparison {
         Comparison { words, stride, seen: Arc::default() }
     }
 
@@ -135,6 +143,7 @@ impl Replica {
         self.comparison.lock().applying = Some((self.history.clone(), commands.to_vec()));
     }
 
+    /// Compares the results of a batch with the first ones seen for the same commands.
     pub(crate) fn applied<R: Debug>(&mut self, commands: &[Entry], results: &[ApplyResult<R>]) {
         self.comparison.lock().applying = None;
         for (command, result) in commands.iter().zip(results) {
@@ -157,7 +166,7 @@ impl Replica {
         }
     }
 
-    /// The state is that after the entry `applied`.
+    /// Compares the copy's state after the entry `applied` with the first state seen there.
     pub(crate) fn compare_state<M: StateMachine>(&mut self, machine: &M, applied: LogId) {
         let LogId { index, term } = applied;
         if !index.0.is_multiple_of(self.comparison.stride) {
@@ -184,6 +193,7 @@ impl Replica {
         self.recent.clear();
     }
 
+    /// Records an event that may explain a later difference, and the advice to print in that case.
     pub(crate) fn happened(&mut self, what: &str, advice: &'static str) {
         let name = format!("{}, {what}", self.name);
         self.history = Arc::new(History { name, advice: Some(advice) });

@@ -13,10 +13,12 @@ use jangada::{ApplyResult, Durable, DurableStateMachine, Entry, StorageError};
 
 use crate::disk::{DirectoryImage, DiskHandle};
 
-/// Low enough for runs of a few seconds to purge their logs.
+/// The bytes of applied entries after which the state machine syncs. It is low enough for runs of a
+/// few seconds to purge their logs.
 const SYNC_AFTER_BYTES: u64 = 16 << 10;
 
-/// An image copies all files, so only one batch in this many gets one, after its first command.
+/// One batch in this many is imaged after its first command. An image copies all files, so taking
+/// one in every batch would be slow.
 pub(crate) const BATCHES_PER_IMAGE: u64 = 32;
 
 /// As [`Durable::open`], for a member of [`Simulation::durable`](crate::Simulation::durable). The
@@ -70,6 +72,7 @@ impl<D> std::ops::Deref for Simulated<D> {
 }
 
 impl<D> Simulated<D> {
+    /// Copies all files to the simulated disk, as the state that a crash would now leave.
     fn take_image(&self) -> io::Result<()> {
         let (mut image, mut directories) = (Vec::new(), vec![PathBuf::new()]);
         while let Some(directory) = directories.pop() {

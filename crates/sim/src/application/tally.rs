@@ -69,7 +69,7 @@ impl Application for TallyApplication {
     }
 
     /// Gives the same count and another hash.
-    fn mistaken(command: &[u8]) -> Option<Bytes> {
+    fn wrong_command(command: &[u8]) -> Option<Bytes> {
         let mut other = command.to_vec();
         *other.last_mut()? ^= 1;
         Some(other.into())

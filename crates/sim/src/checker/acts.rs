@@ -13,12 +13,14 @@ use super::bounds::{Bounds, Cost, Spent};
 use super::member::{Act, Member};
 use super::message::InFlightMessage;
 
-/// Includes events that the bounds do not allow.
+/// The events that can happen to a member in this state, each with its cost. The list includes
+/// events that the bounds do not allow, which the caller filters out.
 pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     let free = Spent::default();
     let Some(raft) = &member.raft else {
-        let corruptions =
-            member.may_lose().map(|kept| (Act::Corrupt { kept }, Cost::Corruption.spent()));
+        let corruptions = member
+            .corrupted_lengths()
+            .map(|kept| (Act::Corrupt { kept }, Cost::Corruption.spent()));
         // A log with entries would lose those, too, and recovery would detect that before the lost
         // vote.
         let has_voted = member.disk.vote.is_some_and(|vote| vote != member.id);
@@ -70,10 +72,10 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
         acts.push((Act::Unreachable(peer), Cost::Disconnect.spent()));
     }
     if let Some(from) = bounds.liar().filter(|liar| *liar != member.id) {
-        let lies = lies_to(raft).into_iter().map(InFlightMessage::Word);
+        let lies = lies_to(raft).into_iter().map(InFlightMessage::Raft);
         acts.extend(lies.map(|message| (Act::Receive { from, message }, Cost::Lie.spent())));
     }
-    let mut kept = vec![member.applied_most()];
+    let mut kept = vec![member.applied_max()];
     kept.extend(Some(member.disk.applied).filter(|applied| *applied != kept[0]));
     for survive in 0..=member.pending.len() {
         for applied in kept.iter().copied() {

@@ -6,10 +6,12 @@ use jangada_raft::{CatchUp, Configuration, Limits, MemberChange, NodeId};
 
 use super::member::ENTRY_BYTES;
 
-/// Limits the members: the number of renamings is the factorial of theirs.
+/// The most members in a search. Symmetry reduction keeps one hash per renaming of the members, and
+/// their number is the factorial of this one.
 pub const MEMBERS_MAX: usize = 5;
 
-/// Limits each count: it has four bits, and the highest one detects an overrun.
+/// The highest bound on any type of event. Each count has four bits, and the highest of them
+/// detects an overrun.
 pub const COUNT_MAX: u64 = 7;
 
 /// The first state of the search.
@@ -164,7 +166,7 @@ impl Cost {
 }
 
 impl Spent {
-    /// `None` if the sum exceeds the limits.
+    /// Adds the cost of an event. Returns `None` if any count then exceeds its limit.
     pub(crate) fn add(self, cost: Spent, limits: Spent) -> Option<Spent> {
         let sum = self.0 + cost.0;
         // No count is above 7, so no sum is above 8 and no bit carries into the next count.
@@ -178,7 +180,7 @@ impl Spent {
 }
 
 impl Bounds {
-    /// Bounds for this many voters that allow no events.
+    /// The smallest useful bounds for this many voters: one election, and no other counted event.
     #[must_use]
     pub fn of_voters(count: u64) -> Bounds {
         Bounds {
@@ -376,6 +378,10 @@ impl Bounds {
         ]
     }
 
+    /// The bounds on all counted events, packed for [`Spent::add`].
+    ///
+    /// # Panics
+    /// If a bound is above [`COUNT_MAX`].
     pub(crate) fn spendable(&self) -> Spent {
         self.counts().iter().fold(Spent::default(), |spent, (cost, limit)| {
             assert!(*limit <= COUNT_MAX, "at most {COUNT_MAX} of anything is counted");

@@ -9,19 +9,24 @@ use super::bounds::{Cost, Spent};
 use super::fingerprint::mixed;
 use super::member::{Act, Ending};
 use super::stage::{Original, Transition};
-use super::tables::{Memory, Step};
+use super::tables::{LocalCache, Step};
 use super::violation::Violation;
 
+/// A cluster state. Members, history and messages are numbers that the tables have assigned.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
-    /// In the order of the bounds.
+    /// The state of each member, in the order of their IDs.
     pub(crate) members: Vec<u32>,
+    /// The history of the path to this state.
     pub(crate) past: u32,
+    /// The counted events along that path.
     pub(crate) spent: Spent,
     /// The messages in flight, sorted.
     pub(crate) packets: Vec<u32>,
 }
 
+/// Identifies one transition out of a state. `Menu` is an event that needs no message: the
+/// `item`-th one of the member at `place`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Choice {
     Menu { place: usize, item: usize },
@@ -33,9 +38,10 @@ pub(crate) enum Choice {
 pub(crate) struct Successor {
     pub(crate) choice: Choice,
     pub(crate) state: State,
-    pub(crate) print: u128,
+    pub(crate) hash: u128,
 }
 
+/// The successors of one state. The list is reused, so only its first `len` items are valid.
 #[derive(Debug, Default)]
 pub(crate) struct Successors {
     list: Vec<Successor>,
@@ -60,8 +66,8 @@ impl Successors {
     /// Reuses the vectors of an earlier state.
     fn next(&mut self, choice: Choice) -> &mut Successor {
         if self.list.len() == self.len {
-            let (state, print) = (State::default(), 0);
-            self.list.push(Successor { choice, state, print });
+            let (state, hash) = (State::default(), 0);
+            self.list.push(Successor { choice, state, hash });
         }
         self.len += 1;
         let next = &mut self.list[self.len - 1];
@@ -70,43 +76,47 @@ impl Successors {
     }
 }
 
+/// Computes successors for one search thread.
 pub(crate) struct Expander<'t> {
-    pub(crate) memory: Memory<'t>,
+    pub(crate) cache: LocalCache<'t>,
     members: Vec<NodeId>,
     limits: Spent,
+    /// The hash of the state that is being expanded, under each renaming.
     sums: Vec<u128>,
 }
 
 impl<'t> Expander<'t> {
-    pub(crate) fn new(memory: Memory<'t>) -> Expander<'t> {
-        let bounds = &memory.tables.bounds;
+    pub(crate) fn new(cache: LocalCache<'t>) -> Expander<'t> {
+        let bounds = &cache.tables.bounds;
         let (members, limits) = (bounds.members(), bounds.spendable());
-        Expander { memory, members, limits, sums: Vec::new() }
+        Expander { cache, members, limits, sums: Vec::new() }
     }
 
-    pub(crate) fn print(&mut self, state: &State) -> u128 {
-        self.sum_up(state);
-        named(self.sums.iter().copied(), state.spent)
+    pub(crate) fn hash(&mut self, state: &State) -> u128 {
+        self.compute_sums(state);
+        canonical_hash(self.sums.iter().copied(), state.spent)
     }
 
+    /// Replaces the contents of `into` by all successors of a state.
     pub(crate) fn expand(&mut self, state: &State, into: &mut Successors) {
         into.clear();
-        self.sum_up(state);
+        self.compute_sums(state);
         for place in 0..state.members.len() {
-            self.turns_of(state, place, into);
+            self.expand_member(state, place, into);
         }
         let mut before = None;
         for packet in state.packets.iter().copied() {
             if before.replace(packet) != Some(packet) {
-                self.fate_of(state, packet, into);
+                self.expand_packet(state, packet, into);
             }
         }
     }
 
+    /// Spells out a choice, for the script of a counterexample.
     pub(crate) fn transition(&mut self, state: &State, choice: Choice) -> Transition {
         match choice {
             Choice::Menu { place, item } => {
-                let menu = self.memory.lend_menu(state.members[place]);
+                let menu = self.cache.lend_menu(state.members[place]);
                 let (member, ending) = (self.members[place], menu[item].ending);
                 let transition = match &menu[item].act {
                     Act::Unreachable(peer) => {
@@ -114,24 +124,25 @@ impl<'t> Expander<'t> {
                     }
                     act => Transition::Take { member, act: act.clone(), ending },
                 };
-                self.memory.return_menu(state.members[place], menu);
+                self.cache.return_menu(state.members[place], menu);
                 transition
             }
             Choice::Deliver { packet, original, ending } => {
-                let packet = self.memory.packet(packet);
+                let packet = self.cache.packet(packet);
                 let (from, to, message) = (packet.from, packet.to, packet.message.clone());
                 Transition::Deliver { from, to, message, original, ending }
             }
             Choice::Lose { packet } => {
-                let packet = self.memory.packet(packet);
+                let packet = self.cache.packet(packet);
                 let (from, to, message) = (packet.from, packet.to, packet.message.clone());
                 Transition::Lose { from, to, message }
             }
         }
     }
 
-    fn turns_of(&mut self, state: &State, place: usize, into: &mut Successors) {
-        let menu = self.memory.lend_menu(state.members[place]);
+    /// Adds the successors in which the member at `place` handles an event that needs no message.
+    fn expand_member(&mut self, state: &State, place: usize, into: &mut Successors) {
+        let menu = self.cache.lend_menu(state.members[place]);
         for (at, item) in menu.iter().enumerate() {
             let Some(spent) = state.spent.add(item.cost, self.limits) else { continue };
             let choice = Choice::Menu { place, item: at };
@@ -142,17 +153,18 @@ impl<'t> Expander<'t> {
             let lost = self.between(state, self.members[place], peer);
             let changes = !lost.is_empty() || item.step.member != state.members[place];
             if changes || item.step.violation.is_some() {
-                self.lose_all(state, choice, place, &item.step, spent, &lost, into);
+                self.push_successor(state, choice, place, &item.step, spent, &lost, into);
             }
         }
-        self.memory.return_menu(state.members[place], menu);
+        self.cache.return_menu(state.members[place], menu);
     }
 
-    fn fate_of(&mut self, state: &State, packet: u32, into: &mut Successors) {
-        let to = self.memory.packet(packet).to;
+    /// Adds the successors in which a message is delivered, duplicated or lost.
+    fn expand_packet(&mut self, state: &State, packet: u32, into: &mut Successors) {
+        let to = self.cache.packet(packet).to;
         let place = self.members.binary_search(&to).expect("packets go to members");
         let member = state.members[place];
-        if self.memory.member(member).member.raft.is_some() {
+        if self.cache.member(member).member.raft.is_some() {
             let duplicated = state.spent.add(Cost::Duplicate.spent(), self.limits);
             for ending in [Ending::Flushed, Ending::Held] {
                 let cost = match ending {
@@ -160,7 +172,7 @@ impl<'t> Expander<'t> {
                     Ending::Held => Cost::Held.spent(),
                 };
                 let Some(spent) = state.spent.add(cost, self.limits) else { continue };
-                let (lent, step) = self.memory.lend_receipt(member, packet, ending);
+                let (lent, step) = self.cache.lend_receipt(member, packet, ending);
                 let original = Original::Gone;
                 let choice = Choice::Deliver { packet, original, ending };
                 self.follow(state, choice, place, &step, spent, Some(packet), into);
@@ -170,7 +182,7 @@ impl<'t> Expander<'t> {
                     let choice = Choice::Deliver { packet, original, ending };
                     self.follow(state, choice, place, &step, spent, None, into);
                 }
-                self.memory.return_receipt(lent, step);
+                self.cache.return_receipt(lent, step);
             }
         }
         if let Some(spent) = state.spent.add(Cost::Loss.spent(), self.limits) {
@@ -179,10 +191,10 @@ impl<'t> Expander<'t> {
             next.state.past = state.past;
             next.state.spent = spent;
             next.state.packets.clone_from(&state.packets);
-            take_out(&mut next.state.packets, packet);
-            let prints = &self.memory.packet(packet).prints;
-            let sums = self.sums.iter().zip(prints).map(|(sum, print)| sum.wrapping_sub(*print));
-            next.print = named(sums, spent);
+            remove_packet(&mut next.state.packets, packet);
+            let hashes = &self.cache.packet(packet).hashes;
+            let sums = self.sums.iter().zip(hashes).map(|(sum, hash)| sum.wrapping_sub(*hash));
+            next.hash = canonical_hash(sums, spent);
         }
     }
 
@@ -198,11 +210,13 @@ impl<'t> Expander<'t> {
         received: Option<u32>,
         into: &mut Successors,
     ) {
-        self.lose_all(state, choice, place, step, spent, received.as_slice(), into);
+        self.push_successor(state, choice, place, step, spent, received.as_slice(), into);
     }
 
+    /// Adds the state after a member's step, without the packets in `gone`. Records a violation
+    /// instead if the step has one, and prunes the state if too many messages are in flight.
     #[expect(clippy::too_many_arguments, reason = "the parts of a state, and where it goes")]
-    fn lose_all(
+    fn push_successor(
         &mut self,
         state: &State,
         choice: Choice,
@@ -217,11 +231,11 @@ impl<'t> Expander<'t> {
             return;
         }
         let in_flight = state.packets.len() - gone.len() + step.sent.len();
-        if in_flight > self.memory.tables.bounds.in_flight_max && !step.sent.is_empty() {
+        if in_flight > self.cache.tables.bounds.in_flight_max && !step.sent.is_empty() {
             into.pruned += 1;
             return;
         }
-        let past = match self.memory.follow(state.past, step.facts) {
+        let past = match self.cache.follow(state.past, step.facts) {
             Ok(past) => past,
             Err(violation) => {
                 into.violation.get_or_insert((choice, violation));
@@ -234,12 +248,13 @@ impl<'t> Expander<'t> {
         next.state.past = past;
         next.state.spent = spent;
         next.state.packets.clone_from(&state.packets);
-        gone.iter().for_each(|packet| take_out(&mut next.state.packets, *packet));
-        step.sent.iter().for_each(|packet| put_in(&mut next.state.packets, *packet));
-        next.print = self.changed_print(state, place, step, past, spent, gone);
+        gone.iter().for_each(|packet| remove_packet(&mut next.state.packets, *packet));
+        step.sent.iter().for_each(|packet| insert_packet(&mut next.state.packets, *packet));
+        next.hash = self.changed_hash(state, place, step, past, spent, gone);
     }
 
-    fn changed_print(
+    /// The hash of a successor, computed from the sums of its parent and the parts that changed.
+    fn changed_hash(
         &mut self,
         state: &State,
         place: usize,
@@ -252,30 +267,30 @@ impl<'t> Expander<'t> {
         let sums = &mut sums[..self.sums.len()];
         sums.copy_from_slice(&self.sums);
         if step.member != state.members[place] {
-            subtract(sums, &self.memory.member(state.members[place]).prints);
-            add(sums, &self.memory.member(step.member).prints);
+            subtract(sums, &self.cache.member(state.members[place]).hashes);
+            add(sums, &self.cache.member(step.member).hashes);
         }
         if past != state.past {
-            subtract(sums, &self.memory.past(state.past).prints);
-            add(sums, &self.memory.past(past).prints);
+            subtract(sums, &self.cache.past(state.past).hashes);
+            add(sums, &self.cache.past(past).hashes);
         }
-        gone.iter().for_each(|packet| subtract(sums, &self.memory.packet(*packet).prints));
-        step.sent.iter().for_each(|packet| add(sums, &self.memory.packet(*packet).prints));
-        named(sums.iter().copied(), spent)
+        gone.iter().for_each(|packet| subtract(sums, &self.cache.packet(*packet).hashes));
+        step.sent.iter().for_each(|packet| add(sums, &self.cache.packet(*packet).hashes));
+        canonical_hash(sums.iter().copied(), spent)
     }
 
-    fn sum_up(&mut self, state: &State) {
+    fn compute_sums(&mut self, state: &State) {
         self.sums.clear();
-        self.sums.extend_from_slice(&self.memory.past(state.past).prints);
-        let Expander { memory, sums, .. } = self;
-        state.members.iter().for_each(|member| add(sums, &memory.member(*member).prints));
-        state.packets.iter().for_each(|packet| add(sums, &memory.packet(*packet).prints));
+        self.sums.extend_from_slice(&self.cache.past(state.past).hashes);
+        let Expander { cache, sums, .. } = self;
+        state.members.iter().for_each(|member| add(sums, &cache.member(*member).hashes));
+        state.packets.iter().for_each(|packet| add(sums, &cache.packet(*packet).hashes));
     }
 
     fn between(&mut self, state: &State, from: NodeId, to: NodeId) -> Vec<u32> {
-        let memory = &mut self.memory;
+        let cache = &mut self.cache;
         let is_between = |packet: &u32| {
-            let packet = memory.packet(*packet);
+            let packet = cache.packet(*packet);
             packet.from == from && packet.to == to
         };
         state.packets.iter().copied().filter(is_between).collect()
@@ -286,25 +301,25 @@ impl<'t> Expander<'t> {
 const RENAMINGS_MAX: usize = 120;
 
 /// Combines the smallest sum with the events spent.
-fn named(sums: impl Iterator<Item = u128>, spent: Spent) -> u128 {
+fn canonical_hash(sums: impl Iterator<Item = u128>, spent: Spent) -> u128 {
     let least = sums.min().expect("the identity is a renaming");
     least.wrapping_add(mixed(&[spent.0 as u64, (spent.0 >> 64) as u64])).max(1)
 }
 
-fn add(sums: &mut [u128], prints: &[u128]) {
-    sums.iter_mut().zip(prints).for_each(|(sum, print)| *sum = sum.wrapping_add(*print));
+fn add(sums: &mut [u128], hashes: &[u128]) {
+    sums.iter_mut().zip(hashes).for_each(|(sum, hash)| *sum = sum.wrapping_add(*hash));
 }
 
-fn subtract(sums: &mut [u128], prints: &[u128]) {
-    sums.iter_mut().zip(prints).for_each(|(sum, print)| *sum = sum.wrapping_sub(*print));
+fn subtract(sums: &mut [u128], hashes: &[u128]) {
+    sums.iter_mut().zip(hashes).for_each(|(sum, hash)| *sum = sum.wrapping_sub(*hash));
 }
 
-fn take_out(packets: &mut Vec<u32>, packet: u32) {
+fn remove_packet(packets: &mut Vec<u32>, packet: u32) {
     let place = packets.binary_search(&packet).expect("the packet is in flight");
     packets.remove(place);
 }
 
-fn put_in(packets: &mut Vec<u32>, packet: u32) {
+fn insert_packet(packets: &mut Vec<u32>, packet: u32) {
     let place = packets.binary_search(&packet).unwrap_or_else(|place| place);
     packets.insert(place, packet);
 }

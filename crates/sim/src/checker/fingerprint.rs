@@ -6,13 +6,14 @@
 
 use std::hash::{Hash, Hasher};
 
-/// Never 0, which marks an empty slot.
+/// Hashes a value to 128 bits. The result is never 0, which marks an empty slot of a [`Table`].
 pub(crate) fn fingerprint(value: &impl Hash) -> u128 {
     let mut lanes = Lanes { high: 0x243f_6a88_85a3_08d3, low: 0x1319_8a2e_0370_7344 };
     value.hash(&mut lanes);
     lanes.finish_both().max(1)
 }
 
+/// Hashes a few numbers to 128 bits other than 0.
 pub(crate) fn mixed(numbers: &[u64]) -> u128 {
     let mut lanes = Lanes { high: 0xa409_3822_299f_31d0, low: 0x082e_fa98_ec4e_6c89 };
     numbers.iter().for_each(|number| lanes.write_u64(*number));
@@ -72,6 +73,7 @@ fn fold(one: u64, other: u64) -> u64 {
     (product >> 64) as u64 ^ product as u64
 }
 
+/// A hash table with linear probing whose keys are fingerprints.
 #[derive(Debug)]
 pub(crate) struct Table<V> {
     keys: Vec<u128>,
@@ -79,7 +81,7 @@ pub(crate) struct Table<V> {
     len: usize,
 }
 
-/// A power of two.
+/// The number of slots at the first insertion. It is a power of two, so that a mask selects a slot.
 const PLACES_MIN: usize = 64;
 
 impl<V: Copy + Default> Table<V> {
@@ -138,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_keeps_what_was_put_in_while_it_grows() {
+    fn table_keeps_its_entries_when_it_grows() {
         let mut table: Table<u32> = Table::new();
         for number in 0..10_000_u32 {
             assert_eq!(table.get(mixed(&[u64::from(number)])), None);
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn each_half_of_a_fingerprint_tells_small_values_apart() {
+    fn each_fingerprint_half_distinguishes_small_values() {
         let mut high: Table<()> = Table::new();
         let mut low: Table<()> = Table::new();
         for one in 0..200_u64 {

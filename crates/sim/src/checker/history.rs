@@ -17,10 +17,11 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{Index, NodeId, ReadRound, Term};
 
-use super::member::{Ground, Refinement};
+use super::member::{Refinement, Setup};
 use super::violation::Violation;
 use crate::specification::{self, Specification};
 
+/// Something that a member did in a turn, and that the history checks or remembers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Fact {
     Leads {
@@ -46,6 +47,7 @@ pub(crate) enum Fact {
     RenumbersWrites(u64),
 }
 
+/// A committed entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct Committed {
     pub(crate) term: Term,
@@ -65,13 +67,14 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn new(ground: &Ground) -> History {
-        let joiners = ground.joiners.iter().copied();
-        let specification = (ground.refinement == Refinement::Checked)
-            .then(|| Specification::with_joiners(&ground.configuration, joiners));
+    pub(crate) fn new(setup: &Setup) -> History {
+        let joiners = setup.joiners.iter().copied();
+        let specification = (setup.refinement == Refinement::Checked)
+            .then(|| Specification::with_joiners(&setup.configuration, joiners));
         History { specification, ..History::default() }
     }
 
+    /// Checks a fact about a member against the history, and adds it.
     pub(crate) fn accept(&mut self, member: NodeId, fact: &Fact) -> Result<(), Violation> {
         match fact {
             Fact::Leads { term, log } => self.lead(member, *term, log),
@@ -119,6 +122,7 @@ impl History {
         self.committed.iter().map(|entry| entry.term).collect()
     }
 
+    /// Checks a new leader (properties 1 and 4).
     fn lead(&mut self, member: NodeId, term: Term, log: &[Term]) -> Result<(), Violation> {
         let leader = *self.leaders.entry(term).or_insert(member);
         if leader != member {
@@ -141,6 +145,7 @@ impl History {
         Ok(())
     }
 
+    /// Checks and records a committed log (properties 2, 3 and 5).
     fn commit(
         &mut self,
         member: NodeId,
@@ -173,6 +178,7 @@ impl History {
         Ok(())
     }
 
+    /// Checks the reads that become ready (property 6).
     fn serve(&mut self, member: NodeId, round: ReadRound, index: Index) -> Result<(), Violation> {
         let served = |(leader, waits): &(NodeId, ReadRound)| *leader == member && *waits <= round;
         let least = self.reads.iter().filter(|(read, _)| served(read)).map(|(_, at)| *at).max();

@@ -1,5 +1,8 @@
 //! Checks liveness once faults stop.
 //!
+//! The safety checks would accept a cluster that does nothing, so they cannot find a state in which
+//! the members wait for each other forever.
+//!
 //! Each sampled state runs one fair schedule, with one election timeout at a time (§9.3). A liar
 //! stays isolated. The cluster must reach this state:
 //!
@@ -14,18 +17,21 @@ use std::collections::BTreeMap;
 use jangada_raft::{Configuration, NodeId, Output, Raft, RoleKind, Timer};
 
 use super::history::History;
-use super::member::{Act, Ending, Ground, Member, Numbering, Said};
+use super::member::{Act, Ending, Member, Numbering, Setup, TurnOutput};
 use super::message::InFlightMessage;
-use super::stage::{Stage, Transition, guarded};
+use super::stage::{Cluster, Transition, catch_violation};
 use super::tables::Tables;
 use super::violation::Violation;
 
-/// Election timeouts per member. An up-to-date member wins at its own timeout.
+/// The election timeouts that each member gets before the check fails. A member with an up-to-date
+/// log wins at its own timeout.
 const ROUNDS_MAX: usize = 10;
 
-/// Transitions between two timers; far more than a few members need.
+/// The most transitions between two timers, which detects an endless exchange of messages. It is
+/// far more than a few members need.
 const TRANSITIONS_MAX: usize = 10_000;
 
+/// Runs the fair schedule from one state of the search.
 pub(crate) fn check(
     tables: &Tables,
     members: Vec<Member>,
@@ -35,18 +41,18 @@ pub(crate) fn check(
     if may_need_operator(tables, &members) {
         return Ok(());
     }
-    let ground = Ground { numbering: Numbering::Plain, ..tables.ground.clone() };
-    let mut stage = Stage {
+    let setup = Setup { numbering: Numbering::Plain, ..tables.setup.clone() };
+    let mut cluster = Cluster {
         members: members.into_iter().map(|member| (member.id, member)).collect(),
         links: BTreeMap::new(),
         history,
     };
     for (from, to, message) in packets {
-        stage.links.entry((from, to)).or_default().push(message);
+        cluster.links.entry((from, to)).or_default().push(message);
     }
     let liar = tables.bounds.liar();
-    let mut calm = Calm { stage, ground, liar, reads_served: 0 };
-    guarded(|| calm.run()).and_then(|result| result)
+    let mut calm = FairSchedule { cluster, setup, liar, reads_served: 0 };
+    catch_violation(|| calm.run()).and_then(|result| result)
 }
 
 /// Whether the voters of some configuration, present or requested, need a recovering member.
@@ -59,42 +65,43 @@ fn may_need_operator(tables: &Tables, members: &[Member]) -> bool {
         || requested.any(|voters| !voters.is_quorum(is_sound))
 }
 
-struct Calm {
-    stage: Stage,
-    ground: Ground,
+/// A cluster that runs without faults: all messages arrive in order and all writes complete.
+struct FairSchedule {
+    cluster: Cluster,
+    setup: Setup,
     liar: Option<NodeId>,
     reads_served: u64,
 }
 
-impl Calm {
+impl FairSchedule {
     fn run(&mut self) -> Result<(), Violation> {
         let (liars, ids): (Vec<NodeId>, Vec<NodeId>) =
-            self.stage.members.keys().copied().partition(|id| Some(*id) == self.liar);
+            self.cluster.members.keys().copied().partition(|id| Some(*id) == self.liar);
         for liar in liars {
-            let member = &self.stage.members[&liar];
+            let member = &self.cluster.members[&liar];
             if member.raft.is_some() {
-                let applied = member.applied_most();
+                let applied = member.applied_max();
                 self.turn(liar, Act::Crash { survive: 0, applied })?;
             }
         }
         for id in &ids {
-            if self.stage.members[id].raft.is_none() {
+            if self.cluster.members[id].raft.is_none() {
                 self.turn(*id, Act::Restart)?;
             }
             self.turn(*id, Act::Flush)?;
         }
         self.settle()?;
         for round in 0..ROUNDS_MAX * ids.len() {
-            self.fail_what_is_lost(&ids)?;
-            self.everyone(&ids, Timer::FastElectionTimeout)?;
-            self.everyone(&ids, Timer::Heartbeat)?;
-            self.everyone(&ids, Timer::QuorumCheck)?;
-            self.everyone(&ids, Timer::Transfer)?;
+            self.fail_pending_snapshots(&ids)?;
+            self.fire_on_all(&ids, Timer::FastElectionTimeout)?;
+            self.fire_on_all(&ids, Timer::Heartbeat)?;
+            self.fire_on_all(&ids, Timer::QuorumCheck)?;
+            self.fire_on_all(&ids, Timer::Transfer)?;
             if let Some(leader) = self.leader().filter(|_| self.is_done()) {
-                return self.works(leader);
+                return self.check_service(leader);
             }
             if self.leader().is_none() {
-                self.everyone(&ids, Timer::MinElectionTimeout)?;
+                self.fire_on_all(&ids, Timer::MinElectionTimeout)?;
                 self.turn(ids[round % ids.len()], Act::Timer(Timer::Election))?;
                 self.settle()?;
             }
@@ -103,7 +110,7 @@ impl Calm {
     }
 
     /// Checks that a new command and a new read succeed.
-    fn works(&mut self, leader: NodeId) -> Result<(), Violation> {
+    fn check_service(&mut self, leader: NodeId) -> Result<(), Violation> {
         self.turn(leader, Act::Propose)?;
         self.reads_served = 0;
         self.turn(leader, Act::Read)?;
@@ -117,9 +124,9 @@ impl Calm {
     }
 
     /// Fails pending snapshot transfers, because no message is in flight here.
-    fn fail_what_is_lost(&mut self, ids: &[NodeId]) -> Result<(), Violation> {
+    fn fail_pending_snapshots(&mut self, ids: &[NodeId]) -> Result<(), Violation> {
         for (leader, peer) in ids.iter().flat_map(|id| ids.iter().map(move |peer| (*id, *peer))) {
-            let raft = self.stage.members[&leader].raft.as_ref();
+            let raft = self.cluster.members[&leader].raft.as_ref();
             if raft.is_some_and(|raft| raft.is_in_snapshot(peer)) {
                 self.turn(leader, Act::SnapshotFailed(peer))?;
             }
@@ -127,7 +134,7 @@ impl Calm {
         self.settle()
     }
 
-    fn everyone(&mut self, ids: &[NodeId], timer: Timer) -> Result<(), Violation> {
+    fn fire_on_all(&mut self, ids: &[NodeId], timer: Timer) -> Result<(), Violation> {
         for id in ids {
             self.turn(*id, Act::Timer(timer))?;
             self.settle()?;
@@ -137,7 +144,7 @@ impl Calm {
 
     fn settle(&mut self) -> Result<(), Violation> {
         for _ in 0..TRANSITIONS_MAX {
-            let Some(transition) = self.stage.quiet_deed() else { return Ok(()) };
+            let Some(transition) = self.cluster.next_fault_free_transition() else { return Ok(()) };
             self.perform(&transition)?;
         }
         Err(self.unfinished("the cluster comes to rest between two timers"))
@@ -148,14 +155,16 @@ impl Calm {
     }
 
     fn perform(&mut self, transition: &Transition) -> Result<(), Violation> {
-        let turn = self.stage.perform(transition, &self.ground);
-        let served = |said: &&Said| matches!(said, Said::Output(Output::ReadsReady { .. }));
-        self.reads_served += turn.said.iter().filter(served).count() as u64;
+        let turn = self.cluster.perform(transition, &self.setup);
+        let served = |emitted: &&TurnOutput| {
+            matches!(emitted, TurnOutput::Output(Output::ReadsReady { .. }))
+        };
+        self.reads_served += turn.emitted.iter().filter(served).count() as u64;
         turn.violation.map_or(Ok(()), Err)
     }
 
     fn rafts(&self) -> impl Iterator<Item = &Raft> {
-        self.stage.members.values().filter_map(|member| member.raft.as_ref())
+        self.cluster.members.values().filter_map(|member| member.raft.as_ref())
     }
 
     fn newest(&self) -> Option<(&Raft, &Configuration)> {
@@ -174,15 +183,16 @@ impl Calm {
         self.rafts().all(follows).then(|| leader.id())
     }
 
+    /// Whether the configuration is stable, and all logs are equal, durable and committed.
     fn is_done(&self) -> bool {
         let Some((leader, configuration)) = self.newest() else { return false };
         let last = leader.last_index();
-        let log = self.stage.members[&leader.id()].log();
+        let log = self.cluster.members[&leader.id()].log();
         let stays = !configuration.is_joint()
             && configuration.pending_voters.is_empty()
             && configuration.voters.contains(&leader.id());
         let is_counted = |id: NodeId| configuration.is_member(id) && Some(id) != self.liar;
-        let members = self.stage.members.values().filter(|member| is_counted(member.id));
+        let members = self.cluster.members.values().filter(|member| is_counted(member.id));
         let mut rafts = self.rafts().filter(|raft| configuration.is_member(raft.id()));
         stays
             && members.map(Member::log).all(|other| other == log)

@@ -22,14 +22,16 @@ use jangada_raft::{
 };
 
 use super::history::Fact;
-use super::message::{Covered, InFlightMessage};
+use super::message::{InFlightMessage, SnapshotContents};
 use super::violation::Violation;
-use crate::specification::{self, Glimpse};
+use crate::specification::{self, StateSummary};
 
+/// The size of every command. Limits in bytes are multiples of it, so they count entries.
 pub(crate) const ENTRY_BYTES: u64 = 10;
 
+/// The settings that all members of a search share.
 #[derive(Clone, Debug)]
-pub(crate) struct Ground {
+pub(crate) struct Setup {
     pub(crate) configuration: Configuration,
     pub(crate) joiners: Vec<NodeId>,
     pub(crate) limits: Limits,
@@ -47,6 +49,7 @@ pub enum Refinement {
     Unchecked,
 }
 
+/// How a member numbers its writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Numbering {
     /// From the newest durable write, so that states which differ only in a member's past are
@@ -56,6 +59,7 @@ pub(crate) enum Numbering {
     Plain,
 }
 
+/// What survives a crash of a member.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) term: Term,
@@ -71,7 +75,7 @@ pub(crate) struct Disk {
     pub(crate) applied: Index,
     /// A snapshot that the state machine has installed, while the log does not continue from it
     /// yet.
-    pub(crate) installed: Option<Covered>,
+    pub(crate) installed: Option<SnapshotContents>,
     /// Whether the log may have lost acknowledged entries.
     pub(crate) is_recovering: bool,
 }
@@ -84,11 +88,12 @@ pub(crate) struct Pending {
     range: Option<LogIdRange>,
     configurations: Vec<(Index, Configuration)>,
     /// The snapshot that replaces the whole log, if the write resets it.
-    reset: Option<Covered>,
+    reset: Option<SnapshotContents>,
     /// The last log ID after this write.
     last: LogId,
 }
 
+/// A member with everything that its future depends on.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Member {
     pub(crate) id: NodeId,
@@ -102,6 +107,7 @@ pub(crate) struct Member {
     /// Gives each recovery a new nonce, as a driver's random numbers would.
     recoveries: u64,
     pub(crate) pending: VecDeque<Pending>,
+    /// The newest write that has completed.
     durable: WriteNumber,
     /// Messages that wait for a write.
     held: Vec<(WriteNumber, NodeId, Message)>,
@@ -109,6 +115,7 @@ pub(crate) struct Member {
     round_sent: ReadRound,
 }
 
+/// An event at one member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Act {
     Receive {
@@ -143,6 +150,7 @@ pub(crate) enum Act {
     /// Ends the process, puts the disk back to its image, and starts the member recovering. A start
     /// at once loses no behaviour, because messages to the member may take any time.
     Rollback,
+    /// While the member is down, its disk is emptied, and it restarts without knowing that.
     UnnoticedRollback,
     StartRecovery,
     Restart,
@@ -150,6 +158,7 @@ pub(crate) enum Act {
     Flush,
 }
 
+/// Whether a turn ends with a flush.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Ending {
     Flushed,
@@ -157,15 +166,17 @@ pub(crate) enum Ending {
     Held,
 }
 
+/// An output of the module, or a message that leaves the member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Said {
+pub(crate) enum TurnOutput {
     Output(Output),
     Sent(NodeId, InFlightMessage),
 }
 
+/// The results of one turn.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Turn {
-    pub(crate) said: Vec<Said>,
+    pub(crate) emitted: Vec<TurnOutput>,
     pub(crate) facts: Vec<Fact>,
     pub(crate) violation: Option<Violation>,
     refinement: Refinement,
@@ -201,7 +212,7 @@ impl Disk {
         range
     }
 
-    fn reset_to_snapshot(&mut self, covered: &Covered) {
+    fn reset_to_snapshot(&mut self, covered: &SnapshotContents) {
         self.log = covered.log.clone();
         self.configurations = covered.configurations.clone();
         self.start = covered.last().index;
@@ -233,7 +244,7 @@ impl Disk {
 }
 
 impl Member {
-    pub(crate) fn new(id: NodeId, ground: &Ground) -> Member {
+    pub(crate) fn new(id: NodeId, setup: &Setup) -> Member {
         let mut member = Member {
             id,
             raft: None,
@@ -246,18 +257,19 @@ impl Member {
             held: Vec::new(),
             round_sent: ReadRound(0),
         };
-        member.start(ground, &mut Turn::default());
+        member.start(setup, &mut Turn::default());
         member
     }
 
-    pub(crate) fn take(&mut self, act: &Act, ending: Ending, ground: &Ground) -> Turn {
-        let mut turn = Turn { refinement: ground.refinement, ..Turn::default() };
+    /// Takes one turn.
+    pub(crate) fn take(&mut self, act: &Act, ending: Ending, setup: &Setup) -> Turn {
+        let mut turn = Turn { refinement: setup.refinement, ..Turn::default() };
         match act {
             Act::Crash { survive, applied } => self.crash(*survive, *applied, &mut turn),
-            Act::Restart => self.start(ground, &mut turn),
+            Act::Restart => self.start(setup, &mut turn),
             Act::Persist(count) => self.persist(*count, &mut turn),
             Act::Flush => {}
-            Act::Receive { from, message: InFlightMessage::Word(message) } => {
+            Act::Receive { from, message: InFlightMessage::Raft(message) } => {
                 let (from, message) = (*from, message.clone());
                 self.step(Input::Receive { from, message }, &mut turn);
             }
@@ -283,7 +295,7 @@ impl Member {
             Act::Rollback => {
                 self.crash(0, self.disk.applied, &mut turn);
                 self.disk = Disk { is_recovering: true, ..self.image.clone() };
-                self.start(ground, &mut turn);
+                self.start(setup, &mut turn);
             }
             Act::UnnoticedRollback => self.disk = Disk::default(),
             Act::StartRecovery => {
@@ -309,7 +321,7 @@ impl Member {
         if ending == Ending::Flushed && self.raft.is_some() && !matches!(act, Act::Restart) {
             self.flush(&mut turn);
         }
-        if ground.numbering == Numbering::Canonical {
+        if setup.numbering == Numbering::Canonical {
             self.renumber(&mut turn);
         }
         turn
@@ -322,7 +334,7 @@ impl Member {
     }
 
     /// The highest index that is both committed and durable in this log.
-    pub(crate) fn applied_most(&self) -> Index {
+    pub(crate) fn applied_max(&self) -> Index {
         let raft = self.raft.as_ref();
         let applied = raft.map_or(Index(0), |raft| raft.commit_index().min(raft.durable_index()));
         self.disk.applied.max(applied)
@@ -331,12 +343,12 @@ impl Member {
     /// Whether the log may be purged: no write is pending, and the purge would remove an entry.
     pub(crate) fn may_purge(&self) -> bool {
         let start = self.raft.as_ref().map(|raft| raft.last_purged_log_id().index);
-        self.pending.is_empty() && start < Some(self.applied_most())
+        self.pending.is_empty() && start.is_none_or(|start| start < self.applied_max())
     }
 
     /// How many entries a corrupted log may keep: at least those that the state machine has
     /// applied.
-    pub(crate) fn may_lose(&self) -> impl Iterator<Item = u64> + use<> {
+    pub(crate) fn corrupted_lengths(&self) -> impl Iterator<Item = u64> + use<> {
         let least = self.disk.applied.max(self.disk.start);
         let sound = !self.disk.is_recovering && self.disk.installed.is_none();
         (least.0..self.disk.log.len() as u64).filter(move |_| sound)
@@ -347,7 +359,8 @@ impl Member {
         term <= raft.term() && raft.is_hard_state_durable()
     }
 
-    fn install(&mut self, from: NodeId, term: Term, covered: &Covered, turn: &mut Turn) {
+    /// Installs a received snapshot and reports that to its sender, as a driver does.
+    fn install(&mut self, from: NodeId, term: Term, covered: &SnapshotContents, turn: &mut Turn) {
         let raft = self.raft.as_ref().expect("only a running member receives");
         if !Member::installs(raft, term) {
             return;
@@ -362,12 +375,12 @@ impl Member {
         turn.installs = true;
         self.step(Input::SnapshotInstalled { last, configuration }, turn);
         turn.installs = false;
-        turn.said.push(Said::Sent(from, InFlightMessage::Delivered(term, last.index)));
+        turn.emitted.push(TurnOutput::Sent(from, InFlightMessage::Delivered(term, last.index)));
     }
 
     fn purge(&mut self) {
-        let index = self.applied_most();
-        let raft = self.raft.as_mut().expect("only who runs cuts");
+        let index = self.applied_max();
+        let raft = self.raft.as_mut().expect("only a running member purges");
         let term = raft.term_at(index).expect("what is applied is in the log");
         self.disk.base = raft.configuration_at(index).cloned();
         raft.purge(LogId { index, term });
@@ -376,18 +389,19 @@ impl Member {
         self.prefix = self.disk.log[..index.0 as usize].to_vec();
     }
 
-    fn covered(&self) -> Covered {
+    fn covered(&self) -> SnapshotContents {
         let raft = self.raft.as_ref().expect("only a running member makes one");
         let index = raft.commit_index().min(raft.durable_index());
         let configurations = self.disk.configurations.iter();
-        Covered {
+        SnapshotContents {
             log: self.disk.log[..index.0 as usize].to_vec(),
             configurations: configurations.filter(|(at, _)| *at <= index).cloned().collect(),
             base: raft.configuration_at(index).cloned().unwrap_or_default(),
         }
     }
 
-    /// Also sorts the held messages, because messages that leave together have no order.
+    /// The same member under a renaming. Held messages are sorted again, because messages that
+    /// leave together have no order.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Member {
         let mut held: Vec<_> = self
             .held
@@ -415,11 +429,13 @@ impl Member {
         }
     }
 
-    fn start(&mut self, ground: &Ground, turn: &mut Turn) {
+    /// Starts the module from the disk. If a crash has interrupted the reset of the log to a
+    /// snapshot, completes that first.
+    fn start(&mut self, setup: &Setup, turn: &mut Turn) {
         assert!(self.raft.is_none(), "only who is down starts");
-        let knows = !ground.joiners.contains(&self.id);
+        let knows = !setup.joiners.contains(&self.id);
         let configuration = match knows {
-            true => ground.configuration.clone(),
+            true => setup.configuration.clone(),
             false => Configuration::default(),
         };
         if let Some(covered) = self.disk.installed.take()
@@ -437,7 +453,7 @@ impl Member {
             configuration,
             log: self.disk.range(),
             commit: self.disk.applied,
-            limits: ground.limits,
+            limits: setup.limits,
             configurations: kept.cloned().collect(),
             recovering,
         };
@@ -451,7 +467,7 @@ impl Member {
     }
 
     fn crash(&mut self, survive: usize, applied: Index, turn: &mut Turn) {
-        assert!(applied <= self.applied_most(), "only what was applied is kept");
+        assert!(applied <= self.applied_max(), "only what was applied is kept");
         for write in self.pending.drain(..).take(survive) {
             self.disk.write(&write);
         }
@@ -482,7 +498,10 @@ impl Member {
     fn flush(&mut self, turn: &mut Turn) {
         loop {
             let sent = |turn: &Turn| {
-                turn.said.iter().filter(|said| matches!(said, Said::Sent(..))).count()
+                turn.emitted
+                    .iter()
+                    .filter(|emitted| matches!(emitted, TurnOutput::Sent(..)))
+                    .count()
             };
             let before = sent(turn);
             self.step(Input::Flush, turn);
@@ -496,7 +515,8 @@ impl Member {
         self.step_releasing(input, &[], turn);
     }
 
-    /// `released` are the messages that leave because this input completes a write.
+    /// Steps the module, checks the step and carries out its outputs. `released` are the messages
+    /// that leave because this input completes a write.
     fn step_releasing(&mut self, input: Input, released: &[(NodeId, Message)], turn: &mut Turn) {
         let raft = self.raft.as_mut().expect("only a running member is stepped");
         let led = (raft.role() == RoleKind::Leader)
@@ -511,7 +531,7 @@ impl Member {
         match turn.refinement {
             Refinement::Unchecked => raft.step(input, &mut outputs),
             Refinement::Checked => {
-                let before = Glimpse::of(raft);
+                let before = StateSummary::of(raft);
                 raft.step(input.clone(), &mut outputs);
                 let mut facts = Vec::new();
                 specification::observe(&before, &input, &outputs, released, raft, &mut facts);
@@ -540,18 +560,25 @@ impl Member {
             if let Output::ConfigurationAppended { log_id, configuration } = &output {
                 among.push((log_id.index, (**configuration).clone()));
             }
-            self.keep(&output, &among, turn);
+            self.record_output(&output, &among, turn);
             match output {
                 Output::Send { to, message } => self.send(to, message, turn),
                 Output::SendCredit(credit) => credits.push(credit),
-                output => turn.said.push(Said::Output(output)),
+                output => turn.emitted.push(TurnOutput::Output(output)),
             }
         }
-        credits.iter().for_each(|credit| self.honour(credit, turn));
+        credits.iter().for_each(|credit| self.use_credit(credit, turn));
     }
 
-    fn keep(&mut self, output: &Output, among: &[(Index, Configuration)], turn: &mut Turn) {
-        let raft = self.raft.as_ref().expect("it has just been stepped");
+    /// Updates the driver's state for one output, and adds its facts to the turn. `among` are the
+    /// configurations that a write of this step may contain.
+    fn record_output(
+        &mut self,
+        output: &Output,
+        among: &[(Index, Configuration)],
+        turn: &mut Turn,
+    ) {
+        let raft = self.raft.as_ref().expect("a member that was just stepped runs");
         match output {
             Output::Write(write) => {
                 if write.reset.is_some() {
@@ -595,7 +622,7 @@ impl Member {
             }
             Output::SendSnapshot { peer, .. } => {
                 let snapshot = InFlightMessage::Snapshot(raft.term(), self.covered());
-                turn.said.push(Said::Sent(*peer, snapshot));
+                turn.emitted.push(TurnOutput::Sent(*peer, snapshot));
             }
             Output::Recovered => self.disk.is_recovering = false,
             Output::Send { .. }
@@ -621,10 +648,11 @@ impl Member {
         if let Message::Heartbeat(heartbeat) = &message {
             self.round_sent = self.round_sent.max(heartbeat.round);
         }
-        turn.said.push(Said::Sent(to, InFlightMessage::Word(message)));
+        turn.emitted.push(TurnOutput::Sent(to, InFlightMessage::Raft(message)));
     }
 
-    fn honour(&mut self, credit: &SendCredit, turn: &mut Turn) {
+    /// Sends the append request that a send credit allows.
+    fn use_credit(&mut self, credit: &SendCredit, turn: &mut Turn) {
         let entries = (credit.bytes_max / ENTRY_BYTES).max(1).min(credit.range.len());
         let last = Index(credit.range.prev.index.0 + entries);
         self.send(credit.peer, Message::AppendRequest(credit.request(last)), turn);
@@ -644,7 +672,7 @@ impl Member {
             Message::Heartbeat(heartbeat) => holds_vote(heartbeat.term, self.id),
             Message::AppendResponse(response) => match response.outcome {
                 AppendOutcome::Match(index) => {
-                    let raft = self.raft.as_ref().expect("only who runs answers");
+                    let raft = self.raft.as_ref().expect("only a running member responds");
                     let promised = terms(&self.prefix, raft, index);
                     let is_held = self.disk.log.starts_with(&promised);
                     if promised.len() < index.0 as usize || !is_held {
@@ -701,7 +729,7 @@ pub(crate) fn renamed_message(message: &Message, name: &dyn Fn(NodeId) -> NodeId
     message
 }
 
-/// `prefix` holds the terms of the purged entries.
+/// The terms of a log from index 1 to `last`. `prefix` holds those of the purged entries.
 fn terms(prefix: &[Term], raft: &Raft, last: Index) -> Vec<Term> {
     let purged = raft.last_purged_log_id().index;
     let known = prefix.iter().copied().take(purged.0.min(last.0) as usize);

@@ -9,16 +9,16 @@ use super::member::{renamed_all, renamed_message};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum InFlightMessage {
-    Word(Message),
+    Raft(Message),
     /// A snapshot, from a leader of this term.
-    Snapshot(Term, Covered),
+    Snapshot(Term, SnapshotContents),
     /// Reports to the leader of this term that a snapshot up to this index is installed.
     Delivered(Term, Index),
 }
 
 /// A committed prefix of the log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct Covered {
+pub(crate) struct SnapshotContents {
     /// The term of each entry, from index 1.
     pub(crate) log: Vec<Term>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
@@ -26,14 +26,14 @@ pub(crate) struct Covered {
     pub(crate) base: Configuration,
 }
 
-impl Covered {
+impl SnapshotContents {
     pub(crate) fn last(&self) -> LogId {
         let term = self.log.last().copied().unwrap_or_default();
         LogId { index: Index(self.log.len() as u64), term }
     }
 
-    pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Covered {
-        Covered {
+    pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> SnapshotContents {
+        SnapshotContents {
             log: self.log.clone(),
             configurations: renamed_all(&self.configurations, name),
             base: self.base.renamed(name),
@@ -44,17 +44,17 @@ impl Covered {
 impl InFlightMessage {
     pub(crate) fn names_members(&self) -> bool {
         match self {
-            InFlightMessage::Word(Message::AppendRequest(request)) => {
+            InFlightMessage::Raft(Message::AppendRequest(request)) => {
                 !request.configurations.is_empty()
             }
-            InFlightMessage::Word(_) | InFlightMessage::Delivered(..) => false,
+            InFlightMessage::Raft(_) | InFlightMessage::Delivered(..) => false,
             InFlightMessage::Snapshot(..) => true,
         }
     }
 
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> InFlightMessage {
         match self {
-            InFlightMessage::Word(message) => InFlightMessage::Word(renamed_message(message, name)),
+            InFlightMessage::Raft(message) => InFlightMessage::Raft(renamed_message(message, name)),
             InFlightMessage::Snapshot(term, covered) => {
                 InFlightMessage::Snapshot(*term, covered.renamed(name))
             }
@@ -66,7 +66,7 @@ impl InFlightMessage {
 impl std::fmt::Display for InFlightMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            InFlightMessage::Word(message) => message.fmt(f),
+            InFlightMessage::Raft(message) => message.fmt(f),
             InFlightMessage::Snapshot(term, covered) => {
                 write!(f, "snapshot of {} in term {term}", covered.last())
             }

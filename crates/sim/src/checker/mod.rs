@@ -1,5 +1,12 @@
 //! The model checker: explores all interleavings of the consensus module within small bounds.
 //!
+//! Random runs rarely hit a bug that needs one exact order of several events. The checker visits
+//! every reachable state of a small cluster instead, and prints the path to a violation. It checks
+//! each step of a member (`member.rs`), each path against the cluster's history (`history.rs`) and
+//! each state across all members (`judge.rs`). From a sample of the states, it also checks that the
+//! cluster makes progress once faults stop (`liveness.rs`). A failed assertion of the module counts
+//! as a violation.
+//!
 //! The code under test is [`jangada_raft::Raft`] itself, not a model. The network may lose, delay,
 //! reorder and duplicate messages, but not alter them.
 //!
@@ -74,10 +81,10 @@ pub use tables::Met;
 pub use violation::Violation;
 
 use expand::State;
-use member::{Ground, Numbering};
+use member::{Numbering, Setup};
 
-use search::{Ended, Reach};
-use stage::Stage;
+use search::{Ended, SearchOptions};
+use stage::Cluster;
 use tables::Tables;
 
 /// What to check, and how thoroughly.
@@ -134,7 +141,8 @@ pub enum Coverage {
 }
 
 /// A violation and the path to it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{violation}\nafter {events} events, {} states seen:\n\n{script}", .progress.states)]
 pub struct Counterexample {
     /// The violated invariant.
     pub violation: Violation,
@@ -163,17 +171,6 @@ impl Options {
     }
 }
 
-impl std::fmt::Display for Counterexample {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Counterexample { violation, script, events, progress } = self;
-        writeln!(f, "{violation}")?;
-        writeln!(f, "after {events} events, {} states seen:\n", progress.states)?;
-        write!(f, "{script}")
-    }
-}
-
-impl std::error::Error for Counterexample {}
-
 /// Explores every event sequence within the bounds. `progress` may stop the search.
 ///
 /// # Errors
@@ -194,16 +191,16 @@ pub fn check(
     let members = bounds.members();
     let refinement =
         if bounds.exceeds_specification() { Refinement::Unchecked } else { options.refinement };
-    let ground = Ground::new(bounds, Numbering::Canonical, refinement);
+    let setup = Setup::new(bounds, Numbering::Canonical, refinement);
     let permutations = match options.symmetry {
-        Symmetry::Reduced => permutations::keeping(bounds),
+        Symmetry::Reduced => permutations::preserving(bounds),
         Symmetry::Ignored => permutations::identity(&members),
     };
-    let mut stage = Stage::new(bounds, &ground);
-    let opening = stage.open(bounds.opening, &ground);
-    let tables = Tables::new(bounds.clone(), ground, permutations);
+    let mut cluster = Cluster::new(bounds, &setup);
+    let opening = cluster.open(bounds.opening, &setup);
+    let tables = Tables::new(bounds.clone(), setup, permutations);
     let mut packets = Vec::new();
-    for ((from, to), messages) in &stage.links {
+    for ((from, to), messages) in &cluster.links {
         if bounds.connects(*from, *to) {
             packets.extend(messages.iter().map(|message| tables.packet(*from, *to, message)));
         }
@@ -211,11 +208,11 @@ pub fn check(
     packets.sort_unstable();
     let root = State {
         packets,
-        members: stage.members.into_values().map(|member| tables.member(member)).collect(),
-        past: tables.past(stage.history),
+        members: cluster.members.into_values().map(|member| tables.member(member)).collect(),
+        past: tables.past(cluster.history),
         ..State::default()
     };
-    let reach = Reach {
+    let reach = SearchOptions {
         threads: options.threads.clamp(1, search::THREADS_MAX),
         states_max: options.states_max,
         liveness_max: options.liveness_max,

@@ -21,8 +21,8 @@ pub(crate) fn identity(members: &[NodeId]) -> Vec<Permutation> {
     vec![Permutation { names: members.iter().map(|id| (*id, *id)).collect() }]
 }
 
-/// The identity comes first.
-pub(crate) fn keeping(bounds: &Bounds) -> Vec<Permutation> {
+/// All renamings that leave the bounds unchanged. The identity comes first.
+pub(crate) fn preserving(bounds: &Bounds) -> Vec<Permutation> {
     let members = &bounds.members();
     let mut all: Vec<Vec<NodeId>> = vec![Vec::new()];
     for _ in members {
@@ -37,10 +37,10 @@ pub(crate) fn keeping(bounds: &Bounds) -> Vec<Permutation> {
     let named = all
         .into_iter()
         .map(|names| Permutation { names: members.iter().copied().zip(names).collect() });
-    named.filter(|permutation| keeps(permutation, bounds)).collect()
+    named.filter(|permutation| preserves(permutation, bounds)).collect()
 }
 
-fn keeps(permutation: &Permutation, bounds: &Bounds) -> bool {
+fn preserves(permutation: &Permutation, bounds: &Bounds) -> bool {
     let name = |id: NodeId| permutation.name(id);
     if bounds.cut().is_some_and(|cut| cut.map(name) != cut) {
         return false;
@@ -67,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joint_configuration_keeps_its_halves_apart() {
+    fn renamings_do_not_mix_old_and_new_voters() {
         let ids = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<Vec<_>>();
         let members = ids(&[1, 2, 3, 4]);
         let simple = Bounds::of_voters(4);
-        assert_eq!(keeping(&simple).len(), 24);
-        assert_eq!(keeping(&simple)[0], identity(&members)[0]);
+        assert_eq!(preserving(&simple).len(), 24);
+        assert_eq!(preserving(&simple)[0], identity(&members)[0]);
         let joint = Configuration {
             voters: ids(&[1, 2, 3]),
             outgoing: ids(&[3, 4]),
             ..Configuration::default()
         };
-        let kept = keeping(&Bounds { configuration: joint, ..simple });
+        let kept = preserving(&Bounds { configuration: joint, ..simple });
         assert_eq!(kept.len(), 2, "1 and 2 may change places, 3 and 4 may not");
         assert!(kept.iter().all(|permutation| permutation.name(NodeId(4)) == NodeId(4)));
     }
@@ -90,10 +90,10 @@ mod tests {
             ..MemberChange::default()
         };
         let open = Bounds { joiners: vec![NodeId(4)], ..Bounds::of_voters(3) };
-        assert_eq!(keeping(&open).len(), 6, "the voters may change places");
+        assert_eq!(preserving(&open).len(), 6, "the voters may change places");
         let one = Bounds { changes: vec![wanted(&[1, 2, 4])], ..open.clone() };
-        assert_eq!(keeping(&one).len(), 2, "3 goes, 4 comes");
+        assert_eq!(preserving(&one).len(), 2, "3 goes, 4 comes");
         let all = [wanted(&[1, 2, 4]), wanted(&[1, 3, 4]), wanted(&[2, 3, 4])];
-        assert_eq!(keeping(&Bounds { changes: all.to_vec(), ..open }).len(), 6, "any may go");
+        assert_eq!(preserving(&Bounds { changes: all.to_vec(), ..open }).len(), 6, "any may go");
     }
 }

@@ -46,14 +46,16 @@ pub struct Scope {
     pub states_max: u64,
 }
 
-/// Limits scopes with purged or corrupted logs by day, because they have too many states to
-/// exhaust.
+/// The most states of a scope that is too large to exhaust: one with purged or corrupted logs, or
+/// with rollbacks outside the nightly preset.
 const PURGE_STATES_MAX: u64 = 1_000_000;
 
-/// Four such scopes take about eight minutes on one core.
+/// The most states of a large scope with rollbacks in the nightly preset. Four such scopes take
+/// about eight minutes on one core.
 const ROLLBACK_STATES_MAX: u64 = 15_000_000;
 
-/// Six such scopes make a billion transitions, and one fits into 4 GB of memory.
+/// The most states of any other large scope of the nightly preset. One such scope fits into 4 GB of
+/// memory.
 const NIGHTLY_STATES_MAX: u64 = 60_000_000;
 
 impl Preset {
@@ -77,6 +79,7 @@ impl Preset {
         scopes
     }
 
+    /// Scopes with other numbers of voters than three, and with a learner.
     fn other_configurations(self) -> Vec<Scope> {
         let once = Bounds { terms_max: 1, elections_max: 1, ..Bounds::of_voters(4) };
         let alone = Bounds {
@@ -130,30 +133,35 @@ impl Preset {
 }
 
 impl Preset {
+    /// Scopes with membership changes and leadership transfers.
     fn changes(self) -> Vec<Scope> {
         let replaced = Bounds {
             joiners: vec![NodeId(3)],
-            changes: vec![wanted(&[1, 3], CatchUp::Skip)],
+            changes: vec![change_to(&[1, 3], CatchUp::Skip)],
             changes_max: 1,
             heartbeats_max: 1,
-            ..calm(2)
+            ..stable_leader(2)
         };
         let removes_itself = Bounds {
-            changes: vec![wanted(&[2], CatchUp::Skip)],
+            changes: vec![change_to(&[2], CatchUp::Skip)],
             changes_max: 1,
             transfer_timers_max: 1,
-            ..calm(2)
+            ..stable_leader(2)
         };
         let grows = Bounds {
             joiners: vec![NodeId(2)],
-            changes: vec![wanted(&[1, 2], CatchUp::First)],
+            changes: vec![change_to(&[1, 2], CatchUp::First)],
             changes_max: 1,
             heartbeats_max: 2,
             quorum_checks_max: 1,
-            ..calm(1)
+            ..stable_leader(1)
         };
-        let transferred =
-            Bounds { heartbeats_max: 1, transfers_max: 1, transfer_timers_max: 1, ..calm(2) };
+        let transferred = Bounds {
+            heartbeats_max: 1,
+            transfers_max: 1,
+            transfer_timers_max: 1,
+            ..stable_leader(2)
+        };
         let scopes = vec![
             scope("a member is replaced", replaced.clone()),
             scope("a leader removes itself", removes_itself.clone()),
@@ -173,10 +181,12 @@ impl Preset {
             scope(
                 "any of three goes, and another leads",
                 elected(Bounds {
-                    changes: [[1, 2], [1, 3], [2, 3]].map(|it| wanted(&it, CatchUp::Skip)).into(),
+                    changes: [[1, 2], [1, 3], [2, 3]]
+                        .map(|it| change_to(&it, CatchUp::Skip))
+                        .into(),
                     changes_max: 1,
                     heartbeats_max: 0,
-                    ..calm(3)
+                    ..stable_leader(3)
                 }),
             ),
             scope(
@@ -188,7 +198,7 @@ impl Preset {
                     transfers_max: 1,
                     transfer_timers_max: 1,
                     heartbeats_max: 0,
-                    ..crash(calm(3))
+                    ..crash(stable_leader(3))
                 },
             ),
             scope("a leader is forgotten", Bounds { give_ups_max: 2, proposals_max: 1, ..led(3) }),
@@ -198,6 +208,7 @@ impl Preset {
 }
 
 impl Preset {
+    /// Scopes with snapshots, and with logs that lose entries.
     fn purges(self) -> Vec<Scope> {
         // One voter and one learner is the smallest cluster in which a member can fall behind.
         let listener =
@@ -208,7 +219,7 @@ impl Preset {
             heartbeats_max: 2,
             disconnects_max: 1,
             snapshot_failures_max: 1,
-            ..calm(3)
+            ..stable_leader(3)
         };
         let alone = Bounds {
             configuration: listener,
@@ -224,7 +235,7 @@ impl Preset {
             corruptions_max: 1,
             faults_max: 2,
             in_flight_max: 3,
-            ..calm(3)
+            ..stable_leader(3)
         };
         let scopes = vec![
             scope("a snapshot", alone),
@@ -256,9 +267,10 @@ impl Preset {
 }
 
 impl Preset {
-    /// Members that have forgotten terms, votes and entries (`docs/adr/005`).
+    /// Scopes in which members have forgotten terms, votes and entries (`docs/adr/005`).
     fn rollbacks(self) -> Vec<Scope> {
-        let once = Bounds { rollbacks_max: 1, faults_max: 1, heartbeats_max: 2, ..calm(3) };
+        let once =
+            Bounds { rollbacks_max: 1, faults_max: 1, heartbeats_max: 2, ..stable_leader(3) };
         let contested = Bounds { opening: Opening::Contested, ..once.clone() };
         let written = Bounds { images_max: 1, proposals_max: 1, ..once.clone() };
         let mut scopes = vec![
@@ -279,7 +291,7 @@ impl Preset {
         ]);
         let replaced = Bounds {
             joiners: vec![NodeId(4)],
-            changes: vec![wanted(&[1, 2, 4], CatchUp::Skip)],
+            changes: vec![change_to(&[1, 2, 4], CatchUp::Skip)],
             changes_max: 1,
             heartbeats_max: 1,
             ..once
@@ -302,7 +314,7 @@ impl Preset {
     }
 }
 
-fn wanted(voters: &[u64], catch_up: CatchUp) -> MemberChange {
+fn change_to(voters: &[u64], catch_up: CatchUp) -> MemberChange {
     let voters = voters.iter().map(|id| NodeId(*id)).collect();
     MemberChange { voters, catch_up, ..MemberChange::default() }
 }
@@ -328,7 +340,7 @@ fn led(voters: u64) -> Bounds {
 }
 
 /// Starts with a leader, which stays.
-fn calm(voters: u64) -> Bounds {
+fn stable_leader(voters: u64) -> Bounds {
     Bounds { elections_max: 0, quiets_max: 0, heartbeats_max: 1, ..led(voters) }
 }
 
@@ -350,10 +362,13 @@ fn small(voters: u64) -> Vec<Scope> {
                 duplicates_max: 1,
                 disconnects_max: 1,
                 faults_max: 1,
-                ..calm(voters)
+                ..stable_leader(voters)
             },
         ),
-        scope("reads", Bounds { in_flight_max: 4, proposals_max: 1, reads_max: 2, ..calm(voters) }),
+        scope(
+            "reads",
+            Bounds { in_flight_max: 4, proposals_max: 1, reads_max: 2, ..stable_leader(voters) },
+        ),
         scope(
             "a leader that seems gone",
             Bounds {
@@ -389,7 +404,7 @@ fn default(voters: u64) -> Vec<Scope> {
                 duplicates_max: 1,
                 disconnects_max: 1,
                 faults_max: 1,
-                ..calm(voters)
+                ..stable_leader(voters)
             },
         ),
         scope("reads", Bounds { in_flight_max: 4, heartbeats_max: 1, reads_max: 2, ..led(voters) }),
@@ -423,7 +438,7 @@ fn default(voters: u64) -> Vec<Scope> {
         ),
         scope(
             "inputs that come together",
-            Bounds { proposals_max: 1, reads_max: 1, held_max: 2, ..calm(voters) },
+            Bounds { proposals_max: 1, reads_max: 1, held_max: 2, ..stable_leader(voters) },
         ),
     ]
 }
@@ -447,7 +462,7 @@ fn nightly(voters: u64) -> Vec<Scope> {
         ),
         scope(
             "replication and two faults",
-            faults(Bounds { in_flight_max: 4, proposals_max: 2, ..calm(voters) }),
+            faults(Bounds { in_flight_max: 4, proposals_max: 2, ..stable_leader(voters) }),
         ),
         scope(
             "reads and a fault",

@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 use jangada_raft::{CatchUp, Limits, MemberChange, NodeId, Output, marks};
 
 use super::bounds::Bounds;
-use super::member::{Act, Ending, Ground, Member, Numbering, Refinement, Said, Turn};
+use super::member::{Act, Ending, Member, Numbering, Refinement, Setup, Turn, TurnOutput};
 use super::message::InFlightMessage;
-use super::stage::{Original, Stage, Transition, guarded};
+use super::stage::{Cluster, Original, Transition, catch_violation};
 use super::violation::Violation;
 
 pub(crate) fn write_script(
@@ -17,8 +17,8 @@ pub(crate) fn write_script(
     transitions: &[Transition],
     violation: &Violation,
 ) -> String {
-    let ground = Ground::new(bounds, Numbering::Plain, Refinement::Unchecked);
-    let mut script = Script { stage: Stage::new(bounds, &ground), ground, text: String::new() };
+    let setup = Setup::new(bounds, Numbering::Plain, Refinement::Unchecked);
+    let mut script = Script { cluster: Cluster::new(bounds, &setup), setup, text: String::new() };
     script.line(&format!("# Broken: {}", violation.invariant));
     script.line(&format!("> {}", limits(&bounds.limits())));
     script.line(&format!("> {}", cluster(bounds)));
@@ -26,7 +26,7 @@ pub(crate) fn write_script(
     for transition in opening {
         let (command, _) = script.command(transition);
         script.line(&format!("> quietly {command}"));
-        script.stage.perform(transition, &script.ground);
+        script.cluster.perform(transition, &script.setup);
     }
     let _ = marks::take();
     for transition in transitions {
@@ -38,8 +38,8 @@ pub(crate) fn write_script(
 }
 
 struct Script {
-    stage: Stage,
-    ground: Ground,
+    cluster: Cluster,
+    setup: Setup,
     text: String,
 }
 
@@ -48,7 +48,7 @@ impl Script {
     fn perform(&mut self, transition: &Transition) -> bool {
         let (command, id) = self.command(transition);
         if let Transition::Deliver { from, to, message, original: Original::Stays, .. } = transition
-            && let InFlightMessage::Word(_) = message
+            && let InFlightMessage::Raft(_) = message
         {
             let which = self.which(*from, *to, message);
             self.line(&format!("> duplicate {from}->{to}{which}"));
@@ -57,9 +57,9 @@ impl Script {
             self.line(&format!("> drop {member}->{peer}"));
         }
         self.line(&format!("> {command}"));
-        let Script { stage, ground, .. } = self;
-        let Ok(turn) = guarded(|| stage.perform(transition, ground)) else { return false };
-        if let Transition::Deliver { from, to, message: InFlightMessage::Word(message), .. } =
+        let Script { cluster, setup, .. } = self;
+        let Ok(turn) = catch_violation(|| cluster.perform(transition, setup)) else { return false };
+        if let Transition::Deliver { from, to, message: InFlightMessage::Raft(message), .. } =
             transition
         {
             self.line(&format!("{to} <- {from}: {message}"));
@@ -81,7 +81,7 @@ impl Script {
                 ..
             } => {
                 // A receiver installs nothing while its disk does not hold the term.
-                let raft = self.stage.members[to].raft.as_ref();
+                let raft = self.cluster.members[to].raft.as_ref();
                 match raft.is_some_and(|raft| Member::installs(raft, *term)) {
                     true => (format!("install {to} {}{}", covered.last(), held(*ending)), *to),
                     false => (format!("flush {to}{}", held(*ending)), *to),
@@ -130,7 +130,7 @@ impl Script {
             Act::Persist(1) => format!("persist {id}"),
             Act::Persist(count) => format!("persist {id} merged {count}"),
             Act::Crash { survive, applied } => {
-                let most = self.stage.members[&id].applied_most();
+                let most = self.cluster.members[&id].applied_max();
                 match *applied == most {
                     true if *survive == 0 => format!("crash {id}"),
                     true => format!("crash {id} {survive}"),
@@ -139,7 +139,7 @@ impl Script {
             }
             Act::Restart => format!("restart {id}"),
             Act::Purge => {
-                format!("purge {id} {}", self.stage.members[&id].applied_most())
+                format!("purge {id} {}", self.cluster.members[&id].applied_max())
             }
             Act::SnapshotFailed(peer) => format!("failed {id} {peer}"),
             Act::Corrupt { kept } => format!("corrupt {id} to {kept}"),
@@ -159,22 +159,25 @@ impl Script {
 
     /// The position of the message among those on its link. Snapshots travel separately.
     fn place(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> usize {
-        let link = &self.stage.links[&(from, to)];
+        let link = &self.cluster.links[&(from, to)];
         let place = link.iter().position(|other| other == message);
         let before = &link[..place.expect("the message is in flight")];
-        before.iter().filter(|other| matches!(other, InFlightMessage::Word(_))).count()
+        before.iter().filter(|other| matches!(other, InFlightMessage::Raft(_))).count()
     }
 
     fn report(&mut self, id: NodeId, turn: &Turn) {
         let mut timers: Vec<String> = Vec::new();
-        for said in &turn.said {
-            match said {
-                Said::Output(Output::ResetTimer(timer)) => timers.push(timer.to_string()),
-                Said::Output(output) => self.line(&format!("{id} {output}")),
-                Said::Sent(to, InFlightMessage::Word(message)) => {
+        for emitted in &turn.emitted {
+            match emitted {
+                TurnOutput::Output(Output::ResetTimer(timer)) => timers.push(timer.to_string()),
+                TurnOutput::Output(output) => self.line(&format!("{id} {output}")),
+                TurnOutput::Sent(to, InFlightMessage::Raft(message)) => {
                     self.line(&format!("{id} -> {to}: {message}"));
                 }
-                Said::Sent(_, InFlightMessage::Snapshot(..) | InFlightMessage::Delivered(..)) => {}
+                TurnOutput::Sent(
+                    _,
+                    InFlightMessage::Snapshot(..) | InFlightMessage::Delivered(..),
+                ) => {}
             }
         }
         timers.dedup();

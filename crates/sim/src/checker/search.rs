@@ -18,25 +18,28 @@ use super::judge::judge;
 use super::liveness;
 use super::member::Member;
 use super::stage::Transition;
-use super::tables::{Memory, Tables};
+use super::tables::{LocalCache, Tables};
 use super::violation::Violation;
 
-/// A state's number has three bits for its worker.
+/// The most search threads. A state's number has three bits for the worker that found it.
 pub(crate) const THREADS_MAX: usize = 8;
 
-/// The lower bits of a state's number are its position in its worker's list.
+/// The position of the worker in a state's number. The lower bits index that worker's list.
 const WORKER_SHIFT: u32 = 29;
 
+/// The most states that one worker can number. The search stops before it runs out.
 const NUMBERED_MAX: usize = 1 << WORKER_SHIFT;
 
-/// Chunks are small, so that workers finish a layer together.
+/// The size of a unit of work in 32-bit words. Chunks are small, so that workers finish a layer at
+/// about the same time.
 const CHUNK_WORDS: usize = 1 << 15;
 
-/// Separately locked tables of visited states.
+/// The number of separately locked tables of visited states, so that workers rarely wait for each
+/// other.
 const SHARDS: usize = 256;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Reach {
+pub(crate) struct SearchOptions {
     pub(crate) threads: usize,
     pub(crate) states_max: u64,
     pub(crate) liveness_max: u64,
@@ -75,16 +78,17 @@ pub(crate) enum Ended {
     Broken { progress: Progress, transitions: Vec<Transition>, violation: Violation },
 }
 
-/// A violation after `choice` in the numbered state, or in that state itself if there is no choice.
+/// A violation after `choice` in the state with this number.
 struct Found {
     number: u32,
     choice: Choice,
     violation: Violation,
 }
 
+/// The state that all workers share.
 struct Shared<'t> {
     tables: &'t Tables,
-    reach: &'t Reach,
+    options: &'t SearchOptions,
     shards: Vec<Mutex<Table<()>>>,
     chunks: Mutex<VecDeque<Vec<u32>>>,
     found: Mutex<Option<Found>>,
@@ -101,19 +105,24 @@ struct Worker<'t> {
     successors: Successors,
     /// The parent and the position among its successors, for each state that this worker found.
     trace: Vec<(u32, u32)>,
+    /// The states of the next layer that this worker found, in chunks.
     next: Vec<Vec<u32>>,
+    /// The combinations of logs and roles that have passed the cluster check. Many states differ
+    /// only in parts that this check does not read.
     judged: Table<()>,
 }
 
+/// Visits the states reachable from `root` layer by layer, until none is left or one violates an
+/// invariant.
 pub(crate) fn search(
     tables: &Tables,
-    reach: &Reach,
+    options: &SearchOptions,
     root: &State,
     mut progress: impl FnMut(&Progress) -> Next,
 ) -> Ended {
-    let shared = Shared::new(tables, reach);
+    let shared = Shared::new(tables, options);
     let mut workers: Vec<Worker> =
-        (0..reach.threads as u32).map(|index| Worker::new(index, tables)).collect();
+        (0..options.threads as u32).map(|index| Worker::new(index, tables)).collect();
     workers[0].begin(&shared, root);
     let mut depth = 0;
     loop {
@@ -123,14 +132,14 @@ pub(crate) fn search(
             break;
         }
         *shared.chunks.lock().expect("no worker panics with the chunks") = chunks;
-        let mut tell = || progress(&shared.progress(depth));
-        run_layer(&shared, &mut workers, &mut tell);
+        let mut report_progress = || progress(&shared.progress(depth));
+        run_layer(&shared, &mut workers, &mut report_progress);
         depth += 1;
     }
     let progress = shared.progress(depth);
     let found = shared.found.lock().expect("no worker panics with the find").take();
     if let Some(Found { number, choice, violation }) = found {
-        let transitions = way_to(&mut workers, root, number, choice);
+        let transitions = path_to(&mut workers, root, number, choice);
         return Ended::Broken { progress, transitions, violation };
     }
     if shared.stop.load(Ordering::Relaxed) {
@@ -140,21 +149,27 @@ pub(crate) fn search(
 }
 
 /// The first worker runs on this thread and reports the progress.
-fn run_layer(shared: &Shared<'_>, workers: &mut [Worker<'_>], tell: &mut dyn FnMut() -> Next) {
+fn run_layer(
+    shared: &Shared<'_>,
+    workers: &mut [Worker<'_>],
+    report_progress: &mut dyn FnMut() -> Next,
+) {
     let (first, others) = workers.split_first_mut().expect("there is a worker");
     std::thread::scope(|scope| {
         for worker in others {
             scope.spawn(move || while worker.take_chunk(shared) {});
         }
         while first.take_chunk(shared) {
-            if tell() == Next::Stop {
+            if report_progress() == Next::Stop {
                 shared.stop.store(true, Ordering::Relaxed);
             }
         }
     });
 }
 
-fn way_to(
+/// Rebuilds the path from `root` to a violation by following the parents and expanding each state
+/// again.
+fn path_to(
     workers: &mut [Worker<'_>],
     root: &State,
     number: u32,
@@ -186,10 +201,10 @@ fn way_to(
 }
 
 impl<'t> Shared<'t> {
-    fn new(tables: &'t Tables, reach: &'t Reach) -> Shared<'t> {
+    fn new(tables: &'t Tables, options: &'t SearchOptions) -> Shared<'t> {
         Shared {
             tables,
-            reach,
+            options,
             shards: (0..SHARDS).map(|_| Mutex::new(Table::new())).collect(),
             chunks: Mutex::new(VecDeque::new()),
             found: Mutex::new(None),
@@ -213,10 +228,10 @@ impl<'t> Shared<'t> {
     }
 
     /// Returns whether the state is new.
-    fn see(&self, print: u128) -> bool {
-        let shard = (print >> 64) as usize % SHARDS;
+    fn see(&self, hash: u128) -> bool {
+        let shard = (hash >> 64) as usize % SHARDS;
         let mut table = self.shards[shard].lock().expect("no worker panics with the seen states");
-        table.insert(print, ())
+        table.insert(hash, ())
     }
 
     fn find(&self, number: u32, choice: Choice, violation: Violation) {
@@ -230,7 +245,7 @@ impl<'t> Worker<'t> {
     fn new(index: u32, tables: &'t Tables) -> Worker<'t> {
         Worker {
             index,
-            expander: Expander::new(Memory::new(tables)),
+            expander: Expander::new(LocalCache::new(tables)),
             successors: Successors::default(),
             trace: Vec::new(),
             next: Vec::new(),
@@ -239,8 +254,8 @@ impl<'t> Worker<'t> {
     }
 
     fn begin(&mut self, shared: &Shared<'_>, root: &State) {
-        let print = self.expander.print(root);
-        shared.see(print);
+        let hash = self.expander.hash(root);
+        shared.see(hash);
         shared.states.fetch_add(1, Ordering::Relaxed);
         self.trace.push((u32::MAX, 0));
         write(&mut self.next, root, 0);
@@ -275,14 +290,14 @@ impl<'t> Worker<'t> {
         shared.transitions.fetch_add(successors.list().len() as u64, Ordering::Relaxed);
         shared.pruned.fetch_add(successors.pruned, Ordering::Relaxed);
         for (place, successor) in successors.list().iter().enumerate() {
-            if !shared.see(successor.print) {
+            if !shared.see(successor.hash) {
                 continue;
             }
             let found = shared.states.fetch_add(1, Ordering::Relaxed) + 1;
-            if let Err(violation) = self.judge(shared, &successor.state, successor.print) {
+            if let Err(violation) = self.judge(shared, &successor.state, successor.hash) {
                 shared.find(number, successor.choice, violation);
             }
-            if found >= shared.reach.states_max || self.trace.len() >= NUMBERED_MAX - 2 {
+            if found >= shared.options.states_max || self.trace.len() >= NUMBERED_MAX - 2 {
                 shared.stop.store(true, Ordering::Relaxed);
             }
             let own = (self.index << WORKER_SHIFT) | self.trace.len() as u32;
@@ -292,28 +307,29 @@ impl<'t> Worker<'t> {
         self.successors = successors;
     }
 
-    fn judge(&mut self, shared: &Shared<'_>, state: &State, print: u128) -> Result<(), Violation> {
-        let memory = &mut self.expander.memory;
-        let seen = memory.past(state.past).seen;
+    /// Checks a new state across all members, and for liveness if it is in the sample.
+    fn judge(&mut self, shared: &Shared<'_>, state: &State, hash: u128) -> Result<(), Violation> {
+        let cache = &mut self.expander.cache;
+        let seen = cache.past(state.past).seen;
         let seen = state
             .members
             .iter()
-            .fold(seen, |sum, number| sum.wrapping_add(memory.member(*number).seen));
+            .fold(seen, |sum, number| sum.wrapping_add(cache.member(*number).seen));
         let is_new = self.judged.insert(seen.max(1), ());
-        let is_sampled = ((print >> 72) as u64).is_multiple_of(shared.reach.liveness_one_in)
-            && shared.liveness_checks.load(Ordering::Relaxed) < shared.reach.liveness_max;
+        let is_sampled = ((hash >> 72) as u64).is_multiple_of(shared.options.liveness_one_in)
+            && shared.liveness_checks.load(Ordering::Relaxed) < shared.options.liveness_max;
         if !is_new && !is_sampled {
             return Ok(());
         }
-        let history = memory.past(state.past).history.clone();
-        let members = state.members.iter().map(|number| memory.member(*number).member.clone());
+        let history = cache.past(state.past).history.clone();
+        let members = state.members.iter().map(|number| cache.member(*number).member.clone());
         let members: Vec<Member> = members.collect();
         let configuration = &shared.tables.bounds.configuration;
-        judge(members.iter(), &history.committed_log(), configuration, shared.reach.also)?;
+        judge(members.iter(), &history.committed_log(), configuration, shared.options.also)?;
         if is_sampled {
             shared.liveness_checks.fetch_add(1, Ordering::Relaxed);
             let packets = state.packets.iter().map(|number| {
-                let packet = memory.packet(*number);
+                let packet = cache.packet(*number);
                 (packet.from, packet.to, packet.message.clone())
             });
             let packets: Vec<_> = packets.collect();
@@ -323,6 +339,7 @@ impl<'t> Worker<'t> {
     }
 }
 
+/// Appends a state and its number to the last chunk.
 fn write(chunks: &mut Vec<Vec<u32>>, state: &State, number: u32) {
     if chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK_WORDS) {
         chunks.push(Vec::with_capacity(CHUNK_WORDS + 64));

@@ -7,11 +7,12 @@ use jangada_raft::{NodeId, Timer};
 
 use super::bounds::{Bounds, Opening};
 use super::history::History;
-use super::member::{Act, Ending, Ground, Member, Numbering, Refinement, Said, Turn};
+use super::member::{Act, Ending, Member, Numbering, Refinement, Setup, Turn, TurnOutput};
 use super::message::InFlightMessage;
 use super::violation::Violation;
 use crate::world::panics::caught;
 
+/// One event in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Transition {
     Take {
@@ -47,29 +48,30 @@ pub(crate) enum Original {
     Gone,
 }
 
+/// The members, the messages in flight and the history.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Stage {
+pub(crate) struct Cluster {
     pub(crate) members: BTreeMap<NodeId, Member>,
     /// The messages in flight on each link, in sending order. No link is empty.
     pub(crate) links: BTreeMap<(NodeId, NodeId), Vec<InFlightMessage>>,
     pub(crate) history: History,
 }
 
-impl Ground {
-    pub(crate) fn new(bounds: &Bounds, numbering: Numbering, refinement: Refinement) -> Ground {
+impl Setup {
+    pub(crate) fn new(bounds: &Bounds, numbering: Numbering, refinement: Refinement) -> Setup {
         let configuration = bounds.configuration.clone();
         let joiners = bounds.joiners.clone();
-        Ground { configuration, joiners, limits: bounds.limits(), numbering, refinement }
+        Setup { configuration, joiners, limits: bounds.limits(), numbering, refinement }
     }
 }
 
-impl Stage {
-    pub(crate) fn new(bounds: &Bounds, ground: &Ground) -> Stage {
+impl Cluster {
+    pub(crate) fn new(bounds: &Bounds, setup: &Setup) -> Cluster {
         let members = bounds.members();
-        Stage {
-            members: members.into_iter().map(|id| (id, Member::new(id, ground))).collect(),
+        Cluster {
+            members: members.into_iter().map(|id| (id, Member::new(id, setup))).collect(),
             links: BTreeMap::new(),
-            history: History::new(ground),
+            history: History::new(setup),
         }
     }
 
@@ -83,15 +85,15 @@ impl Stage {
     }
 
     /// Returns the member's actions.
-    pub(crate) fn perform(&mut self, transition: &Transition, ground: &Ground) -> Turn {
+    pub(crate) fn perform(&mut self, transition: &Transition, setup: &Setup) -> Turn {
         match transition {
-            Transition::Take { member, act, ending } => self.take(*member, act, *ending, ground),
+            Transition::Take { member, act, ending } => self.take(*member, act, *ending, setup),
             Transition::Deliver { from, to, message, original, ending } => {
                 if *original == Original::Gone {
                     self.remove(*from, *to, message);
                 }
                 let act = Act::Receive { from: *from, message: message.clone() };
-                self.take(*to, &act, *ending, ground)
+                self.take(*to, &act, *ending, setup)
             }
             Transition::Lose { from, to, message } => {
                 self.remove(*from, *to, message);
@@ -99,54 +101,55 @@ impl Stage {
             }
             Transition::Disconnect { member, peer, ending } => {
                 self.links.remove(&(*member, *peer));
-                self.take(*member, &Act::Unreachable(*peer), *ending, ground)
+                self.take(*member, &Act::Unreachable(*peer), *ending, setup)
             }
         }
     }
 
     /// Leads to the first state of the search, and returns the way there.
-    pub(crate) fn open(&mut self, opening: Opening, ground: &Ground) -> Vec<Transition> {
+    pub(crate) fn open(&mut self, opening: Opening, setup: &Setup) -> Vec<Transition> {
         let mut way = Vec::new();
         if opening == Opening::Fresh {
             return way;
         }
         let members: Vec<NodeId> = self.members.keys().copied().collect();
         let (first, last) = (members[0], members[members.len() - 1]);
-        self.fire(first, Timer::Election, ground, &mut way);
-        self.run_until(|_| false, ground, &mut way);
+        self.fire(first, Timer::Election, setup, &mut way);
+        self.run_until(|_| false, setup, &mut way);
         if opening == Opening::Contested {
             for follower in &members[1..] {
-                self.fire(*follower, Timer::MinElectionTimeout, ground, &mut way);
+                self.fire(*follower, Timer::MinElectionTimeout, setup, &mut way);
             }
-            self.fire(last, Timer::Election, ground, &mut way);
+            self.fire(last, Timer::Election, setup, &mut way);
             let term = self.members[&last].disk.term;
-            self.run_until(|stage| stage.members[&last].disk.term > term, ground, &mut way);
+            self.run_until(|cluster| cluster.members[&last].disk.term > term, setup, &mut way);
         }
         way
     }
 
-    fn fire(&mut self, member: NodeId, timer: Timer, ground: &Ground, way: &mut Vec<Transition>) {
+    fn fire(&mut self, member: NodeId, timer: Timer, setup: &Setup, way: &mut Vec<Transition>) {
         let transition =
             Transition::Take { member, act: Act::Timer(timer), ending: Ending::Flushed };
-        self.perform(&transition, ground);
+        self.perform(&transition, setup);
         way.push(transition);
     }
 
     /// Delivers messages and completes writes until the goal is reached, or nothing is left.
     fn run_until(
         &mut self,
-        is_reached: impl Fn(&Stage) -> bool,
-        ground: &Ground,
+        is_reached: impl Fn(&Cluster) -> bool,
+        setup: &Setup,
         way: &mut Vec<Transition>,
     ) {
-        while let Some(transition) = self.quiet_deed().filter(|_| !is_reached(self)) {
-            self.perform(&transition, ground);
+        while let Some(transition) = self.next_fault_free_transition().filter(|_| !is_reached(self))
+        {
+            self.perform(&transition, setup);
             way.push(transition);
         }
     }
 
     /// The next transition without faults or timers; `None` if nothing is left to do.
-    pub(crate) fn quiet_deed(&self) -> Option<Transition> {
+    pub(crate) fn next_fault_free_transition(&self) -> Option<Transition> {
         let is_up = |id: &NodeId| self.members[id].raft.is_some();
         let link = self.links.iter().find(|((_, to), _)| is_up(to));
         if let Some(((from, to), messages)) = link {
@@ -159,11 +162,11 @@ impl Stage {
         Some(Transition::Take { member: *id, act, ending: Ending::Flushed })
     }
 
-    fn take(&mut self, id: NodeId, act: &Act, ending: Ending, ground: &Ground) -> Turn {
+    fn take(&mut self, id: NodeId, act: &Act, ending: Ending, setup: &Setup) -> Turn {
         let member = self.members.get_mut(&id).expect("a known member");
-        let mut turn = member.take(act, ending, ground);
-        for said in &turn.said {
-            if let Said::Sent(to, message) = said {
+        let mut turn = member.take(act, ending, setup);
+        for emitted in &turn.emitted {
+            if let TurnOutput::Sent(to, message) = emitted {
                 self.links.entry((id, *to)).or_default().push(message.clone());
             }
         }
@@ -186,8 +189,11 @@ impl Stage {
 }
 
 /// Converts a panic of the module to a violation.
-pub(crate) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, Violation> {
+pub(crate) fn catch_violation<T>(run: impl FnOnce() -> T) -> Result<T, Violation> {
     caught(run).map_err(|panic| {
-        Violation::new("an assertion of the module", format!("{} ({})", panic.said, panic.place))
+        Violation::new(
+            "an assertion of the module",
+            format!("{} ({})", panic.message, panic.location),
+        )
     })
 }

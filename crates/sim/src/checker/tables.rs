@@ -1,7 +1,7 @@
 //! Interns member states, messages and histories, and caches the results of turns.
 //!
 //! The module is stepped once per pair of member state and event. Workers share one [`Tables`], and
-//! each caches it in a [`Memory`] to avoid lock contention.
+//! each caches it in a [`LocalCache`] to avoid lock contention.
 //!
 //! No result may depend on an item's number, which depends on the worker that found it first.
 
@@ -13,33 +13,36 @@ use super::acts::acts;
 use super::bounds::{Bounds, Cost, Spent};
 use super::fingerprint::{Table, fingerprint, mixed};
 use super::history::{Fact, History};
-use super::member::{Act, Ending, Ground, Member, Said, Turn};
+use super::member::{Act, Ending, Member, Setup, Turn, TurnOutput};
 use super::message::InFlightMessage;
 use super::permutations::Permutation;
-use super::stage::guarded;
+use super::stage::catch_violation;
 use super::violation::Violation;
 
+/// A member state and its hashes.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct InternedMember {
     pub(crate) member: Member,
     /// The fingerprints, one per renaming.
-    pub(crate) prints: Vec<u128>,
+    pub(crate) hashes: Vec<u128>,
     /// The fingerprint of the parts that the cluster check reads.
     pub(crate) seen: u128,
 }
 
+/// A message on a link, and its hash under each renaming.
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) message: InFlightMessage,
-    pub(crate) prints: Vec<u128>,
+    pub(crate) hashes: Vec<u128>,
 }
 
+/// A history, and its hash under each renaming.
 #[derive(Debug)]
-pub(crate) struct Past {
+pub(crate) struct InternedHistory {
     pub(crate) history: History,
-    pub(crate) prints: Vec<u128>,
+    pub(crate) hashes: Vec<u128>,
     /// The fingerprint of the committed entries.
     pub(crate) seen: u128,
 }
@@ -55,6 +58,7 @@ pub(crate) struct Step {
     pub(crate) violation: Option<Violation>,
 }
 
+/// An event that needs no message, and its result. A member state's items are its *menu*.
 #[derive(Debug)]
 pub(crate) struct Item {
     pub(crate) act: Act,
@@ -63,21 +67,22 @@ pub(crate) struct Item {
     pub(crate) step: Arc<Step>,
 }
 
+/// Stands for a step that adds nothing to the history.
 pub(crate) const NO_FACTS: u32 = u32::MAX;
 
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) bounds: Bounds,
-    pub(crate) ground: Ground,
+    pub(crate) setup: Setup,
     pub(crate) permutations: Vec<Permutation>,
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    members: Interned<Known>,
+    members: Interned<InternedMember>,
     packets: Interned<Packet>,
-    pasts: Interned<Past>,
+    pasts: Interned<InternedHistory>,
     facts: Interned<(NodeId, Vec<Fact>)>,
     menus: Vec<Option<Arc<Vec<Item>>>>,
     receipts: Table<u32>,
@@ -104,11 +109,12 @@ pub struct Met {
     pub turns: u64,
 }
 
-pub(crate) struct Memory<'t> {
+/// One worker's copy of the parts of the tables that it has used, which it reads without a lock.
+pub(crate) struct LocalCache<'t> {
     pub(crate) tables: &'t Tables,
-    members: Vec<Option<Arc<Known>>>,
+    members: Vec<Option<Arc<InternedMember>>>,
     packets: Vec<Option<Arc<Packet>>>,
-    pasts: Vec<Option<Arc<Past>>>,
+    pasts: Vec<Option<Arc<InternedHistory>>>,
     menus: Vec<Option<Arc<Vec<Item>>>>,
     receipts: Table<u32>,
     receipt_steps: Vec<Option<Arc<Step>>>,
@@ -121,19 +127,19 @@ impl<T> Interned<T> {
     }
 
     /// Adds the item if it is new.
-    fn number(&mut self, print: u128, item: impl FnOnce() -> T) -> u32 {
-        if let Some(number) = self.numbers.get(print) {
+    fn number(&mut self, hash: u128, item: impl FnOnce() -> T) -> u32 {
+        if let Some(number) = self.numbers.get(hash) {
             return number;
         }
         let number = u32::try_from(self.items.len()).expect("fewer than 2^32 are met");
-        self.numbers.insert(print, number);
+        self.numbers.insert(hash, number);
         self.items.push(Arc::new(item()));
         number
     }
 }
 
 impl Tables {
-    pub(crate) fn new(bounds: Bounds, ground: Ground, permutations: Vec<Permutation>) -> Tables {
+    pub(crate) fn new(bounds: Bounds, setup: Setup, permutations: Vec<Permutation>) -> Tables {
         let inner = Inner {
             members: Interned::new(),
             packets: Interned::new(),
@@ -144,7 +150,7 @@ impl Tables {
             receipt_steps: Vec::new(),
             turns: 0,
         };
-        Tables { bounds, ground, permutations, inner: Mutex::new(inner) }
+        Tables { bounds, setup, permutations, inner: Mutex::new(inner) }
     }
 
     pub(crate) fn met(&self) -> Met {
@@ -158,11 +164,11 @@ impl Tables {
     }
 
     pub(crate) fn member(&self, member: Member) -> u32 {
-        let print = fingerprint(&self.renamed_member(&member, 0));
-        if let Some(number) = self.lock().members.numbers.get(print) {
+        let hash = fingerprint(&self.renamed_member(&member, 0));
+        if let Some(number) = self.lock().members.numbers.get(hash) {
             return number;
         }
-        let prints: Vec<u128> = (0..self.permutations.len())
+        let hashes: Vec<u128> = (0..self.permutations.len())
             .map(|at| fingerprint(&self.renamed_member(&member, at)))
             .collect();
         let raft = member.raft.as_ref();
@@ -173,13 +179,13 @@ impl Tables {
             (member.log(), raft.map(|raft| (raft.configurations(), raft.configuration()))),
             raft.map(|raft| (raft.role(), raft.term(), raft.commit_index(), raft.durable_index())),
         ));
-        self.lock().members.number(print, || Known { member, prints, seen })
+        self.lock().members.number(hash, || InternedMember { member, hashes, seen })
     }
 
     pub(crate) fn packet(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> u32 {
         let content = fingerprint(message);
         let names_members = message.names_members();
-        let print = |permutation: &Permutation| {
+        let hash = |permutation: &Permutation| {
             let content = match names_members {
                 true => fingerprint(&message.renamed(&|id| permutation.name(id))),
                 false => content,
@@ -187,17 +193,17 @@ impl Tables {
             let (high, low) = ((content >> 64) as u64, content as u64);
             mixed(&[permutation.name(from).0, permutation.name(to).0, high, low])
         };
-        let prints: Vec<u128> = self.permutations.iter().map(print).collect();
+        let hashes: Vec<u128> = self.permutations.iter().map(hash).collect();
         let message = message.clone();
-        self.lock().packets.number(prints[0], || Packet { from, to, message, prints })
+        self.lock().packets.number(hashes[0], || Packet { from, to, message, hashes })
     }
 
     pub(crate) fn past(&self, history: History) -> u32 {
-        let print =
+        let hash =
             |permutation: &Permutation| fingerprint(&history.renamed(&|id| permutation.name(id)));
-        let prints: Vec<u128> = self.permutations.iter().map(print).collect();
+        let hashes: Vec<u128> = self.permutations.iter().map(hash).collect();
         let seen = fingerprint(&history.committed_log());
-        self.lock().pasts.number(prints[0], || Past { history, prints, seen })
+        self.lock().pasts.number(hashes[0], || InternedHistory { history, hashes, seen })
     }
 
     fn renamed_member(&self, member: &Member, at: usize) -> Member {
@@ -216,11 +222,11 @@ impl Tables {
             Err(violation) => return broken(violation),
             Ok(taken) => taken,
         };
-        let sent = turn.said.iter().filter_map(|said| match said {
-            Said::Sent(to, message) if self.bounds.connects(id, *to) => {
+        let sent = turn.emitted.iter().filter_map(|emitted| match emitted {
+            TurnOutput::Sent(to, message) if self.bounds.connects(id, *to) => {
                 Some(self.packet(id, *to, message))
             }
-            Said::Sent(..) | Said::Output(_) => None,
+            TurnOutput::Sent(..) | TurnOutput::Output(_) => None,
         });
         let sent = sent.collect();
         let member = self.member(member);
@@ -237,13 +243,14 @@ impl Tables {
     fn turn(&self, member: &Member, act: &Act, ending: Ending) -> Step {
         let mut member = member.clone();
         let id = member.id;
-        let turn = guarded(move || {
-            let turn = member.take(act, ending, &self.ground);
+        let turn = catch_violation(move || {
+            let turn = member.take(act, ending, &self.setup);
             (member, turn)
         });
         self.step_of(id, turn)
     }
 
+    /// The events that the bounds allow in a member state and that change something.
     fn menu(&self, number: u32, member: &Member) -> Vec<Item> {
         let limits = self.bounds.spendable();
         let mut items: Vec<Item> = Vec::new();
@@ -262,7 +269,7 @@ impl Tables {
                     || !step.sent.is_empty()
                     || matches!(act, Act::Unreachable(_))
             };
-            let held = held.filter(|held| counts(held) && !alike(held, &flushed));
+            let held = held.filter(|held| counts(held) && !have_same_result(held, &flushed));
             if counts(&flushed) {
                 let (act, ending) = (act.clone(), Ending::Flushed);
                 items.push(Item { act, ending, cost, step: flushed });
@@ -279,14 +286,14 @@ impl Tables {
     }
 }
 
-fn alike(one: &Step, other: &Step) -> bool {
+fn have_same_result(one: &Step, other: &Step) -> bool {
     let of = |step: &Step| (step.member, step.sent.clone(), step.facts, step.violation.clone());
     of(one) == of(other)
 }
 
-impl<'t> Memory<'t> {
-    pub(crate) fn new(tables: &'t Tables) -> Memory<'t> {
-        Memory {
+impl<'t> LocalCache<'t> {
+    pub(crate) fn new(tables: &'t Tables) -> LocalCache<'t> {
+        LocalCache {
             tables,
             members: Vec::new(),
             packets: Vec::new(),
@@ -298,23 +305,27 @@ impl<'t> Memory<'t> {
         }
     }
 
-    pub(crate) fn member(&mut self, number: u32) -> &Known {
+    pub(crate) fn member(&mut self, number: u32) -> &InternedMember {
         let tables = self.tables;
-        recalled(&mut self.members, number, || tables.lock().members.items[number as usize].clone())
+        get_or_fetch(&mut self.members, number, || {
+            tables.lock().members.items[number as usize].clone()
+        })
     }
 
     pub(crate) fn packet(&mut self, number: u32) -> &Packet {
         let tables = self.tables;
-        recalled(&mut self.packets, number, || tables.lock().packets.items[number as usize].clone())
+        get_or_fetch(&mut self.packets, number, || {
+            tables.lock().packets.items[number as usize].clone()
+        })
     }
 
-    pub(crate) fn past(&mut self, number: u32) -> &Past {
+    pub(crate) fn past(&mut self, number: u32) -> &InternedHistory {
         let tables = self.tables;
-        recalled(&mut self.pasts, number, || tables.lock().pasts.items[number as usize].clone())
+        get_or_fetch(&mut self.pasts, number, || tables.lock().pasts.items[number as usize].clone())
     }
 
-    /// The caller returns the menu with [`Memory::return_menu`]. Cloning the `Arc` would contend on
-    /// its reference count.
+    /// Lends a member state's menu, which the caller gives back with [`LocalCache::return_menu`].
+    /// Cloning the `Arc` instead would contend on its reference count.
     pub(crate) fn lend_menu(&mut self, number: u32) -> Arc<Vec<Item>> {
         let at = number as usize;
         if self.menus.len() <= at {
@@ -353,6 +364,7 @@ impl<'t> Memory<'t> {
         self.receipt_steps[at as usize] = Some(step);
     }
 
+    /// The history that results from adding a step's facts to `past`.
     pub(crate) fn follow(&mut self, past: u32, facts: u32) -> Result<u32, Violation> {
         if facts == NO_FACTS {
             return Ok(past);
@@ -413,10 +425,14 @@ impl<'t> Memory<'t> {
     }
 }
 
-fn recalled<T>(memory: &mut Vec<Option<Arc<T>>>, number: u32, ask: impl FnOnce() -> Arc<T>) -> &T {
+fn get_or_fetch<T>(
+    cache: &mut Vec<Option<Arc<T>>>,
+    number: u32,
+    ask: impl FnOnce() -> Arc<T>,
+) -> &T {
     let at = number as usize;
-    if memory.len() <= at {
-        memory.resize(at + 1, None);
+    if cache.len() <= at {
+        cache.resize(at + 1, None);
     }
-    memory[at].get_or_insert_with(ask)
+    cache[at].get_or_insert_with(ask)
 }

@@ -8,19 +8,19 @@ use jangada_raft::{Configuration, NodeId, RoleKind, Term};
 use super::acts::acts;
 use super::bounds::{Cost, Spent};
 use super::expand::Expander;
-use super::member::{Act, Ending, Ground, Numbering};
+use super::member::{Act, Ending, Numbering, Setup};
 use super::message::InFlightMessage;
-use super::stage::{Original, Stage, Transition};
-use super::tables::{Memory, Tables};
+use super::stage::{Cluster, Original, Transition};
+use super::tables::{LocalCache, Tables};
 use super::*;
 
 /// A state as text. Sorts messages that have no order.
-fn key(stage: &Stage, spent: Spent) -> String {
+fn key(cluster: &Cluster, spent: Spent) -> String {
     let mut messages: Vec<String> =
-        stage.links.iter().map(|(link, messages)| sorted(*link, messages)).collect();
+        cluster.links.iter().map(|(link, messages)| sorted(*link, messages)).collect();
     messages.sort();
-    let members: Vec<_> = stage.members.values().map(|member| member.renamed(&|id| id)).collect();
-    format!("{members:?} {messages:?} {:?} {spent:?}", stage.history)
+    let members: Vec<_> = cluster.members.values().map(|member| member.renamed(&|id| id)).collect();
+    format!("{members:?} {messages:?} {:?} {spent:?}", cluster.history)
 }
 
 fn sorted(link: (NodeId, NodeId), messages: &[InFlightMessage]) -> String {
@@ -29,10 +29,10 @@ fn sorted(link: (NodeId, NodeId), messages: &[InFlightMessage]) -> String {
     format!("{link:?} {words:?}")
 }
 
-fn transitions(bounds: &Bounds, stage: &Stage, spent: Spent) -> Vec<(Transition, Spent)> {
+fn transitions(bounds: &Bounds, cluster: &Cluster, spent: Spent) -> Vec<(Transition, Spent)> {
     let mut list = Vec::new();
     let endings = [(Ending::Flushed, Spent::default()), (Ending::Held, Cost::Held.spent())];
-    for (id, member) in &stage.members {
+    for (id, member) in &cluster.members {
         for (act, cost) in acts(bounds, member) {
             for (ending, more) in endings {
                 let fixed = matches!(act, Act::Crash { .. } | Act::Restart | Act::Flush);
@@ -47,14 +47,14 @@ fn transitions(bounds: &Bounds, stage: &Stage, spent: Spent) -> Vec<(Transition,
             }
         }
     }
-    for ((from, to), messages) in &stage.links {
+    for ((from, to), messages) in &cluster.links {
         for message in messages {
             let (from, to, message) = (*from, *to, message.clone());
             list.push((
                 Transition::Lose { from, to, message: message.clone() },
                 Cost::Loss.spent(),
             ));
-            if stage.members[&to].raft.is_none() {
+            if cluster.members[&to].raft.is_none() {
                 continue;
             }
             for (ending, more) in endings {
@@ -76,23 +76,24 @@ fn transitions(bounds: &Bounds, stage: &Stage, spent: Spent) -> Vec<(Transition,
         .collect()
 }
 
-fn plain(bounds: &Bounds) -> Vec<(Stage, Spent)> {
-    let ground = Ground::new(bounds, Numbering::Canonical, Refinement::Checked);
-    let mut stage = Stage::new(bounds, &ground);
-    stage.open(bounds.opening, &ground);
+fn plain(bounds: &Bounds) -> Vec<(Cluster, Spent)> {
+    let setup = Setup::new(bounds, Numbering::Canonical, Refinement::Checked);
+    let mut cluster = Cluster::new(bounds, &setup);
+    cluster.open(bounds.opening, &setup);
     let mut seen: BTreeMap<String, ()> = BTreeMap::new();
     let mut queue = VecDeque::new();
     let mut found = Vec::new();
-    seen.insert(key(&stage, Spent::default()), ());
-    queue.push_back((stage, Spent::default()));
-    while let Some((stage, spent)) = queue.pop_front() {
-        let before = key(&stage, Spent::default());
-        let in_flight = |stage: &Stage| stage.links.values().map(Vec::len).sum::<usize>();
-        for (transition, spent) in transitions(bounds, &stage, spent) {
-            let mut next = stage.clone();
-            let turn = next.perform(&transition, &ground);
+    seen.insert(key(&cluster, Spent::default()), ());
+    queue.push_back((cluster, Spent::default()));
+    while let Some((cluster, spent)) = queue.pop_front() {
+        let before = key(&cluster, Spent::default());
+        let in_flight = |cluster: &Cluster| cluster.links.values().map(Vec::len).sum::<usize>();
+        for (transition, spent) in transitions(bounds, &cluster, spent) {
+            let mut next = cluster.clone();
+            let turn = next.perform(&transition, &setup);
             assert_eq!(turn.violation, None);
-            let sends = turn.said.iter().any(|said| matches!(said, member::Said::Sent(..)));
+            let sends =
+                turn.emitted.iter().any(|emitted| matches!(emitted, member::TurnOutput::Sent(..)));
             let is_pruned = sends && in_flight(&next) > bounds.in_flight_max;
             if is_pruned || (key(&next, Spent::default()) == before && !sends) {
                 continue;
@@ -101,36 +102,36 @@ fn plain(bounds: &Bounds) -> Vec<(Stage, Spent)> {
                 queue.push_back((next, spent));
             }
         }
-        found.push((stage, spent));
+        found.push((cluster, spent));
     }
     found
 }
 
-fn prints(bounds: &Bounds, symmetry: Symmetry, states: &[(Stage, Spent)]) -> BTreeMap<u128, ()> {
+fn hashes(bounds: &Bounds, symmetry: Symmetry, states: &[(Cluster, Spent)]) -> BTreeMap<u128, ()> {
     let members = bounds.members();
     let permutations = match symmetry {
-        Symmetry::Reduced => permutations::keeping(bounds),
+        Symmetry::Reduced => permutations::preserving(bounds),
         Symmetry::Ignored => permutations::identity(&members),
     };
-    let ground = Ground::new(bounds, Numbering::Canonical, Refinement::Checked);
-    let tables = Tables::new(bounds.clone(), ground, permutations);
-    let mut expander = Expander::new(Memory::new(&tables));
-    let print = |(stage, spent): &(Stage, Spent)| {
-        let links = stage.links.iter();
+    let setup = Setup::new(bounds, Numbering::Canonical, Refinement::Checked);
+    let tables = Tables::new(bounds.clone(), setup, permutations);
+    let mut expander = Expander::new(LocalCache::new(&tables));
+    let hash = |(cluster, spent): &(Cluster, Spent)| {
+        let links = cluster.links.iter();
         let packets = links.flat_map(|((from, to), messages)| {
             messages.iter().map(|message| tables.packet(*from, *to, message))
         });
         let mut packets: Vec<u32> = packets.collect();
         packets.sort_unstable();
         let state = State {
-            members: stage.members.values().map(|member| tables.member(member.clone())).collect(),
-            past: tables.past(stage.history.clone()),
+            members: cluster.members.values().map(|member| tables.member(member.clone())).collect(),
+            past: tables.past(cluster.history.clone()),
             spent: *spent,
             packets,
         };
-        (expander.print(&state), ())
+        (expander.hash(&state), ())
     };
-    states.iter().map(print).collect()
+    states.iter().map(hash).collect()
 }
 
 fn searched(bounds: &Bounds, symmetry: Symmetry, threads: usize) -> Progress {
@@ -157,21 +158,21 @@ fn tiny() -> Vec<Bounds> {
 }
 
 #[test]
-fn the_search_finds_what_a_plain_one_finds_state_for_state() {
+fn search_visits_the_same_states_as_a_naive_search() {
     for bounds in tiny() {
         let plain = plain(&bounds);
         let searched = searched(&bounds, Symmetry::Ignored, 1);
         assert_eq!(searched.states, plain.len() as u64, "{bounds}");
-        let distinct = prints(&bounds, Symmetry::Ignored, &plain).len();
+        let distinct = hashes(&bounds, Symmetry::Ignored, &plain).len();
         assert_eq!(distinct, plain.len(), "fingerprints tell states apart: {bounds}");
     }
 }
 
 #[test]
-fn renamed_states_are_one_and_no_others() {
+fn symmetry_reduction_merges_only_renamed_states() {
     for bounds in tiny() {
         let plain = plain(&bounds);
-        let orbits = prints(&bounds, Symmetry::Reduced, &plain).len() as u64;
+        let orbits = hashes(&bounds, Symmetry::Reduced, &plain).len() as u64;
         let searched = searched(&bounds, Symmetry::Reduced, 1);
         assert_eq!(searched.states, orbits, "{bounds}");
         assert!(searched.states <= plain.len() as u64);
@@ -188,7 +189,7 @@ fn several_threads_find_the_same_number_of_states() {
 }
 
 #[test]
-fn a_learner_is_searched_too() {
+fn search_covers_learners() {
     let voters = Configuration::of_voters((1..=3).map(NodeId));
     let learner = Configuration { learners: vec![NodeId(4)], ..voters };
     let bounds = Bounds {
@@ -330,7 +331,7 @@ fn a_peer_that_needs_purged_entries_installs_a_snapshot() {
 
 #[test]
 #[ignore = "long"]
-fn everything_holds_within_the_small_bounds() {
+fn small_preset_has_no_violation() {
     let mut states = 0;
     for Scope { name, bounds, .. } in Preset::Small.scopes(None) {
         let options = Options { threads: 2, liveness_one_in: 7, ..Options::new(bounds) };

@@ -1,9 +1,8 @@
 //! Violations that the model checker reports.
 
-use std::fmt::{Display, Formatter, Result};
-
 /// An invariant that a state, or the transition to it, violates.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{invariant}: {detail}")]
 pub struct Violation {
     /// The invariant.
     pub invariant: String,
@@ -16,11 +15,3 @@ impl Violation {
         Violation { invariant: invariant.to_owned(), detail: detail.into() }
     }
 }
-
-impl Display for Violation {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "{}: {}", self.invariant, self.detail)
-    }
-}
-
-impl std::error::Error for Violation {}

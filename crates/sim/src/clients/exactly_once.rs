@@ -20,6 +20,7 @@ const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 /// A pause during which the client's session may expire.
 const NAP_US: (u64, u64) = (LIMITS.timeout_ms * 500, LIMITS.timeout_ms * 2_000);
 
+/// The request that a client repeats until it has a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wants {
     Session,
@@ -50,7 +51,7 @@ pub struct ExactlyOnceClients {
     answered: BTreeMap<u64, u64>,
     /// The numbers that were in doubt when their session expired.
     lost: BTreeSet<u64>,
-    /// How many sessions expired before their client closed them.
+    /// How many requests found their session expired.
     expired: u64,
     is_finished: bool,
 }
@@ -77,7 +78,7 @@ impl ExactlyOnceClients {
         self.answered.len()
     }
 
-    /// How many sessions expired before their client closed them.
+    /// How many requests found their session expired.
     #[must_use]
     pub fn expired(&self) -> u64 {
         self.expired
@@ -88,7 +89,8 @@ impl ExactlyOnceClients {
         world.set_timer(after, client as u64);
     }
 
-    fn ask(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
+    /// Sends a client's current request to a random member, and one time in eight sends it twice.
+    fn send_request(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
         let wants = self.clients[client].wants;
         // After the run, clients repeat a request only while its outcome is in doubt.
         if self.is_finished && !(self.clients[client].in_doubt && wants != Wants::Session) {
@@ -129,7 +131,7 @@ impl ExactlyOnceClients {
         }
     }
 
-    fn wants(&mut self, world: &mut World<ExactlyOnce>, client: usize, wants: Wants) {
+    fn set_next_request(&mut self, world: &mut World<ExactlyOnce>, client: usize, wants: Wants) {
         self.clients[client] = Client { wants, in_doubt: false, in_flight: 0 };
         let naps = world.choices().below(100) == 0;
         self.pause(world, client, if naps { NAP_US } else { THINK_US });
@@ -140,6 +142,7 @@ impl ExactlyOnceClients {
         Wants::Number { session, serial, number: self.numbered }
     }
 
+    /// Checks the response to a client's current request, and chooses its next one.
     fn replied(
         &mut self,
         world: &mut World<ExactlyOnce>,
@@ -150,19 +153,19 @@ impl ExactlyOnceClients {
         match (wants, reply) {
             (Wants::Session, SessionReply::Opened(session)) => {
                 let wants = self.next_number(*session, 1);
-                self.wants(world, client, wants);
+                self.set_next_request(world, client, wants);
             }
             (Wants::Number { session, serial, number }, SessionReply::Applied(place)) => {
                 self.answered.insert(number, *place);
                 let wants = self.next_number(session, serial + 1);
-                self.wants(world, client, wants);
+                self.set_next_request(world, client, wants);
             }
             (Wants::Number { number, .. }, SessionReply::Refused(SessionRefusal::Unknown)) => {
                 self.expired += 1;
                 if self.clients[client].in_doubt || self.clients[client].in_flight > 0 {
                     self.lost.insert(number);
                 }
-                self.wants(world, client, Wants::Session);
+                self.set_next_request(world, client, Wants::Session);
             }
             _ => {
                 return Err(Violation {
@@ -181,7 +184,7 @@ impl ExactlyOnceClients {
     ) -> Result<(), Violation> {
         let (sent_request, reply, doubtful) = match answer {
             Response::Timer(client) => {
-                self.ask(world, client as usize);
+                self.send_request(world, client as usize);
                 return Ok(());
             }
             Response::Replied(sent_request, reply) => (sent_request, Some(reply), false),
@@ -191,7 +194,7 @@ impl ExactlyOnceClients {
         };
         let client = &mut self.clients[sent_request.client];
         if client.wants != sent_request.wants {
-            return self.late(sent_request, reply);
+            return self.check_late_reply(sent_request, reply);
         }
         client.in_flight = client.in_flight.saturating_sub(1);
         client.in_doubt |= doubtful;
@@ -205,7 +208,7 @@ impl ExactlyOnceClients {
     }
 
     /// A second response to a request must equal the first, unless it reports an error.
-    fn late(
+    fn check_late_reply(
         &self,
         sent_request: SentRequest,
         reply: Option<SessionReply<u64>>,
@@ -234,7 +237,7 @@ impl Clients<ExactlyOnce> for ExactlyOnceClients {
 
     fn turn(&mut self, world: &mut World<ExactlyOnce>) -> Result<(), Violation> {
         while let Some(happened) = world.happened() {
-            for answer in self.pending.sort(happened) {
+            for answer in self.pending.responses_to(happened) {
                 self.answer(world, answer)?;
             }
         }

@@ -63,7 +63,7 @@ impl<T> PendingRequests<T> {
 
     /// The responses that an event brings. Ignores events for requests that are no longer
     /// registered.
-    pub fn sort<R>(&mut self, happened: Happened<R>) -> Vec<Response<T, R>> {
+    pub fn responses_to<R>(&mut self, happened: Happened<R>) -> Vec<Response<T, R>> {
         match happened {
             Happened::Replied { proposal_id, reply } => {
                 let token = self.proposals.remove(&(proposal_id.boot_id, proposal_id.sequence));

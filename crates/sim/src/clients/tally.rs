@@ -66,7 +66,7 @@ impl TallyClients {
         self.reads
     }
 
-    fn ask(&mut self, world: &mut World<TallyApplication>, client: u64) {
+    fn send_request(&mut self, world: &mut World<TallyApplication>, client: u64) {
         if self.finished {
             return;
         }
@@ -138,7 +138,7 @@ impl TallyClients {
             | Response::ReadFailed(sent_request) => {
                 self.pause(world, sent_request.client, BACK_OFF_US);
             }
-            Response::Timer(client) => self.ask(world, client),
+            Response::Timer(client) => self.send_request(world, client),
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Clients<TallyApplication> for TallyClients {
 
     fn turn(&mut self, world: &mut World<TallyApplication>) -> Result<(), Violation> {
         while let Some(happened) = world.happened() {
-            for answer in self.pending.sort(happened) {
+            for answer in self.pending.responses_to(happened) {
                 self.answered(world, answer)?;
             }
         }

@@ -13,24 +13,29 @@ use crate::specification::names::Names;
 const MINUTE_US: u64 = 60_000_000;
 
 /// The configuration at an entry, and the later ones by their indexes.
-type Held = (Configuration, Vec<(Index, Configuration)>);
+type Configurations = (Configuration, Vec<(Index, Configuration)>);
 
 impl CoreWorld {
-    pub(super) fn begins_changes(&mut self) {
+    pub(super) fn schedule_first_changes(&mut self) {
         if self.options.changes_per_minute != 0 {
-            self.asks_next(CoreEvent::Change, self.options.changes_per_minute);
+            self.schedule_next(CoreEvent::Change, self.options.changes_per_minute);
         }
         if self.options.transfers_per_minute != 0 {
-            self.asks_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
+            self.schedule_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
         }
     }
 
-    pub(super) fn keeps(&mut self, log_id: LogId, configuration: Configuration) {
+    pub(super) fn record_configuration(&mut self, log_id: LogId, configuration: Configuration) {
         self.configured.insert(Name::from(log_id), configuration);
     }
 
     /// The configuration in force at `start`, and the later ones.
-    pub(super) fn held_by(&self, member: NodeId, log: &Names, start: Index) -> Held {
+    pub(super) fn configurations_of(
+        &self,
+        member: NodeId,
+        log: &Names,
+        start: Index,
+    ) -> Configurations {
         let held = self.configured.iter().filter(|(name, _)| log.holds(**name));
         let (before, behind): (Vec<_>, Vec<_>) = held.partition(|(name, _)| name.index <= start);
         let first = || match member.0 <= self.options.members {
@@ -42,11 +47,12 @@ impl CoreWorld {
         (at_start, behind.collect())
     }
 
-    pub(super) fn changes(&mut self) -> Result<(), Violation> {
+    /// Asks the presumed leader for random sets of voters and learners.
+    pub(super) fn request_change(&mut self) -> Result<(), Violation> {
         if self.is_calm {
             return Ok(());
         }
-        self.asks_next(CoreEvent::Change, self.options.changes_per_minute);
+        self.schedule_next(CoreEvent::Change, self.options.changes_per_minute);
         let mut wanted = MemberChange::default();
         for member in self.members() {
             match self.choices.below(8) {
@@ -59,7 +65,7 @@ impl CoreWorld {
             0 => CatchUp::First,
             _ => CatchUp::Skip,
         };
-        self.takes(self.believed, Input::ChangeMembers(wanted))
+        self.handle_input(self.presumed_leader, Input::ChangeMembers(wanted))
     }
 
     /// Requests a leadership transfer, or makes a random member give up its leader.
@@ -67,24 +73,27 @@ impl CoreWorld {
         if self.is_calm {
             return Ok(());
         }
-        self.asks_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
+        self.schedule_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
         let anyone = NodeId(1 + self.choices.below(self.nodes.len() as u64));
         match self.choices.below(8) {
-            0 => self.takes(anyone, Input::ForgetLeader),
-            1 => self.takes(anyone, Input::StepDown),
-            2..=4 => self.takes(self.believed, Input::TransferLeadership { to: None }),
-            _ => self.takes(self.believed, Input::TransferLeadership { to: Some(anyone) }),
+            0 => self.handle_input(anyone, Input::ForgetLeader),
+            1 => self.handle_input(anyone, Input::StepDown),
+            2..=4 => {
+                self.handle_input(self.presumed_leader, Input::TransferLeadership { to: None })
+            }
+            _ => self
+                .handle_input(self.presumed_leader, Input::TransferLeadership { to: Some(anyone) }),
         }
     }
 
-    pub(super) fn newest(&self) -> Option<(&jangada_raft::Raft, &Configuration)> {
+    pub(super) fn newest_leader(&self) -> Option<(&jangada_raft::Raft, &Configuration)> {
         let rafts = self.nodes.iter().filter_map(|node| node.raft.as_ref());
         let leaders = rafts.filter(|raft| raft.role() == jangada_raft::RoleKind::Leader);
         let leader = leaders.max_by_key(|raft| raft.term())?;
         Some((leader, leader.configuration()))
     }
 
-    fn asks_next(&mut self, next: CoreEvent, per_minute: u64) {
+    fn schedule_next(&mut self, next: CoreEvent, per_minute: u64) {
         let gap_us = self.choices.between(0, 2 * MINUTE_US / per_minute);
         self.queue.push(self.queue.now_us() + gap_us, next);
     }

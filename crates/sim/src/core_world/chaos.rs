@@ -8,6 +8,7 @@ use super::{CoreEvent, CoreWorld, Hint};
 use crate::faults::Fault;
 use crate::world::topology::Topology;
 
+/// The interval between two draws of faults.
 pub(super) const PERIOD_US: u64 = 100_000;
 
 /// The faults that the core world supports. Its only corruption at rest is a log that has lost
@@ -32,32 +33,34 @@ pub const CORE_FAULTS: [Fault; 17] = [
     Fault::ClockDrifted,
 ];
 
-/// From less than a heartbeat to several elections.
+/// The duration of a partition: from less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
+/// The duration of a pause: from less than a heartbeat to a few election timeouts.
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
 
 /// How many microseconds a drifting clock takes to count a million of them.
 const DRIFT_PARTS: (u64, u64) = (500_000, 2_000_000);
 
+/// The time for which an ended process stays down.
 const DOWN_US: (u64, u64) = (1_000, 5_000_000);
 
 /// The delay until peers learn that a process has exited while its host runs.
 const REFUSED_US: (u64, u64) = (100, 3_000);
 
 impl CoreWorld {
-    pub(super) fn chaos(&mut self) {
+    pub(super) fn run_fault_period(&mut self) {
         if self.should_inject(Fault::ClusterKilled) {
             for member in self.members() {
-                let machine = self.choices.below(2) == 0;
-                self.ends(member, machine);
+                let loses_power = self.choices.below(2) == 0;
+                self.end_process(member, loses_power);
             }
         }
         if !self.network.is_split() {
-            self.partitions();
+            self.inject_partition();
         }
         for member in self.members() {
-            self.ails(member);
+            self.inject_faults(member);
         }
     }
 
@@ -69,7 +72,7 @@ impl CoreWorld {
         strikes
     }
 
-    fn partitions(&mut self) {
+    fn inject_partition(&mut self) {
         let mut row: Vec<NodeId> = self.members().collect();
         if row.len() < 2 {
             return;
@@ -105,10 +108,11 @@ impl CoreWorld {
         }
     }
 
-    fn ails(&mut self, member: NodeId) {
-        for (fault, machine) in [(Fault::ProcessKilled, false), (Fault::PowerLost, true)] {
+    /// Draws the faults of one member for this period.
+    fn inject_faults(&mut self, member: NodeId) {
+        for (fault, loses_power) in [(Fault::ProcessKilled, false), (Fault::PowerLost, true)] {
             if self.should_inject(fault) {
-                self.ends(member, machine);
+                self.end_process(member, loses_power);
             }
         }
         let now_us = self.queue.now_us();
@@ -134,12 +138,13 @@ impl CoreWorld {
         }
     }
 
-    pub(super) fn ends(&mut self, member: NodeId, machine: bool) {
+    /// Ends a member's process by a crash or a power failure, and schedules its restart.
+    pub(super) fn end_process(&mut self, member: NodeId, loses_power: bool) {
         if self.raft(member).is_none() {
             return;
         }
         let writes = self.node(member).writes() as u64;
-        let lost = match machine {
+        let lost = match loses_power {
             true => Lost::AllBut(self.choices.below(writes + 1) as usize),
             false => Lost::Unwritten,
         };
@@ -148,7 +153,7 @@ impl CoreWorld {
         self.node(member).end(lost);
         let back_us = now_us + self.choices.between(DOWN_US.0, DOWN_US.1);
         self.queue.push(back_us, CoreEvent::Start(member));
-        if machine {
+        if loses_power {
             return; // A host without power refuses no connection, so its peers notice nothing.
         }
         for peer in self.members().filter(|peer| *peer != member) {

@@ -7,21 +7,21 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
-/// As on a local network.
+/// The normal delay of a message, as on a local network.
 const DELAY_US: (u64, u64) = (50, 400);
 
-/// Up to a few heartbeats.
+/// The delay of a late message: up to a few heartbeats.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
 
 /// The maximum delay of a duplicate: a few election timeouts.
-const AGAIN_US: u64 = 3_000_000;
+const DUPLICATE_DELAY_US_MAX: u64 = 3_000_000;
 
 /// When the copies of a message arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
+pub(super) enum Delivery {
     Lost,
     Arrives(u64),
-    Doubled(u64, u64),
+    Duplicated(u64, u64),
 }
 
 #[derive(Clone, Debug)]
@@ -33,6 +33,7 @@ pub(super) struct Network {
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     is_cut: bool,
+    /// When the last message that keeps its order arrives.
     last_us: u64,
 }
 
@@ -47,11 +48,11 @@ impl Network {
         now_us: u64,
         choices: &mut Choices,
         (injector, counts): (&mut FaultInjector, &mut FaultCounts),
-    ) -> Way {
+    ) -> Delivery {
         let place = self.place(from, to);
         let link = &mut self.links[place];
         if link.is_cut {
-            return Way::Lost;
+            return Delivery::Lost;
         }
         let mut strikes = |fault, choices: &mut Choices| {
             let strikes = injector.should_inject(fault, choices);
@@ -61,7 +62,7 @@ impl Network {
             strikes
         };
         if strikes(Fault::MessageLost, choices) {
-            return Way::Lost;
+            return Delivery::Lost;
         }
         let is_late = strikes(Fault::MessageDelayed, choices);
         let delay = if is_late { DELAY_LONG_US } else { DELAY_US };
@@ -74,9 +75,9 @@ impl Network {
             link.last_us = at_us;
         }
         if strikes(Fault::MessageDuplicated, choices) {
-            return Way::Doubled(at_us, at_us + choices.between(0, AGAIN_US));
+            return Delivery::Duplicated(at_us, at_us + choices.between(0, DUPLICATE_DELAY_US_MAX));
         }
-        Way::Arrives(at_us)
+        Delivery::Arrives(at_us)
     }
 
     pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {

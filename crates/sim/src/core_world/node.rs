@@ -14,6 +14,7 @@ use crate::specification::Name;
 use crate::specification::names::Names;
 use crate::world::queue::take_first;
 
+/// All timers of the consensus module.
 pub(super) const TIMERS: [Timer; 6] = [
     Timer::Heartbeat,
     Timer::QuorumCheck,
@@ -23,6 +24,7 @@ pub(super) const TIMERS: [Timer; 6] = [
     Timer::Transfer,
 ];
 
+/// The deadline of a timer that is not set.
 const NEVER: u64 = u64::MAX;
 
 #[derive(Clone, Debug, Default)]
@@ -34,16 +36,16 @@ pub(super) struct Disk {
     /// The index up to which the state machine is durable.
     applied: Index,
     /// The newest snapshot that the state machine has installed.
-    installed: Option<Carried>,
+    installed: Option<Snapshot>,
     /// Whether the log may have lost acknowledged entries.
     is_recovering: bool,
 }
 
 /// A snapshot: the terms of all entries that it covers.
 #[derive(Clone, Debug)]
-pub(super) struct Carried(Names);
+pub(super) struct Snapshot(Names);
 
-impl Carried {
+impl Snapshot {
     pub(super) fn names(&self) -> &Names {
         &self.0
     }
@@ -68,7 +70,7 @@ struct Pending {
 #[derive(Clone, Copy, Debug)]
 struct Alarm {
     deadline_us: u64,
-    looked_at_us: u64,
+    check_at_us: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -85,6 +87,7 @@ pub(super) struct CoreNode {
     pending: VecDeque<Pending>,
     /// How many of the pending writes the current sync covers.
     syncing: usize,
+    /// Messages that wait for a write to become durable.
     held: VecDeque<(WriteNumber, NodeId, Message)>,
     alarms: [Alarm; TIMERS.len()],
     pub(super) proposals: VecDeque<LogId>,
@@ -104,7 +107,7 @@ impl Disk {
     /// The terms of all entries ever written, and the index up to which the log is purged, as a
     /// restart finds them.
     pub(super) fn kept(&mut self) -> (Names, Index) {
-        self.joins();
+        self.reset_to_snapshot();
         (self.names.clone(), self.start)
     }
 
@@ -143,13 +146,13 @@ impl Disk {
         self.is_recovering
     }
 
-    pub(super) fn recovers(&mut self) {
+    pub(super) fn finish_recovery(&mut self) {
         self.is_recovering = false;
     }
 
     /// Corrupts the log: only its first `kept` entries remain. Those that the state machine has
     /// applied are not needed from the log.
-    pub(super) fn corrupts(&mut self, kept: u64) {
+    pub(super) fn corrupt(&mut self, kept: u64) {
         let mut applied = self.names.clone();
         applied.truncate(self.applied);
         self.names.truncate(Index(self.start.0 + kept));
@@ -161,8 +164,8 @@ impl Disk {
     }
 
     /// Resets the log to the installed snapshot if the state machine is ahead of it.
-    fn joins(&mut self) {
-        let Some(Carried(covered)) = self.installed.take() else { return };
+    fn reset_to_snapshot(&mut self) {
+        let Some(Snapshot(covered)) = self.installed.take() else { return };
         if self.start < covered.last().index && !self.names.holds(covered.last()) {
             self.start = covered.last().index;
             self.names = covered;
@@ -182,7 +185,7 @@ impl CoreNode {
             pending: VecDeque::new(),
             syncing: 0,
             held: VecDeque::new(),
-            alarms: [Alarm { deadline_us: NEVER, looked_at_us: NEVER }; TIMERS.len()],
+            alarms: [Alarm { deadline_us: NEVER, check_at_us: NEVER }; TIMERS.len()],
             proposals: VecDeque::new(),
             reads: VecDeque::new(),
         }
@@ -225,32 +228,32 @@ impl CoreNode {
         self.life += 1;
         self.syncing = 0;
         self.held.clear();
-        self.alarms = [Alarm { deadline_us: NEVER, looked_at_us: NEVER }; TIMERS.len()];
+        self.alarms = [Alarm { deadline_us: NEVER, check_at_us: NEVER }; TIMERS.len()];
         self.proposals.clear();
         self.reads.clear();
     }
 
     pub(super) fn write(&mut self, write: Write) {
-        let last = self.raft.as_ref().expect("it runs").last_log_id();
+        let last = self.raft.as_ref().expect("the member runs").last_log_id();
         let installed = self.disk.installed.as_ref().filter(|_| write.reset.is_some());
-        let reset = installed.map(|carried| carried.0.clone());
+        let reset = installed.map(|snapshot| snapshot.0.clone());
         assert!(reset.is_none() || reset.as_ref().map(Names::last) == Some(last.into()), "reset");
         self.pending.push_back(Pending { write, reset, last });
     }
 
-    pub(super) fn snapshot(&self) -> Carried {
+    pub(super) fn snapshot(&self) -> Snapshot {
         let mut names = self.disk.names.clone();
         names.truncate(self.applied());
-        Carried(names)
+        Snapshot(names)
     }
 
     /// Installs a snapshot in the state machine, unless that is ahead of it.
-    pub(super) fn install(&mut self, carried: Carried) {
-        let index = carried.last().index;
+    pub(super) fn install(&mut self, snapshot: Snapshot) {
+        let index = snapshot.last().index;
         let applied = self.raft.as_ref().map_or(self.disk.applied, Raft::commit_index);
         if applied.max(self.disk.applied) < index {
             self.disk.applied = index;
-            self.disk.installed = Some(carried);
+            self.disk.installed = Some(snapshot);
         }
     }
 
@@ -258,8 +261,8 @@ impl CoreNode {
         self.held.push_back((after, to, message));
     }
 
-    /// Returns whether a sync was started.
-    pub(super) fn begins_sync(&mut self) -> bool {
+    /// Starts a sync of all pending writes, unless one is in progress. Returns whether it did.
+    pub(super) fn begin_sync(&mut self) -> bool {
         let begins = self.syncing == 0 && !self.pending.is_empty();
         if begins {
             self.syncing = self.pending.len();
@@ -268,7 +271,7 @@ impl CoreNode {
     }
 
     /// Returns the newest synced write, and the last log ID after it.
-    pub(super) fn ends_sync(&mut self) -> (WriteNumber, LogId) {
+    pub(super) fn end_sync(&mut self) -> (WriteNumber, LogId) {
         let mut newest = (WriteNumber(0), LogId::default());
         for pending in self.pending.drain(..self.syncing) {
             self.disk.write(&pending);
@@ -304,7 +307,7 @@ impl CoreNode {
         live.map_or(self.disk.names.last().index, Raft::durable_index)
     }
 
-    /// All entries up to `index` are durable and applied.
+    /// Purges the log up to `index`. All entries up to there must be durable and applied.
     pub(super) fn purge(&mut self, index: Index) {
         let Some(raft) = &mut self.raft else { return };
         let Some(term) = raft.term_at(index) else { return };
@@ -317,30 +320,30 @@ impl CoreNode {
     pub(super) fn set(&mut self, timer: Timer, at_us: u64) -> Option<u64> {
         let alarm = &mut self.alarms[timer as usize];
         alarm.deadline_us = at_us;
-        if alarm.looked_at_us <= at_us {
+        if alarm.check_at_us <= at_us {
             return None;
         }
-        alarm.looked_at_us = at_us;
+        alarm.check_at_us = at_us;
         Some(at_us)
     }
 
     /// Checks a timer whose scheduled check is due.
-    pub(super) fn look(&mut self, timer: Timer, now_us: u64) -> Look {
+    pub(super) fn check_timer(&mut self, timer: Timer, now_us: u64) -> TimerCheck {
         let alarm = &mut self.alarms[timer as usize];
-        if alarm.looked_at_us != now_us {
-            return Look::Stale;
+        if alarm.check_at_us != now_us {
+            return TimerCheck::Stale;
         }
         if alarm.deadline_us <= now_us {
-            *alarm = Alarm { deadline_us: NEVER, looked_at_us: NEVER };
-            return Look::Fires;
+            *alarm = Alarm { deadline_us: NEVER, check_at_us: NEVER };
+            return TimerCheck::Fires;
         }
-        alarm.looked_at_us = alarm.deadline_us;
-        Look::Again(alarm.deadline_us)
+        alarm.check_at_us = alarm.deadline_us;
+        TimerCheck::Again(alarm.deadline_us)
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Look {
+pub(super) enum TimerCheck {
     Fires,
     /// It was reset. Check it again at this time.
     Again(u64),

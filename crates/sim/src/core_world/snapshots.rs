@@ -5,12 +5,12 @@
 
 use jangada_raft::{Input, NodeId, Raft, Term};
 
-use super::node::Carried;
-use super::{CoreEvent, CoreWorld, SOON_US};
+use super::node::Snapshot;
+use super::{CoreEvent, CoreWorld, FAST_ELECTION_US};
 use crate::faults::Fault;
 use crate::invariants::Violation;
 
-/// From a heartbeat to several elections.
+/// The duration of a snapshot transfer: up to several elections.
 const SNAPSHOT_US: (u64, u64) = (1_000, 3_000_000);
 
 /// How often a process ends after an installation and before its module learns of it.
@@ -23,20 +23,21 @@ pub(super) struct Transfer {
     /// The sender's process run. A later run does not learn the result.
     life: u32,
     term: Term,
-    carried: Carried,
+    snapshot: Snapshot,
 }
 
 impl CoreWorld {
-    pub(super) fn sends_snapshot(&mut self, from: NodeId, to: NodeId) {
-        let term = self.raft(from).expect("it runs").term();
+    pub(super) fn send_snapshot(&mut self, from: NodeId, to: NodeId) {
+        let term = self.raft(from).expect("the member runs").term();
         let node = self.node(from);
-        let (life, carried) = (node.life, node.snapshot());
-        let transfer = Transfer { from, to, life, term, carried };
+        let (life, snapshot) = (node.life, node.snapshot());
+        let transfer = Transfer { from, to, life, term, snapshot };
         let at_us = self.queue.now_us() + self.choices.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
         self.queue.push(at_us, CoreEvent::Snapshot(transfer));
     }
 
-    pub(super) fn arrives(&mut self, transfer: Transfer) -> Result<(), Violation> {
+    /// Installs a snapshot if it reaches its receiver, and schedules the report to its sender.
+    pub(super) fn deliver_snapshot(&mut self, transfer: Transfer) -> Result<(), Violation> {
         let Transfer { from, to, term, .. } = transfer;
         let now_us = self.queue.now_us();
         let paused_until_us = self.node(to).paused_until_us;
@@ -48,8 +49,8 @@ impl CoreWorld {
         let takes = |raft: &Raft| term <= raft.term() && raft.is_hard_state_durable();
         let reached = !self.network.is_cut(from, to) && !self.network.is_cut(to, from);
         let is_installed = reached && self.raft(to).is_some_and(takes);
-        let at_us = now_us + self.choices.between(SOON_US.0, SOON_US.1);
-        let last = transfer.carried.last();
+        let at_us = now_us + self.choices.between(FAST_ELECTION_US.0, FAST_ELECTION_US.1);
+        let last = transfer.snapshot.last();
         let told = is_installed.then_some(last.index);
         self.queue.push(
             at_us,
@@ -58,18 +59,20 @@ impl CoreWorld {
         if !is_installed {
             return Ok(());
         }
-        let (configuration, _) = self.held_by(from, transfer.carried.names(), last.index);
-        self.node(to).install(transfer.carried);
+        let (configuration, _) =
+            self.configurations_of(from, transfer.snapshot.names(), last.index);
+        self.node(to).install(transfer.snapshot);
         if !self.is_calm && self.choices.below(ENDS_INSTALLED_ONE_IN) == 0 {
-            let machine = self.choices.below(2) == 0;
-            self.ends(to, machine);
+            let loses_power = self.choices.below(2) == 0;
+            self.end_process(to, loses_power);
             return Ok(());
         }
-        self.takes(to, Input::SnapshotInstalled { last, configuration })
+        self.handle_input(to, Input::SnapshotInstalled { last, configuration })
     }
 
-    /// The other members must be able to continue until this one has recovered.
-    pub(super) fn may_corrupt(&mut self, member: NodeId) {
+    /// Draws whether a starting member's log loses its last entries. That happens only if the other
+    /// members can continue until this one has recovered.
+    pub(super) fn inject_corruption(&mut self, member: NodeId) {
         // Another configuration may depend on this very member.
         if self.options.changes_per_minute != 0 {
             return;
@@ -84,6 +87,6 @@ impl CoreWorld {
             return;
         }
         let kept = self.choices.below(written);
-        self.node(member).disk.corrupts(kept);
+        self.node(member).disk.corrupt(kept);
     }
 }

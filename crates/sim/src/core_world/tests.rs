@@ -18,7 +18,7 @@ fn without_faults_every_command_is_acknowledged_under_one_leader() {
 }
 
 #[test]
-fn the_same_seed_leaves_the_same_trace() {
+fn same_seed_gives_same_core_trace() {
     let one = seed(3, 3, 20_000_000);
     assert_eq!(one, seed(3, 3, 20_000_000));
     assert_ne!(one.trace_hash, seed(4, 3, 20_000_000).trace_hash);
@@ -54,7 +54,7 @@ const DEMANDED: [&str; 24] = [
 ];
 
 #[test]
-fn seeds_hold_and_reach_every_fault_and_mark() {
+fn seeds_pass_and_cover_every_fault_and_mark() {
     let mut marks = BTreeSet::new();
     let mut faults = FaultCounts::default();
     for number in 0..80 {
@@ -85,7 +85,7 @@ const CHANGES_DEMANDED: [&str; 8] = [
 ];
 
 #[test]
-fn memberships_that_change_hold_and_come_to_rest() {
+fn membership_changes_pass_and_settle() {
     let mut marks = BTreeSet::new();
     for number in 0..60 {
         let mut choices = Choices::of_seed(number);
@@ -109,7 +109,7 @@ fn memberships_that_change_hold_and_come_to_rest() {
 }
 
 #[test]
-fn single_members_and_even_numbers_of_members_hold() {
+fn single_member_and_even_clusters_pass() {
     for number in 0..4 {
         seed(number, 1, 10_000_000);
         seed(number, 4, 10_000_000);
@@ -119,42 +119,42 @@ fn single_members_and_even_numbers_of_members_hold() {
 fn quiet() -> CoreWorld {
     let mut world = CoreWorld::new(CoreOptions::default(), Choices::of_seed(7));
     while let Some(event) = world.queue.pop_until(5 * ELECTION_US) {
-        world.happens(event).expect("nothing goes wrong");
+        world.handle_event(event).expect("nothing goes wrong");
     }
     world
 }
 
 #[test]
-fn a_disk_that_forgets_is_found_out() {
+fn lost_durable_state_is_a_violation() {
     let mut world = quiet();
     let member = NodeId(2);
     world.node(member).end(node::Lost::Unwritten);
     world.node(member).disk = node::Disk::default();
-    let violation = world.starts(member).expect_err("the disk was emptied");
+    let violation = world.start_member(member).expect_err("the disk was emptied");
     assert_eq!(violation.invariant, "what is durable survives a crash (figure 2)");
 }
 
 #[test]
-fn a_cluster_that_cannot_elect_is_found_out() {
+fn failure_to_elect_a_leader_is_a_violation() {
     let mut world = quiet();
-    world.calm();
+    world.stop_faults();
     let members: Vec<NodeId> = world.members().collect();
     for (from, to) in members.iter().flat_map(|from| members.iter().map(move |to| (from, to))) {
         world.network.cut(*from, *to);
     }
-    let leader = world.believed;
+    let leader = world.presumed_leader;
     world.node(leader).end(node::Lost::Unwritten);
-    world.starts(leader).expect("its disk holds what it should");
-    let violation = world.settles().expect_err("all links are cut");
+    world.start_member(leader).expect("its disk holds what it should");
+    let violation = world.settle().expect_err("all links are cut");
     assert_eq!(violation.invariant, "once faults stop, a leader comes");
 }
 
 #[test]
-fn a_member_that_stays_down_is_found_out() {
+fn member_that_stays_down_is_a_violation() {
     let mut world = quiet();
-    world.calm();
-    let down = NodeId(world.believed.0 % 3 + 1);
+    world.stop_faults();
+    let down = NodeId(world.presumed_leader.0 % 3 + 1);
     world.node(down).end(node::Lost::Unwritten);
-    let violation = world.settles().expect_err("not all members have everything");
+    let violation = world.settle().expect_err("not all members have everything");
     assert_eq!(violation.invariant, "once faults stop, a leader comes");
 }

@@ -1,5 +1,8 @@
 //! Corrupts a member's log at rest.
 //!
+//! Each corruption reports whether the member can do without the affected data, so that the ledger
+//! can tell an excusable failure from a bug.
+//!
 //! 1. The last batch loses at most one bit. Recovery could not distinguish more from a power
 //!    failure (`docs/log-format.md`). That includes the last durable batch, which a power failure
 //!    may make the last one.
@@ -14,11 +17,13 @@ use crate::disk::sectors::SECTOR_BYTES;
 use crate::disk::{CorruptedRange, SimDisk};
 use crate::faults::Fault;
 
-/// One page.
+/// The most sectors that one misdirected write moves: a page of 4 KiB.
 const MISDIRECTED_SECTORS_MAX: u64 = 8;
 
+/// The random numbers that select a bit of the log. They are drawn before the member starts, and
+/// resolved once its applied index is known.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Aim {
+pub(crate) struct BitFlipTarget {
     side: Side,
     batch: u64,
     bit: u64,
@@ -85,13 +90,13 @@ fn earlier_batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
     earlier
 }
 
-impl Aim {
-    pub(crate) fn draw(choices: &mut Choices) -> Aim {
+impl BitFlipTarget {
+    pub(crate) fn draw(choices: &mut Choices) -> BitFlipTarget {
         let side = if choices.below(2) == 0 { Side::Below } else { Side::Above };
-        Aim { side, batch: choices.bits(), bit: choices.bits() }
+        BitFlipTarget { side, batch: choices.bits(), bit: choices.bits() }
     }
 
-    /// Returns `None` if no batch is on the chosen side of `applied`.
+    /// Flips the selected bit. Returns `None` if no batch is on the chosen side of `applied`.
     pub(crate) fn flip(self, disk: &SimDisk, applied: Index) -> Option<Corruption> {
         let mut batches = batches(disk, applied);
         batches.retain(|batch| batch.side == self.side);
@@ -114,7 +119,7 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
     Some(batch.corrupted(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
 }
 
-/// Zeroes every batch of the log except the last one (corruption invariant 1).
+/// Zeroes every batch of the log that may lose whole sectors (corruption invariant 1).
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
     earlier_batches(disk, Index(0))
         .iter()

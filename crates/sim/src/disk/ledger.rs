@@ -141,9 +141,11 @@ pub struct Ledger {
     electorates: BTreeSet<Vec<NodeId>>,
     /// Members whose disk is corrupted, or will be.
     marked: BTreeSet<NodeId>,
+    /// Members whose state machine will apply a wrong command.
     about_to_err: BTreeSet<NodeId>,
     /// Members whose state may differ after a state machine error.
     diverged: BTreeSet<NodeId>,
+    /// Members whose state machine has ever applied one.
     erred: BTreeSet<NodeId>,
     corruptions: BTreeMap<NodeId, Vec<Corruption>>,
     /// Members whose log was corrupted since it was last opened.
@@ -169,36 +171,40 @@ impl Ledger {
 
     /// Whether a member may suffer corruption (ledger invariant 1).
     #[must_use]
-    pub fn may_strike(&self, member: NodeId) -> bool {
+    pub fn may_corrupt(&self, member: NodeId) -> bool {
         let bears = |voters: &Vec<NodeId>| {
-            let struck = voters.iter().filter(|id| **id == member || self.is_struck(**id));
-            struck.count() <= voters.len().saturating_sub(1) / 2
+            let affected = voters.iter().filter(|id| **id == member || self.is_affected(**id));
+            affected.count() <= voters.len().saturating_sub(1) / 2
         };
-        self.is_struck(member) || self.electorates.iter().all(bears)
+        self.is_affected(member) || self.electorates.iter().all(bears)
     }
 
     /// Whether these may become voters: at most a minority of them is affected, and every affected
     /// one is in `before`.
     #[must_use]
-    pub(crate) fn may_decide(&self, voters: &[NodeId], before: &[NodeId]) -> bool {
-        let struck: Vec<_> = voters.iter().filter(|id| self.is_struck(**id)).collect();
-        struck.len() <= voters.len().saturating_sub(1) / 2
-            && struck.iter().all(|id| before.contains(id))
+    pub(crate) fn may_become_voters(&self, voters: &[NodeId], before: &[NodeId]) -> bool {
+        let affected: Vec<_> = voters.iter().filter(|id| self.is_affected(**id)).collect();
+        affected.len() <= voters.len().saturating_sub(1) / 2
+            && affected.iter().all(|id| before.contains(id))
     }
 
-    pub(crate) fn is_to_decide(&self, member: NodeId) -> bool {
+    /// Whether a member votes in any configuration that has been or may come into force.
+    pub(crate) fn may_be_voter(&self, member: NodeId) -> bool {
         self.electorates.iter().any(|voters| voters.contains(&member))
     }
 
-    pub(crate) fn goes_on_with(&mut self, voters: &[NodeId]) {
+    /// Forgets all earlier configurations, because a new cluster with these voters replaces the
+    /// old.
+    pub(crate) fn reset_voters(&mut self, voters: &[NodeId]) {
         self.electorates = BTreeSet::from([voters.to_vec()]);
     }
 
-    pub(crate) fn expects(&mut self, voters: &[NodeId]) {
+    /// Records that these voters may come into force.
+    pub(crate) fn expect_voters(&mut self, voters: &[NodeId]) {
         self.electorates.insert(voters.to_vec());
     }
 
-    pub(crate) fn expects_removal(&mut self, member: NodeId) {
+    pub(crate) fn expect_removal(&mut self, member: NodeId) {
         let without = |voters: &Vec<NodeId>| {
             voters.iter().copied().filter(|voter| *voter != member).collect::<Vec<_>>()
         };
@@ -208,29 +214,29 @@ impl Ledger {
 
     /// Whether a fault has affected, or will affect, the data of a member.
     #[must_use]
-    pub fn is_struck(&self, member: NodeId) -> bool {
+    pub fn is_affected(&self, member: NodeId) -> bool {
         [&self.marked, &self.about_to_err, &self.diverged].iter().any(|set| set.contains(&member))
     }
 
-    pub(crate) fn may_err(&mut self, member: NodeId) {
-        assert!(self.may_strike(member), "ledger invariant 1");
+    pub(crate) fn expect_machine_error(&mut self, member: NodeId) {
+        assert!(self.may_corrupt(member), "ledger invariant 1");
         self.about_to_err.insert(member);
     }
 
     /// The process ended before its state machine made the error.
-    pub(crate) fn never_erred(&mut self, member: NodeId) {
+    pub(crate) fn cancel_machine_error(&mut self, member: NodeId) {
         self.about_to_err.remove(&member);
     }
 
-    pub(crate) fn diverges(&mut self, member: NodeId) {
-        assert!(self.may_strike(member), "ledger invariant 1");
+    pub(crate) fn mark_diverged(&mut self, member: NodeId) {
+        assert!(self.may_corrupt(member), "ledger invariant 1");
         self.about_to_err.remove(&member);
         self.diverged.insert(member);
         self.erred.insert(member);
     }
 
     /// The clone of a diverged member has diverged, too.
-    pub(crate) fn is_cloned(&mut self, member: NodeId, clone: NodeId) {
+    pub(crate) fn record_clone(&mut self, member: NodeId, clone: NodeId) {
         for set in [&mut self.diverged, &mut self.erred] {
             if set.contains(&member) {
                 set.insert(clone);
@@ -238,7 +244,7 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn comes_back(&mut self, member: NodeId) {
+    pub(crate) fn mark_converged(&mut self, member: NodeId) {
         self.diverged.remove(&member);
     }
 
@@ -262,12 +268,12 @@ impl Ledger {
     }
 
     pub(crate) fn mark(&mut self, member: NodeId) {
-        assert!(self.may_strike(member), "ledger invariant 1");
+        assert!(self.may_corrupt(member), "ledger invariant 1");
         self.marked.insert(member);
     }
 
     /// Records a corruption of a member's disk.
-    pub(crate) fn enter(&mut self, member: NodeId, corruption: Corruption) {
+    pub(crate) fn record(&mut self, member: NodeId, corruption: Corruption) {
         self.mark(member);
         match (corruption.part, corruption.side) {
             (Part::Engine, _) => self.counts.engine += 1,
@@ -296,7 +302,8 @@ impl Ledger {
         self.unread.contains(&member)
     }
 
-    pub(crate) fn opened(&mut self, member: NodeId, report: &Report) {
+    /// Counts how the log has coped with new corruption when it was opened.
+    pub(crate) fn record_open(&mut self, member: NodeId, report: &Report) {
         if !self.unread.remove(&member) {
             return;
         }
@@ -308,28 +315,37 @@ impl Ledger {
     }
 
     /// Checks that corruption excuses a member that does not start although its disk works.
-    pub(crate) fn refuses(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
-        self.excuses(member, upset, "a member starts on what its disk holds")?;
+    pub(crate) fn check_start_failure(
+        &mut self,
+        member: NodeId,
+        exit_reason: &ExitReason,
+    ) -> Result<(), Violation> {
+        self.require_excuse(member, exit_reason, "a member starts on what its disk holds")?;
         self.counts.refused += 1;
         Ok(())
     }
 
     /// Checks that corruption excuses a process that has stopped.
-    pub(crate) fn stops(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
-        self.excuses(member, upset, "a process stops only when its disk fails")?;
+    pub(crate) fn check_exit(
+        &mut self,
+        member: NodeId,
+        exit_reason: &ExitReason,
+    ) -> Result<(), Violation> {
+        self.require_excuse(member, exit_reason, "a process stops only when its disk fails")?;
         self.counts.stopped += 1;
         Ok(())
     }
 
-    fn excuses(
+    /// Fails with `invariant` unless a recorded corruption explains the error (ledger invariant 2).
+    fn require_excuse(
         &self,
         member: NodeId,
-        upset: &ExitReason,
+        exit_reason: &ExitReason,
         invariant: &'static str,
     ) -> Result<(), Violation> {
         let corruptions = self.corruptions(member);
         let of = |part: Part| corruptions.iter().any(|corruption| corruption.part == part);
-        let excused = match upset {
+        let excused = match exit_reason {
             ExitReason::Open(OpenError::Corruption { .. } | OpenError::Io(_)) => {
                 of(Part::Log) && (corruptions.len() > 1 || corruptions[0].is_needed())
             }
@@ -348,7 +364,7 @@ impl Ledger {
         let known: Vec<String> = corruptions.iter().map(ToString::to_string).collect();
         Err(Violation {
             invariant,
-            seen: format!("member {member}: {upset}; corruption: [{}]", known.join("; ")),
+            seen: format!("member {member}: {exit_reason}; corruption: [{}]", known.join("; ")),
         })
     }
 }
@@ -391,10 +407,10 @@ mod tests {
             let mut ledger = of(members);
             let mut marked = 0;
             for member in (1..=members).map(NodeId) {
-                if ledger.may_strike(member) {
+                if ledger.may_corrupt(member) {
                     ledger.mark(member);
                     marked += 1;
-                    assert!(ledger.may_strike(member), "as often as may be");
+                    assert!(ledger.may_corrupt(member), "as often as may be");
                 }
             }
             assert_eq!(marked, minority, "of {members}");
@@ -406,29 +422,29 @@ mod tests {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
         let mut ledger = of(5);
         ledger.mark(NodeId(1));
-        assert!(ledger.may_strike(NodeId(2)));
-        assert!(!ledger.may_decide(&ids(&[1, 3]), &ids(&[1, 2, 3, 4, 5])), "half of two");
-        ledger.expects(&ids(&[1, 2, 3]));
-        assert!(!ledger.may_strike(NodeId(2)), "two of three");
-        assert!(ledger.may_strike(NodeId(4)) && ledger.may_strike(NodeId(9)));
-        ledger.diverges(NodeId(9));
-        assert!(!ledger.may_decide(&ids(&[2, 3, 9]), &ids(&[2, 3])), "it is new and astray");
-        ledger.comes_back(NodeId(9));
-        assert!(ledger.may_decide(&ids(&[2, 3, 9]), &ids(&[2, 3])));
-        assert!(ledger.has_erred(NodeId(9)) && !ledger.is_struck(NodeId(9)));
+        assert!(ledger.may_corrupt(NodeId(2)));
+        assert!(!ledger.may_become_voters(&ids(&[1, 3]), &ids(&[1, 2, 3, 4, 5])), "half of two");
+        ledger.expect_voters(&ids(&[1, 2, 3]));
+        assert!(!ledger.may_corrupt(NodeId(2)), "two of three");
+        assert!(ledger.may_corrupt(NodeId(4)) && ledger.may_corrupt(NodeId(9)));
+        ledger.mark_diverged(NodeId(9));
+        assert!(!ledger.may_become_voters(&ids(&[2, 3, 9]), &ids(&[2, 3])), "it is new and astray");
+        ledger.mark_converged(NodeId(9));
+        assert!(ledger.may_become_voters(&ids(&[2, 3, 9]), &ids(&[2, 3])));
+        assert!(ledger.has_erred(NodeId(9)) && !ledger.is_affected(NodeId(9)));
     }
 
     #[test]
     fn only_corruption_of_the_reported_part_excuses_an_error() {
         let engine = || ExitReason::Io(std::io::Error::other("corrupt"));
         let mut ledger = of(3);
-        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "no corruption");
-        ledger.enter(ONE, corruption(Part::Engine, None));
-        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "corruption elsewhere");
-        assert!(ledger.stops(ONE, &engine()).is_ok());
-        assert!(ledger.stops(NodeId(2), &engine()).is_err(), "another's corruption");
-        ledger.enter(ONE, corruption(Part::Log, Some(Side::Above)));
-        assert!(ledger.refuses(ONE, &corrupted()).is_ok());
+        assert!(ledger.check_start_failure(ONE, &corrupted()).is_err(), "no corruption");
+        ledger.record(ONE, corruption(Part::Engine, None));
+        assert!(ledger.check_start_failure(ONE, &corrupted()).is_err(), "corruption elsewhere");
+        assert!(ledger.check_exit(ONE, &engine()).is_ok());
+        assert!(ledger.check_exit(NodeId(2), &engine()).is_err(), "another's corruption");
+        ledger.record(ONE, corruption(Part::Log, Some(Side::Above)));
+        assert!(ledger.check_start_failure(ONE, &corrupted()).is_ok());
         let counts = ledger.counts();
         assert_eq!((counts.engine, counts.above, counts.stopped, counts.refused), (1, 1, 1, 1));
     }
@@ -436,11 +452,11 @@ mod tests {
     #[test]
     fn corruption_of_applied_entries_excuses_no_failed_start() {
         let mut ledger = of(3);
-        ledger.enter(ONE, corruption(Part::Log, Some(Side::Below)));
-        assert!(ledger.refuses(ONE, &corrupted()).is_err());
+        ledger.record(ONE, corruption(Part::Log, Some(Side::Below)));
+        assert!(ledger.check_start_failure(ONE, &corrupted()).is_err());
         let report = Report::default();
-        ledger.opened(ONE, &report);
-        ledger.opened(ONE, &report);
+        ledger.record_open(ONE, &report);
+        ledger.record_open(ONE, &report);
         assert_eq!((ledger.counts().below, ledger.counts().harmless), (1, 1));
     }
 }

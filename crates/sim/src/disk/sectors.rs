@@ -23,7 +23,9 @@ const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 /// A file's bytes. All sectors that are not in `undo` are durable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contents {
+    /// What a reader sees now.
     bytes: Vec<u8>,
+    /// The length in bytes at the last sync.
     durable_length: usize,
     /// Each change of the length since the last sync.
     lengths: Vec<LengthChange>,
@@ -111,6 +113,8 @@ impl Undo {
     }
 }
 
+/// A new length. A power failure may interrupt growth by a write part-way, but not an explicit
+/// change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LengthChange {
     Grown(usize),
@@ -232,7 +236,7 @@ impl Contents {
                 continue;
             }
             let end = self.bytes.len().min(start + SECTOR_BYTES);
-            let old = undo.old(sector).expect("it is kept");
+            let old = undo.old(sector).expect("the old sector is stored");
             self.bytes[start..end].copy_from_slice(&old[..end - start]);
         }
         self.bytes.truncate(length);
@@ -272,7 +276,7 @@ impl Contents {
             let start = sector * SECTOR_BYTES;
             if start < bytes.len() {
                 let end = bytes.len().min(start + SECTOR_BYTES);
-                let old = self.undo.old(sector).expect("it is kept");
+                let old = self.undo.old(sector).expect("the old sector is stored");
                 bytes[start..end].copy_from_slice(&old[..end - start]);
             }
         }
@@ -298,6 +302,7 @@ impl Contents {
         }
     }
 
+    /// Draws the length that a power failure leaves (rule 3).
     fn length_after_power_loss(&mut self, choices: &mut Choices) -> usize {
         let changes = std::mem::take(&mut self.lengths);
         let happened = choices.between(0, changes.len() as u64) as usize;
@@ -313,6 +318,7 @@ impl Contents {
         }
     }
 
+    /// Stores a sector's durable contents before its first change since the last sync.
     fn remember(&mut self, sector: usize) {
         if self.undo.of(sector) != Kept::Not {
             return;
@@ -351,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn each_unsynced_sector_is_old_new_or_unreadable_by_itself() {
+    fn unsynced_sectors_are_independently_old_new_or_unreadable() {
         let mut outcomes = BTreeSet::new();
         for seed in 0..200 {
             let mut contents = synced(&[1; 4 * SECTOR_BYTES]);
@@ -431,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_flipped_for_good() {
+    fn bit_flip_is_durable() {
         let mut contents = synced(&[0; 10]);
         contents.flip(3, 1);
         contents.lose_power(&mut Choices::of_seed(1), &mut |_| false);

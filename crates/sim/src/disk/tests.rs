@@ -25,7 +25,7 @@ fn contents(disk: &SimDisk, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_killed_process_loses_nothing_and_its_handles_are_dead() {
+fn kill_keeps_data_and_invalidates_handles() {
     let disk = SimDisk::new();
     let handle = disk.handle();
     let file = written(&disk, "a", b"hello");
@@ -38,7 +38,7 @@ fn a_killed_process_loses_nothing_and_its_handles_are_dead() {
 }
 
 #[test]
-fn a_name_that_was_not_synced_may_be_lost_though_its_file_was() {
+fn synced_file_may_lose_its_unsynced_name() {
     let mut found = BTreeSet::new();
     for seed in 0..50 {
         let disk = SimDisk::new();
@@ -123,7 +123,7 @@ fn a_failed_sync_makes_nothing_durable() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits_and_overwrites_what_it_has() {
+fn full_disk_writes_what_fits_and_allows_overwrites() {
     let disk = SimDisk::new();
     disk.set_capacity(Some(1000));
     let file = disk.handle().create("a").expect("created");
@@ -150,7 +150,7 @@ fn data_at_rest_can_be_corrupted_or_unreadable() {
 }
 
 #[test]
-fn names_and_files_follow_the_trait() {
+fn handle_obeys_the_contract_of_the_disk_trait() {
     let disk = SimDisk::new();
     let handle = disk.handle();
     written(&disk, "a", b"abc");
@@ -167,7 +167,7 @@ fn names_and_files_follow_the_trait() {
 }
 
 #[test]
-fn a_failed_write_has_written_a_part_and_a_failed_read_nothing() {
+fn failed_write_is_partial_and_failed_read_changes_nothing() {
     let mut parts = BTreeSet::new();
     for size in 1..30 {
         let disk = SimDisk::new();
@@ -183,20 +183,20 @@ fn a_failed_write_has_written_a_part_and_a_failed_read_nothing() {
         assert!(done % SECTOR_BYTES == 0 && bytes[done..].iter().all(|byte| *byte == 1));
         parts.insert(done == 0);
         parts.insert(done == bytes.len());
-        assert_eq!(disk.take_struck(), [Fault::WriteFailed, Fault::ReadFailed]);
+        assert_eq!(disk.take_injected(), [Fault::WriteFailed, Fault::ReadFailed]);
     }
     assert_eq!(parts, BTreeSet::from([false, true]));
 }
 
 #[test]
-fn a_write_that_stops_short_of_space_is_no_failure_and_can_be_tried_again() {
+fn short_write_is_no_disk_failure_and_can_be_retried() {
     let disk = SimDisk::new();
     let file = written(&disk, "engine", &[1; 4096]);
     disk.fail_write(1, Fault::WriteShort);
     let error = file.write_at(0, &[&[2; 4096]]).expect_err("fails");
     assert_eq!((error.kind(), disk.failure()), (io::ErrorKind::StorageFull, None));
     file.write_at(0, &[&[2; 4096]]).expect("written");
-    assert_eq!(disk.take_struck(), [Fault::WriteShort]);
+    assert_eq!(disk.take_injected(), [Fault::WriteShort]);
 }
 
 #[test]
@@ -215,6 +215,6 @@ fn a_process_dies_at_or_after_a_critical_operation() {
         }
         assert_eq!(later, number.saturating_sub(1));
         assert!(disk.is_dead());
-        assert_eq!(disk.take_struck(), [Fault::CrashAtWorst]);
+        assert_eq!(disk.take_injected(), [Fault::CrashAtWorst]);
     }
 }

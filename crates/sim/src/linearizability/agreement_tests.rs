@@ -49,7 +49,7 @@ fn denied(history: &History) -> bool {
 }
 
 #[test]
-fn good_histories_pass_while_they_come_into_being() {
+fn online_check_accepts_linearizable_histories() {
     let mut happened = 0;
     for seed in 0..300 {
         let GeneratedHistory { history, log, .. } = generate(seed, 30, Bug::None);
@@ -82,7 +82,7 @@ fn every_bug_is_caught_online_too() {
 /// What the online method accepts, the method by revisions must accept. What that accepts, the
 /// search must not reject.
 #[test]
-fn the_three_judgements_do_not_contradict_each_other() {
+fn online_revision_and_search_checks_agree() {
     let (mut approved, mut refused, mut searched) = (0, 0, 0);
     for seed in 0..600 {
         let GeneratedHistory { mut history, log, .. } = generate(seed, 12, Bug::None);
@@ -162,7 +162,7 @@ fn some_order_fits(history: &History, taken: &mut Vec<usize>, state: &[Option<St
 
 /// The search skips orders that it can prove redundant.
 #[test]
-fn the_search_says_what_trying_everything_says() {
+fn search_agrees_with_brute_force() {
     let (mut yes, mut no) = (0, 0);
     for seed in 0..1_500 {
         let GeneratedHistory { mut history, .. } = generate(seed, 2, Bug::None);

@@ -37,10 +37,11 @@ pub struct Summary {
 }
 
 /// Why a history is not linearizable. Operations are positions in the history.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
     /// The history cannot be checked: two operations put the same value.
+    #[error("operation {operation} puts a value that was put before; use each once")]
     ValueUsedTwice {
         /// The second operation that puts it.
         operation: usize,
@@ -48,11 +49,13 @@ pub enum Violation {
     /// The history cannot be checked: a response does not match the type of its request. Or the
     /// outcome of a deletion is in doubt, and its guards or several keys prevent recognising it by
     /// its effect.
+    #[error("operation {operation} cannot be judged: see history.rs for the rules")]
     Unusable {
         /// The operation.
         operation: usize,
     },
     /// (1) Two acknowledged writes reported the same revision.
+    #[error("operations {first} and {second} were both answered revision {revision}")]
     RevisionTakenTwice {
         /// The revision.
         revision: i64,
@@ -62,11 +65,13 @@ pub enum Violation {
         second: usize,
     },
     /// (1) The store has a revision that no operation can have created.
+    #[error("no operation explains revision {revision}")]
     RevisionUnexplained {
         /// The revision.
         revision: i64,
     },
     /// (1) A write took effect again at a second revision.
+    #[error("operation {operation} happened again at revision {revision}")]
     AppliedTwice {
         /// The operation.
         operation: usize,
@@ -74,6 +79,7 @@ pub enum Violation {
         revision: i64,
     },
     /// (1) A rejected write took effect.
+    #[error("operation {operation} was answered as not done but happened at revision {revision}")]
     RefusedButApplied {
         /// The operation.
         operation: usize,
@@ -81,12 +87,14 @@ pub enum Violation {
         revision: i64,
     },
     /// (1) A response names a revision that the store never reached, or one before the first.
+    #[error("operation {operation} names a revision that the store never had")]
     RevisionOutOfRange {
         /// The operation.
         operation: usize,
     },
     /// (2) `later` was invoked after `earlier` had returned, but precedes it in the order. This is
     /// a stale read, or a revision that decreased.
+    #[error("operation {later} began after operation {earlier} had ended but does not see it")]
     OutOfOrder {
         /// The operation that returned first.
         earlier: usize,
@@ -94,6 +102,7 @@ pub enum Violation {
         later: usize,
     },
     /// (3) A read did not return the state at its revision.
+    #[error("operation {operation} read {mismatch} at its revision")]
     WrongRead {
         /// The operation.
         operation: usize,
@@ -101,16 +110,19 @@ pub enum Violation {
         mismatch: Box<Mismatch>,
     },
     /// (3) The response reports failed guards although they held, or the reverse.
+    #[error("operation {operation} was answered against its guards")]
     WrongGuards {
         /// The operation.
         operation: usize,
     },
     /// (3) The response reports a wrong number of deleted keys.
+    #[error("operation {operation} was answered a wrong number of deleted keys")]
     WrongDeleted {
         /// The operation.
         operation: usize,
     },
     /// (3) The changes at a revision differ from the request of its writer.
+    #[error("revision {revision} does not hold what its writer, operation {operation}, asked for")]
     WrongEffect {
         /// The operation.
         operation: usize,
@@ -118,6 +130,7 @@ pub enum Violation {
         revision: i64,
     },
     /// (4) A key differs at the end.
+    #[error("at the end the store has {mismatch}")]
     WrongEnd {
         /// The key with its expected and final states.
         mismatch: Box<Mismatch>,
@@ -135,61 +148,12 @@ pub struct Mismatch {
     pub found: Option<Found>,
 }
 
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Violation::ValueUsedTwice { operation } => {
-                write!(f, "operation {operation} puts a value that was put before; use each once")
-            }
-            Violation::Unusable { operation } => {
-                write!(f, "operation {operation} cannot be judged: see history.rs for the rules")
-            }
-            Violation::RevisionTakenTwice { revision, first, second } => {
-                write!(f, "operations {first} and {second} were both answered revision {revision}")
-            }
-            Violation::RevisionUnexplained { revision } => {
-                write!(f, "no operation explains revision {revision}")
-            }
-            Violation::AppliedTwice { operation, revision } => {
-                write!(f, "operation {operation} happened again at revision {revision}")
-            }
-            Violation::RefusedButApplied { operation, revision } => write!(
-                f,
-                "operation {operation} was answered as not done but happened at revision {revision}"
-            ),
-            Violation::RevisionOutOfRange { operation } => {
-                write!(f, "operation {operation} names a revision that the store never had")
-            }
-            Violation::OutOfOrder { earlier, later } => write!(
-                f,
-                "operation {later} began after operation {earlier} had ended but does not see it"
-            ),
-            Violation::WrongRead { operation, mismatch } => {
-                write!(f, "operation {operation} read {mismatch} at its revision")
-            }
-            Violation::WrongGuards { operation } => {
-                write!(f, "operation {operation} was answered against its guards")
-            }
-            Violation::WrongDeleted { operation } => {
-                write!(f, "operation {operation} was answered a wrong number of deleted keys")
-            }
-            Violation::WrongEffect { operation, revision } => write!(
-                f,
-                "revision {revision} does not hold what its writer, operation {operation}, asked for"
-            ),
-            Violation::WrongEnd { mismatch } => write!(f, "at the end the store has {mismatch}"),
-        }
-    }
-}
-
 impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Mismatch { key, expected, found } = self;
         write!(f, "{key:?} as {found:?} where the acknowledged writes give {expected:?}")
     }
 }
-
-impl std::error::Error for Violation {}
 
 /// An operation's position in the order: the write that created a revision, or any operation after
 /// it.

@@ -9,7 +9,6 @@
 //! 2. Commands are applied in log order, each once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 
 use bytes::Bytes;
 
@@ -53,36 +52,45 @@ pub struct OnlineSummary {
 }
 
 /// Why a history is not linearizable. Operations have the numbers under which they were invoked.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
     /// A command was applied that matches no open operation: it was applied before, or rejected, or
     /// never requested.
+    #[error("operation {operation} is applied and no client waits for it")]
     Unexpected {
         /// The operation.
         operation: u64,
     },
     /// A write was acknowledged without having been applied.
+    #[error("operation {operation} is acknowledged and was applied nowhere")]
     NotApplied {
         /// The operation.
         operation: u64,
     },
     /// A rejected write was applied.
+    #[error("operation {operation} was answered as not done but was applied")]
     RefusedButApplied {
         /// The operation.
         operation: u64,
     },
     /// A response does not match the type of its request.
+    #[error("operation {operation} was answered what it did not ask")]
     Unusable {
         /// The operation.
         operation: u64,
     },
     /// A response names a revision that the store has not reached, or one before its first.
+    #[error("operation {operation} names a revision that the store never had")]
     OutOfRange {
         /// The operation.
         operation: u64,
     },
     /// An operation precedes an operation that had returned before it was invoked.
+    #[error(
+        "operation {operation} began after revision {seen} had been answered but stands \
+         before it"
+    )]
     OutOfOrder {
         /// The operation.
         operation: u64,
@@ -90,6 +98,10 @@ pub enum Violation {
         seen: i64,
     },
     /// A response differs from the expected one.
+    #[error(
+        "operation {operation} was answered {found:?} where the log's order gives \
+         {expected:?}"
+    )]
     WrongAnswer {
         /// The operation.
         operation: u64,
@@ -99,6 +111,7 @@ pub enum Violation {
         found: Box<Outcome>,
     },
     /// The final contents differ from the expected ones.
+    #[error("at the end the store holds {found:?}, the log's order gives {expected:?}")]
     WrongEnd {
         /// The expected contents.
         expected: Box<Contents>,
@@ -106,46 +119,6 @@ pub enum Violation {
         found: Box<Contents>,
     },
 }
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Violation::Unexpected { operation } => {
-                write!(f, "operation {operation} is applied and no client waits for it")
-            }
-            Violation::NotApplied { operation } => {
-                write!(f, "operation {operation} is acknowledged and was applied nowhere")
-            }
-            Violation::RefusedButApplied { operation } => {
-                write!(f, "operation {operation} was answered as not done but was applied")
-            }
-            Violation::Unusable { operation } => {
-                write!(f, "operation {operation} was answered what it did not ask")
-            }
-            Violation::OutOfRange { operation } => {
-                write!(f, "operation {operation} names a revision that the store never had")
-            }
-            Violation::OutOfOrder { operation, seen } => write!(
-                f,
-                "operation {operation} began after revision {seen} had been answered but stands \
-                 before it"
-            ),
-            Violation::WrongAnswer { operation, expected, found } => write!(
-                f,
-                "operation {operation} was answered {found:?} where the log's order gives \
-                 {expected:?}"
-            ),
-            Violation::WrongEnd { expected, found } => {
-                write!(
-                    f,
-                    "at the end the store holds {found:?}, the log's order gives {expected:?}"
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for Violation {}
 
 /// Checks a history while it is recorded.
 #[derive(Clone, Debug)]

@@ -49,8 +49,8 @@ pub fn check(history: &History, steps_max: u64) -> Vec<(Vec<usize>, Verdict)> {
         .collect()
 }
 
-/// Rejected operations had no effect, serializable reads may be old, and reads without a response
-/// contain no information.
+/// Whether the search considers an operation. Rejected operations had no effect, serializable reads
+/// may be old, and reads without a response contain no information.
 fn counts(history: &History, id: usize) -> bool {
     let operation = &history.operations[id];
     match (&operation.action, &operation.outcome) {
@@ -108,7 +108,7 @@ fn root_of(parents: &[usize], mut slot: usize) -> usize {
     slot
 }
 
-/// 0 means absent.
+/// A number that stands for a value; 0 if the key is absent.
 type Value = u32;
 
 /// An operation whose keys are positions in the state, and whose values are numbers.
@@ -202,6 +202,7 @@ fn fact(kind: u64, one: u64, other: u64) -> u128 {
     u128::from(low) | u128::from(mix(low ^ one ^ other.rotate_left(40))) << 64
 }
 
+/// A step that the search has taken, with what it needs to undo it and try the next candidate.
 struct Level {
     step: usize,
     before: Vec<(usize, Value)>,
@@ -265,6 +266,7 @@ impl Search {
         Search { steps, known, state, taken, taken_below: 0, fingerprint: 0 }
     }
 
+    /// Searches depth first, and skips states that it has seen before.
     fn run(mut self, steps_max: u64) -> Verdict {
         let mut seen = BTreeSet::new();
         let mut furthest = 0;
@@ -367,6 +369,7 @@ impl Search {
         found
     }
 
+    /// Applies a step, if it fits the current state.
     fn take(&mut self, step: usize) -> Option<Level> {
         let held = self.steps[step].fits(&self.state)?;
         let mut level = Level {
@@ -394,7 +397,7 @@ impl Search {
         Some(level)
     }
 
-    /// Returns the alternatives still to try.
+    /// Undoes a step. Returns the alternatives that are still to try.
     fn take_back(&mut self, level: Level) -> (Vec<usize>, usize) {
         self.taken[level.step] = false;
         for (key, before) in level.before.into_iter().rev() {

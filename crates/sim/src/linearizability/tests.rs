@@ -181,7 +181,7 @@ fn an_unknown_write_may_happen_late_or_never() {
 }
 
 #[test]
-fn an_unknown_write_may_not_come_and_go() {
+fn unknown_write_may_not_vanish_once_read() {
     let mut gone = history(
         vec![
             (0, 0, Action::put("k", "a"), Outcome::Unknown),
@@ -231,7 +231,7 @@ fn an_unknown_deletion_is_recognised_by_its_key() {
 }
 
 #[test]
-fn a_history_that_cannot_be_judged_is_refused() {
+fn unusable_history_is_rejected() {
     let again = history(
         vec![(0, 1, Action::put("k", "a"), written(2)), (2, 3, Action::put("k", "a"), written(3))],
         3,
@@ -505,7 +505,7 @@ fn good_histories_pass_both_methods() {
 }
 
 #[test]
-fn every_bug_is_caught_whenever_it_strikes() {
+fn every_bug_that_takes_effect_is_caught() {
     for bug in BUGS {
         let (mut strikes, mut caught, mut searched) = (0, 0, 0);
         for seed in 0..200 {

@@ -17,20 +17,25 @@ use crate::choices::Choices;
 use crate::disk::{DiskHandle, SimDisk};
 use crate::invariants::Violation;
 
-/// The last one is in a batch of which the files of a durable state machine get an image.
+/// How many commands each copy applies. It is a multiple of the interval between images, so that
+/// the files of a durable state machine are imaged in the middle of the last batch.
 const COMMANDS: u64 = 6 * BATCHES_PER_IMAGE;
 
 /// The cluster time of the first command, and between commands, in milliseconds.
 const TIME_MS: (u64, u64) = (1_700_000_000_000, 50);
 
+/// The batch size of the copy that does not apply commands one by one.
 const BATCH_ENTRIES: usize = 7;
 
+/// Advice for a copy that differs only with longer batches.
 const BATCHED: &str = "Check that no result depends on where a batch ends.";
 
 pub(crate) type Open<M> = dyn Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync;
 pub(crate) type Make = dyn Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync;
 
-/// Takes a second of real time.
+/// Compares a first copy with a second one, with one that crashes within a batch, one with longer
+/// batches, one that loads its own snapshots, and one that runs later. The last of these takes a
+/// second of real time.
 pub(crate) fn check<M: StateMachine<Reply: Debug>>(
     open: &Open<M>,
     make: &Make,

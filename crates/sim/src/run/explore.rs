@@ -47,7 +47,7 @@ pub struct Found {
 /// Repeats a failing run with its timeline. If it does not fail in the same way, the report says
 /// that it depends on something other than its seed.
 #[must_use]
-pub fn tell(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureReport {
+pub fn replay_with_timeline(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureReport {
     let short_plan = Plan { lines_max: EVENTS_MAX, ..plan.clone() };
     let failure = match world.run(&short_plan) {
         Err(again) if again.invariant == failure.invariant => again,
@@ -74,16 +74,16 @@ pub fn tell(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureRepo
 }
 
 /// Explains and shrinks a failing run.
-pub fn dissect(
+pub fn explain_and_shrink(
     world: &dyn Scenario,
     plan: &Plan,
     failure: &Failure,
     runs_max: u32,
     progress: impl FnMut(&Attempts) -> Next,
 ) -> Found {
-    let first = tell(world, plan, failure);
+    let first = replay_with_timeline(world, plan, failure);
     let small = shrink(world, plan, &first.failure, runs_max, progress);
-    let smallest = tell(world, &small.plan, &small.failure);
+    let smallest = replay_with_timeline(world, &small.plan, &small.failure);
     Found { first, smallest, runs: small.runs }
 }
 
@@ -96,7 +96,7 @@ pub fn explore(options: &SweepOptions<'_>) -> Result<Progress, Box<Found>> {
         let FailedSeed { world, plan, failure, .. } = *failed;
         let world = options.worlds.iter().copied().find(|known| known.name() == world);
         let world = world.expect("a seed fails in one of the worlds");
-        Box::new(dissect(world, &plan, &failure, SHRINK_RUNS_MAX, |_| Next::Seed))
+        Box::new(explain_and_shrink(world, &plan, &failure, SHRINK_RUNS_MAX, |_| Next::Seed))
     })
 }
 

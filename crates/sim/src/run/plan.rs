@@ -9,18 +9,19 @@ use crate::run::seed::Seed;
 use crate::world::WorldOptions;
 use crate::world::fault_injector::Suppressed;
 
-/// Labels of random decisions, far from those of single faults.
+/// The label of the random sequence that draws the fault rates. This label and the next three are
+/// far from those of single faults.
 const RATES: u64 = u64::MAX;
 
 const LIMITS: u64 = u64::MAX - 1;
 
-const PATIENCE: u64 = u64::MAX - 2;
+const STALL_TIMEOUT: u64 = u64::MAX - 2;
 
 const CHUNKS: u64 = u64::MAX - 3;
 
 /// Disk stall timeouts. The short ones fit into a run and still exceed any slow sync. The last is
 /// the default.
-const PATIENCE_US: [u64; 3] = [3_000_000, 5_000_000, 60_000_000];
+const STALL_TIMEOUTS_US: [u64; 3] = [3_000_000, 5_000_000, 60_000_000];
 
 /// The faults that a run may inject.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -90,7 +91,7 @@ impl Plan {
                 8 << 10,
                 256 << 10,
             ]),
-            stall_abort_us: *self.seed.choices().apart(PATIENCE).pick(&PATIENCE_US),
+            stall_abort_us: *self.seed.choices().apart(STALL_TIMEOUT).pick(&STALL_TIMEOUTS_US),
             ..jangada::Options::default()
         };
         if choices.below(2) == 0 {
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_read_as_they_are_written() {
+    fn fault_plan_round_trips_through_text() {
         for text in ["all", "none", "partition", "partition,power-lost", "paused=0.000001"] {
             assert_eq!(text.parse::<FaultPlan>().expect(text).to_string(), text);
         }
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_that_are_given_replace_those_that_are_drawn_and_move_nothing() {
+    fn given_rates_override_drawn_rates_and_change_no_others() {
         let drawn = Plan { seed: Seed::Number(7), ..Plan::default() };
         let rates = drawn.rates();
         assert!(FAULTS.iter().any(|fault| rates.of(*fault) > 0));

@@ -24,7 +24,7 @@ pub struct Regression {
     pub violated: String,
 }
 
-/// In file order.
+/// The names that a file may contain, in the order in which they are written.
 const NAMES: [&str; 9] =
     ["name", "world", "violated", "seed", "members", "clients", "seconds", "faults", "left-out"];
 
@@ -98,7 +98,7 @@ impl FromStr for Regression {
 
 fn microseconds(text: &str) -> Result<u64, String> {
     match text.parse::<f64>() {
-        Ok(seconds) if 0.0 < seconds && seconds <= 86_400.0 => Ok((seconds * 1e6).round() as u64),
+        Ok(seconds) if seconds > 0.0 && seconds <= 86_400.0 => Ok((seconds * 1e6).round() as u64),
         _ => Err(format!("seconds: {text:?} is not a number of seconds, up to a day")),
     }
 }
@@ -165,7 +165,7 @@ mod tests {
     use crate::Seed;
 
     #[test]
-    fn a_regression_is_read_as_it_is_written() {
+    fn regression_round_trips_through_text() {
         let faults = "power-lost=0.04,paused=0.000001".parse().expect("known faults");
         let numbers = [1, 2, 3, 5, 9, 10];
         let suppressed = numbers.map(|number| (Fault::PowerLost, number));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_wrong_says_where() {
+    fn invalid_regression_file_reports_the_location() {
         let good = "name=a\nworld=core\nviolated=x\nseed=1\nmembers=3\nseconds=1\nfaults=none\n";
         assert!(good.parse::<Regression>().is_ok());
         for (wrong, said) in [

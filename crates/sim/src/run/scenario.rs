@@ -15,9 +15,11 @@ use crate::run::plan::Plan;
 use crate::run::{Report, run};
 use crate::world::WorldOptions;
 
+/// The default number of clients of the counter.
 const TALLY_CLIENTS: u64 = 6;
 
-/// More than the session limit.
+/// The default number of clients with sessions. It exceeds the session limit, so that sessions are
+/// evicted.
 const SESSIONS_CLIENTS: u64 = 6;
 
 /// Additional counts of a scenario. Each has a table, a row and a column, such as `["requests",
@@ -67,12 +69,14 @@ pub struct CoreScenario;
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 2] = [&TallyScenario, &CoreScenario];
 
-/// With three voters, a change may replace a majority of them.
+/// How many members may join the core world. With three voters, a change may then replace a
+/// majority of them.
 const CORE_JOINERS: u64 = 2;
 
-/// Most changes have time to finish.
+/// The rate of membership changes, which leaves most of them time to finish.
 const CORE_CHANGES_PER_MINUTE: u64 = 30;
 
+/// The rate of leadership transfers and step-downs.
 const CORE_TRANSFERS_PER_MINUTE: u64 = 20;
 
 impl Scenario for TallyScenario {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_read_as_it_is_written() {
+    fn seed_round_trips_through_text() {
         for text in ["0", "18446744073709551615", "0x", "0x00ff10"] {
             assert_eq!(text.parse::<Seed>().expect(text).to_string(), text);
         }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_numbers_count_up() {
+    fn only_numeric_seeds_have_successors() {
         assert_eq!(Seed::Number(u64::MAX).after(2), Some(Seed::Number(1)));
         let bytes = Seed::Bytes(vec![1]);
         assert_eq!((bytes.after(0), bytes.after(1)), (Some(bytes.clone()), None));

@@ -1,5 +1,8 @@
 //! Shrinks a failing run: finds a smaller plan that violates the same invariant.
 //!
+//! A failing seed has many faults, of which only a few cause the failure. Without shrinking, a
+//! reader would have to find those in the timeline.
+//!
 //! The search is greedy, starts with the steps that save most, and stops after a round without
 //! progress.
 //!
@@ -13,9 +16,11 @@ use crate::run::scenario::Scenario;
 use crate::run::seed::Seed;
 use crate::run::sweep::Next;
 
-/// Later occurrences of a fault are suppressed together or not at all.
+/// How many occurrences of each fault the shrinker tries to suppress. Later ones go only if the
+/// whole fault is turned off.
 const OCCURRENCES_MAX: u64 = 256;
 
+/// The shortest run that the shrinker tries: one fault period.
 const DURATION_MIN_US: u64 = 100_000;
 
 /// The progress of the shrinker.
@@ -63,7 +68,7 @@ pub fn shrink(
     let progress = &mut progress;
     let mut shrinker =
         Shrinker { world, runs_max, attempts, failure, progress, has_enough: runs_max == 0 };
-    shrinker.give_rates();
+    shrinker.fix_rates();
     while !shrinker.has_enough && shrinker.round() {}
     let Shrinker { attempts: Attempts { plan, runs, .. }, failure, .. } = shrinker;
     Shrunk { plan, failure, runs }
@@ -75,7 +80,7 @@ impl Shrinker<'_> {
     }
 
     /// Runs a plan. Accepts it if it fails in the same way.
-    fn takes(&mut self, plan: Plan) -> bool {
+    fn try_plan(&mut self, plan: Plan) -> bool {
         if self.has_enough || plan == *self.plan() {
             return false;
         }
@@ -94,9 +99,9 @@ impl Shrinker<'_> {
     }
 
     /// Replaces drawn rates with given ones, so that each can be turned off.
-    fn give_rates(&mut self) {
+    fn fix_rates(&mut self) {
         let faults = FaultPlan::of_rates(&self.world.rates(self.plan()));
-        self.takes(Plan { faults, ..self.plan().clone() });
+        self.try_plan(Plan { faults, ..self.plan().clone() });
     }
 
     /// Returns whether the plan has become smaller.
@@ -112,17 +117,17 @@ impl Shrinker<'_> {
         before < self.attempts.smaller
     }
 
-    /// First tries the time of the failure, which gives the same run.
+    /// Shortens the run. It first tries the time of the failure, which gives the same run.
     fn shorten(&mut self) {
         if self.failure.simulated_us < self.plan().duration_us {
             let duration_us = self.failure.simulated_us.max(DURATION_MIN_US);
-            self.takes(Plan { duration_us, ..self.plan().clone() });
+            self.try_plan(Plan { duration_us, ..self.plan().clone() });
         }
         let mut step_us = self.plan().duration_us / 2;
         while step_us >= DURATION_MIN_US / 2 && !self.has_enough {
             let duration_us = self.plan().duration_us.saturating_sub(step_us);
             let plan = Plan { duration_us, ..self.plan().clone() };
-            if duration_us < DURATION_MIN_US || !self.takes(plan) {
+            if duration_us < DURATION_MIN_US || !self.try_plan(plan) {
                 step_us /= 2;
             }
         }
@@ -130,7 +135,7 @@ impl Shrinker<'_> {
 
     fn reduce_members(&mut self) {
         for members in 1..self.plan().members {
-            if self.takes(Plan { members, ..self.plan().clone() }) {
+            if self.try_plan(Plan { members, ..self.plan().clone() }) {
                 return;
             }
         }
@@ -139,12 +144,13 @@ impl Shrinker<'_> {
     fn reduce_clients(&mut self) {
         for clients in [1, 2, 3] {
             let fewer = self.plan().clients.is_none_or(|present| clients < present);
-            if fewer && self.takes(Plan { clients: Some(clients), ..self.plan().clone() }) {
+            if fewer && self.try_plan(Plan { clients: Some(clients), ..self.plan().clone() }) {
                 return;
             }
         }
     }
 
+    /// Turns off whole faults, first in large groups and then one by one.
     fn drop_faults(&mut self) {
         let mut size = self.plan().faults.given.len();
         while size > 0 && !self.has_enough {
@@ -155,7 +161,7 @@ impl Shrinker<'_> {
                 plan.faults.given.drain(place..end);
                 let on: Vec<Fault> = plan.faults.given.iter().map(|(fault, _)| *fault).collect();
                 plan.suppressed.retain(|(fault, _)| on.contains(fault));
-                if !self.takes(plan) {
+                if !self.try_plan(plan) {
                     place += size;
                 }
             }
@@ -163,6 +169,7 @@ impl Shrinker<'_> {
         }
     }
 
+    /// Suppresses single occurrences of each fault, first in large groups and then one by one.
     fn leave_out_occurrences(&mut self) {
         for fault in FAULTS {
             let struck = self.failure.struck.of(fault).min(OCCURRENCES_MAX);
@@ -175,7 +182,7 @@ impl Shrinker<'_> {
                     let end = (place + size).min(numbers.len());
                     let mut plan = self.plan().clone();
                     plan.suppressed.extend(numbers[place..end].iter().map(|n| (fault, *n)));
-                    if self.takes(plan) {
+                    if self.try_plan(plan) {
                         numbers.drain(place..end);
                     } else {
                         place += size;
@@ -186,6 +193,7 @@ impl Shrinker<'_> {
         }
     }
 
+    /// Removes parts of a byte seed, and then sets parts of it to zero.
     fn shrink_bytes(&mut self) {
         for change in [remove as fn(&mut Vec<u8>, usize, usize), clear] {
             let Seed::Bytes(bytes) = &self.plan().seed else { return };
@@ -198,7 +206,7 @@ impl Shrinker<'_> {
                     let Seed::Bytes(bytes) = &self.plan().seed else { return };
                     let mut changed = bytes.clone();
                     change(&mut changed, begin, end);
-                    self.takes(Plan { seed: Seed::Bytes(changed), ..self.plan().clone() });
+                    self.try_plan(Plan { seed: Seed::Bytes(changed), ..self.plan().clone() });
                     end = begin;
                 }
                 size /= 2;

@@ -61,7 +61,7 @@ fn plan() -> Plan {
 }
 
 #[test]
-fn only_what_the_failure_needs_is_left() {
+fn shrinking_keeps_only_what_the_failure_needs() {
     let rule = Rule { power_lost: 2, seed_byte: None };
     let small = shrunk(&rule, &plan(), 10_000);
     assert_eq!(small.failure.invariant, "power holds");
@@ -76,7 +76,7 @@ fn only_what_the_failure_needs_is_left() {
 }
 
 #[test]
-fn an_occurrence_in_the_middle_can_be_left_out() {
+fn shrinking_suppresses_single_occurrences() {
     // Of the first three power failures, this failure needs only the last two.
     struct NeedsLater;
     impl Scenario for NeedsLater {
@@ -111,7 +111,7 @@ fn an_occurrence_in_the_middle_can_be_left_out() {
 }
 
 #[test]
-fn bytes_of_a_seed_go_or_become_zero() {
+fn shrinking_removes_or_zeroes_seed_bytes() {
     let rule = Rule { power_lost: 0, seed_byte: Some(7) };
     let bytes = [3, 1, 4, 1, 5, 7, 2, 6].repeat(6);
     let small = shrunk(&rule, &Plan { seed: Seed::Bytes(bytes), ..plan() }, 10_000);

@@ -19,7 +19,7 @@ use jangada::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
-use crate::application::comparison::{Comparison, SAME_STATE, Words, state_of};
+use crate::application::comparison::{Comparison, FormatCommand, SAME_STATE, state_of};
 use crate::choices::Choices;
 use crate::clients::Clients;
 use crate::clients::pending_requests::{PendingRequests, Response};
@@ -33,6 +33,7 @@ use crate::world::World;
 use crate::world::panics::caught;
 use crate::world::timeline::Who;
 
+/// The number of clients, unless the plan gives one.
 const CLIENTS: u64 = 4;
 
 /// Delay between a response and the client's next request, in microseconds.
@@ -64,7 +65,7 @@ pub struct Simulation<M> {
     commands: Arc<Make>,
     checks: Vec<(&'static str, Arc<Check<M>>)>,
     reads: Option<(&'static str, Arc<ReadCheck<M>>)>,
-    words: Arc<Words>,
+    words: Arc<FormatCommand>,
     retries: bool,
     /// The result of checking the state machine alone.
     alone: Arc<OnceLock<Result<(), Box<Failure>>>>,
@@ -237,9 +238,11 @@ enum SentRequest {
     Read { client: usize, acknowledged: usize },
 }
 
+/// The clients of a [`Simulation`].
 struct Proposers<M> {
     simulation: Simulation<M>,
     pending: PendingRequests<SentRequest>,
+    /// For each client, the command that it has to send again.
     again: Vec<Option<Bytes>>,
     numbered: u64,
     reads: u64,
@@ -269,7 +272,7 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
         world.set_timer(after, client as u64);
     }
 
-    fn ask(&mut self, world: &mut World<Simulation<M>>, client: usize) {
+    fn send_request(&mut self, world: &mut World<Simulation<M>>, client: usize) {
         if self.is_finished && self.again[client].is_none() {
             return;
         }
@@ -327,14 +330,14 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
                 if self.simulation.retries {
                     let words = world.describe_command(&command);
                     let what = format_args!("client {client} does not know of {words}; it retries");
-                    world.tell(Who::World, what);
+                    world.record(Who::World, what);
                     self.again[client] = Some(command);
                 } else {
                     self.sent.in_doubt.push(command);
                 }
                 self.pause(world, client, BACK_OFF_US);
             }
-            Response::Timer(client) => self.ask(world, client as usize),
+            Response::Timer(client) => self.send_request(world, client as usize),
             Response::ReadFailed(SentRequest::Read { client, .. })
             | Response::Refused(SentRequest::Read { client, .. })
             | Response::Doubtful(SentRequest::Read { client, .. })
@@ -357,7 +360,7 @@ impl<M: StateMachine<Reply: Debug>> Clients<Simulation<M>> for Proposers<M> {
 
     fn turn(&mut self, world: &mut World<Simulation<M>>) -> Result<(), Violation> {
         while let Some(happened) = world.happened() {
-            for answer in self.pending.sort(happened) {
+            for answer in self.pending.responses_to(happened) {
                 self.answered(world, answer)?;
             }
         }

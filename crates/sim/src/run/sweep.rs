@@ -76,7 +76,7 @@ pub struct Progress {
     /// How the slowest run settled.
     pub rest: Rest,
     /// Counts the operators' actions, and the members' reactions to disk faults.
-    pub deeds: OperatorActions,
+    pub operator_actions: OperatorActions,
     /// The hash over the events of all runs, in the order of the seeds.
     pub trace_hash: u64,
 }
@@ -91,7 +91,8 @@ pub enum Next {
 }
 
 /// A seed with a violation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("seed {} failed in the world {world}: {}", .plan.seed, .failure.reason)]
 pub struct FailedSeed {
     /// The name of the scenario that failed.
     pub world: String,
@@ -102,15 +103,6 @@ pub struct FailedSeed {
     /// The results of the seeds before it.
     pub before: Progress,
 }
-
-impl std::fmt::Display for FailedSeed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let seed = &self.plan.seed;
-        write!(f, "seed {seed} failed in the world {}: {}", self.world, self.failure.reason)
-    }
-}
-
-impl std::error::Error for FailedSeed {}
 
 /// The faults that every member survives. The others corrupt data and can stop a member until its
 /// peers repair it.
@@ -132,7 +124,7 @@ impl Progress {
         }
         self.bounds.add(&report.bounds);
         self.rest = self.rest.and(report.rest);
-        self.deeds.add(report.deeds);
+        self.operator_actions.add(report.operator_actions);
         self.trace_hash = mix(self.trace_hash.wrapping_add(1) ^ report.trace_hash);
     }
 }

@@ -4,7 +4,7 @@ use jangada_raft::invariants::CLUSTER;
 use jangada_raft::{Input, NodeId, Output, Raft};
 
 use super::Sandbox;
-use crate::specification::{Fact, Glimpse, facts};
+use crate::specification::{Fact, StateSummary, facts};
 use crate::world::observer::{Observation, Step};
 use crate::world::panics::caught;
 
@@ -20,7 +20,7 @@ impl Sandbox {
                     return false;
                 }
             };
-            let state = |raft: &Raft| (Glimpse::of(raft), raft.durable_index());
+            let state = |raft: &Raft| (StateSummary::of(raft), raft.durable_index());
             if state(&step.before) != state(&step.after) {
                 has_changed = true;
                 self.host(id).last = Some(step.after.clone());
@@ -30,7 +30,7 @@ impl Sandbox {
             self.observe(Observation::Step(step));
             self.check(id, &facts);
             if let Err(panic) = invariants {
-                self.observe(Observation::Violation(format!("{id} violates {}.", panic.said)));
+                self.observe(Observation::Violation(format!("{id} violates {}.", panic.message)));
             }
         }
         if has_changed {

@@ -20,17 +20,20 @@ use crate::world::node::{Job, LogOutcome, MemberOrigin, Running, SimNode};
 use crate::world::observer::Observation;
 use crate::world::panics::caught;
 
+/// The duration of a sync, which is shorter than the delay of a message.
 const SYNC_US: u64 = 5_000;
 
-/// Several round trips, but less than an election timeout.
+/// The duration of a sync on a slow disk: several round trips, but less than an election timeout.
 const SLOW_SYNC_US: u64 = 100_000;
 
+/// The duration of a read from the log.
 const READ_US: u64 = 100;
 
 /// The member draws the timeout of a fast election for a local network. It must be wider than a
 /// round trip here as well, or most votes would split.
 const FAST_ELECTION_STRETCH: u64 = 10;
 
+/// A member's host, and what the sandbox tracks about its process.
 pub(super) struct Host {
     pub(super) node: SimNode<Store>,
     store: Store,
@@ -80,7 +83,7 @@ impl Host {
     fn finish_job(&mut self) -> Result<(), ExitReason> {
         self.job_us = None;
         let outcome = self.node.do_job()?;
-        let running = self.node.running.as_mut().expect("it has just done a job");
+        let running = self.node.running.as_mut().expect("the process runs");
         if let LogOutcome::Done(event) = outcome {
             running.inbox.push(event);
         }
@@ -90,6 +93,7 @@ impl Host {
         Ok(())
     }
 
+    /// Zeroes the log's entries, but keeps its term and vote.
     fn corrupt_log(&self) -> Result<(), ExitReason> {
         let nothing =
             LastApplied { applied: LogId::default(), configuration: Configuration::default() };
@@ -134,8 +138,8 @@ impl Sandbox {
         let HardState { term, vote } = running.hard_state;
         let (log, commit) = (Splice::from(&running.log), raft.commit_index());
         let fact = match raft.recovering() {
-            None => Fact::Recovers { term, vote, log, commit },
-            Some(_) => Fact::RecoversLess { term, vote, log, commit },
+            None => Fact::Restarts { term, vote, log, commit },
+            Some(_) => Fact::RestartsWithLoss { term, vote, log, commit },
         };
         let loss = running.report.lost.map(|_| running.report.to_string());
         host.last = Some(raft.clone());
@@ -144,8 +148,8 @@ impl Sandbox {
             self.note(id, format!("{id} opens its log, and finds {loss}."));
         }
         self.check(id, &[fact]);
-        self.follow(id, peers);
-        self.with_network(|network, weather| network.started(weather, id));
+        self.update_peers(id, peers);
+        self.with_network(|network, context| network.started(context, id));
         self.repair(|_| {});
         self.step(id);
     }
@@ -161,7 +165,7 @@ impl Sandbox {
                 let finished = host.job_us.map_or(Ok(()), |_| host.finish_job());
                 host.node.disk.kill_process();
                 if let Err(reason) = finished {
-                    self.log_fails(id, &reason);
+                    self.report_log_failure(id, &reason);
                 }
                 Ending::Refused
             }
@@ -178,7 +182,7 @@ impl Sandbox {
         host.callers.clear();
         host.held.clear();
         (host.job_us, host.fast_election_us, host.election_us) = (None, None, None);
-        self.with_network(|network, weather| network.ended(weather, id, ending));
+        self.with_network(|network, context| network.ended(context, id, ending));
         self.observe_disk(id);
     }
 
@@ -187,7 +191,7 @@ impl Sandbox {
         let host = self.host(id);
         host.store = Store::default();
         if let Err(reason) = host.corrupt_log() {
-            self.log_fails(id, &reason);
+            self.report_log_failure(id, &reason);
         }
         self.observe_disk(id);
     }
@@ -204,7 +208,7 @@ impl Sandbox {
     }
 
     /// No action makes a disk fail, so an error of the log is a bug.
-    fn log_fails(&mut self, id: NodeId, reason: &ExitReason) {
+    fn report_log_failure(&mut self, id: NodeId, reason: &ExitReason) {
         self.observe(Observation::Violation(format!("The log of {id} fails: {reason}.")));
     }
 
@@ -218,7 +222,7 @@ impl Sandbox {
         if host.job_us.is_some_and(|at_us| at_us <= now_us)
             && let Err(reason) = host.finish_job()
         {
-            self.log_fails(id, &reason);
+            self.report_log_failure(id, &reason);
             return self.exit(id);
         }
         self.step(id);
@@ -226,7 +230,8 @@ impl Sandbox {
 
     pub(super) fn time_out(&mut self, id: NodeId) {
         let now_us = self.now_us();
-        let member = &mut self.host(id).node.running.as_mut().expect("it responds").member;
+        let member =
+            &mut self.host(id).node.running.as_mut().expect("a responsive member runs").member;
         // The minimum timeout always passes first.
         if let Some(deadline_us) = member.timer_deadline_mut(Timer::MinElectionTimeout) {
             *deadline_us = now_us.min(*deadline_us);
@@ -237,14 +242,14 @@ impl Sandbox {
 
     pub(super) fn step(&mut self, id: NodeId) {
         let now = self.now();
-        let running = self.host(id).node.running.as_mut().expect("it runs");
+        let running = self.host(id).node.running.as_mut().expect("the member runs");
         let mut effects = Vec::new();
         let stepped = caught(|| running.member.step(now, &mut running.inbox, &mut effects));
         let inputs = running.member.take_raft_inputs();
         let module_holds = self.check_steps(id, inputs);
         if let Err(panic) = stepped {
             if module_holds {
-                let text = format!("{id} stops at an assertion: {}.", panic.said);
+                let text = format!("{id} stops at an assertion: {}.", panic.message);
                 self.observe(Observation::Violation(text));
             }
             return self.exit(id);
@@ -257,14 +262,15 @@ impl Sandbox {
         self.schedule(id);
     }
 
+    /// Carries out one effect of a member.
     fn carry_out(&mut self, id: NodeId, effect: Effect<Index>) {
-        let jobs = &mut self.host(id).node.running.as_mut().expect("it runs").jobs;
+        let jobs = &mut self.host(id).node.running.as_mut().expect("the member runs").jobs;
         match effect {
             Effect::Write(batch) => jobs.push_back(Job::Write(batch)),
             Effect::Read(read) => jobs.push_back(Job::Read(read)),
             Effect::Repair(command) => jobs.push_back(Job::Mend(command)),
             Effect::Send { to, message } => self.send(id, to, message),
-            Effect::Peers(peers) => self.follow(id, peers),
+            Effect::Peers(peers) => self.update_peers(id, peers),
             Effect::Reply { reply, .. } => {
                 self.respond(id, &format!("has applied entry {reply}, and responds to its client"));
             }
@@ -272,13 +278,15 @@ impl Sandbox {
                 self.respond(id, "responds that its pending writes may or may not be applied");
             }
             Effect::ReadReady(_) => self.respond(id, "responds to a read"),
-            Effect::Reject { reason, .. } => self.request_fails(id, &reason),
+            Effect::Reject { reason, .. } => self.report_failed_request(id, &reason),
             Effect::ReadExpired(_) => {
-                self.request_fails(id, &"no leader confirmed the read in time")
+                self.report_failed_request(id, &"no leader confirmed the read in time")
             }
-            Effect::ChangeAnswered { outcome: Err(reason), .. } => self.request_fails(id, &reason),
+            Effect::ChangeAnswered { outcome: Err(reason), .. } => {
+                self.report_failed_request(id, &reason)
+            }
             Effect::TransferAnswered { outcome: Err(reason), .. } => {
-                self.request_fails(id, &reason)
+                self.report_failed_request(id, &reason)
             }
             Effect::Stop(StopReason::Removed(_)) => {
                 self.note(id, format!("{id} was removed from the cluster, and stops."));
@@ -344,7 +352,7 @@ impl Sandbox {
         self.observe(Observation::Response { member, text: format!("{member} {what}.") });
     }
 
-    fn request_fails(&mut self, id: NodeId, reason: &dyn std::fmt::Display) {
+    fn report_failed_request(&mut self, id: NodeId, reason: &dyn std::fmt::Display) {
         self.note(id, format!("A request to {id} fails: {reason}."));
         // An observer takes a note for the description of the next conditions.
         self.observe_conditions();

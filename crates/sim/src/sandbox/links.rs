@@ -6,11 +6,12 @@ use jangada_raft::NodeId;
 
 use super::Sandbox;
 use crate::faults::FaultCounts;
-use crate::world::net::{NetworkEvent, Notice, Packet, Repeat, SimNetwork, Timing, Weather};
+use crate::world::net::{NetworkContext, NetworkEvent, Notice, Packet, Repeat, SimNetwork, Timing};
 use crate::world::observer::{Observation, Payload};
 
 type Network = SimNetwork<PeerMessage>;
 
+/// A slow network, on which a reader can follow single messages.
 const TIMING: Timing = Timing {
     delay_us: (10_000, 14_000),
     // Two messages can be told apart on a screen.
@@ -22,6 +23,7 @@ const TIMING: Timing = Timing {
     give_up_us: (1_000_000, 1_000_000),
 };
 
+/// A message in flight, and when it arrives.
 #[derive(Debug)]
 pub(super) struct Flight {
     due_us: u64,
@@ -46,15 +48,15 @@ impl Sandbox {
     /// Afterwards, reports the messages that a broken connection has lost (sandbox rule 1).
     pub(super) fn with_network<T>(
         &mut self,
-        act: impl FnOnce(&mut Network, &mut Weather<'_>) -> T,
+        act: impl FnOnce(&mut Network, &mut NetworkContext<'_>) -> T,
     ) -> T {
-        let mut weather = Weather {
+        let mut context = NetworkContext {
             now_us: self.now_us(),
             choices: &mut self.choices,
             injector: &mut self.injector,
             counts: &mut FaultCounts::default(),
         };
-        let result = act(&mut self.network, &mut weather);
+        let result = act(&mut self.network, &mut context);
         for (at_us, event) in self.network.later.drain(..) {
             match event {
                 NetworkEvent::Arrive(packet) => self.flights.push(Flight { due_us: at_us, packet }),
@@ -69,8 +71,8 @@ impl Sandbox {
 
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
         let (way, payload) = ((from, to, message.class()), Payload::from(&message));
-        let due_us = self.with_network(|network, weather| {
-            network.send(weather, way, message, Repeat::Forbidden);
+        let due_us = self.with_network(|network, context| {
+            network.send(context, way, message, Repeat::Forbidden);
             let sent = network.later.last().filter(|(_, it)| matches!(it, NetworkEvent::Arrive(_)));
             sent.map(|(due_us, _)| *due_us)
         });
@@ -91,9 +93,9 @@ impl Sandbox {
         while let Some((_, at)) = self.next_arrival().filter(|next| next.0 <= self.now_us()) {
             let is_lost = self.raft(self.flights[at].packet.to).is_none();
             let packet = self.land(at, is_lost);
-            if self.with_network(|network, weather| network.arrives(weather, &packet)) {
+            if self.with_network(|network, context| network.arrives(context, &packet)) {
                 let Packet { from, to, message, .. } = packet;
-                self.tell(to, Event::Received { from, message });
+                self.push_event(to, Event::Received { from, message });
             }
         }
     }
@@ -121,7 +123,7 @@ impl Sandbox {
         while let Some(at) = self.flights.iter().position(is_on_it) {
             self.land(at, true);
         }
-        self.with_network(|network, weather| network.hang_up(weather, (from, to, class)));
+        self.with_network(|network, context| network.hang_up(context, (from, to, class)));
     }
 
     pub(super) fn cut(&mut self, from: NodeId, to: NodeId) {
@@ -130,7 +132,7 @@ impl Sandbox {
         }
         while let Some(at) = self.flights.iter().position(|it| it.link() == (from, to)) {
             let packet = self.land(at, true);
-            self.with_network(|network, weather| network.arrives(weather, &packet));
+            self.with_network(|network, context| network.arrives(context, &packet));
         }
     }
 
@@ -148,37 +150,37 @@ impl Sandbox {
             return;
         }
         if self.hosts[&from].is_paused {
-            return self.with_network(|network, weather| network.postpone(weather, way, epoch));
+            return self.with_network(|network, context| network.postpone(context, way, epoch));
         }
         let is_removed = self.hosts[&to].peers.removed.contains(&from);
         if is_removed && self.network.reaches(from, to) {
-            self.tell(from, Event::Rejected { by: to, reason: PeerRejection::Removed });
+            self.push_event(from, Event::Rejected { by: to, reason: PeerRejection::Removed });
         }
         let notices = self
-            .with_network(|network, weather| network.reconnect(weather, way, epoch, !is_removed));
+            .with_network(|network, context| network.reconnect(context, way, epoch, !is_removed));
         notices.into_iter().for_each(|notice| self.notice(from, to, notice));
     }
 
     /// As the production runtime translates the events of its transport.
     fn notice(&mut self, id: NodeId, peer: NodeId, notice: Notice) {
         match notice {
-            Notice::LaneLost(ConnectionClass::Entries) => {
-                self.tell(id, Event::ConnectionLost(peer))
+            Notice::ConnectionLost(ConnectionClass::Entries) => {
+                self.push_event(id, Event::ConnectionLost(peer))
             }
-            Notice::LaneLost(ConnectionClass::Snapshots) => {
-                self.tell(id, Event::SnapshotsLost(peer))
+            Notice::ConnectionLost(ConnectionClass::Snapshots) => {
+                self.push_event(id, Event::SnapshotsLost(peer))
             }
-            Notice::LaneLost(ConnectionClass::Control) => {}
-            Notice::PeerDown => self.tell(id, Event::PeerDown(peer)),
-            Notice::PeerUp => self.tell(id, Event::PeerUp(peer)),
+            Notice::ConnectionLost(ConnectionClass::Control) => {}
+            Notice::PeerDown => self.push_event(id, Event::PeerDown(peer)),
+            Notice::PeerUp => self.push_event(id, Event::PeerUp(peer)),
             Notice::Connected(class) => {
                 for (one, peer) in [(id, peer), (peer, id)] {
                     let node = &self.hosts[&peer].node;
                     let (incarnation, level) = (node.incarnation, node.program.level);
-                    self.tell(one, Event::HandshakeCompleted { peer, incarnation, level });
+                    self.push_event(one, Event::HandshakeCompleted { peer, incarnation, level });
                 }
                 if class == ConnectionClass::Entries {
-                    self.tell(id, Event::ConnectionUp(peer));
+                    self.push_event(id, Event::ConnectionUp(peer));
                 }
                 if self.host(peer).callers.insert(id) {
                     self.dial_peers(peer);
@@ -188,12 +190,12 @@ impl Sandbox {
     }
 
     /// Applies a member's new list of peers.
-    pub(super) fn follow(&mut self, id: NodeId, peers: Peers) {
+    pub(super) fn update_peers(&mut self, id: NodeId, peers: Peers) {
         // A removed peer dials again, and learns why it is rejected.
         for removed in &peers.removed {
             for class in ConnectionClass::ALL {
-                self.with_network(|network, weather| {
-                    network.hang_up(weather, (*removed, id, class))
+                self.with_network(|network, context| {
+                    network.hang_up(context, (*removed, id, class))
                 });
             }
         }
@@ -205,10 +207,10 @@ impl Sandbox {
         let host = &self.hosts[&id];
         let callers = host.callers.iter().filter(|caller| !host.peers.removed.contains(caller));
         let peers = host.peers.addresses.keys().chain(callers).copied().collect();
-        self.with_network(|network, weather| network.follows(weather, id, &peers));
+        self.with_network(|network, context| network.set_peers(context, id, &peers));
     }
 
-    fn tell(&mut self, id: NodeId, event: Event) {
+    fn push_event(&mut self, id: NodeId, event: Event) {
         if let Some(running) = &mut self.host(id).node.running {
             running.inbox.push(event);
         }

@@ -22,7 +22,7 @@ pub enum Fact {
     /// It adopts a higher term and becomes a follower.
     RaisesTerm(Term),
     /// It becomes a candidate of this term.
-    Stands(Term),
+    Campaigns(Term),
     /// It votes for a candidate.
     Votes {
         /// The candidate.
@@ -61,7 +61,7 @@ pub enum Fact {
         to: NodeId,
     },
     /// It sends entries and its commit index in an append request.
-    Offers {
+    SendsAppend {
         /// The term.
         term: Term,
         /// The entries.
@@ -79,7 +79,7 @@ pub enum Fact {
         index: Index,
     },
     /// It sends a heartbeat.
-    Beats {
+    SendsHeartbeat {
         /// The term.
         term: Term,
         /// The receiver.
@@ -106,14 +106,14 @@ pub enum Fact {
         halves: Halves,
     },
     /// It uses the configuration in this entry.
-    GoesBy {
+    UsesConfiguration {
         /// The entry's index. `None` if the entry was purged or does not exist.
         at: Option<Index>,
         /// The index up to which the log is purged.
         start: Index,
     },
     /// It sends a TimeoutNow request (leadership transfer).
-    Summons {
+    SendsTimeoutNow {
         /// The term.
         term: Term,
         /// The receiver.
@@ -131,7 +131,7 @@ pub enum Fact {
         index: Index,
     },
     /// Its state at the end of the step.
-    Is {
+    HasState {
         /// `currentTerm`.
         term: Term,
         /// `votedFor`.
@@ -144,7 +144,7 @@ pub enum Fact {
         commit: Index,
     },
     /// It resets its log to a snapshot, and requests that write.
-    Begins {
+    ResetsLog {
         /// The write.
         number: WriteNumber,
         /// The term that it writes.
@@ -157,7 +157,7 @@ pub enum Fact {
     /// It learns the commit index from a snapshot.
     LearnsCommit(Index),
     /// It restarts with a log that may have lost durable entries.
-    RecoversLess {
+    RestartsWithLoss {
         /// The term.
         term: Term,
         /// The vote.
@@ -168,9 +168,9 @@ pub enum Fact {
         commit: Index,
     },
     /// Its log is complete again.
-    Regains,
+    FinishesRecovery,
     /// It restarts with the state of its disk.
-    Recovers {
+    Restarts {
         /// The term.
         term: Term,
         /// The vote.
@@ -194,7 +194,7 @@ pub fn facts(
     after: &Raft,
 ) -> Vec<Fact> {
     let mut facts = Vec::new();
-    observe(&Glimpse::of(before), input, outputs, released, after, &mut facts);
+    observe(&StateSummary::of(before), input, outputs, released, after, &mut facts);
     facts
 }
 
@@ -204,14 +204,14 @@ pub fn recovery(start: &InitialState) -> Fact {
     let HardState { term, vote } = start.hard_state;
     let (log, commit) = (Splice::from(&start.log), start.commit);
     match start.recovering {
-        None => Fact::Recovers { term, vote, log, commit },
-        Some(_) => Fact::RecoversLess { term, vote, log, commit },
+        None => Fact::Restarts { term, vote, log, commit },
+        Some(_) => Fact::RestartsWithLoss { term, vote, log, commit },
     }
 }
 
 /// The state of a member before a step. It is much cheaper to copy than the member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Glimpse {
+pub struct StateSummary {
     term: Term,
     vote: Option<NodeId>,
     role: RoleKind,
@@ -220,11 +220,11 @@ pub struct Glimpse {
     configured_at: Option<Index>,
 }
 
-impl Glimpse {
+impl StateSummary {
     /// Reads the state of a member.
     #[must_use]
-    pub fn of(raft: &Raft) -> Glimpse {
-        Glimpse {
+    pub fn of(raft: &Raft) -> StateSummary {
+        StateSummary {
             term: raft.term(),
             vote: raft.vote(),
             role: raft.role(),
@@ -237,7 +237,7 @@ impl Glimpse {
 
 /// As [`facts`], with a reused vector.
 pub fn observe(
-    before: &Glimpse,
+    before: &StateSummary,
     input: &Input,
     outputs: &[Output],
     released: &[(NodeId, Message)],
@@ -248,13 +248,13 @@ pub fn observe(
         facts.push(Fact::Persists { write: *write, last: (*last).into() });
     }
     for (to, message) in released {
-        says(*to, message, facts);
+        push_message_fact(*to, message, facts);
     }
-    let now = Glimpse::of(after);
-    moves(before, &now, input, facts);
+    let now = StateSummary::of(after);
+    push_role_facts(before, &now, input, facts);
     for output in outputs {
         match output {
-            Output::Write(write) if write.reset.is_some() => facts.push(Fact::Begins {
+            Output::Write(write) if write.reset.is_some() => facts.push(Fact::ResetsLog {
                 number: write.number,
                 term: write.hard_state.term,
                 vote: write.hard_state.vote,
@@ -266,8 +266,8 @@ pub fn observe(
                 vote: write.hard_state.vote,
                 splice: write.range.as_ref().map(Splice::from),
             }),
-            Output::Send { to, message } => says(*to, message, facts),
-            Output::SendCredit(credit) => facts.push(Fact::Offers {
+            Output::Send { to, message } => push_message_fact(*to, message, facts),
+            Output::SendCredit(credit) => facts.push(Fact::SendsAppend {
                 term: credit.term,
                 splice: Splice::from(&credit.range),
                 commit: credit.commit,
@@ -282,7 +282,7 @@ pub fn observe(
                 facts.push(Fact::LearnsCommit(*index));
             }
             Output::Commit(index) => facts.push(Fact::Commits(*index)),
-            Output::Recovered => facts.push(Fact::Regains),
+            Output::Recovered => facts.push(Fact::FinishesRecovery),
             Output::ReadQueued(round) => facts.push(Fact::QueuesRead(*round)),
             Output::ReadsReady { round, index } => {
                 facts.push(Fact::ServesReads { round: *round, index: *index });
@@ -303,18 +303,24 @@ pub fn observe(
         }
     }
     if *before != now {
-        let Glimpse { term, vote, role, last, commit, configured_at: at } = now;
+        let StateSummary { term, vote, role, last, commit, configured_at: at } = now;
         let start = after.last_purged_log_id().index;
-        facts.push(Fact::GoesBy { at, start });
-        facts.push(Fact::Is { term, vote, role, last, commit });
+        facts.push(Fact::UsesConfiguration { at, start });
+        facts.push(Fact::HasState { term, vote, role, last, commit });
     }
 }
 
-fn moves(before: &Glimpse, now: &Glimpse, input: &Input, facts: &mut Vec<Fact>) {
+/// Adds the facts for a change of term, vote or role.
+fn push_role_facts(
+    before: &StateSummary,
+    now: &StateSummary,
+    input: &Input,
+    facts: &mut Vec<Fact>,
+) {
     let stands = now.role == RoleKind::Candidate
         && (before.role != RoleKind::Candidate || before.term != now.term);
     if stands {
-        return facts.push(Fact::Stands(now.term));
+        return facts.push(Fact::Campaigns(now.term));
     }
     let raises = before.term != now.term;
     if raises {
@@ -340,7 +346,8 @@ fn moves(before: &Glimpse, now: &Glimpse, input: &Input, facts: &mut Vec<Fact>) 
     }
 }
 
-fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
+/// Adds the fact for a message that leaves, if the message promises anything.
+fn push_message_fact(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
     let fact = match message {
         Message::VoteRequest(request) => {
             Fact::AsksForVotes { term: request.term, last: request.last.into() }
@@ -348,7 +355,7 @@ fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
         Message::VoteResponse(response) if response.granted => {
             Fact::GivesVote { term: response.term, to }
         }
-        Message::AppendRequest(request) => Fact::Offers {
+        Message::AppendRequest(request) => Fact::SendsAppend {
             term: request.term,
             splice: Splice::from(&request.range),
             commit: request.commit,
@@ -357,13 +364,13 @@ fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
             AppendOutcome::Match(index) => Fact::Acknowledges { term: response.term, to, index },
             AppendOutcome::Conflict { .. } => return, // A refusal promises nothing.
         },
-        Message::Heartbeat(heartbeat) => Fact::Beats {
+        Message::Heartbeat(heartbeat) => Fact::SendsHeartbeat {
             term: heartbeat.term,
             to,
             round: heartbeat.round,
             commit: heartbeat.commit,
         },
-        Message::HeartbeatResponse(response) if ReadRound(0) < response.round => {
+        Message::HeartbeatResponse(response) if response.round > ReadRound(0) => {
             Fact::Confirms { term: response.term, to, round: response.round }
         }
         // Rejections and pre-votes promise nothing, and round 0 confirms nothing.
@@ -371,7 +378,7 @@ fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
         | Message::HeartbeatResponse(_)
         | Message::PreVoteRequest(_)
         | Message::PreVoteResponse(_) => return,
-        Message::TimeoutNow(summons) => Fact::Summons { term: summons.term, to },
+        Message::TimeoutNow(summons) => Fact::SendsTimeoutNow { term: summons.term, to },
     };
     // Vote requests to several voters are one fact.
     if facts.last() != Some(&fact) {

@@ -64,12 +64,17 @@ impl Specification {
         newest.map_or((Index(0), &self.first), |(name, halves)| (name.index, halves))
     }
 
-    pub(super) fn counted_by(&self, id: NodeId) -> &Halves {
+    pub(super) fn voters_of(&self, id: NodeId) -> &Halves {
         let log = &self.members[&id].now.log;
         self.in_force(log, log.last().index).1
     }
 
-    pub(super) fn configures(&mut self, id: NodeId, name: Name, halves: &Halves) -> Judgement {
+    pub(super) fn append_configuration(
+        &mut self,
+        id: NodeId,
+        name: Name,
+        halves: &Halves,
+    ) -> Judgement {
         let member = &self.members[&id];
         let (term, commit, last) = (member.now.term, member.commit, member.now.log.last());
         let (at, before) = self.in_force(&member.now.log, last.index);
@@ -89,7 +94,7 @@ impl Specification {
         })?;
         let elected_at = self.leadership(term).map(|leadership| leadership.elected_at);
         require(
-            elected_at < Some(commit),
+            elected_at.is_none_or(|elected_at| commit > elected_at),
             "no change before the own term commits (thesis §4.1)",
             || format!("member {id} was elected at {elected_at:?} and has committed {commit}"),
         )?;
@@ -99,7 +104,12 @@ impl Specification {
 
     /// Checks that the member uses the newest configuration in its log. Its entry is at `at`, or
     /// purged with everything up to `start`.
-    pub(super) fn goes_by(&self, id: NodeId, at: Option<Index>, start: Index) -> Judgement {
+    pub(super) fn check_configuration(
+        &self,
+        id: NodeId,
+        at: Option<Index>,
+        start: Index,
+    ) -> Judgement {
         let log = &self.members[&id].now.log;
         let (newest, _) = self.in_force(log, log.last().index);
         let same = at.map_or(newest <= start, |at| newest == at);
@@ -110,10 +120,10 @@ impl Specification {
 
     /// A candidate must be a voter in its newest configuration, or in the newest that it knows to
     /// be committed (thesis §4.2.2).
-    pub(super) fn may_stand(&self, id: NodeId) -> Judgement {
+    pub(super) fn require_voter(&self, id: NodeId) -> Judgement {
         let member = &self.members[&id];
         let committed = self.in_force(&member.now.log, member.commit).1;
-        let newest = self.counted_by(id);
+        let newest = self.voters_of(id);
         require(
             newest.count(id) || committed.count(id),
             "only voters stand (thesis §4.2.2)",
@@ -122,7 +132,7 @@ impl Specification {
     }
 
     /// Checks a TimeoutNow request of a leader.
-    pub(super) fn summons(&self, id: NodeId, term: Term, to: NodeId) -> Judgement {
+    pub(super) fn send_timeout_now(&self, id: NodeId, term: Term, to: NodeId) -> Judgement {
         let leadership = self.leadership(term).filter(|leadership| leadership.leader == id);
         let Some((leadership, reign)) = leadership.and_then(|it| Some((it, it.reign.as_ref()?)))
         else {

@@ -32,7 +32,7 @@ fn logs() -> Vec<Vec<u64>> {
 }
 
 #[test]
-fn runs_answer_as_lists_of_terms_do() {
+fn term_runs_agree_with_a_plain_list() {
     for one in logs() {
         let left = names(&one);
         for index in 0..6_u64 {
@@ -56,7 +56,7 @@ fn runs_answer_as_lists_of_terms_do() {
 }
 
 #[test]
-fn a_splice_is_the_range_it_was_made_of() {
+fn splice_equals_its_log_id_range() {
     for log in logs() {
         for after in 0..log.len() {
             let whole = names(&log);

@@ -6,7 +6,7 @@ use crate::world::queue::take_first;
 /// Storage.
 impl Specification {
     /// Writes complete in order. A late completion changes nothing.
-    pub(super) fn persists(&mut self, id: NodeId, write: WriteNumber, last: Name) -> Judgement {
+    pub(super) fn persist(&mut self, id: NodeId, write: WriteNumber, last: Name) -> Judgement {
         let member = self.member(id);
         let mut votes = Vec::new();
         let mut is_news = false;
@@ -20,13 +20,13 @@ impl Specification {
             format!("member {id} learns that write {} ends at {last}, not {found}", write.0)
         })?;
         for (term, vote) in votes {
-            self.votes_durably(id, term, vote)?;
+            self.record_durable_vote(id, term, vote)?;
         }
         self.forget();
         Ok(())
     }
 
-    fn votes_durably(&mut self, id: NodeId, term: Term, vote: NodeId) -> Judgement {
+    fn record_durable_vote(&mut self, id: NodeId, term: Term, vote: NodeId) -> Judgement {
         let known = *self.terms.entry(term).or_default().votes.entry(id).or_insert(vote);
         require(known == vote, "one vote in a term (§5.2)", || {
             format!("member {id} has durably voted for {known} and for {vote} in term {term}")
@@ -35,7 +35,7 @@ impl Specification {
 
     /// Figure 2, "persistent state": the member writes every change and nothing else. The previous
     /// action has already changed the log.
-    pub(super) fn writes(&mut self, id: NodeId, write: Pending) -> Judgement {
+    pub(super) fn request_write(&mut self, id: NodeId, write: Pending) -> Judgement {
         let member = self.member(id);
         let now = (member.now.term, member.now.vote);
         require((write.term, write.vote) == now, "term and vote are written (figure 2)", || {
@@ -46,7 +46,7 @@ impl Specification {
     }
 
     /// After a crash the disk holds its durable state and any number of the oldest pending writes.
-    pub(super) fn recovers(
+    pub(super) fn restart(
         &mut self,
         id: NodeId,
         (term, vote): (Term, Option<NodeId>),
@@ -57,8 +57,8 @@ impl Specification {
         // the state machine has applied.
         let begun = log.first().is_none() && commit == log.prev.index;
         let begun = begun.then(|| self.committed_up_to(log.prev).ok()).flatten();
-        self.restarts(id, (term, vote), commit, |disk| {
-            let is_kept = disk.is((term, vote), log);
+        self.restart_from_disk(id, (term, vote), commit, |disk| {
+            let is_kept = disk.matches((term, vote), log);
             let is_behind = !is_kept && (disk.term, disk.vote) == (term, vote);
             if let Some(begun) = begun.as_ref().filter(|_| is_behind) {
                 disk.log = begun.clone();
@@ -68,7 +68,9 @@ impl Specification {
         })
     }
 
-    pub(super) fn restarts(
+    /// Restarts a member from the first possible disk state that `will_do` accepts: its durable
+    /// state, followed by more and more of its pending writes.
+    pub(super) fn restart_from_disk(
         &mut self,
         id: NodeId,
         (term, vote): (Term, Option<NodeId>),
@@ -89,19 +91,19 @@ impl Specification {
             votes.extend(write.vote.map(|vote| (write.term, vote)));
         }
         *member = Member { now: disk.clone(), durable: disk, ..Member::default() };
-        self.ends_reign(id);
+        self.end_leadership(id);
         for (term, vote) in votes {
-            self.votes_durably(id, term, vote)?;
+            self.record_durable_vote(id, term, vote)?;
         }
         self.forget();
-        self.learns_commit(id, commit)
+        self.learn_commit(id, commit)
     }
 }
 
 /// Elections (§5.2, §5.4.1).
 impl Specification {
-    pub(super) fn raises_term(&mut self, id: NodeId, term: Term) -> Judgement {
-        self.ends_reign(id);
+    pub(super) fn raise_term(&mut self, id: NodeId, term: Term) -> Judgement {
+        self.end_leadership(id);
         let member = self.member(id);
         let before = member.now.term;
         (member.now.term, member.now.vote) = (term, None);
@@ -111,27 +113,29 @@ impl Specification {
         })
     }
 
-    pub(super) fn stands(&mut self, id: NodeId, term: Term) -> Judgement {
+    /// A voter raises its term by one and votes for itself (figure 2, candidates).
+    pub(super) fn campaign(&mut self, id: NodeId, term: Term) -> Judgement {
         let member = self.member(id);
         let (before, role) = (member.now.term, member.role);
         (member.now.term, member.now.vote) = (term, Some(id));
         member.role = Role::Candidate;
         let last = member.now.log.last();
         self.terms.entry(term).or_default().stood.insert(id, last);
-        self.owes_nothing(id)?;
+        self.require_not_recovering(id)?;
         let raises = term.0 == before.0 + 1 && role != Role::Leader;
         require(raises, "a candidate raises its term by one (figure 2, candidates)", || {
             format!("member {id}, {role:?} in term {before}, stands in term {term}")
         })?;
-        self.may_stand(id)
+        self.require_voter(id)
     }
 
-    pub(super) fn votes(&mut self, id: NodeId, candidate: NodeId, last: Option<Name>) -> Judgement {
+    /// A member votes once per term, for a candidate whose log is at least as up to date (§5.4.1).
+    pub(super) fn vote(&mut self, id: NodeId, candidate: NodeId, last: Option<Name>) -> Judgement {
         let member = self.member(id);
         let (term, before) = (member.now.term, member.now.vote);
         member.now.vote = Some(candidate);
         let own = member.now.log.last();
-        self.owes_nothing(id)?;
+        self.require_not_recovering(id)?;
         let is_new = before.is_none_or(|before| before == candidate);
         require(is_new, "one vote in a term (§5.2)", || {
             format!("member {id} votes for {before:?} and {candidate} in term {term}")
@@ -141,12 +145,14 @@ impl Specification {
         require(asked, "votes go to a candidate that asked with its own log (§5.2)", || {
             format!("member {id} votes for {candidate} of {last:?}, which stood with {stood:?}")
         })?;
-        require(Some(own) <= last, "only an up-to-date candidate gets a vote (§5.4.1)", || {
-            format!("member {id} holds {own} and votes for {candidate}, which holds {last:?}")
-        })
+        require(
+            last.is_some_and(|last| last >= own),
+            "only an up-to-date candidate gets a vote (§5.4.1)",
+            || format!("member {id} holds {own} and votes for {candidate}, which holds {last:?}"),
+        )
     }
 
-    pub(super) fn asks_for_votes(&mut self, id: NodeId, term: Term, last: Name) -> Judgement {
+    pub(super) fn send_vote_request(&mut self, id: NodeId, term: Term, last: Name) -> Judgement {
         let history = self.terms.get(&term);
         let stood = history.and_then(|history| history.stood.get(&id)).copied();
         let durable = self.has_voted_durably(id, term, id);
@@ -158,7 +164,7 @@ impl Specification {
         })
     }
 
-    pub(super) fn gives_vote(&mut self, id: NodeId, term: Term, to: NodeId) -> Judgement {
+    pub(super) fn send_vote(&mut self, id: NodeId, term: Term, to: NodeId) -> Judgement {
         let durable = self.has_voted_durably(id, term, to);
         require(durable, "a vote is durable before it leaves (figure 2)", || {
             format!("member {id} says that it votes for {to} in term {term}")
@@ -172,7 +178,7 @@ impl Specification {
 
     /// Election safety and leader completeness. Checks both the vote quorum and its consequence
     /// (§5.4.3).
-    pub(super) fn leads(&mut self, id: NodeId, term: Term) -> Judgement {
+    pub(super) fn become_leader(&mut self, id: NodeId, term: Term) -> Judgement {
         let stands = self.member(id).role == Role::Candidate && self.member(id).now.term == term;
         self.member(id).role = Role::Leader;
         require(stands, "only a candidate of the term becomes its leader (figure 4)", || {
@@ -181,7 +187,7 @@ impl Specification {
         let history = self.terms.get(&term).cloned().unwrap_or_default();
         let for_it = |voter| history.votes.get(&voter) == Some(&id);
         require(
-            self.counted_by(id).agree(for_it),
+            self.voters_of(id).agree(for_it),
             "a leader has a quorum of durable votes (§5.2)",
             || format!("member {id} leads term {term} by {:?}", history.votes),
         )?;
@@ -202,13 +208,13 @@ impl Specification {
         Ok(())
     }
 
-    pub(super) fn steps_down(&mut self, id: NodeId) -> Judgement {
-        self.ends_reign(id);
+    pub(super) fn step_down(&mut self, id: NodeId) -> Judgement {
+        self.end_leadership(id);
         self.member(id).role = Role::Follower;
         Ok(())
     }
 
-    fn ends_reign(&mut self, id: NodeId) {
+    fn end_leadership(&mut self, id: NodeId) {
         let Member { now: Persistent { term, .. }, role, .. } = &self.members[&id];
         let (term, role) = (*term, *role);
         let history = self.terms.get_mut(&term).filter(|_| role == Role::Leader);
@@ -220,7 +226,7 @@ impl Specification {
 
 /// The log (§5.3).
 impl Specification {
-    pub(super) fn appends(&mut self, id: NodeId, splice: &Splice) -> Judgement {
+    pub(super) fn append_as_leader(&mut self, id: NodeId, splice: &Splice) -> Judgement {
         let member = self.member(id);
         let (term, last) = (member.now.term, member.now.log.last());
         require(splice.prev == last, "leader append-only (figure 3)", || {
@@ -237,7 +243,8 @@ impl Specification {
         Ok(())
     }
 
-    pub(super) fn takes(&mut self, id: NodeId, splice: &Splice) -> Judgement {
+    /// A follower takes entries of its term's leader, from the first conflict on (figure 2).
+    pub(super) fn append_as_follower(&mut self, id: NodeId, splice: &Splice) -> Judgement {
         let member = &self.members[&id];
         let (term, role, commit) = (member.now.term, member.role, member.commit);
         let before = member.now.log.last();
@@ -268,7 +275,7 @@ impl Specification {
         Ok(())
     }
 
-    pub(super) fn offers(
+    pub(super) fn send_append(
         &mut self,
         id: NodeId,
         term: Term,
@@ -286,7 +293,8 @@ impl Specification {
         })
     }
 
-    pub(super) fn acknowledges(
+    /// A follower acknowledges only entries that equal the leader's and are durable.
+    pub(super) fn send_acknowledgement(
         &mut self,
         id: NodeId,
         term: Term,
@@ -323,7 +331,7 @@ impl Specification {
 /// Commitment (§5.3, §5.4.2).
 impl Specification {
     /// Figure 2, last rule for leaders, and state machine safety (figure 3).
-    pub(super) fn commits(&mut self, id: NodeId, index: Index) -> Judgement {
+    pub(super) fn commit_as_leader(&mut self, id: NodeId, index: Index) -> Judgement {
         let member = &self.members[&id];
         let term = member.now.term;
         let leadership = self.leadership(term).expect("a leader has a term");
@@ -333,7 +341,7 @@ impl Specification {
             "a leader counts its own term (§5.4.2)",
             || format!("member {id} commits {index} of {:?} in term {term}", log.term_at(index)),
         )?;
-        let reign = leadership.reign.as_ref().expect("it leads");
+        let reign = leadership.reign.as_ref().expect("a leader has its volatile state");
         let holds = |voter| match voter == id {
             true => member.holds_durably(log, index),
             false => reign.acknowledged.get(&voter).is_some_and(|known| index <= *known),
@@ -362,21 +370,21 @@ impl Specification {
                 None => self.committed_in.push((term, index)),
             }
         }
-        self.rises_commit(id, index)
+        self.raise_commit(id, index)
     }
 
     /// A follower or candidate commits only what the cluster has committed.
-    pub(super) fn learns_commit(&mut self, id: NodeId, index: Index) -> Judgement {
+    pub(super) fn learn_commit(&mut self, id: NodeId, index: Index) -> Judgement {
         let equal = self.members[&id].now.log.agrees(&self.committed, index);
         require(
             equal,
             "only what is committed is learnt to be (figure 2, AppendEntries 5)",
             || format!("member {id} commits {index}; committed is {}", self.committed.last()),
         )?;
-        self.rises_commit(id, index)
+        self.raise_commit(id, index)
     }
 
-    fn rises_commit(&mut self, id: NodeId, index: Index) -> Judgement {
+    fn raise_commit(&mut self, id: NodeId, index: Index) -> Judgement {
         let member = self.member(id);
         let before = std::mem::replace(&mut member.commit, index);
         require(before <= index, "the commit index never falls (figure 2)", || {
@@ -387,7 +395,8 @@ impl Specification {
 
 /// Reads (§8, thesis §6.4).
 impl Specification {
-    pub(super) fn beats(
+    /// A heartbeat commits only what its receiver has acknowledged, and read rounds never fall.
+    pub(super) fn send_heartbeat(
         &mut self,
         id: NodeId,
         term: Term,
@@ -414,7 +423,7 @@ impl Specification {
     }
 
     /// Only responses to heartbeats that were sent after a read arrived confirm it.
-    pub(super) fn queues_read(&mut self, id: NodeId, round: ReadRound) -> Judgement {
+    pub(super) fn queue_read(&mut self, id: NodeId, round: ReadRound) -> Judgement {
         let term = self.members[&id].now.term;
         let committed = self.committed.last().index;
         let Some(reign) = self.reign(id, term) else {
@@ -429,7 +438,7 @@ impl Specification {
         })
     }
 
-    pub(super) fn confirms(
+    pub(super) fn confirm_round(
         &mut self,
         id: NodeId,
         term: Term,
@@ -452,7 +461,9 @@ impl Specification {
         })
     }
 
-    pub(super) fn serves_reads(&mut self, id: NodeId, round: ReadRound, index: Index) -> Judgement {
+    /// Reads run once a quorum has confirmed their round, at an index that covers everything
+    /// committed before they arrived (thesis §6.4).
+    pub(super) fn serve_reads(&mut self, id: NodeId, round: ReadRound, index: Index) -> Judgement {
         let (term, commit) = (self.members[&id].now.term, self.members[&id].commit);
         let leadership = self.leadership(term).filter(|leadership| leadership.leader == id);
         let Some((leadership, reign)) = leadership.and_then(|it| Some((it, it.reign.as_ref()?)))
@@ -464,7 +475,7 @@ impl Specification {
         let confirmed =
             |voter| voter == id || reign.confirmed.get(&voter).is_some_and(|known| round <= *known);
         require(
-            self.counted_by(id).agree(confirmed),
+            self.voters_of(id).agree(confirmed),
             "a quorum confirms a read round (thesis §6.4)",
             || format!("member {id} serves round {} by {:?}", round.0, reign.confirmed),
         )?;
@@ -473,9 +484,15 @@ impl Specification {
             format!("member {id}, elected at {}, serves at {index}", leadership.elected_at)
         })?;
         let before = reign.reads.range(..=round).map(|(_, committed)| *committed).max();
-        require(before <= Some(index), "reads see all that was committed before (§8)", || {
-            format!("member {id} serves reads at {index} that came when {before:?} was committed")
-        })?;
+        require(
+            before.is_none_or(|before| index >= before),
+            "reads see all that was committed before (§8)",
+            || {
+                format!(
+                    "member {id} serves reads at {index} that came when {before:?} was committed"
+                )
+            },
+        )?;
         let reign = self.reign(id, term).expect("checked above");
         reign.reads = reign.reads.split_off(&ReadRound(round.0 + 1));
         Ok(())
@@ -486,7 +503,7 @@ impl Specification {
 impl Specification {
     /// Checks that the member's state is the result of its actions, and that it has requested every
     /// write.
-    pub(super) fn is(
+    pub(super) fn check_state(
         &mut self,
         id: NodeId,
         (term, vote, role): (Term, Option<NodeId>, RoleKind),
@@ -520,7 +537,7 @@ impl Specification {
 }
 
 impl Persistent {
-    fn is(&self, hard_state: (Term, Option<NodeId>), log: &Splice) -> bool {
+    fn matches(&self, hard_state: (Term, Option<NodeId>), log: &Splice) -> bool {
         (self.term, self.vote) == hard_state
             && self.log.holds_all(log)
             && self.log.last().index == log.last

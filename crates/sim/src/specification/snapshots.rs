@@ -8,7 +8,7 @@ use super::*;
 impl Specification {
     /// Figure 13, rule 7: discards the whole log, and replaces it by the entries that the snapshot
     /// covers.
-    pub(super) fn begins(
+    pub(super) fn reset_log(
         &mut self,
         id: NodeId,
         write: WriteNumber,
@@ -30,12 +30,12 @@ impl Specification {
         })?;
         member.now.log = covered.clone();
         let reset = Some(covered);
-        self.writes(id, Pending { number: write, term, vote, splice: None, reset })
+        self.request_write(id, Pending { number: write, term, vote, splice: None, reset })
     }
 
     /// Restarts a member with fewer entries than were durable. Its term and vote must survive,
     /// because no other member knows them.
-    pub(super) fn recovers_less(
+    pub(super) fn restart_with_loss(
         &mut self,
         id: NodeId,
         hard_state: (Term, Option<NodeId>),
@@ -44,7 +44,7 @@ impl Specification {
     ) -> Judgement {
         let mut kept = self.committed_up_to(log.prev)?;
         kept.splice(log);
-        self.restarts(id, hard_state, commit, |disk| {
+        self.restart_from_disk(id, hard_state, commit, |disk| {
             // A log that finds no vote of its term records one for the member itself, so that the
             // member gives none (`docs/log-format.md`).
             let abstains = (disk.term, disk.vote.or(Some(id))) == hard_state;
@@ -66,7 +66,7 @@ impl Specification {
 
     /// Checks that the member's log is complete again. Its acknowledgements since the restart then
     /// count.
-    pub(super) fn regains(&mut self, id: NodeId) -> Judgement {
+    pub(super) fn finish_recovery(&mut self, id: NodeId) -> Judgement {
         let member = &self.members[&id];
         let owes = member.owes.unwrap_or_default();
         let holds = member.owes.is_some() && member.holds_durably(&self.committed, owes);
@@ -85,7 +85,7 @@ impl Specification {
     }
 
     /// Checks that no member votes or campaigns while it may have lost acknowledged entries.
-    pub(super) fn owes_nothing(&self, id: NodeId) -> Judgement {
+    pub(super) fn require_not_recovering(&self, id: NodeId) -> Judgement {
         let owes = self.members[&id].owes;
         require(owes.is_none(), "who is recovering gives no vote (§5.4.1)", || {
             format!("member {id} votes or stands, and may have lost entries up to {owes:?}")

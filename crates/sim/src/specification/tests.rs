@@ -63,7 +63,7 @@ impl Story {
 
     fn stands(&mut self, id: NodeId, term: u64) -> &mut Story {
         let last = self.cluster.members[&id].now.log.last();
-        self.legal(id, Fact::Stands(Term(term))).writes(id, None).persists(id);
+        self.legal(id, Fact::Campaigns(Term(term))).writes(id, None).persists(id);
         self.legal(id, Fact::AsksForVotes { term: Term(term), last })
     }
 
@@ -109,10 +109,14 @@ fn quiet() -> Story {
 }
 
 #[test]
-fn a_term_and_a_read_and_the_next_term_are_legal() {
+fn election_read_and_reelection_are_legal() {
     let mut story = quiet();
-    let beat =
-        |to, round| Fact::Beats { term: Term(1), to, round: ReadRound(round), commit: Index(0) };
+    let beat = |to, round| Fact::SendsHeartbeat {
+        term: Term(1),
+        to,
+        round: ReadRound(round),
+        commit: Index(0),
+    };
     let confirm = Fact::Confirms { term: Term(1), to: ONE, round: ReadRound(1) };
     story
         .legal(ONE, Fact::QueuesRead(ReadRound(1)))
@@ -127,7 +131,7 @@ fn a_term_and_a_read_and_the_next_term_are_legal() {
     story.takes(ONE, TWO, entries(name(1, 2), 2, 3)).legal(ONE, Fact::Commits(Index(3)));
     assert_eq!(story.cluster.committed(), name(2, 3));
     assert_eq!(story.cluster.terms.keys().collect::<Vec<_>>(), [&Term(2)], "term 1 is past");
-    let is = Fact::Is {
+    let is = Fact::HasState {
         term: Term(2),
         vote: None,
         role: RoleKind::Follower,
@@ -147,7 +151,7 @@ fn reported_writes_survive_a_restart() {
         "term and vote are written",
     );
     story.legal(TWO, Fact::RaisesTerm(Term(2)));
-    let is = Fact::Is {
+    let is = Fact::HasState {
         term: Term(2),
         vote: None,
         role: RoleKind::Follower,
@@ -161,7 +165,7 @@ fn reported_writes_survive_a_restart() {
     story.persists(TWO).legal(TWO, wrong_end); // Late by now, and no news.
 
     let log = entries(name(0, 0), 1, 2);
-    let recovers = |term, vote, log: &Splice, commit| Fact::Recovers {
+    let recovers = |term, vote, log: &Splice, commit| Fact::Restarts {
         term: Term(term),
         vote,
         log: log.clone(),
@@ -182,7 +186,7 @@ fn a_prefix_of_the_writes_in_flight_survives_a_crash() {
     story.appends(ONE, 1).appends(ONE, 2);
     for (last, survives) in [(2, true), (3, true), (4, false), (5, true), (6, false)] {
         let log = entries(name(0, 0), 1, last);
-        let fact = Fact::Recovers { term: Term(1), vote: Some(ONE), log, commit: Index(0) };
+        let fact = Fact::Restarts { term: Term(1), vote: Some(ONE), log, commit: Index(0) };
         let judgement = story.cluster.clone().accept(ONE, &fact);
         assert_eq!(judgement.is_ok(), survives, "{last}");
     }
@@ -193,13 +197,13 @@ fn terms_only_rise() {
     let story = quiet();
     story.illegal(TWO, Fact::RaisesTerm(Term(1)), "the term only rises");
     story.illegal(TWO, Fact::RaisesTerm(Term(0)), "the term only rises");
-    story.illegal(TWO, Fact::Stands(Term(1)), "a candidate raises its term by one");
-    story.illegal(TWO, Fact::Stands(Term(3)), "a candidate raises its term by one");
-    story.illegal(ONE, Fact::Stands(Term(2)), "a candidate raises its term by one");
+    story.illegal(TWO, Fact::Campaigns(Term(1)), "a candidate raises its term by one");
+    story.illegal(TWO, Fact::Campaigns(Term(3)), "a candidate raises its term by one");
+    story.illegal(ONE, Fact::Campaigns(Term(2)), "a candidate raises its term by one");
 }
 
 #[test]
-fn a_vote_is_given_once_durably_and_to_whom_is_up_to_date() {
+fn vote_is_single_durable_and_for_an_up_to_date_candidate() {
     let mut story = quiet();
     story.stands(THREE, 1);
     let asked = Some(name(0, 0));
@@ -230,7 +234,7 @@ fn a_vote_is_given_once_durably_and_to_whom_is_up_to_date() {
 #[test]
 fn a_candidate_asks_with_a_durable_vote_and_its_own_log() {
     let mut story = quiet();
-    story.legal(TWO, Fact::Stands(Term(2))).writes(TWO, None);
+    story.legal(TWO, Fact::Campaigns(Term(2))).writes(TWO, None);
     let asks = |last| Fact::AsksForVotes { term: Term(2), last };
     story.illegal(TWO, asks(name(1, 2)), "a candidate's own vote is durable before it asks");
     story.persists(TWO);
@@ -277,7 +281,8 @@ fn the_properties_of_figure_3_are_checked_in_every_state() {
     let mut story = quiet();
     story.appends(ONE, 1).persists(ONE).elects(TWO, THREE, 2);
     let leadership = story.cluster.terms.get_mut(&Term(1)).and_then(|it| it.leadership.as_mut());
-    let reign = leadership.and_then(|it| it.reign.as_mut()).expect("it leads");
+    let reign =
+        leadership.and_then(|it| it.reign.as_mut()).expect("a leader has its volatile state");
     reign.acknowledged.insert(TWO, Index(3));
     story.illegal(ONE, Fact::Commits(Index(3)), "leader completeness");
     story.cluster.terms.get_mut(&Term(2)).expect("begun").leadership = None;
@@ -286,15 +291,18 @@ fn the_properties_of_figure_3_are_checked_in_every_state() {
 }
 
 #[test]
-fn a_leader_only_appends_and_only_its_own() {
+fn leader_only_appends_entries_of_its_term() {
     let story = quiet();
     let append = |splice| story.write(ONE, Some(splice));
     story.illegal(ONE, append(entries(name(1, 1), 1, 2)), "leader append-only");
     story.illegal(ONE, append(entries(name(1, 3), 1, 4)), "leader append-only");
     story.illegal(ONE, append(entries(name(1, 2), 2, 3)), "a leader appends entries of its own");
     story.illegal(ONE, append(entries(name(1, 2), 1, 2)), "a leader appends entries of its own");
-    let offers =
-        |term, splice, commit| Fact::Offers { term: Term(term), splice, commit: Index(commit) };
+    let offers = |term, splice, commit| Fact::SendsAppend {
+        term: Term(term),
+        splice,
+        commit: Index(commit),
+    };
     let held = "a leader sends what it holds";
     story.illegal(ONE, offers(1, entries(name(1, 1), 1, 3), 2), held);
     story.illegal(ONE, offers(2, entries(name(1, 1), 1, 2), 2), held);
@@ -303,7 +311,7 @@ fn a_leader_only_appends_and_only_its_own() {
 }
 
 #[test]
-fn a_follower_takes_what_its_leader_holds_where_it_fits() {
+fn follower_accepts_only_matching_entries_of_its_leader() {
     let mut story = quiet();
     let take = |story: &Story, splice| story.write(THREE, Some(splice));
     let held = "a follower takes what its term's leader holds";
@@ -370,7 +378,7 @@ fn entries_being_overwritten_are_not_durable() {
 
 /// Figure 8: member 1 leads term 3 with an entry of term 1 on a quorum.
 #[test]
-fn a_leader_counts_its_own_term_on_a_durable_quorum() {
+fn leader_commits_only_its_own_term_on_a_durable_quorum() {
     let mut story = Story::new();
     story.elects(ONE, TWO, 1);
     story.illegal(ONE, Fact::Commits(Index(1)), "a commit is durable on a quorum");
@@ -405,10 +413,10 @@ fn a_joint_configuration_needs_both_majorities() {
 }
 
 #[test]
-fn reads_wait_for_a_round_that_opens_after_they_came() {
+fn reads_wait_for_a_round_sent_after_their_arrival() {
     let mut story = quiet();
     let term = Term(1);
-    let beats = |round, commit| Fact::Beats {
+    let beats = |round, commit| Fact::SendsHeartbeat {
         term,
         to: TWO,
         round: ReadRound(round),
@@ -441,10 +449,10 @@ fn reads_wait_for_a_round_that_opens_after_they_came() {
 }
 
 #[test]
-fn a_step_ends_where_its_acts_lead() {
+fn state_after_a_step_must_follow_from_its_facts() {
     let story = quiet();
     let now = (Term(1), Some(ONE), RoleKind::Leader, name(1, 2), Index(2));
-    let is = |(term, vote, role, last, commit)| Fact::Is { term, vote, role, last, commit };
+    let is = |(term, vote, role, last, commit)| Fact::HasState { term, vote, role, last, commit };
     story.clone().legal(ONE, is(now));
     let others = [
         (Term(2), now.1, now.2, now.3, now.4),
@@ -459,7 +467,7 @@ fn a_step_ends_where_its_acts_lead() {
 }
 
 #[test]
-fn renamed_clusters_are_equal_where_their_members_did_the_same() {
+fn symmetric_clusters_are_equal_after_relabel() {
     let name = |id: NodeId| NodeId(id.0 % 3 + 1);
     let mut one = Story::new();
     one.elects(ONE, TWO, 1).appends(ONE, 1).takes(TWO, ONE, entries(Name::default(), 1, 1));
@@ -472,7 +480,7 @@ fn renamed_clusters_are_equal_where_their_members_did_the_same() {
 }
 
 #[test]
-fn the_sentence_names_the_rule_and_its_section() {
+fn violation_names_the_rule_and_its_section() {
     let violation = quiet().cluster.accept(TWO, &Fact::Leads(Term(1))).expect_err("illegal");
     let sentence = "only a candidate of the term becomes its leader (figure 4) is violated: \
                     member 2 leads term 1";
@@ -483,7 +491,7 @@ fn the_sentence_names_the_rule_and_its_section() {
 fn a_corrupted_log_may_add_a_vote_for_its_own_member_and_no_other() {
     let restart = |term, vote| {
         let log = Splice::from(&LogIdRange::empty(LogId::default()));
-        Fact::RecoversLess { term: Term(term), vote, log, commit: Index(0) }
+        Fact::RestartsWithLoss { term: Term(term), vote, log, commit: Index(0) }
     };
     let mut story = quiet();
     story.takes(THREE, ONE, entries(name(0, 0), 1, 2));

@@ -25,11 +25,14 @@ use crate::world::World;
 use crate::world::handshakes::MetStart;
 use crate::world::node::SimNode;
 
+/// What a process knows about its peers, as its transport would.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownPeers {
+    /// The peers' addresses in the member list.
     listed: BTreeMap<NodeId, Vec<String>>,
     /// The addresses that they have advertised.
-    shown: BTreeMap<NodeId, Advertised>,
+    advertised_by: BTreeMap<NodeId, Advertised>,
+    /// The addresses in the process's flags.
     seeds: Vec<String>,
     /// Removed members, which are rejected.
     pub(crate) removed: BTreeSet<NodeId>,
@@ -51,8 +54,12 @@ impl KnownPeers {
 
     fn of(&self, peer: NodeId) -> impl Iterator<Item = &String> {
         let listed = self.listed.get(&peer).into_iter().flatten();
-        let shown = self.shown.get(&peer).into_iter().flat_map(|shown| &shown.addresses);
-        listed.chain(shown).chain(&self.seeds)
+        let advertised_by = self
+            .advertised_by
+            .get(&peer)
+            .into_iter()
+            .flat_map(|advertised_by| &advertised_by.addresses);
+        listed.chain(advertised_by).chain(&self.seeds)
     }
 }
 
@@ -63,7 +70,7 @@ pub(crate) fn first_address(id: NodeId) -> String {
 impl<A: Application> World<A> {
     /// The current address of each member, or that after its next restart.
     pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
-        let present = self.nodes.values().filter(|node| !node.gone && node.is_known());
+        let present = self.nodes.values().filter(|node| !node.gone && node.is_known_to_clients());
         present.map(|node| (node.id, node.address_next().clone())).collect()
     }
 
@@ -74,7 +81,7 @@ impl<A: Application> World<A> {
 
     /// Applies a configuration's members and addresses. A disk error without an injected fault is a
     /// violation.
-    pub(crate) fn follows(&mut self, member: NodeId, told: &Peers) -> Result<(), Violation> {
+    pub(crate) fn update_peers(&mut self, member: NodeId, told: &Peers) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = &mut node.running else { return Ok(()) };
         let Contacts { peers, removed, replaces, unsaved, .. } = running.directory.follow(told);
@@ -82,16 +89,16 @@ impl<A: Application> World<A> {
         let replaced_before = std::mem::replace(&mut running.replaces, replaces);
         let known = &mut node.peers;
         known.removed = removed.into_iter().collect();
-        known.shown.retain(|peer, _| !known.removed.contains(peer));
+        known.advertised_by.retain(|peer, _| !known.removed.contains(peer));
         let listed = peers.into_iter().map(|peer| (peer.id, peer.addresses)).collect();
         let listed_before = std::mem::replace(&mut known.listed, listed);
         let left = listed_before.into_keys().filter(|peer| !known.listed.contains_key(peer));
         let left: Vec<NodeId> = left.collect();
         known.seeds = node.given.values().cloned().collect();
         let saved = unsaved.map_or(Ok(()), |addresses| running.save_addresses(&addresses));
-        self.dials_all(member);
+        self.update_dialled_peers(member);
         // As the transport does: a removed peer dials again and learns why it is rejected.
-        let left: Vec<NodeId> = left.iter().flat_map(|peer| self.machines_of(*peer)).collect();
+        let left: Vec<NodeId> = left.iter().flat_map(|peer| self.hosts_of(*peer)).collect();
         for machine in left {
             ConnectionClass::ALL
                 .into_iter()
@@ -104,45 +111,49 @@ impl<A: Application> World<A> {
             }
         }
         match saved.map_err(ExitReason::from) {
-            Err(upset) if !upset.is_full() => self.upset(member, upset),
+            Err(exit_reason) if !exit_reason.is_full() => self.handle_exit(member, exit_reason),
             _ => Ok(()),
         }
     }
 
-    fn dials_all(&mut self, member: NodeId) {
-        let KnownPeers { listed, shown, .. } = &self.nodes[&member].peers;
-        let known =
-            |node: &SimNode<A>| listed.contains_key(&node.id) || shown.contains_key(&node.id);
+    /// Lets a member dial every host whose member it knows, and a clone only if it has its address.
+    fn update_dialled_peers(&mut self, member: NodeId) {
+        let KnownPeers { listed, advertised_by, .. } = &self.nodes[&member].peers;
+        let known = |node: &SimNode<A>| {
+            listed.contains_key(&node.id) || advertised_by.contains_key(&node.id)
+        };
         let reaches = |machine: NodeId, node: &SimNode<A>| {
-            known(node) && (!node.is_clone() || self.finds(member, machine))
+            known(node) && (!node.is_clone() || self.knows_address(member, machine))
         };
         let all = self.nodes.iter().filter(|(machine, node)| reaches(**machine, node));
         let all = all.map(|(machine, _)| *machine).collect();
-        self.with_network(|network, weather| network.follows(weather, member, &all));
+        self.with_network(|network, context| network.set_peers(context, member, &all));
     }
 
-    pub(crate) fn shows_address(&mut self, dialer: NodeId, to: NodeId) {
-        let (id, advertised) = (self.plays(dialer), self.advertised(dialer));
+    /// Lets `to` learn the addresses in the dialler's hello, and dial back if it does not yet.
+    pub(crate) fn advertise_address(&mut self, dialer: NodeId, to: NodeId) {
+        let (id, advertised) = (self.member_of(dialer), self.advertised(dialer));
         let node = self.nodes.get_mut(&to).expect("there is such a member");
-        node.peers.shown.insert(id, advertised);
+        node.peers.advertised_by.insert(id, advertised);
         if !self.network.dials(to, dialer) {
-            self.dials_all(to);
+            self.update_dialled_peers(to);
         }
     }
 
     /// Whether a dialled address leads to the peer (addresses invariant 1).
-    pub(crate) fn finds(&self, from: NodeId, to: NodeId) -> bool {
+    pub(crate) fn knows_address(&self, from: NodeId, to: NodeId) -> bool {
         let SimNode { id, address: listens, .. } = &self.nodes[&to];
         self.nodes[&from].peers.of(*id).any(|address| address == listens)
     }
 
+    /// Lets each member request a correction of the addresses that its peers have replaced.
     pub(crate) fn correct_lists(&mut self) {
         for member in self.members() {
             let node = &self.nodes[&member];
             let Some(running) = &node.running else { continue };
-            for (peer, advertised) in &node.peers.shown {
+            for (peer, advertised) in &node.peers.advertised_by {
                 let listed = node.peers.listed.get(peer).map_or(&[][..], |listed| listed);
-                if advertised.replace(listed)
+                if advertised.supersedes(listed)
                     && self.network.is_connected(member, *peer, ConnectionClass::Control)
                 {
                     let Advertised { addresses, replaces } = advertised.clone();
@@ -157,7 +168,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Addresses invariant 2.
+    /// Whether the member list has the current addresses, or need not (addresses invariant 2).
     pub(crate) fn is_list_correct(&self) -> bool {
         let changed = [Fault::MembersChanged, Fault::MembershipRequested, Fault::MemberCloned];
         // A member with a full disk cannot save its former addresses (`docs/adr/006`).

@@ -1,5 +1,7 @@
 //! Injects faults.
 //!
+//! Durations are pairs of the lowest and the highest value.
+//!
 //! Faults of messages and syncs are drawn when these happen. All others are drawn once in each
 //! [`FAULT_PERIOD`].
 
@@ -16,25 +18,29 @@ use crate::world::timeline::Who;
 use crate::world::topology::{Topology, pairs};
 use crate::world::{Death, FAULT_PERIOD, ScheduledEvent, World};
 
-/// From less than a heartbeat to several elections.
+/// The duration of a partition: from less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
+/// The duration of a pause: from less than a heartbeat to a few election timeouts.
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
 
+/// How long a disk stays full by [`Fault::DiskFull`].
 const FULL_US: (u64, u64) = (100_000, 4_000_000);
 
+/// The largest error of a wall clock, in either direction: an hour.
 const JUMP_MS: u64 = 3_600_000;
 
+/// How long a link stays slow.
 const SLOW_US: (u64, u64) = (100_000, 6_000_000);
 
-/// Up to most of an election timeout.
+/// The extra delay on a slow link: up to most of an election timeout.
 const SLOW_EXTRA_US: (u64, u64) = (1_000, 800_000);
 
-/// From the slowest normal sync to a hang that only a supervisor ends.
+/// The duration of a hang: from the slowest normal sync to one that only a supervisor ends.
 const HUNG_US: (u64, u64) = (1_500_000, 60_000_000);
 
 /// How long a supervisor waits for a process whose disk hangs.
-const KEEPER_US: (u64, u64) = (1_500_000, 10_000_000);
+const SUPERVISOR_US: (u64, u64) = (1_500_000, 10_000_000);
 
 /// The largest deviation of a clock's rate, in parts per million. A quartz clock deviates by at
 /// most a hundred. A virtual machine's clock can deviate by some percent while it is being
@@ -42,34 +48,40 @@ const KEEPER_US: (u64, u64) = (1_500_000, 10_000_000);
 pub const DRIFT: u64 = 50_000;
 
 /// A process crashes at most this many operations after a chosen moment.
-const BEHIND_MAX: u64 = 3;
+const OPERATIONS_AFTER_MOMENT_MAX: u64 = 3;
 
+/// A planned write fault strikes one of this many next writes.
 const WRITES_MAX: u64 = 40;
 
+/// A planned read fault strikes one of this many next reads.
 const READS_MAX: u64 = 10;
 
+/// A planned crash happens in one of this many next disk operations.
 const OPERATIONS_MAX: u64 = 40;
 
+/// A planned sync fault strikes one of this many next syncs.
 const SYNCS_MAX: u64 = 20;
 
 impl<A: Application> World<A> {
-    pub(crate) fn chaos(&mut self) {
+    /// Draws the faults of one period, and schedules the next. The order of the draws is part of
+    /// what a seed means.
+    pub(crate) fn run_fault_period(&mut self) {
         self.queue.push(self.now_us() + FAULT_PERIOD, ScheduledEvent::Chaos);
         if self.should_inject(Fault::ClusterKilled) {
             self.counts.count(Fault::ClusterKilled);
-            let death = self.any_death();
+            let death = self.random_death();
             for member in self.members() {
                 self.end(member, death);
             }
         }
-        self.operate();
-        self.serves_servers();
-        self.partitions();
-        self.slowness();
+        self.inject_admin_requests();
+        self.inject_server_operations();
+        self.inject_partition();
+        self.inject_slow_link();
         for member in self.members() {
-            self.count_struck(member);
-            self.ails(member);
-            self.copies(member);
+            self.count_disk_faults(member);
+            self.inject_faults(member);
+            self.inject_copy_faults(member);
         }
     }
 
@@ -84,12 +96,12 @@ impl<A: Application> World<A> {
         self.injector.is_possible(fault)
     }
 
-    fn any_death(&mut self) -> Death {
+    fn random_death(&mut self) -> Death {
         if self.choices.below(2) == 0 { Death::Killed } else { Death::PowerLost }
     }
 
-    /// Does nothing if the network is already partitioned.
-    fn partitions(&mut self) {
+    /// Draws a partition, unless the network is already partitioned.
+    fn inject_partition(&mut self) {
         if self.network.is_cut() {
             return;
         }
@@ -98,17 +110,17 @@ impl<A: Application> World<A> {
             return;
         }
         let shape = if self.should_inject(Fault::Partition) {
-            Some((Fault::Partition, Topology::Sides(self.some_of(&members))))
+            Some((Fault::Partition, Topology::Sides(self.random_side(&members))))
         } else if self.should_inject(Fault::PartitionOneWay) {
-            let (from, to) = self.some_way(&members);
+            let (from, to) = self.random_link(&members);
             Some((Fault::PartitionOneWay, Topology::OneWay(from, to)))
         } else if self.should_inject(Fault::PairCut) {
-            let (one, other) = self.some_way(&members);
+            let (one, other) = self.random_link(&members);
             Some((Fault::PairCut, Topology::Pair(one, other)))
         } else if members.len() >= 3 && self.should_inject(Fault::PartitionBridge) {
             let place = self.choices.below(members.len() as u64) as usize;
             let bridge = members.remove(place);
-            let side = self.some_of(&members);
+            let side = self.random_side(&members);
             Some((Fault::PartitionBridge, Topology::Bridge { bridge, side }))
         } else if members.len() >= 3 && self.should_inject(Fault::PartitionChain) {
             for last in (1..members.len()).rev() {
@@ -127,24 +139,24 @@ impl<A: Application> World<A> {
     }
 
     /// Picks at least one member, but not all.
-    fn some_of(&mut self, members: &[NodeId]) -> Vec<NodeId> {
+    fn random_side(&mut self, members: &[NodeId]) -> Vec<NodeId> {
         let chosen = self.choices.between(1, (1 << members.len()) - 2);
         let places = members.iter().enumerate();
         places.filter(|(place, _)| chosen >> place & 1 == 1).map(|(_, member)| *member).collect()
     }
 
-    fn some_way(&mut self, members: &[NodeId]) -> (NodeId, NodeId) {
+    fn random_link(&mut self, members: &[NodeId]) -> (NodeId, NodeId) {
         let ways: Vec<(NodeId, NodeId)> = pairs(members).collect();
         *self.choices.pick(&ways)
     }
 
-    /// The fault counts once it delays a message.
-    fn slowness(&mut self) {
+    /// Draws a slow link. The fault counts once it delays a message.
+    fn inject_slow_link(&mut self) {
         let members = self.members();
         if members.len() < 2 || !self.should_inject(Fault::LinkSlow) {
             return;
         }
-        let (one, other) = self.some_way(&members);
+        let (one, other) = self.random_link(&members);
         let extra_us = self.choices.between(SLOW_EXTRA_US.0, SLOW_EXTRA_US.1);
         let until_us = self.now_us() + self.choices.between(SLOW_US.0, SLOW_US.1);
         self.note(format_args!("from {one} to {other} it is slow by {extra_us} until {until_us}"));
@@ -155,7 +167,8 @@ impl<A: Application> World<A> {
         }
     }
 
-    fn ails(&mut self, member: NodeId) {
+    /// Draws the faults of one member's process, disk and clocks.
+    fn inject_faults(&mut self, member: NodeId) {
         for (fault, death) in
             [(Fault::ProcessKilled, Death::Killed), (Fault::PowerLost, Death::PowerLost)]
         {
@@ -170,10 +183,10 @@ impl<A: Application> World<A> {
             let number = self.choices.between(1, OPERATIONS_MAX);
             self.nodes[&member].disk.die_in_operation(number);
         }
-        self.disk_ails(member);
-        self.sickens(member);
+        self.inject_disk_faults(member);
+        self.inject_gray_failures(member);
         for fault in [Fault::SectorSpoiled, Fault::WriteMisdirected, Fault::EngineBitFlipped] {
-            if self.should_inject(fault) && self.may_strike(member) && !self.nodes[&member].refused
+            if self.should_inject(fault) && self.may_corrupt(member) && !self.nodes[&member].refused
             {
                 self.corrupt(member, fault);
             }
@@ -195,7 +208,7 @@ impl<A: Application> World<A> {
             let until = until.max(self.nodes[&member].paused_until_us);
             self.note(format_args!("{member} is paused until {until}"));
             let seconds = until as f64 / 1e6;
-            self.tell(Who::Member(member), format_args!("is paused until {seconds:.3} s"));
+            self.record(Who::Member(member), format_args!("is paused until {seconds:.3} s"));
             let node = self.nodes.get_mut(&member).expect("listed");
             if node.paused_until_us < now_us {
                 node.paused_since_us = now_us;
@@ -206,14 +219,14 @@ impl<A: Application> World<A> {
             self.counts.count(Fault::ClockJumped);
             let jump = self.choices.below(2 * JUMP_MS) as i64 - JUMP_MS as i64;
             self.note(format_args!("{member}'s wall clock is off by {jump} ms"));
-            self.tell(Who::Member(member), format_args!("has a wall clock off by {jump} ms"));
+            self.record(Who::Member(member), format_args!("has a wall clock off by {jump} ms"));
             self.nodes.get_mut(&member).expect("listed").clocks.jump(jump);
         }
         if self.should_inject(Fault::ClockDrifted) {
             self.counts.count(Fault::ClockDrifted);
             let pace = 1_000_000 - DRIFT + self.choices.below(2 * DRIFT + 1);
             self.note(format_args!("{member}'s clock runs at {pace} us a second"));
-            self.tell(
+            self.record(
                 Who::Member(member),
                 format_args!("has a clock that runs {pace} us a second"),
             );
@@ -225,7 +238,7 @@ impl<A: Application> World<A> {
     }
 
     /// Plans disk errors, which count when they happen.
-    fn disk_ails(&mut self, member: NodeId) {
+    fn inject_disk_faults(&mut self, member: NodeId) {
         if self.should_inject(Fault::SyncFailed) {
             let number = self.choices.between(1, SYNCS_MAX);
             self.nodes[&member].disk.fail_sync(number);
@@ -242,7 +255,7 @@ impl<A: Application> World<A> {
         }
         if self.should_inject(Fault::CrashAtWorst) {
             let moment = *self.choices.pick(&MOMENTS);
-            let number = self.choices.between(0, BEHIND_MAX);
+            let number = self.choices.between(0, OPERATIONS_AFTER_MOMENT_MAX);
             self.nodes[&member].disk.die_after(moment, number);
         }
         if self.should_inject(Fault::SyncHung) {
@@ -250,11 +263,12 @@ impl<A: Application> World<A> {
             let lasts_us = self.choices.between(HUNG_US.0, HUNG_US.1);
             self.stall(member, Fault::SyncHung, lasts_us);
             let life = self.nodes[&member].life;
-            let at = now_us + self.choices.between(KEEPER_US.0, KEEPER_US.1);
-            self.queue.push(at, ScheduledEvent::Keeper { member, life });
+            let at = now_us + self.choices.between(SUPERVISOR_US.0, SUPERVISOR_US.1);
+            self.queue.push(at, ScheduledEvent::Supervisor { member, life });
         }
     }
 
+    /// Corrupts a member's log or its storage engine at rest.
     fn corrupt(&mut self, member: NodeId, fault: Fault) {
         let engine = self.engine_file(member);
         let node = &self.nodes[&member];
@@ -296,6 +310,7 @@ impl<A: Application> World<A> {
         Some(if is_part { self.choices.pick(&parts).clone() } else { first })
     }
 
+    /// Corrupts a used sector of the engine's file, or plans a misdirected write.
     fn corrupt_engine(&mut self, member: NodeId, fault: Fault, engine: &str) {
         let disk = &self.nodes[&member].disk;
         if fault == Fault::WriteMisdirected {

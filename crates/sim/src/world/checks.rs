@@ -1,7 +1,7 @@
 //! Schedules the checks of the invariants.
 //!
 //! Most run after each step of a member. The cost of two grows with the log, so they run every
-//! [`LOOK_PERIOD_US`] and after each change of role or term:
+//! [`CHECK_PERIOD_US`] and after each change of role or term:
 //!
 //! * The cluster's invariants compare all members' logs. All but Log Matching are also checked for
 //!   each entry that commits.
@@ -16,100 +16,106 @@ use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::{ScheduledEvent, World};
 
-/// A tenth of an election timeout.
-pub(crate) const LOOK_PERIOD_US: u64 = 100_000;
+/// The interval between the periodic checks: a tenth of an election timeout.
+pub(crate) const CHECK_PERIOD_US: u64 = 100_000;
 
 /// Members check the member list for outdated addresses once in this many periods.
-const LOOKS_PER_CORRECTION: u64 = 10;
+const PERIODS_PER_CORRECTION: u64 = 10;
 
 /// The durability check reads one member's disk in this many periods, in turn.
-const LOOKS_PER_DISK: u64 = 10;
+const PERIODS_PER_DISK: u64 = 10;
 
 impl<A: Application> World<A> {
-    pub(crate) fn look_at_all(&mut self) -> Result<(), Violation> {
+    /// Runs the checks that are too costly for each step, or that depend on elapsed time.
+    pub(crate) fn run_periodic_checks(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
-        self.queue.push(now_us + LOOK_PERIOD_US, ScheduledEvent::Look);
+        self.queue.push(now_us + CHECK_PERIOD_US, ScheduledEvent::Check);
         self.compare_logs()?;
-        self.look_at_service()?;
-        self.look_at_copies()?;
-        self.look_at_given_up()?;
+        self.check_service()?;
+        self.check_clones()?;
+        self.check_abandoned_members()?;
         for member in self.members() {
             let Some(running) = &self.nodes[&member].running else { continue };
             let last_applied = running.machine();
-            self.bounds.tell("log bytes", running.log_bytes());
+            self.bounds.record_size("log bytes", running.log_bytes());
             for bound in self.application.bounds(last_applied) {
-                self.bounds.see(bound)?;
+                self.bounds.check(bound)?;
             }
         }
-        let look = now_us / LOOK_PERIOD_US;
-        if look.is_multiple_of(LOOKS_PER_CORRECTION) {
+        let look = now_us / CHECK_PERIOD_US;
+        if look.is_multiple_of(PERIODS_PER_CORRECTION) {
             self.correct_lists();
         }
-        if look.is_multiple_of(LOOKS_PER_DISK) {
+        if look.is_multiple_of(PERIODS_PER_DISK) {
             let members = self.members();
-            let turn = (look / LOOKS_PER_DISK) as usize % members.len();
-            self.look_at_disk(members[turn])?;
+            let turn = (look / PERIODS_PER_DISK) as usize % members.len();
+            self.check_disk(members[turn])?;
         }
         Ok(())
     }
 
-    pub(crate) fn look(&mut self, member: NodeId) -> Result<(), Violation> {
+    /// Checks a member's role, commit index, running hash and queues after a step.
+    pub(crate) fn check_member(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let status = running.member.status();
         let raft = running.member.raft();
         raft.check_invariants();
         let term_at = |index| raft.term_at(index);
         let (soft_state, commit, last) = (status.soft_state, status.commit, status.last);
-        self.timeline.stands(self.queue.now_us(), member, &soft_state);
-        self.invariants.stands(member, soft_state, commit, last, &term_at)?;
+        self.timeline.record_role(self.queue.now_us(), member, &soft_state);
+        self.invariants.check_state(member, soft_state, commit, last, &term_at)?;
         let (applied_state, set_aside) = (status.applied_state, status.quarantine.is_some());
         let (applied, hash) = (applied_state.applied.index, applied_state.hash);
         if !self.has_diverged(member) {
-            self.invariants.hashes(member, applied, hash)?;
+            self.invariants.check_hash(member, applied, hash)?;
         } else if self.invariants.is_the_hash(applied, hash) && !set_aside {
-            self.comes_back(member);
+            self.mark_converged(member);
         }
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         for bound in running.member.bounds() {
-            self.bounds.see(bound)?;
+            self.bounds.check(bound)?;
         }
-        self.look_at_standing(member, soft_state)
+        self.check_role_change(member, soft_state)
     }
 
     /// Records a leader's configuration, which must precede the checks of its messages. Fails if
     /// the operator's change should have been rejected.
-    pub(crate) fn look_at_members(&mut self, member: NodeId) -> Result<(), Violation> {
+    pub(crate) fn check_configuration(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let raft = running.member.raft();
         if raft.role() == RoleKind::Leader
             && let Some(index) = raft.configuration_index()
             && let Some(term) = raft.term_at(index)
         {
-            let had_quorum = self.run_a_quorum(None);
+            let had_quorum = self.has_running_quorum(None);
             let configuration = raft.configuration().clone();
             let log_id = LogId { index, term };
-            let is_new = self.invariants.configures(log_id, &configuration);
+            let is_new = self.invariants.record_configuration(log_id, &configuration);
             if is_new && self.counts.of(Fault::MembershipRequested) > 0 {
                 // A target configuration counts as well. It comes into force without another
                 // request, once its learner has caught up.
                 for voters in [&configuration.voters, &configuration.pending_voters] {
                     if !voters.is_empty() {
-                        self.ledger.expects(voters);
+                        self.ledger.expect_voters(voters);
                     }
                 }
             }
             if is_new && had_quorum {
-                return self.look_at_change(member, &configuration);
+                return self.check_membership_change(member, &configuration);
             }
         }
         Ok(())
     }
 
     /// Compares the logs after a change of role or term, which is when they can start to differ.
-    fn look_at_standing(&mut self, member: NodeId, soft_state: SoftState) -> Result<(), Violation> {
+    fn check_role_change(
+        &mut self,
+        member: NodeId,
+        soft_state: SoftState,
+    ) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let changed = (soft_state.role, soft_state.term);
-        if node.stood.replace(changed) == Some(changed) {
+        if node.checked_role.replace(changed) == Some(changed) {
             return Ok(());
         }
         self.compare_logs()
@@ -117,7 +123,7 @@ impl<A: Application> World<A> {
 
     /// Checks the properties of figure 3 across all running members.
     fn compare_logs(&self) -> Result<(), Violation> {
-        let nodes = self.nodes.values().filter(|node| node.given_up == self.is_past);
+        let nodes = self.nodes.values().filter(|node| node.is_abandoned == self.is_past);
         let living = nodes.filter_map(|node| node.running.as_ref());
         let rafts: Vec<&Raft> = living.map(|running| running.member.raft()).collect();
         // A copied member's acknowledgement may cover entries that its other copy lacks.
@@ -126,7 +132,7 @@ impl<A: Application> World<A> {
     }
 
     /// Checks that the disk would still hold all durable data after a power failure now.
-    fn look_at_disk(&self, member: NodeId) -> Result<(), Violation> {
+    fn check_disk(&self, member: NodeId) -> Result<(), Violation> {
         let node = &self.nodes[&member];
         let Some(running) = node.running.as_ref().filter(|_| !self.ledger.is_marked(member)) else {
             return Ok(());
@@ -141,10 +147,11 @@ impl<A: Application> World<A> {
             invariant: "what is durable is on the disk",
             seen: format!("member {member}'s log cannot be recovered: {error}"),
         })?;
-        self.invariants.holds(member, hard_state, &log)
+        self.invariants.check_disk(member, hard_state, &log)
     }
 }
 
+/// The number of the cluster invariant that committed entries are durable on a quorum.
 const COMMITS_ARE_DURABLE: u32 = 105;
 
 fn judge(rafts: &[&Raft], asked: impl Fn(&ClusterInvariant) -> bool) -> Result<(), Violation> {

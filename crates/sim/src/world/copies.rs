@@ -1,5 +1,8 @@
 //! Rolled-back disks and cloned hosts.
 //!
+//! Raft assumes that a disk never forgets a vote or an acknowledged entry. A restored image or a
+//! cloned virtual machine breaks that assumption, so members must detect both (`docs/adr/005`).
+//!
 //! A clone has its own [`SimNode`], with an ID that no member has.
 //!
 //! 1. Data lost in this way counts as corruption, which affects at most a minority.
@@ -18,12 +21,13 @@ use crate::world::node::{Image, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// In fault periods: every few seconds.
+/// An image of each disk is taken in one fault period of this many: every few seconds.
 const IMAGES_ONE_IN: u64 = 40;
 
 /// How long a clone runs before the operator removes it.
 const CLONE_US: (u64, u64) = (1_000_000, 20_000_000);
 
+/// The file that holds a member's boot count.
 pub(crate) const BOOTS_FILE: &str = "boots";
 
 /// The first ID of a clone's node. Servers have lower IDs if they join without the API, and much
@@ -32,12 +36,12 @@ const FIRST_CLONE: u64 = 1_000_000;
 
 impl<A: Application> World<A> {
     /// The member that a host appears to be to its peers.
-    pub(crate) fn plays(&self, machine: NodeId) -> NodeId {
+    pub(crate) fn member_of(&self, machine: NodeId) -> NodeId {
         self.nodes[&machine].id
     }
 
     /// The hosts that appear to be this member, the member's own host first.
-    pub(crate) fn machines_of(&self, member: NodeId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn hosts_of(&self, member: NodeId) -> impl Iterator<Item = NodeId> {
         let plays = move |(machine, node): &(&NodeId, &SimNode<A>)| {
             node.id == member && **machine != member && !node.gone
         };
@@ -46,13 +50,18 @@ impl<A: Application> World<A> {
     }
 
     /// The host that a message to a member reaches: the first one to which its sender is connected.
-    pub(crate) fn reached(&self, from: NodeId, to: NodeId, class: ConnectionClass) -> NodeId {
+    pub(crate) fn receiving_host(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        class: ConnectionClass,
+    ) -> NodeId {
         let connected = |machine: &NodeId| self.network.is_connected(from, *machine, class);
-        self.machines_of(to).find(connected).unwrap_or(to)
+        self.hosts_of(to).find(connected).unwrap_or(to)
     }
 
     pub(crate) fn retire(&mut self, clone: NodeId) {
-        let node = self.nodes.get_mut(&clone).expect("a clone has a seat");
+        let node = self.nodes.get_mut(&clone).expect("a clone has a node");
         if !std::mem::replace(&mut node.gone, true) {
             self.end(clone, Death::Killed);
         }
@@ -64,9 +73,8 @@ impl<A: Application> World<A> {
         clones.into_iter().for_each(|clone| self.retire(clone));
     }
 
-    /// Stops a member permanently after a peer has recognised its disk as a copy. It is a violation
-    /// if the disk is no copy.
-    pub(crate) fn stays_a_copy(&mut self, machine: NodeId) -> Result<(), Violation> {
+    /// Keeps a host down whose disk is marked as a clone. It is a violation if it was never cloned.
+    pub(crate) fn handle_clone_at_start(&mut self, machine: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&machine).expect("there is such a machine");
         node.disk.kill_process();
         node.refused = true;
@@ -75,8 +83,8 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Copies invariant 3.
-    pub(crate) fn recovery_reported(
+    /// Checks that only a member on a copied disk is told to recover (copies invariant 3).
+    pub(crate) fn check_recovery_report(
         &mut self,
         machine: NodeId,
         report: RecoveryReport,
@@ -88,8 +96,8 @@ impl<A: Application> World<A> {
                 require(is_copy, "only a copy is taken for one", || {
                     format!("member {witness} makes member {machine} recover")
                 })?;
-                self.operator.deeds.rollbacks_noticed += 1;
-                self.tell(
+                self.operator.actions.rollbacks_noticed += 1;
+                self.record(
                     Who::Member(machine),
                     format_args!("learns that its disk is an older copy"),
                 );
@@ -101,7 +109,7 @@ impl<A: Application> World<A> {
     }
 
     /// Draws whether a member's host is cloned, or its disk restored from an older image.
-    pub(crate) fn copies(&mut self, member: NodeId) {
+    pub(crate) fn inject_copy_faults(&mut self, member: NodeId) {
         let now_us = self.now_us();
         let rolls_back = self.should_inject(Fault::DiskRolledBack);
         let clones = self.should_inject(Fault::MemberCloned);
@@ -121,10 +129,10 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Copies invariant 1.
+    /// Restores a member's disk from its image, if a minority can bear that (copies invariant 1).
     fn roll_back(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
-        if node.image.is_none() || node.refused || !self.may_strike(member) {
+        if node.image.is_none() || node.refused || !self.may_corrupt(member) {
             return;
         }
         let now_us = self.now_us();
@@ -133,7 +141,7 @@ impl<A: Application> World<A> {
         self.ledger.mark(member);
         self.invariants.rolled_back(member);
         self.note(format_args!("{member}'s disk is rolled back"));
-        self.tell(Who::Member(member), format_args!("has its disk restored from an older image"));
+        self.record(Who::Member(member), format_args!("has its disk restored from an older image"));
         let node = self.nodes.get_mut(&member).expect("listed");
         if let Some(image) = &node.image {
             node.disk = image.disk.durable_copy();
@@ -142,18 +150,19 @@ impl<A: Application> World<A> {
             let is_counted = image.disk.listing().iter().any(|(name, _)| name == BOOTS_FILE);
             node.forgotten = is_counted.then_some(image.taken_us..now_us);
             if image.has_diverged {
-                self.ledger.diverges(member);
+                self.ledger.mark_diverged(member);
             }
         }
         node.was_copied = true;
     }
 
+    /// Starts a second host on a copy of a member's disk, and schedules its removal.
     fn clone_machine(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
-        let is_cloned = self.machines_of(member).count() > 1;
+        let is_cloned = self.hosts_of(member).count() > 1;
         // A clone would also copy the corruption, which the ledger tracks for one member only.
         let is_corrupted = self.ledger.is_marked(member);
-        if node.running.is_none() || is_cloned || is_corrupted || !self.may_strike(member) {
+        if node.running.is_none() || is_cloned || is_corrupted || !self.may_corrupt(member) {
             return;
         }
         let mut clone = NodeId(FIRST_CLONE);
@@ -165,7 +174,7 @@ impl<A: Application> World<A> {
         // Peers may take the original for the clone and reject it permanently.
         self.ledger.mark(member);
         self.invariants.copied(member);
-        self.tell(
+        self.record(
             Who::Member(member),
             format_args!("is cloned: member {clone} has the same disk, and both run"),
         );
@@ -180,8 +189,8 @@ impl<A: Application> World<A> {
         self.nodes.insert(clone, copy);
         let original = self.nodes.get_mut(&member).expect("listed");
         (original.was_copied, original.was_cloned) = (true, true);
-        self.invariants.clones(clone, member);
-        self.ledger.is_cloned(member, clone);
+        self.invariants.record_clone(clone, member);
+        self.ledger.record_clone(member, clone);
         let now_us = self.now_us();
         self.queue.push(now_us, ScheduledEvent::Start(clone));
         let lasts_us = self.choices.between(CLONE_US.0, CLONE_US.1);

@@ -19,6 +19,7 @@ pub type Suppressed = BTreeSet<(Fault, u64)>;
 #[derive(Clone, Debug)]
 pub struct FaultInjector {
     rates: FaultRates,
+    /// The sequence of decisions of each fault (rule 1).
     own: [Choices; FAULTS.len()],
     struck: FaultCounts,
     suppressed: Suppressed,
@@ -66,12 +67,13 @@ impl FaultInjector {
     }
 
     /// Disables all faults.
-    pub fn rest(&mut self) {
+    pub fn disable(&mut self) {
         self.rates = FaultRates::none();
     }
 }
 
-/// Derived from the name, so that a new fault changes no other sequence.
+/// The label of a fault's sequence. It derives from the name, so that a new fault changes no other
+/// sequence.
 fn label(fault: Fault) -> u64 {
     fault.name().bytes().fold(0, |label, byte| mix(label ^ u64::from(byte)))
 }
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_left_out_leaves_the_others_where_they_were() {
+    fn suppressing_an_occurrence_does_not_move_the_others() {
         let rates =
             FaultRates::none().with(Fault::PowerLost, 100_000).with(Fault::MessageLost, 500_000);
         let all = periods(&rates, Suppressed::new(), Fault::PowerLost);
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_decide_first() {
+    fn seed_bytes_decide_faults_before_the_generator() {
         let mut choices = Choices::of_bytes(&[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff]);
         let rates = FaultRates::none().with(Fault::Paused, 1);
         let mut injector = FaultInjector::new(rates, Suppressed::new(), &choices);

@@ -160,7 +160,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
     }
 }
 
-/// Replies are hashed as text.
+/// Hashes an effect. A reply is hashed as its text, because its type need not implement `Hash`.
 pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) {
     std::mem::discriminant(effect).hash(into);
     match effect {
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn order_content_length_and_what_came_before_count() {
+    fn fingerprint_depends_on_order_content_length_and_prior_state() {
         let one = of(|into| (1u64, 2u64).hash(into));
         assert_eq!(one, of(|into| (1u64, 2u64).hash(into)));
         assert_ne!(one, of(|into| (2u64, 1u64).hash(into)));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_the_same_however_it_is_pieced_together() {
+    fn text_hash_does_not_depend_on_chunking() {
         let whole = of(|into| into.text(format_args!("one and two and three")));
         let pieces = of(|into| into.text(format_args!("one {} two {}", "and", "and three")));
         assert_eq!(whole, pieces);

@@ -15,7 +15,8 @@ use crate::world::service::Service;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// In election timeouts. The returning member has to dial the new cluster once.
+/// The election timeouts within which a returning member must end. It has to dial the new cluster
+/// once.
 const GIVEN_UP_TIMEOUTS_MAX: u64 = 10;
 
 /// The delay until the other members return.
@@ -34,49 +35,49 @@ impl<A: Application> World<A> {
     /// Cuts the power of all members but one, and restarts that one as the only voter.
     pub fn force_new_cluster(&mut self) {
         let members = self.members();
-        let is_whole = |id: &NodeId| !self.nodes[id].refused && !self.ledger.is_struck(*id);
+        let is_whole = |id: &NodeId| !self.nodes[id].refused && !self.ledger.is_affected(*id);
         let voters = self.invariants.configuration().map(|known| known.voters.clone());
         let mut voters = voters.unwrap_or_default();
         voters.retain(|voter| self.nodes.contains_key(voter) && !self.nodes[voter].gone);
         if voters.len() < 2
             || !members.iter().all(is_whole)
-            || self.nodes.values().any(|it| it.forces)
+            || self.nodes.values().any(|it| it.forces_new_cluster)
         {
             return;
         }
         self.counts.count(Fault::ClusterForced);
         let survivor = *self.choices.pick(&voters);
-        self.tell(
+        self.record(
             Who::Member(survivor),
             format_args!("is the only survivor, and forms a new cluster"),
         );
         self.note(format_args!("{survivor} is to go on alone"));
         // Members given up earlier stay away.
-        let before = self.nodes.iter().filter(|(_, node)| node.given_up && !node.gone);
+        let before = self.nodes.iter().filter(|(_, node)| node.is_abandoned && !node.gone);
         let before: Vec<NodeId> = before.map(|(id, _)| *id).collect();
         self.lost = members.into_iter().filter(|member| *member != survivor).collect();
         for member in before.into_iter().chain(self.lost.clone()) {
             self.end(member, Death::PowerLost);
             let node = self.nodes.get_mut(&member).expect("listed");
-            (node.given_up, node.gone) = (true, true);
+            (node.is_abandoned, node.gone) = (true, true);
         }
-        let node = self.nodes.get_mut(&survivor).expect("it was just picked");
-        node.forces = true;
+        let node = self.nodes.get_mut(&survivor).expect("the node exists");
+        node.forces_new_cluster = true;
         if node.running.is_some() {
             self.end(survivor, Death::Killed);
         }
     }
 
     /// Prepares the invariants: the survivor has made itself the only voter and is about to run.
-    pub(crate) fn goes_on_alone(&mut self, survivor: NodeId) {
+    pub(crate) fn become_only_voter(&mut self, survivor: NodeId) {
         self.past = self.invariants.clone();
-        let last = self.invariants.go_on_with(survivor);
-        self.ledger.goes_on_with(&[survivor]);
+        let last = self.invariants.keep_only(survivor);
+        self.ledger.reset_voters(&[survivor]);
         self.service = Service::default();
         self.applied_max = self.applied_max.min(last);
         let number = self.remains.map_or(0, |remains| remains.number) + 1;
         self.remains = Some(Remains { number, last });
-        self.nodes.get_mut(&survivor).expect("it starts").forces = false;
+        self.nodes.get_mut(&survivor).expect("the node exists").forces_new_cluster = false;
         for member in std::mem::take(&mut self.lost) {
             if self.choices.below(2) == 0 {
                 continue;
@@ -99,7 +100,7 @@ impl<A: Application> World<A> {
         member: NodeId,
         act: impl FnOnce(&mut World<A>) -> T,
     ) -> T {
-        if !self.nodes[&member].given_up {
+        if !self.nodes[&member].is_abandoned {
             return act(self);
         }
         std::mem::swap(&mut self.invariants, &mut self.past);
@@ -110,14 +111,17 @@ impl<A: Application> World<A> {
         done
     }
 
-    /// Forced invariant 2.
-    pub(crate) fn look_at_given_up(&mut self) -> Result<(), Violation> {
+    /// Checks that a member which was given up ends soon after it reaches the new cluster (forced
+    /// invariant 2).
+    pub(crate) fn check_abandoned_members(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
-        let given_up =
-            self.nodes.iter().filter(|(_, node)| node.given_up && node.running.is_some());
-        let given_up: Vec<NodeId> = given_up.map(|(id, _)| *id).collect();
-        for member in given_up {
-            let finds = |other: &NodeId| self.finds(member, *other) && self.is_met(member, *other);
+        let is_abandoned =
+            self.nodes.iter().filter(|(_, node)| node.is_abandoned && node.running.is_some());
+        let is_abandoned: Vec<NodeId> = is_abandoned.map(|(id, _)| *id).collect();
+        for member in is_abandoned {
+            let finds = |other: &NodeId| {
+                self.knows_address(member, *other) && self.can_communicate(member, *other)
+            };
             let meets = self.members().iter().any(finds);
             let node = self.nodes.get_mut(&member).expect("listed");
             if !meets {

@@ -21,8 +21,8 @@ use crate::invariants::{Violation, require};
 use crate::world::World;
 use crate::world::node::CLUSTER;
 
-/// In election timeouts. Both copies have to dial the peer, and the original again after the clone
-/// has replaced its connection.
+/// The election timeouts within which one of two copies must end. Both have to dial the peer, and
+/// the original again after the clone has replaced its connection.
 const COPIES_TIMEOUTS_MAX: u64 = 10;
 
 /// The last process of a peer that has dialled.
@@ -35,8 +35,9 @@ pub(crate) struct MetStart {
     former_us: Option<u64>,
 }
 
+/// How an attempt to connect ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Shaken {
+pub(crate) enum HandshakeResult {
     Connected,
     /// One of the two has rejected the other.
     Refused,
@@ -64,16 +65,16 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Fails if a peer accepts a copy that it must reject.
+    /// Runs both sides of a handshake. Fails if a peer accepts a copy that it must reject.
     pub(crate) fn shake_hands(
         &mut self,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
-    ) -> Result<Shaken, Violation> {
-        if self.is_taken((from, to, class)) {
-            return Ok(Shaken::Busy);
+    ) -> Result<HandshakeResult, Violation> {
+        if self.is_connected_to_other_host((from, to, class)) {
+            return Ok(HandshakeResult::Busy);
         }
         let (Some(dialer), Some(acceptor)) = (self.identity(from), self.identity(to)) else {
-            return Ok(Shaken::Refused);
+            return Ok(HandshakeResult::Refused);
         };
         let hello = self.hello(from, &dialer, acceptor.member, class);
         let known = self.known(to, &hello, from);
@@ -81,33 +82,36 @@ impl<A: Application> World<A> {
             Ok(peer_identity) => peer_identity,
             Err(refusal) => {
                 self.refused(from, to, &refusal);
-                return Ok(Shaken::Refused);
+                return Ok(HandshakeResult::Refused);
             }
         };
-        self.look_at_older_image(from, to)?;
-        self.welcomes((from, to, class), &peer_identity);
+        self.check_older_image(from, to)?;
+        self.record_handshake((from, to, class), &peer_identity);
         let reply = acceptor.welcome(peer_identity.version);
-        let is_connected = self.hears(from, acceptor.member);
+        let is_connected = self.has_connection_from(from, acceptor.member);
         let answered = check_welcome(&dialer, &hello, &reply).and_then(|peer_identity| {
-            let peers = &mut self.nodes.get_mut(&from).expect("it dials").peers;
+            let peers = &mut self.nodes.get_mut(&from).expect("the node exists").peers;
             let peer = peers.met.entry(peer_identity.member).or_default();
             peer.answered(&peer_identity, dialer.member, Some(socket_of(to)), is_connected)
         });
         match answered {
-            Ok(()) => Ok(Shaken::Connected),
+            Ok(()) => Ok(HandshakeResult::Connected),
             Err(refusal) => {
                 self.note(format_args!("{from} does not take {to}'s welcome: {refusal}"));
                 // The acceptor has seen the hello. It now knows the dialler's address and will
                 // learn the reason there.
-                self.shows_address(from, to);
-                Ok(Shaken::Refused)
+                self.advertise_address(from, to);
+                Ok(HandshakeResult::Refused)
             }
         }
     }
 
     /// Whether a member already has such a connection to another host of the peer.
-    fn is_taken(&self, (from, to, class): (NodeId, NodeId, ConnectionClass)) -> bool {
-        let mut others = self.machines_of(self.plays(to)).filter(|machine| *machine != to);
+    fn is_connected_to_other_host(
+        &self,
+        (from, to, class): (NodeId, NodeId, ConnectionClass),
+    ) -> bool {
+        let mut others = self.hosts_of(self.member_of(to)).filter(|machine| *machine != to);
         others.any(|other| self.network.is_connected(from, other, class))
     }
 
@@ -119,23 +123,24 @@ impl<A: Application> World<A> {
     }
 
     /// Whether a process of `member` has a connection to this machine.
-    fn hears(&self, machine: NodeId, member: NodeId) -> bool {
-        self.machines_of(member).any(|from| {
+    fn has_connection_from(&self, machine: NodeId, member: NodeId) -> bool {
+        self.hosts_of(member).any(|from| {
             let is_open = |class| self.network.is_connected(from, machine, class);
             ConnectionClass::ALL.into_iter().any(is_open)
         })
     }
 
+    /// What the acceptor knows about the member that says hello.
     fn known(&mut self, acceptor: NodeId, hello: &Hello, from: NodeId) -> Known {
-        let is_connected = self.hears(acceptor, hello.from);
-        let peers = &mut self.nodes.get_mut(&acceptor).expect("it was dialled").peers;
+        let is_connected = self.has_connection_from(acceptor, hello.from);
+        let peers = &mut self.nodes.get_mut(&acceptor).expect("the node exists").peers;
         if peers.removed.contains(&hello.from) {
             return Known::Removed;
         }
         let Some(peer) = peers.met.get_mut(&hello.from) else { return Known::Guest(None) };
         let known = peer.known(hello, socket_of(from), is_connected);
-        if matches!(known, Known::OlderImage(_)) && is_connected && peer.rivalled(hello) {
-            for machine in self.machines_of(hello.from).collect::<Vec<_>>() {
+        if matches!(known, Known::OlderImage(_)) && is_connected && peer.record_rival(hello) {
+            for machine in self.hosts_of(hello.from).collect::<Vec<_>>() {
                 self.hang_up((machine, acceptor, ConnectionClass::Snapshots));
             }
         }
@@ -145,22 +150,22 @@ impl<A: Application> World<A> {
     fn refused(&mut self, from: NodeId, to: NodeId, refusal: &Refusal) {
         self.note(format_args!("{to} refuses {from}: {refusal}"));
         if let Some(reason) = PeerRejection::of(refusal.code) {
-            let by = self.plays(to);
+            let by = self.member_of(to);
             self.deliver(from, jangada::Event::Rejected { by, reason });
         }
     }
 
     /// Records an accepted connection (handshakes invariant 1).
-    fn welcomes(
+    fn record_handshake(
         &mut self,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
         peer_identity: &PeerIdentity,
     ) {
-        let own = self.plays(to);
-        let machines: Vec<NodeId> = self.machines_of(peer_identity.member).collect();
-        let is_connected = self.hears(to, peer_identity.member);
+        let own = self.member_of(to);
+        let machines: Vec<NodeId> = self.hosts_of(peer_identity.member).collect();
+        let is_connected = self.has_connection_from(to, peer_identity.member);
         let at_us = self.started_us(from);
-        let peers = &mut self.nodes.get_mut(&to).expect("it was dialled").peers;
+        let peers = &mut self.nodes.get_mut(&to).expect("the node exists").peers;
         let last = peers.starts.get(&peer_identity.member);
         let former_us =
             last.and_then(|it| if it.at_us == at_us { it.former_us } else { Some(it.at_us) });
@@ -186,10 +191,11 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// The peers learn the new count from the next snapshots connection.
+    /// Raises a process's boot count. It closes the snapshots connections, so that the peers learn
+    /// the new count from the next handshake.
     pub(crate) fn raise_boot_count(&mut self, machine: NodeId, boots: u32) {
         let node = self.nodes.get_mut(&machine).expect("there is such a machine");
-        let running = node.running.as_mut().expect("it has just been stepped");
+        let running = node.running.as_mut().expect("a member that was just stepped runs");
         running.boot_count = running.boot_count.max(boots);
         node.forgotten = None;
         for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
@@ -198,15 +204,15 @@ impl<A: Application> World<A> {
     }
 
     pub(crate) fn hang_up(&mut self, way: (NodeId, NodeId, ConnectionClass)) {
-        self.with_network(|network, weather| network.hang_up(weather, way));
+        self.with_network(|network, context| network.hang_up(context, way));
     }
 
     fn started_us(&self, machine: NodeId) -> u64 {
         self.nodes[&machine].running.as_ref().map_or(0, |running| running.since_us)
     }
 
-    /// Handshakes invariant 2.
-    fn look_at_older_image(&self, member: NodeId, by: NodeId) -> Result<(), Violation> {
+    /// Checks that `by` may accept a member that runs on an older image (handshakes invariant 2).
+    fn check_older_image(&self, member: NodeId, by: NodeId) -> Result<(), Violation> {
         let node = &self.nodes[&member];
         let Some(forgotten) = &node.forgotten else { return Ok(()) };
         let is_counted = node.running.as_ref().is_some_and(|running| running.boots.is_some());
@@ -218,16 +224,17 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Handshakes invariant 3.
-    pub(crate) fn look_at_copies(&mut self) -> Result<(), Violation> {
+    /// Checks that a clone and its original do not both go on for long (handshakes invariant 3).
+    pub(crate) fn check_clones(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
         let clones: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| node.is_clone()).map(|(id, _)| *id).collect();
         for clone in clones {
-            let original = self.plays(clone);
+            let original = self.member_of(clone);
             let meets = self.members().into_iter().any(|peer| {
                 let pairs = [(peer, original), (peer, clone)];
-                peer != original && pairs.into_iter().all(|(one, other)| self.is_met(one, other))
+                peer != original
+                    && pairs.into_iter().all(|(one, other)| self.can_communicate(one, other))
             });
             let node = self.nodes.get_mut(&clone).expect("listed");
             if !meets {
@@ -247,11 +254,11 @@ impl<A: Application> World<A> {
     }
 
     /// Whether two hosts run without a pause and nothing delays their messages.
-    pub(crate) fn is_met(&self, one: NodeId, other: NodeId) -> bool {
+    pub(crate) fn can_communicate(&self, one: NodeId, other: NodeId) -> bool {
         let now_us = self.now_us();
         let works = |machine: NodeId| {
             let node = &self.nodes[&machine];
-            node.running.is_some() && node.paused_until_us <= now_us && !node.stops
+            node.running.is_some() && node.paused_until_us <= now_us && !node.is_stopping
         };
         works(one) && works(other) && self.network.is_sound(one, other, now_us)
     }

@@ -12,23 +12,29 @@ use crate::world::node::{Job, LogOutcome};
 use crate::world::timeline::Who;
 use crate::world::{ScheduledEvent, World};
 
+/// The duration of a normal write with its sync. Pairs give the lowest and the highest value.
 const SYNC_US: (u64, u64) = (100, 2_000);
 
+/// The duration of a slow sync, which may exceed an election timeout.
 pub(super) const SYNC_SLOW_US: (u64, u64) = (10_000, 1_500_000);
 
+/// The duration of any other job of the log, such as a read.
 const READ_US: (u64, u64) = (20, 500);
 
+/// The least time between two pieces of a state machine's background work.
 pub(super) const WORK_US: u64 = 1_000;
 
+/// The time to preallocate a segment.
 const PREPARE_US: (u64, u64) = (1_000, 50_000);
 
 /// How often to check whether a paused process continues.
-pub(super) const PAUSE_LOOK_US: u64 = 100_000;
+pub(super) const PAUSE_POLL_US: u64 = 100_000;
 
+/// The delay before a job or a start is tried again, as after a lack of space.
 pub(super) const FULL_RETRY_US: u64 = 100_000;
 
 impl<A: Application> World<A> {
-    /// Does nothing while a job is in progress.
+    /// Schedules the completion of the log's first job, unless one is in progress.
     pub(super) fn start_job(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -42,7 +48,7 @@ impl<A: Application> World<A> {
             let shown_us = node.clocks.now(since_us).monotonic_us;
             let led = running.member.status().soft_state.role == RoleKind::Leader;
             node.write = Some(PendingWrite { since_us, shown_us, led });
-            self.invariants.writes(member, batch.into());
+            self.invariants.begin_write(member, batch.into());
             range = SYNC_US;
             if self.injector.should_inject(Fault::SyncSlow, &mut self.choices) {
                 self.counts.count(Fault::SyncSlow);
@@ -56,6 +62,8 @@ impl<A: Application> World<A> {
         self.queue.push(at_us, ScheduledEvent::LogDone { member, life });
     }
 
+    /// Completes the log's first job and delivers its result. A pause, a stall or a full disk
+    /// postpones that.
     pub(super) fn log_done(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&member).expect("there is such a member");
@@ -64,13 +72,13 @@ impl<A: Application> World<A> {
         }
         if now_us < node.paused_until_us {
             // Checks repeatedly, because the calm phase may end a pause early.
-            let until_us = node.paused_until_us.min(now_us + PAUSE_LOOK_US);
+            let until_us = node.paused_until_us.min(now_us + PAUSE_POLL_US);
             self.queue.push(until_us, ScheduledEvent::LogDone { member, life });
             return Ok(());
         }
-        if let Some(until) = node.held_up_until(now_us).filter(|_| node.writes()) {
-            self.hangs(member);
-            self.look_at_stalled(member)?;
+        if let Some(until) = node.stalled_until(now_us).filter(|_| node.writes()) {
+            self.count_stall(member);
+            self.check_stalled_disk(member)?;
             self.queue.push(until, ScheduledEvent::LogDone { member, life });
             return Ok(());
         }
@@ -79,12 +87,15 @@ impl<A: Application> World<A> {
                 if matches!(event, Event::LogWritten(_)) {
                     node.write = None;
                 }
-                self.goes_on(member)?;
+                self.check_disk_errors(member)?;
                 match &event {
-                    Event::LogWritten(_) => self.invariants.wrote(member)?,
+                    Event::LogWritten(_) => self.invariants.finish_write(member)?,
                     Event::Repaired(RepairResult::Missing(0) | RepairResult::Recovered) => {
-                        self.operator.deeds.recovered += 1;
-                        self.tell(Who::Member(member), format_args!("has recovered its whole log"));
+                        self.operator.actions.recovered += 1;
+                        self.record(
+                            Who::Member(member),
+                            format_args!("has recovered its whole log"),
+                        );
                     }
                     _ => {}
                 }
@@ -93,13 +104,13 @@ impl<A: Application> World<A> {
             Ok(LogOutcome::More) => {}
             Ok(LogOutcome::Full) => {
                 self.note(format_args!("{member} has no space for its log"));
-                self.tell(Who::Member(member), format_args!("has no space for its log"));
+                self.record(Who::Member(member), format_args!("has no space for its log"));
                 self.log_space(member);
                 self.queue.push(now_us + FULL_RETRY_US, ScheduledEvent::LogDone { member, life });
                 self.start_preparation(member);
                 return Ok(());
             }
-            Err(upset) => return self.upset(member, upset),
+            Err(exit_reason) => return self.handle_exit(member, exit_reason),
         }
         self.log_space(member);
         self.start_preparation(member);
@@ -124,19 +135,20 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Completes the preallocation of a segment.
     pub(super) fn prepared(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if node.life != life {
             return Ok(());
         }
-        if let Some(until) = node.held_up_until(self.queue.now_us()) {
+        if let Some(until) = node.stalled_until(self.queue.now_us()) {
             self.queue.push(until, ScheduledEvent::Prepared { member, life });
             return Ok(());
         }
-        if let Err(upset) = node.prepare() {
-            return self.upset(member, upset);
+        if let Err(exit_reason) = node.prepare() {
+            return self.handle_exit(member, exit_reason);
         }
-        self.goes_on(member)?;
+        self.check_disk_errors(member)?;
         self.log_space(member);
         self.start_preparation(member);
         // Without space the log retries periodically.
@@ -150,7 +162,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    pub(super) fn work_by(&mut self, member: NodeId, at_us: u64) {
+    pub(super) fn schedule_work(&mut self, member: NodeId, at_us: u64) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let at_us = at_us.max(node.paused_until_us);
         if node.work_at_us.is_some_and(|known| known <= at_us) {
@@ -161,6 +173,7 @@ impl<A: Application> World<A> {
         self.queue.push(at_us, ScheduledEvent::Work { member, life, at_us });
     }
 
+    /// Does one piece of the state machine's background work.
     pub(super) fn work(&mut self, member: NodeId, life: u64, at_us: u64) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if node.life != life || node.work_at_us != Some(at_us) {
@@ -169,26 +182,26 @@ impl<A: Application> World<A> {
         node.work_at_us = None;
         if at_us < node.paused_until_us {
             let until = node.paused_until_us;
-            self.work_by(member, until);
+            self.schedule_work(member, until);
             return Ok(());
         }
-        if let Some(until) = node.held_up_until(at_us) {
-            self.hangs(member);
-            self.work_by(member, until);
+        if let Some(until) = node.stalled_until(at_us) {
+            self.count_stall(member);
+            self.schedule_work(member, until);
             return Ok(());
         }
         let Some(running) = node.running.as_mut() else { return Ok(()) };
         match self.application.work(running.worker(), at_us) {
-            Ok(Some(after_us)) => self.work_by(member, at_us + after_us.max(WORK_US)),
+            Ok(Some(after_us)) => self.schedule_work(member, at_us + after_us.max(WORK_US)),
             Ok(None) => {}
-            Err(error) => return self.upset(member, error.into()),
+            Err(error) => return self.handle_exit(member, error.into()),
         }
         self.nodes[&member].disk.forgive_read();
-        self.goes_on(member)
+        self.check_disk_errors(member)
     }
 
     /// Counts each hang once, when it delays work.
-    pub(super) fn hangs(&mut self, member: NodeId) {
+    pub(super) fn count_stall(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(stall) = &mut node.stall else { return };
         if !std::mem::replace(&mut stall.felt, true) {
@@ -197,7 +210,7 @@ impl<A: Application> World<A> {
     }
 
     /// Checks that a process does not continue after a disk error.
-    pub(super) fn goes_on(&self, member: NodeId) -> Result<(), Violation> {
+    pub(super) fn check_disk_errors(&self, member: NodeId) -> Result<(), Violation> {
         match self.nodes[&member].disk.failure() {
             Some(fault @ (Fault::SyncFailed | Fault::WriteFailed)) => Err(Violation {
                 invariant: "a process does not outlive a failed sync or write",

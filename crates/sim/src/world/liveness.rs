@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{NodeId, RoleKind};
 
-use crate::application::{Application, let_err};
+use crate::application::{Application, set_fault_pending};
 use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::node::SimNode;
@@ -18,6 +18,7 @@ use crate::world::{Death, ScheduledEvent, World};
 /// A connected majority must have a leader within this many election timeouts.
 const LEADER_TIMEOUTS_MAX: u64 = 10;
 
+/// How a member is excluded from the calm phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeftOut {
     CutOff,
@@ -25,6 +26,7 @@ pub(crate) enum LeftOut {
     Down,
 }
 
+/// The state of the calm phase, which follows the last fault.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calm {
     /// When the last of the expected members started; `None` before the calm phase.
@@ -50,19 +52,19 @@ impl Calm {
 
 impl<A: Application> World<A> {
     /// Ends all faults and repairs their effects.
-    pub fn calm(&mut self) {
+    pub fn stop_faults(&mut self) {
         self.note(format_args!("calm"));
-        self.tell(Who::World, format_args!("faults stop, and their effects are repaired"));
-        self.injector.rest();
+        self.record(Who::World, format_args!("faults stop, and their effects are repaired"));
+        self.injector.disable();
         self.retire_clones();
         self.network.heal();
-        self.network.hasten();
+        self.network.clear_delays();
         for member in self.members() {
             // A process that crashed in an operation that may fail runs until its next I/O.
             if self.nodes[&member].disk.is_dead() {
                 self.end(member, Death::Killed);
             }
-            self.count_struck(member);
+            self.count_disk_faults(member);
             let now_us = self.now_us();
             let node = self.nodes.get_mut(&member).expect("listed");
             node.paused_until_us = node.paused_until_us.min(now_us);
@@ -70,15 +72,15 @@ impl<A: Application> World<A> {
                 stall.until_us = stall.until_us.min(now_us);
             }
             if let Some(running) = &node.running {
-                let_err(&running.seen, false);
+                set_fault_pending(&running.seen, false);
             }
-            if now_us < std::mem::take(&mut node.rests_until_us) {
+            if now_us < std::mem::take(&mut node.stopped_until_us) {
                 self.queue.push(now_us, ScheduledEvent::Start(member));
             }
-            self.ledger.never_erred(member);
+            self.ledger.cancel_machine_error(member);
             node.disk.set_capacity(None);
-            node.disk.die_never();
-            self.step_by(member, now_us);
+            node.disk.cancel_faults();
+            self.schedule_step(member, now_us);
         }
         self.leave_out_some();
     }
@@ -89,7 +91,7 @@ impl<A: Application> World<A> {
     pub fn has_settled(&self) -> bool {
         let mut leaders = 0;
         let mut indexes = Vec::new();
-        for node in self.nodes.values().filter(|node| self.counts_on(node)) {
+        for node in self.nodes.values().filter(|node| self.must_settle(node)) {
             let Some(running) = &node.running else { return false };
             let status = running.member.status();
             leaders += usize::from(status.soft_state.role == RoleKind::Leader);
@@ -113,11 +115,12 @@ impl<A: Application> World<A> {
         self.is_list_correct() && leaders == 1 && indexes.windows(2).all(|pair| pair[0] == pair[1])
     }
 
-    pub(super) fn counts_on(&self, node: &SimNode<A>) -> bool {
+    /// Whether a node is a member that must be up to date at the end of the run.
+    pub(super) fn must_settle(&self, node: &SimNode<A>) -> bool {
         let members = self.invariants.configuration();
         let is_member = members.is_none_or(|members| members.members().any(|id| id == node.id));
         is_member
-            && node.is_known()
+            && node.is_known_to_clients()
             && !node.refused
             && !node.gone
             && self.calm.leaves_out(node.id).is_none()
@@ -142,7 +145,7 @@ impl<A: Application> World<A> {
         self.calm.since_us = Some(self.now_us());
         let members = self.members();
         let corrupted =
-            self.nodes.values().any(|node| node.refused || self.ledger.is_struck(node.id));
+            self.nodes.values().any(|node| node.refused || self.ledger.is_affected(node.id));
         let minority = (members.len() as u64 - 1) / 2;
         // Pending membership changes determine what a minority is.
         let changes = [Fault::MembersChanged, Fault::MembershipRequested];
@@ -183,7 +186,7 @@ impl<A: Application> World<A> {
     ///
     /// # Errors
     /// If that takes too long.
-    pub fn look_for_leader(&mut self) -> Result<(), Violation> {
+    pub fn check_leader_elected(&mut self) -> Result<(), Violation> {
         let Some(since_us) = self.calm.since_us.filter(|_| self.calm.leader_after_us.is_none())
         else {
             return Ok(());

@@ -32,11 +32,13 @@ pub(crate) struct Timing {
     pub(crate) gap_us: u64,
     /// The delay before the first attempt to reconnect.
     pub(crate) reconnect_us: (u64, u64),
+    /// The delay between later attempts.
     pub(crate) retry_us: (u64, u64),
     /// How long TCP retransmits before the connection fails.
     pub(crate) give_up_us: (u64, u64),
 }
 
+/// The delays within one data centre.
 const LOCAL_NETWORK: Timing = Timing {
     delay_us: (50, 400),
     gap_us: 1,
@@ -81,7 +83,7 @@ pub enum NetworkEvent<M> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notice {
     /// Messages on this connection may be lost.
-    LaneLost(ConnectionClass),
+    ConnectionLost(ConnectionClass),
     /// The control connection broke, and the first attempt to reconnect failed.
     PeerDown,
     /// The control connection is established.
@@ -121,6 +123,7 @@ struct Connection {
     attempts: u32,
     /// The last notification to this end: up or down.
     told_up: Option<bool>,
+    /// When the last message that keeps its order arrives.
     last_us: u64,
 }
 
@@ -133,7 +136,7 @@ struct Slow {
 }
 
 /// The time, the random decisions and the faults during an operation of the network.
-pub struct Weather<'a> {
+pub struct NetworkContext<'a> {
     /// The simulated time in microseconds.
     pub now_us: u64,
     /// The source of random decisions.
@@ -144,13 +147,13 @@ pub struct Weather<'a> {
     pub counts: &'a mut FaultCounts,
 }
 
-impl std::fmt::Debug for Weather<'_> {
+impl std::fmt::Debug for NetworkContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Weather").field("now_us", &self.now_us).finish_non_exhaustive()
+        f.debug_struct("NetworkContext").field("now_us", &self.now_us).finish_non_exhaustive()
     }
 }
 
-impl Weather<'_> {
+impl NetworkContext<'_> {
     fn should_inject(&mut self, fault: Fault) -> bool {
         self.injector.should_inject(fault, self.choices)
     }
@@ -164,7 +167,9 @@ impl Weather<'_> {
 #[derive(Clone, Debug)]
 pub struct SimNetwork<M> {
     connections: BTreeMap<(NodeId, NodeId, ConnectionClass), Connection>,
+    /// The hosts whose process runs.
     alive: BTreeSet<NodeId>,
+    /// The links that a partition blocks, from sender to receiver.
     cut: BTreeSet<(NodeId, NodeId)>,
     slow: BTreeMap<(NodeId, NodeId), Slow>,
     /// The highest epoch of a connection that was added after the start.
@@ -179,8 +184,8 @@ const LATER_EPOCHS: u64 = 1 << 32;
 
 const CLASSES: [ConnectionClass; 3] = ConnectionClass::ALL;
 
-fn between(weather: &mut Weather<'_>, range: (u64, u64)) -> u64 {
-    weather.now_us + weather.choices.between(range.0, range.1)
+fn between(context: &mut NetworkContext<'_>, range: (u64, u64)) -> u64 {
+    context.now_us + context.choices.between(range.0, range.1)
 }
 
 impl<M: Clone + Debug> SimNetwork<M> {
@@ -208,7 +213,12 @@ impl<M: Clone + Debug> SimNetwork<M> {
 
     /// Sets the peers of a member, as its transport does after a membership change. Messages to
     /// former peers are lost.
-    pub fn follows(&mut self, weather: &mut Weather<'_>, member: NodeId, peers: &BTreeSet<NodeId>) {
+    pub fn set_peers(
+        &mut self,
+        context: &mut NetworkContext<'_>,
+        member: NodeId,
+        peers: &BTreeSet<NodeId>,
+    ) {
         let dialled = |key: &&(NodeId, NodeId, ConnectionClass)| key.0 == member;
         let known: Vec<_> = self.connections.keys().filter(dialled).copied().collect();
         for key in known.iter().filter(|key| !peers.contains(&key.1)) {
@@ -225,7 +235,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
                 let epoch = self.epoch_last;
                 self.connections.insert(key, Connection { epoch, ..Connection::default() });
                 if self.alive.contains(&member) {
-                    let at = between(weather, self.timing.reconnect_us);
+                    let at = between(context, self.timing.reconnect_us);
                     self.disconnect(key, at);
                     self.connections.get_mut(&key).expect("listed").lost = false;
                 }
@@ -241,9 +251,13 @@ impl<M: Clone + Debug> SimNetwork<M> {
     }
 
     /// Closes a connection at the receiver. The sender notices and dials again at once.
-    pub fn hang_up(&mut self, weather: &mut Weather<'_>, way: (NodeId, NodeId, ConnectionClass)) {
+    pub fn hang_up(
+        &mut self,
+        context: &mut NetworkContext<'_>,
+        way: (NodeId, NodeId, ConnectionClass),
+    ) {
         if self.is_connected(way.0, way.1, way.2) {
-            let at = between(weather, self.timing.reconnect_us);
+            let at = between(context, self.timing.reconnect_us);
             self.disconnect(way, at);
         }
     }
@@ -251,21 +265,21 @@ impl<M: Clone + Debug> SimNetwork<M> {
     /// Lets the dialling end try again later.
     pub fn postpone(
         &mut self,
-        weather: &mut Weather<'_>,
+        context: &mut NetworkContext<'_>,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
         epoch: u64,
     ) {
-        let at = between(weather, self.timing.retry_us);
+        let at = between(context, self.timing.retry_us);
         if self.is_due((from, to, class), epoch) {
             self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
         }
     }
 
     /// Schedules an early attempt for each broken connection that could be established now.
-    pub(crate) fn redial(&mut self, weather: &mut Weather<'_>) {
+    pub(crate) fn redial(&mut self, context: &mut NetworkContext<'_>) {
         for (&(from, to, class), &Connection { pending, epoch, .. }) in &self.connections {
             if pending && self.reaches(from, to) {
-                let at = between(weather, self.timing.reconnect_us);
+                let at = between(context, self.timing.reconnect_us);
                 self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
             }
         }
@@ -312,7 +326,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
     /// Sends a message. Drops it if the member does not connect to the peer.
     pub fn send(
         &mut self,
-        weather: &mut Weather<'_>,
+        context: &mut NetworkContext<'_>,
         packet: (NodeId, NodeId, ConnectionClass),
         message: M,
         repeat: Repeat,
@@ -325,31 +339,31 @@ impl<M: Clone + Debug> SimNetwork<M> {
             return;
         }
         if !reachable {
-            let at = between(weather, self.timing.give_up_us);
+            let at = between(context, self.timing.give_up_us);
             self.disconnect(packet, at);
             return;
         }
         for fault in [Fault::MessageLost, Fault::ConnectionReset] {
-            if weather.should_inject(fault) {
-                weather.counts.count(fault);
-                let at = between(weather, self.timing.reconnect_us);
+            if context.should_inject(fault) {
+                context.counts.count(fault);
+                let at = between(context, self.timing.reconnect_us);
                 self.disconnect(packet, at);
                 return;
             }
         }
-        let mut at = between(weather, self.timing.delay_us);
-        if weather.should_inject(Fault::MessageDelayed) {
-            weather.counts.count(Fault::MessageDelayed);
-            at = between(weather, DELAY_LONG_US);
+        let mut at = between(context, self.timing.delay_us);
+        if context.should_inject(Fault::MessageDelayed) {
+            context.counts.count(Fault::MessageDelayed);
+            at = between(context, DELAY_LONG_US);
         }
-        at += self.slowness(weather, (from, to));
+        at += self.extra_delay_us(context, (from, to));
         let connection = self.connections.get_mut(&packet).expect("both are members");
         let mut overtakes = false;
         if repeat == Repeat::Allowed
             && at < connection.last_us
-            && weather.should_inject_times(Fault::MessageReordered, 4)
+            && context.should_inject_times(Fault::MessageReordered, 4)
         {
-            weather.counts.count(Fault::MessageReordered);
+            context.counts.count(Fault::MessageReordered);
             overtakes = true;
         }
         if !overtakes {
@@ -357,16 +371,16 @@ impl<M: Clone + Debug> SimNetwork<M> {
             connection.last_us = at;
         }
         let packet = Packet { from, to, class, message, epoch: connection.epoch };
-        if repeat == Repeat::Allowed && weather.should_inject(Fault::MessageDuplicated) {
-            weather.counts.count(Fault::MessageDuplicated);
-            let again = at + weather.choices.between(0, DELAY_LONG_US.1);
+        if repeat == Repeat::Allowed && context.should_inject(Fault::MessageDuplicated) {
+            context.counts.count(Fault::MessageDuplicated);
+            let again = at + context.choices.between(0, DELAY_LONG_US.1);
             self.later.push((again, NetworkEvent::Arrive(packet.clone())));
         }
         self.later.push((at, NetworkEvent::Arrive(packet)));
     }
 
     /// Whether a message that is due reaches its receiver. If not, its connection breaks.
-    pub fn arrives(&mut self, weather: &mut Weather<'_>, packet: &Packet<M>) -> bool {
+    pub fn arrives(&mut self, context: &mut NetworkContext<'_>, packet: &Packet<M>) -> bool {
         let key = (packet.from, packet.to, packet.class);
         let Some(connection) = self.connections.get(&key) else { return false };
         if connection.epoch != packet.epoch {
@@ -376,7 +390,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             return true;
         }
         if connection.connected && self.alive.contains(&packet.from) {
-            let at = between(weather, self.timing.give_up_us);
+            let at = between(context, self.timing.give_up_us);
             self.disconnect(key, at);
         }
         false
@@ -386,7 +400,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
     /// Returns what the dialling end learns.
     pub fn reconnect(
         &mut self,
-        weather: &mut Weather<'_>,
+        context: &mut NetworkContext<'_>,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
         epoch: u64,
         finds: bool,
@@ -402,14 +416,14 @@ impl<M: Clone + Debug> SimNetwork<M> {
         let mut notices = Vec::new();
         if connection.lost {
             connection.lost = false;
-            notices.push(Notice::LaneLost(class));
+            notices.push(Notice::ConnectionLost(class));
         }
         connection.attempts += 1;
         if reachable {
             connection.pending = false;
             connection.connected = true;
             connection.attempts = 0;
-            connection.last_us = weather.now_us;
+            connection.last_us = context.now_us;
             notices.push(Notice::Connected(class));
             if class == ConnectionClass::Control && connection.told_up != Some(true) {
                 connection.told_up = Some(true);
@@ -425,33 +439,33 @@ impl<M: Clone + Debug> SimNetwork<M> {
             notices.push(Notice::PeerDown);
         }
         let wait = if certain { self.timing.retry_us } else { SILENCE_US };
-        let at = between(weather, wait);
+        let at = between(context, wait);
         self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
         notices
     }
 
     /// Starts a member's process, which connects to all its peers.
-    pub fn started(&mut self, weather: &mut Weather<'_>, member: NodeId) {
+    pub fn started(&mut self, context: &mut NetworkContext<'_>, member: NodeId) {
         self.alive.insert(member);
         for key in self.keys_of(member) {
             let connection = self.connections.get_mut(&key).expect("listed");
             if key.0 == member {
                 let epoch = connection.epoch;
                 *connection = Connection { epoch, ..Connection::default() };
-                let at = between(weather, self.timing.reconnect_us);
+                let at = between(context, self.timing.reconnect_us);
                 self.disconnect(key, at);
                 self.connections.get_mut(&key).expect("listed").lost = false;
             } else if connection.connected {
                 // The peer has not noticed the end of the previous process, whose stream the new
                 // one does not know.
-                let at = between(weather, self.timing.reconnect_us);
+                let at = between(context, self.timing.reconnect_us);
                 self.disconnect(key, at);
             }
         }
     }
 
     /// Ends a member's process.
-    pub fn ended(&mut self, weather: &mut Weather<'_>, member: NodeId, ending: Ending) {
+    pub fn ended(&mut self, context: &mut NetworkContext<'_>, member: NodeId, ending: Ending) {
         self.alive.remove(&member);
         for key in self.keys_of(member) {
             let connection = self.connections.get_mut(&key).expect("listed");
@@ -462,7 +476,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             }
             let heard = !self.cut.contains(&(key.1, key.0)) && self.alive.contains(&key.0);
             if ending == Ending::Refused && heard && self.connections[&key].connected {
-                let at = between(weather, self.timing.reconnect_us);
+                let at = between(context, self.timing.reconnect_us);
                 self.disconnect(key, at);
             }
         }
@@ -489,21 +503,21 @@ impl<M: Clone + Debug> SimNetwork<M> {
     }
 
     /// Ends the slowness of all links.
-    pub fn hasten(&mut self) {
+    pub fn clear_delays(&mut self) {
         self.slow.clear();
     }
 
-    fn slowness(&mut self, weather: &mut Weather<'_>, way: (NodeId, NodeId)) -> u64 {
+    fn extra_delay_us(&mut self, context: &mut NetworkContext<'_>, way: (NodeId, NodeId)) -> u64 {
         let Some(slow) = self.slow.get_mut(&way) else { return 0 };
-        if slow.until_us <= weather.now_us {
+        if slow.until_us <= context.now_us {
             self.slow.remove(&way);
             return 0;
         }
         if !slow.counted {
             slow.counted = true;
-            weather.counts.count(Fault::LinkSlow);
+            context.counts.count(Fault::LinkSlow);
         }
-        weather.choices.between(slow.extra_us / 2, slow.extra_us)
+        context.choices.between(slow.extra_us / 2, slow.extra_us)
     }
 
     /// Whether any link is cut.
@@ -518,7 +532,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.connections.keys().filter(of_member).copied().collect()
     }
 
-    /// Loses the messages in flight. The next attempt is due at `at_us`.
+    /// Breaks a connection, which loses its messages in flight. The next attempt is due at `at_us`.
     fn disconnect(&mut self, key: (NodeId, NodeId, ConnectionClass), at_us: u64) {
         let connection = self.connections.get_mut(&key).expect("both are members");
         connection.epoch += 1;

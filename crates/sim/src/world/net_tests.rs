@@ -30,20 +30,23 @@ impl Ends {
             arrived: Vec::new(),
             noticed: Vec::new(),
         };
-        ends.with(|network, weather| network.started(weather, A));
-        ends.with(|network, weather| network.started(weather, B));
+        ends.with(|network, context| network.started(context, A));
+        ends.with(|network, context| network.started(context, B));
         ends.run_until(100_000);
         ends
     }
 
-    fn with<T>(&mut self, act: impl FnOnce(&mut SimNetwork<u32>, &mut Weather<'_>) -> T) -> T {
-        let mut weather = Weather {
+    fn with<T>(
+        &mut self,
+        act: impl FnOnce(&mut SimNetwork<u32>, &mut NetworkContext<'_>) -> T,
+    ) -> T {
+        let mut context = NetworkContext {
             now_us: self.queue.now_us(),
             choices: &mut self.choices,
             injector: &mut self.injector,
             counts: &mut self.counts,
         };
-        let result = act(&mut self.network, &mut weather);
+        let result = act(&mut self.network, &mut context);
         for (at, event) in self.network.later.drain(..) {
             self.queue.push(at, event);
         }
@@ -52,7 +55,7 @@ impl Ends {
 
     fn send(&mut self, number: u32) {
         let way = (A, B, ConnectionClass::Entries);
-        self.with(|network, weather| network.send(weather, way, number, Repeat::Forbidden));
+        self.with(|network, context| network.send(context, way, number, Repeat::Forbidden));
     }
 
     fn run_until(&mut self, end_us: u64) {
@@ -60,14 +63,14 @@ impl Ends {
             let now = self.queue.now_us();
             match event {
                 NetworkEvent::Arrive(packet) => {
-                    if self.with(|network, weather| network.arrives(weather, &packet)) {
+                    if self.with(|network, context| network.arrives(context, &packet)) {
                         self.arrived.push((now, packet.message));
                     }
                 }
                 NetworkEvent::Reconnect { from, to, class, epoch } => {
                     let way = (from, to, class);
                     let notices =
-                        self.with(|network, weather| network.reconnect(weather, way, epoch, true));
+                        self.with(|network, context| network.reconnect(context, way, epoch, true));
                     let told = notices
                         .into_iter()
                         .filter(|notice| !matches!(notice, Notice::Connected(_)));
@@ -87,7 +90,7 @@ impl Ends {
 }
 
 #[test]
-fn a_quiet_network_delivers_in_order_and_tells_both_ends_once() {
+fn fault_free_network_delivers_in_order_and_notifies_both_ends_once() {
     let mut ends = Ends::new(1, FaultRates::none());
     for number in 0..100 {
         ends.send(number);
@@ -114,7 +117,7 @@ fn a_loss_is_reported_before_later_messages_arrive() {
             if last.wrapping_add(1) != *number {
                 let told = ends.noticed.iter().any(|(time, who, notice)| {
                     *who == A
-                        && *notice == Notice::LaneLost(ConnectionClass::Entries)
+                        && *notice == Notice::ConnectionLost(ConnectionClass::Entries)
                         && since <= *time
                         && *time <= *at
                 });
@@ -131,10 +134,10 @@ fn a_partition_is_detected_on_send_and_healed_by_a_handshake() {
     ends.network.cut(A, B);
     ends.send(1);
     let way = (A, B, ConnectionClass::Control);
-    ends.with(|network, weather| network.send(weather, way, 2, Repeat::Forbidden));
+    ends.with(|network, context| network.send(context, way, 2, Repeat::Forbidden));
     ends.run_until(5_000_000);
     assert_eq!(ends.numbers(), [] as [u32; 0]);
-    assert_eq!(ends.learned(A, Notice::LaneLost(ConnectionClass::Entries)), 1);
+    assert_eq!(ends.learned(A, Notice::ConnectionLost(ConnectionClass::Entries)), 1);
     assert_eq!(ends.learned(A, Notice::PeerDown), 1);
     assert_eq!(ends.learned(B, Notice::PeerDown), 0);
     ends.network.heal();
@@ -146,12 +149,12 @@ fn a_partition_is_detected_on_send_and_healed_by_a_handshake() {
 }
 
 #[test]
-fn a_killed_process_is_noticed_at_once_and_its_next_life_is_met() {
+fn peers_notice_a_kill_at_once_and_reconnect_after_restart() {
     let mut ends = Ends::new(1, FaultRates::none());
-    ends.with(|network, weather| network.ended(weather, B, Ending::Refused));
+    ends.with(|network, context| network.ended(context, B, Ending::Refused));
     ends.run_until(ends.queue.now_us() + 3_000);
     assert_eq!(ends.learned(A, Notice::PeerDown), 1);
-    ends.with(|network, weather| network.started(weather, B));
+    ends.with(|network, context| network.started(context, B));
     ends.run_until(ends.queue.now_us() + 1_000_000);
     assert_eq!((ends.learned(A, Notice::PeerUp), ends.learned(B, Notice::PeerUp)), (2, 2));
     ends.send(1);
@@ -162,16 +165,16 @@ fn a_killed_process_is_noticed_at_once_and_its_next_life_is_met() {
 #[test]
 fn a_vanished_machine_is_silent() {
     let mut ends = Ends::new(1, FaultRates::none());
-    ends.with(|network, weather| network.ended(weather, B, Ending::Silent));
+    ends.with(|network, context| network.ended(context, B, Ending::Silent));
     ends.run_until(ends.queue.now_us() + 10_000_000);
     assert_eq!(ends.learned(A, Notice::PeerDown), 0);
     ends.send(1);
     ends.run_until(ends.queue.now_us() + 10_000_000);
-    assert_eq!(ends.learned(A, Notice::LaneLost(ConnectionClass::Entries)), 1);
+    assert_eq!(ends.learned(A, Notice::ConnectionLost(ConnectionClass::Entries)), 1);
 }
 
 #[test]
-fn only_what_may_be_repeated_is_repeated_or_overtaken() {
+fn only_repeatable_messages_are_duplicated_or_reordered() {
     let rates = FaultRates::none()
         .with(Fault::MessageDuplicated, 200_000)
         .with(Fault::MessageReordered, 250_000)
@@ -184,7 +187,7 @@ fn only_what_may_be_repeated_is_repeated_or_overtaken() {
     assert_eq!(ends.numbers(), (0..300).collect::<Vec<_>>());
     for number in 300..600 {
         let way = (A, B, ConnectionClass::Entries);
-        ends.with(|network, weather| network.send(weather, way, number, Repeat::Allowed));
+        ends.with(|network, context| network.send(context, way, number, Repeat::Allowed));
     }
     ends.run_until(200_000_000);
     assert!(ends.arrived.len() > 600);

@@ -22,8 +22,8 @@ use jangada_wal::{
     WalError,
 };
 
-use crate::application::{Application, Seen, Witness};
-use crate::disk::corruption::Aim;
+use crate::application::{Application, SharedObservations, Witness};
+use crate::disk::corruption::BitFlipTarget;
 use crate::disk::ledger::Corruption;
 use crate::disk::{DiskHandle, SimDisk};
 use crate::exit_reason::ExitReason;
@@ -34,15 +34,18 @@ use crate::world::gray_failures::{PendingWrite, Stall};
 use crate::world::programs::Program;
 use crate::world::workers::SimWorker;
 
-/// Segments are small, so that short runs start and purge some.
+/// The smallest and the largest size of a segment. Segments are small, so that short runs start and
+/// purge some.
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 256 << 10);
 
 /// How often to check whether a hanging disk works again.
-const HUNG_LOOK_US: u64 = 100_000;
+const STALL_POLL_US: u64 = 100_000;
 
-/// About as many proposals as a member has in flight.
+/// How many sequence numbers a new process takes over from its predecessor, so that a response to
+/// the wrong process would show. It is about as many as a member has in flight.
 const REUSED_SEQUENCES: u64 = 4;
 
+/// The ID of every simulated cluster.
 pub(crate) const CLUSTER: u64 = 0x6a61_6e67_6164_6121;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,37 +55,45 @@ pub(crate) enum MemberOrigin {
     Joins,
 }
 
+/// A host: its disk, flags and faults, which outlive its processes.
 pub(crate) struct SimNode<A: Application> {
+    /// The member that runs here.
     pub(crate) id: NodeId,
     /// The host's ID, which differs from the member's for a clone.
     pub(crate) machine: NodeId,
     pub(crate) origin: MemberOrigin,
+    /// The version of the current or last process.
     pub(crate) program: Program,
     /// Whether the member was removed and has stopped. It never starts again.
     pub(crate) gone: bool,
     /// Whether the operator has given it up and forced a new cluster from another member.
-    pub(crate) given_up: bool,
+    pub(crate) is_abandoned: bool,
     /// Whether it will start with the flag that makes it the only voter.
-    pub(crate) forces: bool,
+    pub(crate) forces_new_cluster: bool,
+    /// The address at which the process listens.
     pub(crate) address: String,
     /// The address of the next process, if it differs.
-    pub(crate) moves_to: Option<String>,
+    pub(crate) next_address: Option<String>,
     /// The members and their addresses in the flags.
     pub(crate) given: BTreeMap<NodeId, String>,
     pub(crate) peers: KnownPeers,
     /// The limits and intervals in the flags, if the operator has changed them.
     pub(crate) flags: Option<jangada::Options>,
-    pub(crate) stops: bool,
-    pub(crate) rests_until_us: u64,
+    /// Whether the process has received SIGTERM, and ends once it no longer leads.
+    pub(crate) is_stopping: bool,
+    /// Until when the operator keeps the member down.
+    pub(crate) stopped_until_us: u64,
+    /// When the last process ended.
     pub(crate) ended_us: u64,
     pub(crate) disk: SimDisk,
-    /// Its disk was rolled back or cloned.
+    /// Whether the disk was rolled back or cloned.
     pub(crate) was_copied: bool,
-    /// It is a clone or has had one, so peers may make it stop.
+    /// Whether the host is a clone or has had one, so that peers may make it stop.
     pub(crate) was_cloned: bool,
     /// Whether the file that counts its starts was corrupted. Peers may then take its disk for an
     /// older image.
     pub(crate) is_miscounted: bool,
+    /// The older image to which a rollback returns.
     pub(crate) image: Option<Image>,
     /// The period whose data the disk has lost by the restore of an older image. Cleared when a
     /// process has run on it.
@@ -92,21 +103,26 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) incarnation: u64,
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) life: u64,
+    /// The current process; `None` while the member is down.
     pub(crate) running: Option<Running<A>>,
     /// The sequence number of the last proposal of the previous process.
     pub(crate) sequence: u64,
+    /// When the next step is due. Queued steps with another time are stale.
     pub(crate) step_at_us: Option<u64>,
+    /// The same for the state machine's background work.
     pub(crate) work_at_us: Option<u64>,
     /// The start and the end of the member's last pause.
     pub(crate) paused_since_us: u64,
     pub(crate) paused_until_us: u64,
     /// Until when the disk is, or last was, full.
     pub(crate) full_until_us: Option<u64>,
+    /// The disk's current or last stall.
     pub(crate) stall: Option<Stall>,
+    /// The log write in progress.
     pub(crate) write: Option<PendingWrite>,
     pub(crate) clocks: Clocks,
     /// The bit to flip when the log is next opened.
-    pub(crate) aim: Option<Aim>,
+    pub(crate) aim: Option<BitFlipTarget>,
     /// The flipped bit, until the ledger has recorded it.
     pub(crate) flipped: Option<Corruption>,
     /// Whether the member has rejected the data on its disk. It never starts again.
@@ -115,7 +131,7 @@ pub(crate) struct SimNode<A: Application> {
     /// member ran.
     pub(crate) opened: Option<Opened>,
     /// The member's role and term when all logs were last compared.
-    pub(crate) stood: Option<(RoleKind, Term)>,
+    pub(crate) checked_role: Option<(RoleKind, Term)>,
 }
 
 pub(crate) struct Image {
@@ -141,6 +157,7 @@ struct RecoveredLog {
     log: LogIdRange,
 }
 
+/// A member's process. All of it is lost when the process ends.
 pub(crate) struct Running<A: Application> {
     pub(crate) member: Member<Witness<A::StateMachine>>,
     wal: Wal<DiskHandle>,
@@ -158,11 +175,15 @@ pub(crate) struct Running<A: Application> {
     pub(crate) moves: Moves,
     /// Which earlier addresses the member's last handshakes have replaced.
     pub(crate) replaces: u32,
+    /// The sequence number of the last proposal.
     pub(crate) sequence: u64,
+    /// The number of the last read.
     pub(crate) batch: u64,
-    pub(crate) seen: Seen,
+    pub(crate) seen: SharedObservations,
+    /// The events for the next step.
     pub(crate) inbox: Vec<Event>,
     pub(crate) effects: Vec<Effect<<A::StateMachine as StateMachine>::Reply>>,
+    /// The work of the log thread, in order.
     pub(crate) jobs: VecDeque<Job>,
     /// Whether the first job is in progress.
     pub(crate) working: bool,
@@ -176,9 +197,11 @@ pub(crate) struct Running<A: Application> {
     pub(crate) log: LogIdRange,
     /// The entry that was appended before the member ran.
     pub(crate) decided: Option<Written>,
+    /// What the log's recovery has found.
     pub(crate) report: Report,
 }
 
+/// A piece of work for the log thread.
 #[derive(Debug)]
 pub(crate) enum Job {
     Write(LogBatch),
@@ -189,6 +212,7 @@ pub(crate) enum Job {
     Save(SavedState),
 }
 
+/// The result of working on the first job.
 pub(crate) enum LogOutcome {
     /// A part of it is done. The rest follows after the other jobs.
     More,
@@ -208,15 +232,15 @@ impl<A: Application> SimNode<A> {
                 level: Versions::of::<A::StateMachine>().encode(),
             },
             gone: false,
-            given_up: false,
-            forces: false,
+            is_abandoned: false,
+            forces_new_cluster: false,
             address: first_address(id),
-            moves_to: None,
+            next_address: None,
             given: BTreeMap::new(),
             peers: KnownPeers::default(),
             flags: None,
-            stops: false,
-            rests_until_us: 0,
+            is_stopping: false,
+            stopped_until_us: 0,
             ended_us: 0,
             disk: SimDisk::new(),
             was_copied: false,
@@ -241,13 +265,13 @@ impl<A: Application> SimNode<A> {
             flipped: None,
             refused: false,
             opened: None,
-            stood: None,
+            checked_role: None,
         }
     }
 
     /// Whether clients know the host: it is no clone and was not given up.
-    pub(crate) fn is_known(&self) -> bool {
-        !self.is_clone() && !self.given_up
+    pub(crate) fn is_known_to_clients(&self) -> bool {
+        !self.is_clone() && !self.is_abandoned
     }
 
     pub(crate) fn is_clone(&self) -> bool {
@@ -255,7 +279,7 @@ impl<A: Application> SimNode<A> {
     }
 
     pub(crate) fn address_next(&self) -> &String {
-        self.moves_to.as_ref().unwrap_or(&self.address)
+        self.next_address.as_ref().unwrap_or(&self.address)
     }
 
     /// The ID of the next process, which is unique.
@@ -263,6 +287,8 @@ impl<A: Application> SimNode<A> {
         (self.machine.0 << 32) + self.life + 1
     }
 
+    /// Starts a process as the runtime does: opens the state machine, recovers the log, counts the
+    /// start and creates the member.
     pub(crate) fn open(
         &mut self,
         application: &A,
@@ -273,7 +299,9 @@ impl<A: Application> SimNode<A> {
     ) -> Result<Running<A>, ExitReason> {
         let handle = self.disk.handle();
         let boots = Boots::load(&handle).map_err(OpenError::Io)?;
-        if let Some(witness) = boots.and_then(|boots| boots.copy_seen_by).filter(|_| !self.forces) {
+        if let Some(witness) =
+            boots.and_then(|boots| boots.copy_seen_by).filter(|_| !self.forces_new_cluster)
+        {
             return Err(ExitReason::Copy(witness));
         }
         let (machine, worker) = application.open_with_seed(&handle, self.id, seed)?;
@@ -339,6 +367,7 @@ impl<A: Application> SimNode<A> {
         })
     }
 
+    /// Opens the log, after flipping a planned bit. Forces a new cluster if the flags ask for that.
     fn recover_log(
         &mut self,
         handle: &DiskHandle,
@@ -359,11 +388,11 @@ impl<A: Application> SimNode<A> {
         let (mut wal, mut recovered) = self.open_log(handle, &machine_holds, members, seed)?;
         let (hard_state, log) = (recovered.hard_state, recovered.range.clone());
         let at = [self.address.clone()];
-        if self.forces || recovered.configuration.voters == [self.id] {
+        if self.forces_new_cluster || recovered.configuration.voters == [self.id] {
             let decides = Written::alone(self.id, hard_state, log.last_log_id());
             self.opened = Some(Opened { hard_state, log: log.clone(), decides });
         }
-        if self.forces {
+        if self.forces_new_cluster {
             let force = Force { own: self.id, addresses: &at, command: None };
             force_single_member(force, &mut wal, &mut recovered, applied_state, |_| Ok(()))?;
         }
@@ -455,9 +484,9 @@ impl<A: Application> SimNode<A> {
     }
 
     /// Until when the disk delays the current sync, if it does.
-    pub(crate) fn held_up_until(&self, now_us: u64) -> Option<u64> {
+    pub(crate) fn stalled_until(&self, now_us: u64) -> Option<u64> {
         let until_us = self.stall.map_or(0, |stall| stall.until_us);
-        (now_us < until_us).then(|| until_us.min(now_us + HUNG_LOOK_US))
+        (now_us < until_us).then(|| until_us.min(now_us + STALL_POLL_US))
     }
 
     pub(crate) fn writes(&self) -> bool {
@@ -481,6 +510,7 @@ impl<A: Application> SimNode<A> {
         running.wants_preparation()
     }
 
+    /// Performs the first job on the production log.
     pub(crate) fn do_job(&mut self) -> Result<LogOutcome, ExitReason> {
         let Some(running) = self.running.as_mut() else {
             return Err(ExitReason::Start("a process that does not run has no jobs".to_owned()));

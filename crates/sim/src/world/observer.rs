@@ -171,8 +171,10 @@ impl Observation {
                     Input::Receive { from, message } => format!("{message}, from {from}"),
                     input => format!("{input:?}"),
                 };
-                let said = panic.said;
-                Observation::Violation(format!("{member} stops at an assertion: {said} ({input})."))
+                let reason = panic.message;
+                Observation::Violation(format!(
+                    "{member} stops at an assertion: {reason} ({input})."
+                ))
             }
         }
     }

@@ -19,12 +19,13 @@ use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-const OPERATOR_TICKETS: u64 = 1 << 32;
+/// The operator's request IDs start above this, because those of servers start from one.
+const OPERATOR_REQUEST_IDS: u64 = 1 << 32;
 
 /// Limits the servers of a run, so that it ends.
 const SERVERS_MAX: usize = 12;
 
-/// One more than the usual maximum of five.
+/// The most voters that the operator asks for: one more than the usual maximum of five.
 const VOTERS_MAX: usize = 6;
 
 /// The delay until a requested server starts.
@@ -33,7 +34,7 @@ const START_US: (u64, u64) = (1_000, 1_500_000);
 #[derive(Debug, Default)]
 pub(crate) struct Operator {
     asked: u64,
-    pub(crate) deeds: OperatorActions,
+    pub(crate) actions: OperatorActions,
 }
 
 /// Counts the results of the operator's requests, and the members' reactions to faults.
@@ -122,11 +123,11 @@ impl fmt::Display for OperatorActions {
 impl<A: Application> World<A> {
     /// The results of the operator's requests, and the members' reactions to faults.
     #[must_use]
-    pub fn deeds(&self) -> OperatorActions {
-        self.operator.deeds
+    pub fn operator_actions(&self) -> OperatorActions {
+        self.operator.actions
     }
 
-    pub(crate) fn operate(&mut self) {
+    pub(crate) fn inject_admin_requests(&mut self) {
         if self.should_inject(Fault::MembersChanged) {
             self.change_members();
         }
@@ -148,6 +149,7 @@ impl<A: Application> World<A> {
         (!configuration.voters.is_empty()).then_some((asked, configuration))
     }
 
+    /// Asks a random member for a random change: adds, promotes, replaces or removes members.
     fn change_members(&mut self) {
         let Some((asked, known)) = self.any_member() else { return };
         let wanted =
@@ -177,18 +179,18 @@ impl<A: Application> World<A> {
             }
             // Replaces one voter.
             5 if new => {
-                self.lets_go(&mut voters);
+                self.remove_random(&mut voters);
                 voters.insert(self.new_server());
             }
-            6 if !learners.is_empty() => self.lets_go(&mut learners),
-            _ if voters.len() > 1 => self.lets_go(&mut voters),
+            6 if !learners.is_empty() => self.remove_random(&mut learners),
+            _ if voters.len() > 1 => self.remove_random(&mut voters),
             _ => return,
         }
         let decides: Vec<NodeId> = voters.iter().copied().collect();
-        if !self.ledger.may_decide(&decides, &known.voters) {
+        if !self.ledger.may_become_voters(&decides, &known.voters) {
             return; // Corrupted members must not become the majority.
         }
-        self.ledger.expects(&decides);
+        self.ledger.expect_voters(&decides);
         let members = voters.iter().chain(&learners);
         let address = |id: &NodeId| match known.addresses.get(id) {
             Some(known) => known.clone(),
@@ -209,7 +211,7 @@ impl<A: Application> World<A> {
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         let (voters, learners) = (names(&change.voters), names(&change.learners));
         let what = format_args!("is asked for the voters [{voters}] and the learners [{learners}]");
-        self.tell(Who::Member(asked), what);
+        self.record(Who::Member(asked), what);
         let request_id = self.request_id();
         // One request in four accepts any current configuration.
         let tag = match self.choices.below(4) {
@@ -219,7 +221,7 @@ impl<A: Application> World<A> {
         self.submit(asked, Event::ChangeMembers { request_id, change, tag });
     }
 
-    fn lets_go(&mut self, members: &mut BTreeSet<NodeId>) {
+    fn remove_random(&mut self, members: &mut BTreeSet<NodeId>) {
         let listed: Vec<NodeId> = members.iter().copied().collect();
         members.remove(self.choices.pick(&listed));
     }
@@ -232,7 +234,7 @@ impl<A: Application> World<A> {
         };
         self.counts.count(Fault::LeadershipMoved);
         self.note(format_args!("{asked} is asked to have {to:?} lead"));
-        self.tell(Who::Member(asked), format_args!("is asked to transfer leadership to {to:?}"));
+        self.record(Who::Member(asked), format_args!("is asked to transfer leadership to {to:?}"));
         let request_id = self.request_id();
         self.submit(asked, Event::TransferLeadership { request_id, to });
     }
@@ -240,10 +242,11 @@ impl<A: Application> World<A> {
     pub(crate) fn request_id(&mut self) -> RequestId {
         self.operator.asked += 1;
         // The operator's request IDs do not collide with those of servers, which start from one.
-        RequestId(OPERATOR_TICKETS + self.operator.asked)
+        RequestId(OPERATOR_REQUEST_IDS + self.operator.asked)
     }
 
-    /// Its flags contain the current addresses, as if it had fetched the member list.
+    /// Creates a server with an unused ID, and schedules its start. Its flags contain the current
+    /// addresses, as if it had fetched the member list.
     fn new_server(&mut self) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
@@ -261,10 +264,10 @@ impl<A: Application> World<A> {
         member: NodeId,
         outcome: &Result<Configuration, ChangeError>,
     ) {
-        self.operator.deeds.changes += u64::from(outcome.is_ok());
+        self.operator.actions.changes += u64::from(outcome.is_ok());
         match outcome {
-            Ok(members) => self.tell(Who::Member(member), format_args!("has members {members}")),
-            Err(error) => self.tell(Who::Member(member), format_args!("answers: {error}")),
+            Ok(members) => self.record(Who::Member(member), format_args!("has members {members}")),
+            Err(error) => self.record(Who::Member(member), format_args!("answers: {error}")),
         }
     }
 
@@ -273,20 +276,22 @@ impl<A: Application> World<A> {
         member: NodeId,
         outcome: &Result<NodeId, TransferError>,
     ) {
-        self.operator.deeds.transfers += u64::from(outcome.is_ok());
+        self.operator.actions.transfers += u64::from(outcome.is_ok());
         match outcome {
-            Ok(leader) => self.tell(Who::Member(member), format_args!("knows that {leader} leads")),
-            Err(error) => self.tell(Who::Member(member), format_args!("answers: {error}")),
+            Ok(leader) => {
+                self.record(Who::Member(member), format_args!("knows that {leader} leads"))
+            }
+            Err(error) => self.record(Who::Member(member), format_args!("answers: {error}")),
         }
     }
 
     /// Checks that a server which finds itself removed at its start is no member.
-    pub(crate) fn stays_away(&mut self, member: NodeId) -> Result<(), Violation> {
+    pub(crate) fn handle_removed_at_start(&mut self, member: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.disk.kill_process();
         node.gone = true;
-        self.operator.deeds.removed += 1;
-        if !self.invariants.is_member(member) || self.nodes[&member].given_up {
+        self.operator.actions.removed += 1;
+        if !self.invariants.is_member(member) || self.nodes[&member].is_abandoned {
             return Ok(());
         }
         Err(Violation {
@@ -295,14 +300,15 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Removes a stopped server, which must no longer be a member.
-    pub(crate) fn goes(
+    /// Ends a process that stops by itself. That is a violation unless the member was removed, is
+    /// too old for the cluster, or is one of two copies.
+    pub(crate) fn handle_stop(
         &mut self,
         member: NodeId,
         stop_reason: StopReason,
     ) -> Result<(), Violation> {
         if matches!(stop_reason, StopReason::Version { .. }) {
-            self.operator.deeds.too_old += 1;
+            self.operator.actions.too_old += 1;
             self.end(member, Death::Killed);
             return Ok(());
         }
@@ -311,19 +317,19 @@ impl<A: Application> World<A> {
         if let StopReason::ClonedDirectory { witness, .. } = stop_reason
             && node.was_cloned
         {
-            let running = node.running.as_ref().expect("it has just been stepped");
+            let running = node.running.as_ref().expect("a member that was just stepped runs");
             running.mark_copy(witness);
-            self.operator.deeds.copies_ended += 1;
-            self.tell(Who::Member(member), format_args!("stops: {stop_reason}"));
+            self.operator.actions.copies_ended += 1;
+            self.record(Who::Member(member), format_args!("stops: {stop_reason}"));
             self.end(member, Death::Killed);
             return Ok(());
         }
         // A member that was given up still uses its old configuration.
-        let is_member = self.invariants.is_member(member) && !self.nodes[&member].given_up;
+        let is_member = self.invariants.is_member(member) && !self.nodes[&member].is_abandoned;
         if is_removed && !is_member {
-            self.tell(Who::Member(member), format_args!("stops: {stop_reason}"));
+            self.record(Who::Member(member), format_args!("stops: {stop_reason}"));
             self.end(member, Death::Killed);
-            self.operator.deeds.removed += 1;
+            self.operator.actions.removed += 1;
             self.nodes.get_mut(&member).expect("there is such a member").gone = true;
             return Ok(());
         }

@@ -6,19 +6,19 @@ use std::sync::Once;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Panic {
-    pub(crate) place: String,
-    pub(crate) said: String,
+    pub(crate) location: String,
+    pub(crate) message: String,
 }
 
 impl Panic {
     /// The invariant and the reason of a [`Failure`](crate::Failure).
     pub(crate) fn into_failure(self) -> (String, String) {
-        let Panic { place, said } = self;
-        (format!("the assertion at {place}"), format!("a part stopped at {place}: {said}"))
+        let Panic { location, message } = self;
+        (format!("the assertion at {location}"), format!("a part stopped at {location}: {message}"))
     }
 
     /// Resumes the panic, so that an outer [`caught`] returns it.
-    pub(crate) fn goes_on(self) -> ! {
+    pub(crate) fn resume(self) -> ! {
         CAUGHT.set(Some(self));
         panic::resume_unwind(Box::new(()))
     }
@@ -31,13 +31,14 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Panics outside `act`, and those of other threads, are printed as usual.
+/// Runs `act`, and returns its panic instead of printing it. Panics outside `act`, and those of
+/// other threads, are printed as usual.
 pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
     HOOK.call_once(|| {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if CATCHING.get() {
-                CAUGHT.set(Some(seen(info)));
+                CAUGHT.set(Some(panic_of(info)));
             } else {
                 usual(info);
             }
@@ -47,17 +48,19 @@ pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
     let result = panic::catch_unwind(AssertUnwindSafe(act));
     CATCHING.set(outer);
     result.map_err(|_| {
-        let unseen = || Panic { place: String::new(), said: "a panic without a word".to_owned() };
+        let unseen =
+            || Panic { location: String::new(), message: "a panic without a word".to_owned() };
         CAUGHT.take().unwrap_or_else(unseen)
     })
 }
 
-fn seen(info: &PanicHookInfo<'_>) -> Panic {
+fn panic_of(info: &PanicHookInfo<'_>) -> Panic {
     let payload = info.payload();
     let text = payload.downcast_ref::<String>().cloned();
     let text = text.or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-    let place = info.location().map(|place| format!("{}:{}", place.file(), place.line()));
-    Panic { place: place.unwrap_or_default(), said: text.unwrap_or_default() }
+    let location =
+        info.location().map(|location| format!("{}:{}", location.file(), location.line()));
+    Panic { location: location.unwrap_or_default(), message: text.unwrap_or_default() }
 }
 
 #[cfg(test)]
@@ -65,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_caught_with_its_words_and_its_place() {
+    fn caught_panic_has_message_and_location() {
         let panic = caught(|| panic!("sums hold")).expect_err("it panics");
-        assert_eq!(panic.said, "sums hold");
-        assert!(panic.place.contains("panics.rs:"), "{}", panic.place);
+        assert_eq!(panic.message, "sums hold");
+        assert!(panic.location.contains("panics.rs:"), "{}", panic.location);
         assert_eq!(caught(|| 7), Ok(7));
-        let outer = caught(|| caught(|| panic!("sums hold")).map_err(|panic| panic.goes_on()));
+        let outer = caught(|| caught(|| panic!("sums hold")).map_err(|panic| panic.resume()));
         assert_eq!(
-            outer.map(|inner: Result<(), ()>| inner).expect_err("it panics").said,
+            outer.map(|inner: Result<(), ()>| inner).expect_err("it panics").message,
             "sums hold"
         );
     }

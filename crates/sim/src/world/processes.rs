@@ -5,7 +5,7 @@ use jangada_raft::{LogId, NodeId};
 
 use crate::application::Application;
 use crate::choices::Choices;
-use crate::disk::corruption::Aim;
+use crate::disk::corruption::BitFlipTarget;
 use crate::disk::ledger::Corruption;
 use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
@@ -18,6 +18,7 @@ use crate::world::timeline::Who;
 use crate::world::workers::SimWorker;
 use crate::world::{Happened, ScheduledEvent, World, copies};
 
+/// How a process ends. A kill keeps the page cache, and a power failure may lose it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Death {
     Killed,
@@ -25,6 +26,8 @@ pub(crate) enum Death {
 }
 
 impl<A: Application> World<A> {
+    /// Starts a member's process, or postpones that while its disk hangs or the operator keeps it
+    /// down.
     pub(super) fn start(&mut self, member: NodeId) -> Result<(), Violation> {
         if self.calm.leaves_out(member) == Some(LeftOut::Down) {
             return Ok(());
@@ -35,21 +38,21 @@ impl<A: Application> World<A> {
         if node.running.is_some() || node.gone || node.refused {
             return Ok(());
         }
-        if let Some(until) = node.held_up_until(self.queue.now_us()) {
-            self.hangs(member);
+        if let Some(until) = node.stalled_until(self.queue.now_us()) {
+            self.count_stall(member);
             self.queue.push(until, ScheduledEvent::Start(member));
             return Ok(());
         }
-        if self.queue.now_us() < node.rests_until_us {
-            self.queue.push(node.rests_until_us, ScheduledEvent::Start(member));
+        if self.queue.now_us() < node.stopped_until_us {
+            self.queue.push(node.stopped_until_us, ScheduledEvent::Start(member));
             return Ok(());
         }
         node.clocks.start(self.queue.now_us(), self.choices.below(1 << 40));
-        self.aim_at_log(member);
+        self.plan_bit_flip(member);
         self.draw_program(member);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.address = node.address_next().clone();
-        node.moves_to = None;
+        node.next_address = None;
         let now_us = self.queue.now_us();
         let now = (node.clocks.now(now_us), now_us);
         let options = node.flags.unwrap_or(self.options.member);
@@ -61,20 +64,22 @@ impl<A: Application> World<A> {
         }
         match started {
             Ok(running) => self.finish_start(member, running),
-            Err(upset) => {
+            Err(exit_reason) => {
                 // The process may have crashed after it had made its member the only voter.
                 if let Some(Opened { hard_state, log, decides }) = opened {
                     if self.ledger.is_marked(member) {
                         self.invariants.corrupted(member);
                     }
-                    self.invariants.recovers(member, hard_state, &log)?;
-                    self.invariants.writes(member, decides);
+                    self.invariants.check_recovery(member, hard_state, &log)?;
+                    self.invariants.begin_write(member, decides);
                 }
-                self.failed_to_start(member, upset)
+                self.failed_to_start(member, exit_reason)
             }
         }
     }
 
+    /// Checks the log that a new process has recovered, connects the process and schedules its
+    /// first step.
     fn finish_start(&mut self, member: NodeId, mut running: Running<A>) -> Result<(), Violation> {
         if self.options.placement.unwrap_or(running.machine().placement()) == Placement::Worker {
             running.member.use_worker();
@@ -82,70 +87,74 @@ impl<A: Application> World<A> {
         }
         let (hard_state, log) = (running.hard_state, running.log.clone());
         let boot_id = running.boot_id;
-        self.ledger.opened(member, &running.report);
+        self.ledger.record_open(member, &running.report);
         self.note(format_args!("{member} starts as {boot_id}: {hard_state:?} {log:?}"));
         if self.ledger.is_marked(member) {
             self.invariants.corrupted(member);
         }
         let (term, last) = (hard_state.term, log.last);
         let what = format_args!("starts in term {term} with a log up to #{last}");
-        self.tell(Who::Member(member), what);
-        self.invariants.recovers(member, hard_state, &log)?;
-        if self.nodes[&member].forces {
-            self.goes_on_alone(member);
+        self.record(Who::Member(member), what);
+        self.invariants.check_recovery(member, hard_state, &log)?;
+        if self.nodes[&member].forces_new_cluster {
+            self.become_only_voter(member);
         }
         if let Some(decided) = &running.decided {
-            self.invariants.writes(member, decided.clone());
-            self.invariants.wrote(member)?;
+            self.invariants.begin_write(member, decided.clone());
+            self.invariants.finish_write(member)?;
         }
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.running = Some(running);
-        let running = self.nodes[&member].running.as_ref().expect("it has just started");
+        let running = self.nodes[&member].running.as_ref().expect("the process runs");
         let peers = running.member.peers();
-        self.follows(member, &peers)?;
-        self.with_network(|network, weather| network.started(weather, member));
-        if self.nodes[&member].is_known() {
+        self.update_peers(member, &peers)?;
+        self.with_network(|network, context| network.started(context, member));
+        if self.nodes[&member].is_known_to_clients() {
             self.happened.push_back(Happened::Started { member });
         }
-        self.look(member)?;
+        self.check_member(member)?;
         self.start_preparation(member);
-        self.step_by(member, self.queue.now_us());
+        self.schedule_step(member, self.queue.now_us());
         Ok(())
     }
 
     /// Draws a bit flip. At most a minority may be affected, because a member may reject its log
     /// permanently.
-    fn aim_at_log(&mut self, member: NodeId) {
+    fn plan_bit_flip(&mut self, member: NodeId) {
         self.nodes.get_mut(&member).expect("there is such a member").aim = None;
-        let may = !self.ledger.is_unread(member) && self.may_strike(member);
+        let may = !self.ledger.is_unread(member) && self.may_corrupt(member);
         if may && self.injector.should_inject(Fault::BitFlipped, &mut self.choices) {
-            let aim = Aim::draw(&mut self.choices);
+            let aim = BitFlipTarget::draw(&mut self.choices);
             self.nodes.get_mut(&member).expect("there is such a member").aim = Some(aim);
         }
     }
 
-    /// A process starts again after a crash during recovery, but not after it rejected a corrupted
-    /// log.
-    fn failed_to_start(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
+    /// Handles a failed start. The process starts again after a crash, a disk error or a lack of
+    /// space, but not after it rejected corrupted data.
+    fn failed_to_start(
+        &mut self,
+        member: NodeId,
+        exit_reason: ExitReason,
+    ) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
-        self.trace.note(format_args!("{now_us} {member} cannot start: {upset}"));
-        self.tell(Who::Member(member), format_args!("cannot start: {upset}"));
+        self.trace.note(format_args!("{now_us} {member} cannot start: {exit_reason}"));
+        self.record(Who::Member(member), format_args!("cannot start: {exit_reason}"));
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         // The start may already have been counted.
         node.forgotten = None;
         let broken = node.disk.is_dead() || node.disk.failure().is_some();
-        self.count_struck(member);
-        match upset {
-            ExitReason::Removed(_) => return self.stays_away(member),
+        self.count_disk_faults(member);
+        match exit_reason {
+            ExitReason::Removed(_) => return self.handle_removed_at_start(member),
             ExitReason::TooOld => {
-                self.starts_newer(member);
+                self.replace_old_program(member);
                 return Ok(());
             }
-            ExitReason::Copy(_) => return self.stays_a_copy(member),
+            ExitReason::Copy(_) => return self.handle_clone_at_start(member),
             _ => {}
         }
-        if !broken && !upset.is_full() {
-            self.ledger.refuses(member, &upset)?;
+        if !broken && !exit_reason.is_full() {
+            self.ledger.check_start_failure(member, &exit_reason)?;
             let node = self.nodes.get_mut(&member).expect("there is such a member");
             node.refused = true;
             self.invariants.corrupted(member);
@@ -155,25 +164,30 @@ impl<A: Application> World<A> {
         }
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if broken && self.choices.below(2) == 0 {
-            self.tell(Who::Member(member), format_args!("loses power"));
+            self.record(Who::Member(member), format_args!("loses power"));
             self.lose_power(member);
         } else {
             node.disk.kill_process();
         }
         self.nodes.get_mut(&member).expect("there is such a member").life += 1;
-        self.count_struck(member);
+        self.count_disk_faults(member);
         self.queue.push(now_us + FULL_RETRY_US, ScheduledEvent::Start(member));
         Ok(())
     }
 
-    pub(super) fn upset(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
+    /// Ends a process after an I/O error, which an injected fault or a corruption must explain.
+    pub(super) fn handle_exit(
+        &mut self,
+        member: NodeId,
+        exit_reason: ExitReason,
+    ) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        self.trace.note(format_args!("{} {member} fails: {upset}", self.queue.now_us()));
+        self.trace.note(format_args!("{} {member} fails: {exit_reason}", self.queue.now_us()));
         if !node.disk.is_dead() {
             let failure = node.disk.failure();
-            self.count_struck(member);
+            self.count_disk_faults(member);
             if failure.is_none() {
-                self.ledger.stops(member, &upset)?;
+                self.ledger.check_exit(member, &exit_reason)?;
             }
             if failure == Some(Fault::SyncFailed) {
                 // The page cache may have lost unsynced data, too.
@@ -186,11 +200,12 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
+    /// Ends a member's process, if it runs, and schedules its restart. A clone does not restart.
     pub(crate) fn end(&mut self, member: NodeId, death: Death) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.take() else { return };
         self.note(format_args!("{member} ends: {death:?}"));
-        self.tell_end(member, death, &running);
+        self.record_end(member, death, &running);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         // Disables the disk first, so that destructors of the process cannot change it.
         let ending = match death {
@@ -207,20 +222,20 @@ impl<A: Application> World<A> {
         node.life += 1;
         node.step_at_us = None;
         node.work_at_us = None;
-        node.stops = false;
+        node.is_stopping = false;
         node.ended_us = self.queue.now_us();
         node.write = None;
         node.sequence = running.sequence;
         let boot_id = running.boot_id;
         node.forgotten = None;
         drop(running);
-        self.ledger.never_erred(member);
-        self.count_struck(member);
-        self.with_network(|network, weather| network.ended(weather, member, ending));
+        self.ledger.cancel_machine_error(member);
+        self.count_disk_faults(member);
+        self.with_network(|network, context| network.ended(context, member, ending));
         if self.nodes[&member].is_clone() {
             return;
         }
-        if self.nodes[&member].is_known() {
+        if self.nodes[&member].is_known_to_clients() {
             self.happened.push_back(Happened::Ended { member, boot_id });
         }
         let down_us = match self.choices.below(3) {
@@ -231,7 +246,7 @@ impl<A: Application> World<A> {
         self.queue.push(self.now_us() + down_us, ScheduledEvent::Start(member));
     }
 
-    fn tell_end(&mut self, member: NodeId, death: Death, running: &Running<A>) {
+    fn record_end(&mut self, member: NodeId, death: Death, running: &Running<A>) {
         self.timeline.ended(member);
         let what = match death {
             Death::Killed => "is killed",
@@ -241,25 +256,29 @@ impl<A: Application> World<A> {
         match running.jobs.front().filter(|_| running.working) {
             Some(Job::Write(batch)) => {
                 let LogId { index, term } = batch.last;
-                self.tell(who, format_args!("{what} while writing up to #{index} of term {term}"));
+                self.record(
+                    who,
+                    format_args!("{what} while writing up to #{index} of term {term}"),
+                );
             }
-            _ => self.tell(who, format_args!("{what}")),
+            _ => self.record(who, format_args!("{what}")),
         }
     }
 
     fn lose_power(&mut self, member: NodeId) {
-        let may = self.may_strike(member);
+        let may = self.may_corrupt(member);
         let World { nodes, injector, choices, .. } = self;
         let strikes = &mut |fault: Fault, choices: &mut Choices| {
             injector.should_inject(fault, choices) && (may || !fault.corrupts())
         };
         nodes[&member].disk.lose_power(choices, strikes);
-        self.count_struck(member);
+        self.count_disk_faults(member);
     }
 
-    pub(crate) fn count_struck(&mut self, member: NodeId) {
+    /// Counts the faults that a disk has injected since the last call, and records its corruptions.
+    pub(crate) fn count_disk_faults(&mut self, member: NodeId) {
         let disk = &self.nodes[&member].disk;
-        let (struck, corrupted) = (disk.take_struck(), disk.take_corrupted());
+        let (struck, corrupted) = (disk.take_injected(), disk.take_corrupted());
         for fault in struck {
             self.counts.count(fault);
             if fault == Fault::WriteShort {
@@ -277,15 +296,15 @@ impl<A: Application> World<A> {
     /// Records a corruption of a member's disk.
     pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
         self.note(format_args!("{member}'s disk is corrupt, {corruption}"));
-        self.tell(Who::Member(member), format_args!("has a corrupt disk: {corruption}"));
+        self.record(Who::Member(member), format_args!("has a corrupt disk: {corruption}"));
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.is_miscounted |= corruption.file == copies::BOOTS_FILE;
-        self.ledger.enter(member, corruption);
+        self.ledger.record(member, corruption);
     }
 
-    pub(super) fn keeper(&mut self, member: NodeId, life: u64) {
+    pub(super) fn kill_if_hung(&mut self, member: NodeId, life: u64) {
         let node = &self.nodes[&member];
-        if node.life == life && node.held_up_until(self.now_us()).is_some() {
+        if node.life == life && node.stalled_until(self.now_us()).is_some() {
             self.end(member, Death::Killed);
         }
     }

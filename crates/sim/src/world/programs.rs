@@ -27,21 +27,21 @@ impl<A: Application> World<A> {
         }
         let program = *self.choices.pick(&self.options.programs);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        self.operator.deeds.upgrades += u64::from(node.program.wire < program.wire);
-        self.operator.deeds.downgrades += u64::from(program.wire < node.program.wire);
+        self.operator.actions.upgrades += u64::from(node.program.wire < program.wire);
+        self.operator.actions.downgrades += u64::from(program.wire < node.program.wire);
         node.program = program;
     }
 
     /// Replaces a process that was too old for the cluster.
-    pub(crate) fn starts_newer(&mut self, member: NodeId) {
-        self.operator.deeds.too_old += 1;
-        self.tell(Who::Member(member), format_args!("is too old for the cluster"));
+    pub(crate) fn replace_old_program(&mut self, member: NodeId) {
+        self.operator.actions.too_old += 1;
+        self.record(Who::Member(member), format_args!("is too old for the cluster"));
         self.nodes[&member].disk.kill_process();
         self.queue.push(self.now_us(), ScheduledEvent::Start(member));
     }
 
     /// Encodes and decodes a message in the newest version that both ends support.
-    pub(crate) fn carried(&self, from: NodeId, to: NodeId, message: PeerMessage) -> PeerMessage {
+    pub(crate) fn reencode(&self, from: NodeId, to: NodeId, message: PeerMessage) -> PeerMessage {
         if self.options.programs.is_empty() {
             return message;
         }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_by_order() {
+    fn events_are_ordered_by_time_then_insertion() {
         let mut queue = Queue::new();
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b'), (9, 'e')] {
             queue.push(at, event);

@@ -13,6 +13,7 @@ use crate::world::service::Service;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
+/// The delay until a restored server starts.
 const START_US: (u64, u64) = (1_000, 3_000_000);
 
 /// A server of the new cluster.
@@ -30,13 +31,13 @@ impl<A: Application> World<A> {
     /// Replaces all members by those of a new cluster.
     pub fn restore_backup(&mut self, servers: Vec<RestoredServer>) {
         self.counts.count(Fault::BackupRestored);
-        self.tell(Who::World, format_args!("all members are replaced by a backup"));
+        self.record(Who::World, format_args!("all members are replaced by a backup"));
         self.note(format_args!("a backup is restored"));
         let before: Vec<NodeId> = self.nodes.keys().copied().collect();
         for machine in before {
             self.end(machine, Death::Killed);
             let node = self.nodes.get_mut(&machine).expect("listed");
-            (node.gone, node.forces) = (true, false);
+            (node.gone, node.forces_new_cluster) = (true, false);
         }
         let ids: Vec<NodeId> = servers.iter().map(|server| server.id).collect();
         let addresses = servers.iter().map(|server| (server.id, vec![server.address.clone()]));
@@ -45,7 +46,7 @@ impl<A: Application> World<A> {
             ..Configuration::of_voters(ids.iter().copied())
         };
         self.invariants = Invariants::restored(&ids, configuration);
-        self.ledger.goes_on_with(&ids);
+        self.ledger.reset_voters(&ids);
         self.service = Service::default();
         self.applied_max = Index(1);
         let number = self.remains.map_or(0, |remains| remains.number) + 1;
@@ -57,7 +58,7 @@ impl<A: Application> World<A> {
         }
         let given = self.addresses();
         for id in ids {
-            self.nodes.get_mut(&id).expect("it was just added").given.clone_from(&given);
+            self.nodes.get_mut(&id).expect("the node exists").given.clone_from(&given);
             let after_us = self.choices.between(START_US.0, START_US.1);
             self.queue.push(self.now_us() + after_us, ScheduledEvent::Start(id));
         }

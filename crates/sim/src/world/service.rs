@@ -1,6 +1,9 @@
 //! The rule of service: while a quorum of healthy, connected members exists, writes succeed.
 //! Clients report their writes here.
 //!
+//! The liveness check begins only after all faults have been repaired. It would miss a cluster that
+//! stops serving for as long as a minority is unhealthy.
+//!
 //! 1. A member is healthy while its process runs, its disk accepts writes, its data is intact, and
 //!    its state machine is not slow. A process that ends leaves the quorum, even if it restarts at
 //!    once.
@@ -20,7 +23,8 @@ use crate::invariants::Violation;
 use crate::world::World;
 use crate::world::timeline::Who;
 
-/// In election timeouts: one for the election, the rest for further elections and reconnections.
+/// The election timeouts within which a write must succeed: one for the election, and the rest for
+/// further elections and reconnections.
 const TIMEOUTS_MAX: u64 = 10;
 
 /// The time to notice that a member has ended: the transport's timeouts, plus the time for which a
@@ -62,15 +66,15 @@ impl<A: Application> World<A> {
         let slow_until_us = running.machine_worker.as_ref().map_or(0, |it| it.slow_until_us);
         let stands_still = now_us < node.paused_until_us.max(slow_until_us);
         let disk_fails = node.disk.is_limited() || node.disk.failure().is_some();
-        let corrupted = self.ledger.is_struck(member) || node.refused;
-        let cloned = self.machines_of(member).count() > 1;
+        let corrupted = self.ledger.is_affected(member) || node.refused;
+        let cloned = self.hosts_of(member).count() > 1;
         let healthy =
-            !stalls && !stands_still && !disk_fails && !corrupted && !cloned && !node.stops;
+            !stalls && !stands_still && !disk_fails && !corrupted && !cloned && !node.is_stopping;
         healthy.then_some(running.boot_id)
     }
 
     /// Fails if a member of a healthy, connected quorum completes no write.
-    pub(crate) fn look_at_service(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_service(&mut self) -> Result<(), Violation> {
         if self.calm.has_begun() {
             return Ok(()); // Clients ask for nothing new.
         }
@@ -99,15 +103,15 @@ impl<A: Application> World<A> {
         if now_us < *since_us + limit_us {
             return Ok(());
         }
-        self.operator.deeds.service_due_us += super::checks::LOOK_PERIOD_US;
+        self.operator.actions.service_due_us += super::checks::CHECK_PERIOD_US;
         let late = unserved.iter().find(|(member, asked_us)| {
             let waits = now_us - (**asked_us).max(*since_us);
-            limit_us < waits && steady.contains_key(member)
+            waits > limit_us && steady.contains_key(member)
         });
         let Some((member, asked_us)) = late else { return Ok(()) };
         let (member, waits_us) = (*member, now_us - (*asked_us).max(*since_us));
         let steady: Vec<NodeId> = steady.keys().copied().collect();
-        self.tell(Who::Member(member), format_args!("completes no write"));
+        self.record(Who::Member(member), format_args!("completes no write"));
         Err(Violation {
             invariant: "writes succeed while a quorum is healthy and connected",
             seen: format!(
@@ -120,7 +124,7 @@ impl<A: Application> World<A> {
 
     /// Whether the members that run, or ran a moment ago, form a quorum of this configuration.
     /// Without one, of all that may be in force.
-    pub(crate) fn run_a_quorum(&self, of: Option<&Configuration>) -> bool {
+    pub(crate) fn has_running_quorum(&self, of: Option<&Configuration>) -> bool {
         let now_us = self.now_us();
         let runs = |member: NodeId| {
             let node = self.nodes.get(&member);
@@ -132,15 +136,15 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Service invariant 3.
-    pub(crate) fn look_at_change(
+    /// Checks that a new configuration has a running quorum (service invariant 3).
+    pub(crate) fn check_membership_change(
         &self,
         leader: NodeId,
         configuration: &Configuration,
     ) -> Result<(), Violation> {
         // These requests bypass the API's checks.
         let unchecked = self.counts.of(Fault::MembersChanged) > 0;
-        if unchecked || self.run_a_quorum(Some(configuration)) {
+        if unchecked || self.has_running_quorum(Some(configuration)) {
             return Ok(());
         }
         Err(Violation {
@@ -149,7 +153,8 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// The quorum must hold in every configuration that may be in force.
+    /// Whether these members all reach each other, and form a quorum in every configuration that
+    /// may be in force.
     fn is_connected_quorum(&self, members: &BTreeMap<NodeId, u64>) -> bool {
         let reach = |one: &NodeId| {
             members

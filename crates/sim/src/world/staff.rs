@@ -11,30 +11,32 @@ use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// A disk stays full for longer than writes may fail.
+/// How long a filled disk stays full, which can exceed the time for which writes may fail.
 const FILLED_US: (u64, u64) = (5_000_000, 40_000_000);
 
-/// Long enough for the others to consider the member down.
+/// How long a stopped member stays down: long enough for the others to consider it down.
 const STOPPED_US: (u64, u64) = (5_000_000, 60_000_000);
 
 /// The delay until an added member's server starts.
 const START_US: (u64, u64) = (1_000, 5_000_000);
 
-/// The most servers at the same time, and in a whole run.
+/// The most servers at the same time.
 const SERVERS_MAX: usize = 7;
+/// The most servers in a whole run, including removed ones.
 const SERVERS_EVER: usize = 40;
 
 /// How often a restart kills the process instead of stopping it gracefully.
 const KILLS_ONE_IN: u64 = 4;
 
 /// The number of addresses through which each member rotates.
-const PLACES: u64 = 3;
+const ADDRESSES_PER_MEMBER: u64 = 3;
 
 /// The free space that remains on a filled disk.
 const ROOM_BYTES: u64 = 1 << 16;
 
 impl<A: Application> World<A> {
-    pub(crate) fn serves_servers(&mut self) {
+    /// Draws the operator's actions on servers for one fault period.
+    pub(crate) fn inject_server_operations(&mut self) {
         if self.should_inject(Fault::AddressChanged) {
             self.change_addresses();
         }
@@ -48,7 +50,7 @@ impl<A: Application> World<A> {
             if self.should_inject(Fault::MemberStopped) && self.nodes[&member].running.is_some() {
                 self.counts.count(Fault::MemberStopped);
                 let until_us = self.now_us() + self.choices.between(STOPPED_US.0, STOPPED_US.1);
-                self.nodes.get_mut(&member).expect("listed").rests_until_us = until_us;
+                self.nodes.get_mut(&member).expect("listed").stopped_until_us = until_us;
                 self.restart(member);
             }
             if self.should_inject(Fault::DiskFilled) {
@@ -82,15 +84,15 @@ impl<A: Application> World<A> {
         if self.choices.below(KILLS_ONE_IN) == 0 {
             return self.end(member, Death::Killed);
         }
-        node.stops = true;
-        self.tell(Who::Member(member), format_args!("receives SIGTERM"));
+        node.is_stopping = true;
+        self.record(Who::Member(member), format_args!("receives SIGTERM"));
         self.note(format_args!("{member} receives SIGTERM"));
         self.submit(member, Event::LeaveLeadership);
     }
 
     /// Ends a process that should stop, once it no longer leads.
-    pub(crate) fn stops(&mut self, member: NodeId) {
-        if self.nodes[&member].stops {
+    pub(crate) fn finish_shutdown(&mut self, member: NodeId) {
+        if self.nodes[&member].is_stopping {
             self.end(member, Death::Killed);
         }
     }
@@ -112,7 +114,7 @@ impl<A: Application> World<A> {
             node.address = address;
             self.nodes.insert(id, node);
             let given = self.addresses();
-            self.nodes.get_mut(&id).expect("it was just added").given = given;
+            self.nodes.get_mut(&id).expect("the node exists").given = given;
             let after_us = self.choices.between(START_US.0, START_US.1);
             self.queue.push(self.now_us() + after_us, ScheduledEvent::Start(id));
         }
@@ -121,9 +123,9 @@ impl<A: Application> World<A> {
     /// Restarts a member's server at its new address, which the cluster already knows.
     pub fn move_server(&mut self, member: NodeId, address: String) {
         let Some(node) = self.nodes.get_mut(&member) else { return };
-        node.moves_to = Some(address);
+        node.next_address = Some(address);
         let given = self.addresses();
-        self.nodes.get_mut(&member).expect("it was just there").given = given;
+        self.nodes.get_mut(&member).expect("the node exists").given = given;
         self.restart(member);
     }
 
@@ -155,14 +157,14 @@ impl<A: Application> World<A> {
             return;
         }
         self.counts.count(Fault::AddressChanged);
-        let place = self.counts.of(Fault::AddressChanged) % PLACES;
+        let place = self.counts.of(Fault::AddressChanged) % ADDRESSES_PER_MEMBER;
         for member in &moving {
             let address = match place {
                 0 => first_address(*member),
                 place => format!("http://member-{member}-{place}:2380"),
             };
-            self.tell(Who::Member(*member), format_args!("moves to {address}"));
-            self.nodes.get_mut(member).expect("listed").moves_to = Some(address);
+            self.record(Who::Member(*member), format_args!("moves to {address}"));
+            self.nodes.get_mut(member).expect("listed").next_address = Some(address);
         }
         let given = self.addresses();
         for member in moving {
@@ -183,7 +185,7 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("listed");
         node.full_until_us = node.full_until_us.max(Some(until_us));
         let seconds = until_us as f64 / 1e6;
-        self.tell(Who::Member(member), format_args!("has a full disk until {seconds:.3} s"));
+        self.record(Who::Member(member), format_args!("has a full disk until {seconds:.3} s"));
         self.note(format_args!("{member}'s disk is full until {until_us}"));
         self.queue.push(until_us, ScheduledEvent::Freed(member));
     }

@@ -12,11 +12,13 @@ use jangada_raft::{NodeId, RoleKind, SoftState, Term};
 use crate::faults::{FAULTS, Fault, FaultCounts};
 use crate::world::observer::{Observation, emit};
 
-/// A few minutes of a run with many faults.
+/// The most lines kept about members and faults: a few minutes of a run with many faults.
 const LINES_MAX: usize = 2_000;
 
+/// The most lines kept about responses to clients.
 const CLIENT_LINES_MAX: usize = 40;
 
+/// The most characters shown of a command or a reply.
 const SHOWN_MAX: usize = 72;
 
 /// The subject of a line.
@@ -49,12 +51,14 @@ pub struct Timeline {
     lines: VecDeque<Line>,
     client_lines: VecDeque<Line>,
     numbered: u64,
-    standing: BTreeMap<NodeId, (RoleKind, Term)>,
+    /// The last role and term of each running member.
+    roles: BTreeMap<NodeId, (RoleKind, Term)>,
+    /// The time and the text of each unanswered proposal, by boot ID and sequence number.
     proposed: BTreeMap<(u64, u64), (u64, String)>,
-    /// The faults that already have a line, or wait in `small`.
+    /// The faults that already have a line, or wait in `grouped`.
     counted: FaultCounts,
     /// Faults of single messages and syncs since the last line. They share one line.
-    small: FaultCounts,
+    grouped: FaultCounts,
 }
 
 impl fmt::Display for Line {
@@ -87,10 +91,10 @@ impl Timeline {
             lines: VecDeque::new(),
             client_lines: VecDeque::new(),
             numbered: 0,
-            standing: BTreeMap::new(),
+            roles: BTreeMap::new(),
             proposed: BTreeMap::new(),
             counted: FaultCounts::default(),
-            small: FaultCounts::default(),
+            grouped: FaultCounts::default(),
         }
     }
 
@@ -101,27 +105,27 @@ impl Timeline {
     }
 
     /// Adds a line.
-    pub fn tell(&mut self, at_us: u64, who: Who, what: fmt::Arguments<'_>) {
+    pub fn record(&mut self, at_us: u64, who: Who, what: fmt::Arguments<'_>) {
         if !self.is_kept {
             return;
         }
         if matches!(who, Who::Clients(_)) {
             return self.push(at_us, who, what.to_string());
         }
-        if self.small.total() > 0 {
-            let small = std::mem::take(&mut self.small);
-            self.push(at_us, Who::World, format!("until here: {small}"));
+        if self.grouped.total() > 0 {
+            let grouped = std::mem::take(&mut self.grouped);
+            self.push(at_us, Who::World, format!("until here: {grouped}"));
         }
         self.push(at_us, who, what.to_string());
     }
 
     /// A change of role adds a line.
-    pub(crate) fn stands(&mut self, at_us: u64, member: NodeId, soft_state: &SoftState) {
+    pub(crate) fn record_role(&mut self, at_us: u64, member: NodeId, soft_state: &SoftState) {
         if !self.is_kept {
             return;
         }
         let new = (soft_state.role, soft_state.term);
-        let old = self.standing.insert(member, new);
+        let old = self.roles.insert(member, new);
         if old == Some(new) {
             return;
         }
@@ -129,21 +133,21 @@ impl Timeline {
         let who = Who::Member(member);
         match (old.map(|(role, _)| role), role) {
             (_, RoleKind::Leader) => {
-                self.tell(at_us, who, format_args!("becomes leader of term {term}"));
+                self.record(at_us, who, format_args!("becomes leader of term {term}"));
             }
             (_, RoleKind::Candidate) => {
-                self.tell(at_us, who, format_args!("campaigns in term {term}"));
+                self.record(at_us, who, format_args!("campaigns in term {term}"));
             }
             (Some(RoleKind::Leader), _) => {
-                self.tell(at_us, who, format_args!("is no longer leader; its term is {term}"));
+                self.record(at_us, who, format_args!("is no longer leader; its term is {term}"));
             }
             _ => {}
         }
     }
 
-    /// The next process begins as a follower.
+    /// Forgets a member's role, because its next process begins as a follower.
     pub(crate) fn ended(&mut self, member: NodeId) {
-        self.standing.remove(&member);
+        self.roles.remove(&member);
     }
 
     pub(crate) fn proposed(
@@ -179,7 +183,7 @@ impl Timeline {
 
     /// Records the faults so far. Faults without a line of their own get their sentence. Those of
     /// single messages and syncs share a line before the next one.
-    pub(crate) fn counts(&mut self, at_us: u64, counts: &FaultCounts) {
+    pub(crate) fn record_faults(&mut self, at_us: u64, counts: &FaultCounts) {
         if !self.is_kept || self.counted == *counts {
             return;
         }
@@ -187,9 +191,11 @@ impl Timeline {
             let fresh = counts.of(fault) - self.counted.of(fault);
             match kind(fault) {
                 _ if fresh == 0 => {}
-                Kind::Told => {}
-                Kind::Small => (0..fresh).for_each(|_| self.small.count(fault)),
-                Kind::Large => self.tell(at_us, Who::World, format_args!("{}", fault.sentence())),
+                Kind::OwnLine => {}
+                Kind::Grouped => (0..fresh).for_each(|_| self.grouped.count(fault)),
+                Kind::Sentence => {
+                    self.record(at_us, Who::World, format_args!("{}", fault.sentence()))
+                }
             }
         }
         self.counted = counts.clone();
@@ -224,14 +230,15 @@ impl Timeline {
     }
 }
 
+/// How the timeline shows a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     /// The code that injects it adds a line.
-    Told,
+    OwnLine,
     /// In one line with others of its type.
-    Small,
+    Grouped,
     /// With its sentence.
-    Large,
+    Sentence,
 }
 
 fn kind(fault: Fault) -> Kind {
@@ -246,15 +253,15 @@ fn kind(fault: Fault) -> Kind {
         | Fault::Paused
         | Fault::ClockJumped
         | Fault::ClockDrifted
-        | Fault::BitFlipped => Kind::Told,
+        | Fault::BitFlipped => Kind::OwnLine,
         Fault::MessageLost
         | Fault::MessageDuplicated
         | Fault::MessageReordered
         | Fault::MessageDelayed
         | Fault::ConnectionReset
         | Fault::LinkSlow
-        | Fault::SyncSlow => Kind::Small,
-        _ => Kind::Large,
+        | Fault::SyncSlow => Kind::Grouped,
+        _ => Kind::Sentence,
     }
 }
 
@@ -265,7 +272,7 @@ mod tests {
     #[test]
     fn a_disabled_timeline_records_nothing() {
         let mut timeline = Timeline::new(false);
-        timeline.tell(1, Who::World, format_args!("the network heals"));
+        timeline.record(1, Who::World, format_args!("the network heals"));
         let proposal_id = ProposalId { boot_id: 1, sequence: 1 };
         timeline.proposed(1, proposal_id, || panic!("it is not kept"));
         assert_eq!(timeline.lines(), []);
@@ -277,10 +284,10 @@ mod tests {
         let mut counts = FaultCounts::default();
         for at_us in 1..=3 {
             counts.count(Fault::MessageLost);
-            timeline.counts(at_us, &counts);
+            timeline.record_faults(at_us, &counts);
         }
         counts.count(Fault::SyncFailed);
-        timeline.counts(2_113_000, &counts);
+        timeline.record_faults(2_113_000, &counts);
         let proposal_id = ProposalId { boot_id: 1, sequence: 1 };
         timeline.proposed(2_200_000, proposal_id, || "put a".to_owned());
         timeline.answered(2_201_500, NodeId(3), proposal_id, format_args!("revision 2"));
@@ -296,9 +303,9 @@ mod tests {
     #[test]
     fn client_lines_displace_no_other_lines() {
         let mut timeline = Timeline::new(true);
-        timeline.tell(1, Who::Member(NodeId(1)), format_args!("starts"));
+        timeline.record(1, Who::Member(NodeId(1)), format_args!("starts"));
         for at_us in 2..5_000 {
-            timeline.tell(at_us, Who::Clients(NodeId(1)), format_args!("an answer"));
+            timeline.record(at_us, Who::Clients(NodeId(1)), format_args!("an answer"));
         }
         let lines = timeline.lines();
         assert_eq!((lines.len(), lines[0].text.as_str()), (CLIENT_LINES_MAX + 1, "starts"));
@@ -317,7 +324,7 @@ mod tests {
             (RoleKind::Follower, 3),
             (RoleKind::Follower, 4),
         ] {
-            timeline.stands(1, NodeId(1), &soft_state(role, term));
+            timeline.record_role(1, NodeId(1), &soft_state(role, term));
         }
         let said: Vec<String> = timeline.lines().into_iter().map(|line| line.text).collect();
         let expect = [

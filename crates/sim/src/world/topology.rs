@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shape_cuts_what_its_name_says() {
+    fn each_topology_cuts_the_expected_links() {
         check(&Topology::Sides(ids([1, 2])), ["xx...", "xx...", "..xxx", "..xxx", "..xxx"]);
         check(
             &Topology::OneWay(NodeId(2), NodeId(1)),

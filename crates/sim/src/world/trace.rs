@@ -30,8 +30,8 @@ impl Trace {
         self.chain(|into| into.text(event), event);
     }
 
-    /// Calls `line` only if lines are kept, because formatting costs more than the rest of the
-    /// simulation.
+    /// Adds an event that `fill` hashes. Formats `line` only if lines are kept, because formatting
+    /// costs more than the rest of the simulation.
     pub(crate) fn chain(&mut self, fill: impl FnOnce(&mut Fingerprint), line: fmt::Arguments<'_>) {
         self.events += 1;
         let mut fingerprint = Fingerprint::from(self.hash.wrapping_add(self.events));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn order_content_and_boundaries_count() {
+    fn trace_hash_depends_on_order_content_and_boundaries() {
         assert_eq!(hash_of(&["a", "b"]), hash_of(&["a", "b"]));
         assert_ne!(hash_of(&["a", "b"]), hash_of(&["b", "a"]));
         assert_ne!(hash_of(&["a", "b"]), hash_of(&["ab"]));

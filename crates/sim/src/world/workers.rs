@@ -9,15 +9,16 @@ use jangada_raft::NodeId;
 use crate::application::{Application, Witness};
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::world::jobs::{PAUSE_LOOK_US, WORK_US};
+use crate::world::jobs::{PAUSE_POLL_US, WORK_US};
 use crate::world::panics::caught;
 use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World};
 
-/// From a thread switch to the longest normal sync, so that either may end first.
+/// The duration of a task: from a thread switch to the longest normal sync, so that either may end
+/// first.
 const TASK_US: (u64, u64) = (5, 2_000);
 
-/// From half an election timeout to several.
+/// The duration of a slow task: from half an election timeout to several.
 const SLOW_US: (u64, u64) = (500_000, 6_000_000);
 
 /// Tasks for snapshots are rare, so they are slow this many times as often.
@@ -43,7 +44,7 @@ impl<M: StateMachine<Reply: Debug>> SimWorker<M> {
 }
 
 impl<A: Application> World<A> {
-    /// Follows each step.
+    /// Hands the state machine to the worker after a step, if a task or a query waits for it.
     pub(super) fn lend_machine(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -58,15 +59,15 @@ impl<A: Application> World<A> {
         let reads =
             if work.admits_queries() { std::mem::take(&mut worker.waiting) } else { vec![] };
         worker.job = Some((work, reads));
-        self.draw_time(member);
+        self.schedule_worker_job(member);
     }
 
     /// Schedules the end of the job's queries, or of its task if they have run.
-    fn draw_time(&mut self, member: NodeId) {
+    fn schedule_worker_job(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let worker = node.running.as_mut().and_then(|running| running.machine_worker.as_mut());
-        let worker = worker.expect("it has a job");
-        let (work, reads) = worker.job.as_ref().expect("it has a job");
+        let worker = worker.expect("the worker has a job");
+        let (work, reads) = worker.job.as_ref().expect("the worker has a job");
         let name = if reads.is_empty() { work.name() } else { "a query" };
         let is_frequent = matches!(name, "a query" | "apply" | "log_durable");
         let times = if is_frequent { 1 } else { SNAPSHOT_TIMES };
@@ -79,13 +80,14 @@ impl<A: Application> World<A> {
             worker.slow_until_us = until_us;
             self.counts.count(Fault::MachineSlow);
             let seconds = until_us as f64 / 1e6;
-            self.tell(
+            self.record(
                 Who::Member(member),
                 format_args!("is busy with {name} until {seconds:.3} s"),
             );
         }
     }
 
+    /// Runs the job's queries, or else runs its task and returns the state machine to the member.
     pub(super) fn machine_worked(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&member).expect("there is such a member");
@@ -93,38 +95,39 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         if now_us < node.paused_until_us {
-            let until_us = node.paused_until_us.min(now_us + PAUSE_LOOK_US);
+            let until_us = node.paused_until_us.min(now_us + PAUSE_POLL_US);
             self.queue.push(until_us, ScheduledEvent::MachineWorked { member, life });
             return Ok(());
         }
         let running = node.running.as_mut().expect("its life has not ended");
-        let worker = running.machine_worker.as_mut().expect("it has a job");
-        let (work, reads) = worker.job.as_mut().expect("it has a job");
+        let worker = running.machine_worker.as_mut().expect("the worker has a job");
+        let (work, reads) = worker.job.as_mut().expect("the worker has a job");
         if !reads.is_empty() {
             // The clients look at the state machine after this event, and before the task runs.
-            std::mem::take(reads).into_iter().for_each(|batch| self.read_runs(member, batch));
-            self.draw_time(member);
+            std::mem::take(reads).into_iter().for_each(|batch| self.serve_read(member, batch));
+            self.schedule_worker_job(member);
             return Ok(());
         }
         if let Err(panic) = caught(|| work.run()) {
-            return self.stops_for_good(member, panic);
+            return self.handle_panic(member, panic);
         }
-        let (work, _) = worker.job.take().expect("it has a job");
+        let (work, _) = worker.job.take().expect("the worker has a job");
         running.member.return_machine(work);
-        self.look_at_applied(member)?;
-        self.work_by(member, now_us + WORK_US);
+        self.check_applied(member)?;
+        self.schedule_work(member, now_us + WORK_US);
         self.deliver(member, Event::MachineReturned);
         Ok(())
     }
 
     /// Checks an effect for which the state machine must be at rest, or its state durable in the
     /// log. Called before the member can lend the state machine again.
-    pub(super) fn look_at_snapshot<R>(
+    pub(super) fn check_snapshot_effect<R>(
         &self,
         member: NodeId,
         effect: &Effect<R>,
     ) -> Result<(), Violation> {
-        let running = self.nodes[&member].running.as_ref().expect("it has just been stepped");
+        let running =
+            self.nodes[&member].running.as_ref().expect("a member that was just stepped runs");
         let Some(worker) = &running.machine_worker else { return Ok(()) };
         match effect {
             Effect::SnapshotWork(work) if work.name().2 == "finish" && worker.job.is_some() => {
@@ -149,7 +152,9 @@ impl<A: Application> World<A> {
         }
     }
 
-    pub(super) fn read_runs(&mut self, member: NodeId, batch: ReadBatch) {
+    /// Lets a client read. A diverged member's read fails instead, because its result would not
+    /// count.
+    pub(super) fn serve_read(&mut self, member: NodeId, batch: ReadBatch) {
         self.happened.push_back(match self.has_diverged(member) {
             true => Happened::ReadExpired { member, batch },
             false => Happened::ReadReady { member, batch },

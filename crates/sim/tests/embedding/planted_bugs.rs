@@ -261,8 +261,8 @@ fn without_a_bug_all_seeds_hold() {
         let held = explored(simulation).unwrap_or_else(|found| panic!("{found}"));
         println!(
             "{} seeds, {} requests, {} snapshots",
-            held.seeds, held.requests, held.deeds.snapshots
+            held.seeds, held.requests, held.operator_actions.snapshots
         );
-        assert!(held.deeds.snapshots > 0, "no member has needed a snapshot");
+        assert!(held.operator_actions.snapshots > 0, "no member has needed a snapshot");
     }
 }
