@@ -1,6 +1,11 @@
 //! Admission control: limits each client's CPU time, long reads, snapshots and memory. A client is
 //! an IP address, because anyone can open any number of connections.
 //!
+//! Without it, one client could fill the member's memory with uploads, or keep all threads busy
+//! with costly requests, and every other client would time out. So most resources have two limits,
+//! one per client and a larger one for the member. A request first waits within its client's limit,
+//! so it queues behind only a few requests of each competing client.
+//!
 //! Invariants:
 //! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time.
 //! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work.
@@ -23,90 +28,115 @@ use crate::backlog::Unread;
 use crate::member_api::Pause;
 use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
 
-/// How much of a message is read before credentials are checked and memory is reserved.
+/// How many bytes of a message are read before credentials are checked and memory is reserved.
+/// Nearly all messages are smaller, and need no reservation.
 pub(crate) const UNCHECKED_BYTES_MAX: usize = 32 << 10;
 
-/// From a message's first byte to its last: enough for the largest at half a megabit per second.
+/// How long a message may take from its first byte to its last, so that a stalled upload frees its
+/// memory. It is enough for the largest message at half a megabit per second.
 pub(crate) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Memory for one client's unanswered requests. Further uploads wait.
+/// Memory for one client's unanswered requests: about 60 uploads of the largest default size.
+/// Further uploads wait.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
 
 /// A client's budget holds this many of the largest requests, even if `--max-request-bytes` is
 /// raised.
 const LARGEST_REQUESTS: usize = 8;
 
-/// This many clients can use their whole budget. All clients without credentials count as one.
+/// How many clients can use their whole memory budget at once, so that one alone cannot slow down
+/// the others. All clients without credentials count as one.
 const CLIENTS_AT_ONCE: usize = 4;
 
-/// Per client. Further watchers are rejected, since waiting would not help.
+/// Memory for one client's watchers: about half a million with short keys. Further watchers are
+/// rejected, because watchers are long-lived and waiting would not help.
 const WATCHER_BYTES_MAX: usize = 256 << 20;
 
-/// Per client. A compressed message is outside the budget until there is room to decompress it.
+/// How many compressed messages one client may have at a time. They need their own limit, because
+/// such a message is outside the memory budget until there is room to decompress it.
 const COMPRESSED_MESSAGES_MAX: usize = 16;
 
-/// One client's puts with `ignore_value` in flight, each of which may write a large value.
+/// How many puts with `ignore_value` one client may have in flight. Such a request is small but may
+/// write a large value, so the limits on request bytes do not cover it.
 const KEPT_VALUES_MAX: usize = 64;
 
-/// Longer writes always take their turn.
+/// The size from which a write always waits in the queues. Smaller ones may bypass them.
 const SMALL_WRITE_BYTES: usize = 8 << 10;
 
-/// A member's small writes in flight that bypass the queues, which saves them two locks.
+/// How many bytes of small writes may be in flight on a member without having queued. Bypassing
+/// saves a write two locks, and this limit makes a flood of small writes queue as well.
 const BYPASS_BYTES_MAX: usize = 512 << 10;
 
-/// What a log entry may add to a request.
+/// Bytes added to the size of each write, for what its log entry may add to the request.
 const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// One client's writes in flight; a member takes twice as much. Those of five members fit into the
-/// leader's queue, so it rejects none, and another client's write waits only for these.
+/// How many bytes of writes one client may have in flight. A member admits twice as much. The
+/// writes of five members then fit into the leader's queue, so the leader rejects none, and another
+/// client's write waits only for these bytes.
 const WRITES_BYTES_MAX: usize = 6 << 20;
 
-/// Each takes a thread, and memory for its response.
+/// Concurrent long reads on a member. Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
-/// Short reads from the store's file: enough to keep an SSD busy.
+/// Concurrent short reads from the store's files, each on a thread: enough to keep an SSD busy. One
+/// client may use half of them.
 const DISK_READS_MAX: usize = 16;
 
-/// Reads of old events for watches. They may wait for the disk, so they take no CPU permit.
+/// Concurrent reads of old events and previous values for watches. They may wait for the disk, so
+/// they do not share the permits for CPU-intensive work.
 const HISTORY_READS_MAX: usize = 4;
 
-/// Each takes a thread and keeps the storage engine from reusing pages.
+/// Concurrent snapshot downloads. Each takes a thread and keeps the storage engine from reusing
+/// pages.
 const SNAPSHOTS_MAX: usize = 2;
 
 /// A client that blocked others waits this many times as long before it may do so again.
-const WAITING_PART: u32 = 10;
+const COOLDOWN_FACTOR: u32 = 10;
 
-/// The quarter of invariant 2.
-const CPU_PART: u32 = 4;
+/// One client may use one part in this many of the threads' time (invariant 2).
+const CPU_SHARE_DIVISOR: u32 = 4;
 
-/// Waiting for a processor counts too, up to this multiple of the CPU time.
+/// Time that work waits for a processor is charged too, up to this multiple of its CPU time. So a
+/// client gets less while the machine is busy.
 const CONTENTION_MAX: u32 = 3;
 
-/// Sending old events takes about as long as reading them.
+/// The multiple of its CPU time that a read of old events is charged, because sending the events
+/// takes the event thread about as long again.
 const REPLAY_FACTOR: f64 = 2.0;
 
-/// A watch that is slower than the writes falls behind until a compaction cancels it.
+/// The multiple of its CPU time that a read is charged if the watch follows current writes. It is
+/// low because a watch that is slower than the writes falls behind until a compaction cancels it.
 const FOLLOW_FACTOR: f64 = 0.5;
 
+/// How far in advance a client may spend its CPU time before it has to wait (invariant 2).
 const CPU_BURST: Duration = Duration::from_secs(1);
 
+/// A member's admission control. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
-    member: Arc<Member>,
+    member: Arc<MemberLimits>,
 }
 
+/// The limits that all clients of the member share.
 #[derive(Debug)]
-struct Member {
+struct MemberLimits {
+    /// One permit per thread for CPU-intensive work.
     permits: Arc<Semaphore>,
+    /// The number of those threads.
     threads: u32,
     large_responses: LargeResponses,
+    /// One permit per byte of queued writes in flight.
     writes: Arc<Semaphore>,
+    /// Bytes of small writes in flight that did not queue.
     bypassing_bytes: AtomicUsize,
+    /// Memory for unanswered requests.
     budget: Budget,
+    /// Memory that all watchers use.
     watcher_bytes: AtomicUsize,
     clients: Mutex<Clients>,
 }
 
+/// Permits for responses that take long. Each client has its own, and all clients share a few.
 #[derive(Debug)]
 struct LargeResponses {
     long_reads: Arc<Semaphore>,
@@ -116,14 +146,26 @@ struct LargeResponses {
 }
 
 impl LargeResponses {
-    /// The limits are in the order of the fields.
-    fn new(limits: [usize; 4]) -> LargeResponses {
-        let [long_reads, snapshots, disk_reads, history_reads] =
-            limits.map(|most| Arc::new(Semaphore::new(most)));
-        LargeResponses { long_reads, snapshots, disk_reads, history_reads }
+    fn for_member() -> LargeResponses {
+        LargeResponses {
+            long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX)),
+        }
+    }
+
+    fn for_client() -> LargeResponses {
+        LargeResponses {
+            long_reads: Arc::new(Semaphore::new(1)),
+            snapshots: Arc::new(Semaphore::new(1)),
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX / 2)),
+            history_reads: Arc::new(Semaphore::new(1)),
+        }
     }
 }
 
+/// The clients that have a connection, or that have used time in advance.
 #[derive(Debug, Default)]
 struct Clients {
     by_address: HashMap<IpAddr, Arc<Client>>,
@@ -131,15 +173,19 @@ struct Clients {
     purge_at: usize,
 }
 
+/// The limits that all connections from one address share.
 #[derive(Debug)]
 struct Client {
+    /// The client's only permit for CPU-intensive work (invariant 1).
     permit: Arc<Semaphore>,
     large_responses: LargeResponses,
     budget: Budget,
+    /// Responses that the client has not read yet.
     unread: Arc<Unread>,
     watcher_bytes: AtomicUsize,
     compressed_messages: Arc<Semaphore>,
     kept_values: Arc<Semaphore>,
+    /// One permit per byte of the client's queued writes in flight.
     writes: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
@@ -147,29 +193,35 @@ struct Client {
     cpu_spent_until: Mutex<Instant>,
 }
 
+/// One connection's access to the limits. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
+    /// The connection's only permit for CPU-intensive work (invariant 1).
     permit: Arc<Semaphore>,
     client: Arc<Client>,
-    member: Arc<Member>,
+    member: Arc<MemberLimits>,
     /// Only remote requests count for invariant 2, so a simulation measures no time.
     is_remote: bool,
 }
 
+/// Permission for one piece of CPU-intensive work, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _permits: [OwnedSemaphorePermit; 3],
 }
 
+/// Permission for one offloaded read or one snapshot, released on drop.
 #[derive(Debug)]
 pub(crate) struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
+/// Counts a write's bytes as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct WritePermit<'a> {
     share: &'a Share,
     bytes: u32,
+    /// False if the write bypassed the queues.
     has_queued: bool,
 }
 
@@ -185,6 +237,7 @@ impl Drop for WritePermit<'_> {
     }
 }
 
+/// The memory of one stream's watchers, counted for its client until this is dropped.
 #[derive(Debug)]
 pub(crate) struct WatcherMemory {
     share: Share,
@@ -192,6 +245,7 @@ pub(crate) struct WatcherMemory {
 }
 
 impl WatcherMemory {
+    /// Whether the client may create another watcher.
     pub(crate) fn has_room(&self) -> bool {
         let [of_client, of_all] = self.counts().map(|count| count.load(Ordering::Relaxed));
         of_client < WATCHER_BYTES_MAX && of_all < CLIENTS_AT_ONCE * WATCHER_BYTES_MAX
@@ -238,12 +292,11 @@ impl Admission {
         let largest = largest.min(u32::MAX as usize).next_multiple_of(1 << 20);
         let client_bytes = CLIENT_BYTES_MAX.max(LARGEST_REQUESTS * largest);
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
-        let large_responses =
-            LargeResponses::new([LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX, HISTORY_READS_MAX]);
+        let large_responses = LargeResponses::for_member();
         let (bypassing_bytes, watcher_bytes, clients) = Default::default();
         let threads = u32::try_from(threads).unwrap_or(u32::MAX);
         let writes = Arc::new(Semaphore::new(2 * WRITES_BYTES_MAX));
-        let member = Member {
+        let member = MemberLimits {
             permits,
             threads,
             large_responses,
@@ -256,6 +309,7 @@ impl Admission {
         Admission { member: Arc::new(member) }
     }
 
+    /// The share of a new connection from `remote`.
     pub(crate) fn connection(&self, remote: Option<&SocketAddr>) -> Share {
         let address = client(remote);
         let mut clients = self.member.clients.lock().expect("nothing panics under the lock");
@@ -267,16 +321,17 @@ impl Admission {
     }
 }
 
-/// Requests from within the member have no address, and share one key.
+/// The key under which connections from this address share limits. Requests from within the member
+/// have no address, and share one key.
 pub(crate) fn client(remote: Option<&SocketAddr>) -> IpAddr {
     remote.map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), |remote| site(remote.ip()))
 }
 
-impl Member {
+impl MemberLimits {
     fn new_client(&self) -> Client {
         Client {
             permit: Arc::new(Semaphore::new(1)),
-            large_responses: LargeResponses::new([1, 1, DISK_READS_MAX / 2, 1]),
+            large_responses: LargeResponses::for_client(),
             budget: self.budget.for_client(),
             unread: Arc::default(),
             watcher_bytes: AtomicUsize::new(0),
@@ -290,17 +345,18 @@ impl Member {
 }
 
 impl Client {
+    /// Whether the client has used time in advance. If so, it must not be forgotten (invariant 3).
     fn must_wait(&self) -> bool {
         let now = Instant::now();
         let may_block = self.may_block.try_lock().ok().and_then(|next| *next);
         let cpu_spent_until = *self.cpu_spent_until.lock().expect("nothing panics under the lock");
-        Some(now) < may_block || now < cpu_spent_until || self.budget.is_delayed()
+        may_block.is_some_and(|at| now < at) || now < cpu_spent_until || self.budget.is_delayed()
     }
 }
 
 impl Clients {
     fn add(&mut self, address: IpAddr, client: Client) -> Arc<Client> {
-        if self.purge_at <= self.by_address.len() {
+        if self.by_address.len() >= self.purge_at {
             self.by_address.retain(|_, client| Arc::strong_count(client) > 1 || client.must_wait());
             self.purge_at = 2 * self.by_address.len() + 16;
         }
@@ -311,6 +367,8 @@ impl Clients {
 }
 
 impl Share {
+    /// Waits for permission to run CPU-intensive work. Permits are granted in the order of the
+    /// calls.
     pub(crate) async fn permit(&self, pause: impl FnOnce(Duration) -> Pause) -> Permit {
         let own = acquire(&self.permit).await;
         let of_client = acquire(&self.client.permit).await;
@@ -319,7 +377,8 @@ impl Share {
         Permit { _permits: [own, of_client, of_member] }
     }
 
-    /// The caller must hold no permit that other clients need.
+    /// Waits until the client is within its burst of CPU time again (invariant 2). The caller must
+    /// hold no permit that other clients need.
     async fn wait_for_cpu(&self, pause: impl FnOnce(Duration) -> Pause) {
         let until = *self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
         let in_advance = until.saturating_duration_since(Instant::now());
@@ -328,11 +387,13 @@ impl Share {
         }
     }
 
+    /// Wraps `work` so that its CPU time is charged to the client (invariant 2).
     pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
         self.charged_times(1.0, CONTENTION_MAX, work)
     }
 
-    /// Waiting does not count: it is mostly for the disk.
+    /// Like [`Share::charged`], for a read of events that the event thread then sends. Waiting is
+    /// not charged, because it is mostly for the disk.
     pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
         is_replay: bool,
@@ -341,6 +402,8 @@ impl Share {
         self.charged_times(if is_replay { REPLAY_FACTOR } else { FOLLOW_FACTOR }, 1, read)
     }
 
+    /// Wraps `work` so that the client is charged `factor` times its duration. The duration counts
+    /// only up to `contention_max` times the CPU time.
     fn charged_times<R, W: FnOnce() -> R>(
         &self,
         factor: f64,
@@ -360,7 +423,7 @@ impl Share {
 
     fn spend(&self, cpu_time: Duration) {
         let mut until = self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
-        *until = Instant::now().max(*until) + cpu_time * CPU_PART / self.member.threads;
+        *until = Instant::now().max(*until) + cpu_time * CPU_SHARE_DIVISOR / self.member.threads;
     }
 
     pub(crate) async fn long_read(&self) -> LargeResponsePermit {
@@ -394,7 +457,8 @@ impl Share {
         LargeResponsePermit { _permits: [of_client, of_member] }
     }
 
-    /// Waits until the client may block others for about `takes`. The first call never waits.
+    /// Waits until the client may block others for about `takes`, with work that cannot leave the
+    /// event thread. The first call never waits.
     pub(crate) async fn may_block(&self, takes: Duration, pause: impl FnOnce(Duration) -> Pause) {
         // One at a time per connection, so that it cannot starve the client's other connections.
         let _own = self.permit.acquire().await.expect("the semaphore is never closed");
@@ -402,14 +466,15 @@ impl Share {
         if let Some(wait) = next.and_then(|next| next.checked_duration_since(Instant::now())) {
             pause(wait).await;
         }
-        *next = Some(Instant::now() + WAITING_PART * takes);
+        *next = Some(Instant::now() + COOLDOWN_FACTOR * takes);
     }
 
     pub(crate) async fn compressed_message(&self) -> OwnedSemaphorePermit {
         acquire(&self.client.compressed_messages).await
     }
 
-    /// A transaction with more than the limit runs alone.
+    /// Waits for permission for `count` puts with `ignore_value`. A transaction with more than the
+    /// limit runs alone.
     pub(crate) async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
         acquire_many(&self.client.kept_values, count.min(KEPT_VALUES_MAX)).await
     }
@@ -422,7 +487,8 @@ impl Share {
         Some(WritePermit { share: self, bytes: bytes as u32, has_queued: false })
     }
 
-    /// A write above the limit is its client's only one.
+    /// Waits until a write of `bytes` fits among those in flight. A write that is larger than the
+    /// client's limit runs as that client's only one.
     pub(crate) async fn write(&self, bytes: usize) -> WritePermit<'_> {
         let bytes = (bytes + WRITE_OVERHEAD_BYTES).min(WRITES_BYTES_MAX);
         let of_client = acquire_many(&self.client.writes, bytes).await;
@@ -464,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bulk_load_waits_and_leaves_room_for_another_client() {
+    fn large_writes_of_one_client_leave_room_for_another() {
         let admission = admission(1);
         let [bulk, other, third] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]
             .map(|address| admission.connection(Some(&address.parse().expect("it is an address"))));
@@ -481,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_small_writes_waits_too() {
+    fn small_writes_queue_beyond_the_bypass_limit() {
         let admission = admission(1);
         let [bulk, other] =
             ["10.0.0.1", "10.0.0.2"].map(|it| admission.connection(Some(&from(it))));
@@ -533,7 +599,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_keeps_others_waiting_for_a_part_of_the_time() {
+    async fn blocking_work_is_followed_by_a_cooldown() {
         let admission = admission(1);
         let greedy = [0, 1].map(|_| admission.connection(Some(&from("10.0.0.1"))));
         let other = admission.connection(Some(&from("10.0.0.2")));
@@ -590,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_from_one_address_share_a_turn() {
+    fn connections_from_one_address_share_a_permit() {
         let admission = admission(2);
         for (one, other, is_shared) in [
             ("10.0.0.1", "10.0.0.1", true),

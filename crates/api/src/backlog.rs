@@ -1,5 +1,9 @@
 //! Backpressure for responses that clients do not read.
 //!
+//! A client can request large ranges and never read them, and the responses would pile up in
+//! memory. So a large response counts towards the backlog of its connection, its client and the
+//! member until its last byte is sent, and further reads wait while a backlog is full.
+//!
 //! Invariants:
 //! 1. A client without a backlog can always read. So can a connection without one, until its client
 //!    reaches [`CLIENT_BYTES_MAX`].
@@ -16,17 +20,25 @@ use bytes::Bytes;
 use jangada_kv::{CacheReservation, CacheReservations};
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
+/// The backlog at which a connection's reads wait. It is enough to serve a client that keeps
+/// reading without a pause.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
-/// Between these, the limit for all responses is what the value cache can lend.
+/// The lowest limit for the backlog of all connections. Between this and [`TOTAL_BYTES_MAX`], the
+/// limit is what the value cache can lend.
 const TOTAL_BYTES_MIN: u64 = 4 << 20;
+/// The highest limit for the backlog of all connections. At the limit, every connection with a
+/// backlog waits.
 const TOTAL_BYTES_MAX: usize = 512 << 20;
 
-/// Needed because a client can open any number of connections.
+/// The backlog at which all of a client's connections wait. Without it, a client could open any
+/// number of connections and request the whole store on each.
 pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
 
+/// The size from which a response counts. A thousand smaller ones take no more than one large one.
 pub(crate) const COUNTED_BYTES: usize = 32 << 10;
 
+/// The unread responses of one connection, one client or all of them.
 #[derive(Debug, Default)]
 struct Responses {
     /// Bytes of complete responses.
@@ -45,61 +57,71 @@ impl Responses {
     }
 }
 
+/// The backlog of all connections.
 #[derive(Debug, Default)]
 struct Total {
     bytes_max: usize,
+    /// Takes room for responses from the value cache (invariant 4).
     reservations: CacheReservations,
     responses: Responses,
-    taken: Notify,
+    /// Notified whenever a response stops counting.
+    freed: Notify,
 }
 
+/// The backlog of one client's connections.
 #[derive(Debug, Default)]
 pub(crate) struct Unread {
     responses: Responses,
-    making: Mutex<()>,
+    /// Held while a multi-part response is built (invariant 2).
+    building: Mutex<()>,
 }
 
+/// The backlog of one connection. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog {
-    own: Arc<Own>,
+    own: Arc<ConnectionBacklog>,
 }
 
 #[derive(Debug, Default)]
-struct Own {
+struct ConnectionBacklog {
     responses: Responses,
     client: Arc<Unread>,
     total: Arc<Total>,
 }
 
-impl Own {
+impl ConnectionBacklog {
+    /// The counters that a response is added to: the connection's, the client's and the member's.
     fn levels(&self) -> [&Responses; 3] {
         [&self.responses, &self.client.responses, &self.total.responses]
     }
 }
 
+/// Permission to build a multi-part response (invariant 2).
 pub(crate) struct BuildPermit<'a> {
     backlog: &'a Backlog,
+    /// Bytes that existed before the wait. They are part of [`Responses::begun`].
     begun: usize,
-    making: Option<MutexGuard<'a, ()>>,
+    building: Option<MutexGuard<'a, ()>>,
 }
 
 impl Drop for BuildPermit<'_> {
     fn drop(&mut self) {
-        self.making = None;
+        self.building = None;
         for level in self.backlog.own.levels() {
             level.begun.fetch_sub(self.begun, Ordering::SeqCst);
         }
-        self.backlog.own.total.taken.notify_waiters();
+        self.backlog.own.total.freed.notify_waiters();
     }
 }
 
 /// Counts bytes until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Count {
-    own: Arc<Own>,
+    own: Arc<ConnectionBacklog>,
     bytes: usize,
 }
 
+/// Part of a response, which counts until its last reference is dropped.
 struct Counted {
     /// Dropped first (invariant 3).
     part: Bytes,
@@ -114,6 +136,7 @@ impl AsRef<[u8]> for Counted {
 }
 
 impl Count {
+    /// Ties the count to `part`, so that it ends when that memory is freed (invariant 3).
     pub(crate) fn attach(self, part: Bytes) -> Bytes {
         let _reservation = self.own.total.reservations.reserve(part.len());
         Bytes::from_owner(Counted { part, _reservation, _count: self })
@@ -125,7 +148,7 @@ impl Drop for Count {
         for level in self.own.levels() {
             level.complete.fetch_sub(self.bytes, Ordering::SeqCst);
         }
-        self.own.total.taken.notify_waiters();
+        self.own.total.freed.notify_waiters();
     }
 }
 
@@ -133,15 +156,18 @@ impl Backlog {
     pub(crate) fn new(reservable_bytes: u64, reservations: CacheReservations) -> Backlog {
         let bytes_max = reservable_bytes.clamp(TOTAL_BYTES_MIN, TOTAL_BYTES_MAX as u64) as usize;
         let total = Arc::new(Total { bytes_max, reservations, ..Total::default() });
-        Backlog { own: Arc::new(Own { total, ..Own::default() }) }
+        Backlog { own: Arc::new(ConnectionBacklog { total, ..ConnectionBacklog::default() }) }
     }
 
+    /// An empty backlog for a new connection of `client`, with the same total.
     pub(crate) fn of_another(&self, client: &Arc<Unread>) -> Backlog {
         let (client, total) = (Arc::clone(client), Arc::clone(&self.own.total));
-        let own = Own { client, total, ..Own::default() };
+        let own = ConnectionBacklog { client, total, ..ConnectionBacklog::default() };
         Backlog { own: Arc::new(own) }
     }
 
+    /// Whether the limits allow another response (invariant 1). `counted` selects the bytes that
+    /// count.
     fn has_room(&self, counted: fn(&Responses) -> usize) -> bool {
         let [own, client, total] = self.own.levels().map(counted);
         client < CLIENT_BYTES_MAX
@@ -152,6 +178,7 @@ impl Backlog {
         !self.has_room(Responses::all)
     }
 
+    /// Waits until the client has read enough of its backlog.
     pub(crate) async fn room(&self) {
         self.wait(|| !self.is_full()).await;
     }
@@ -161,25 +188,26 @@ impl Backlog {
         for level in self.own.levels() {
             level.begun.fetch_add(begun, Ordering::SeqCst);
         }
-        let mut permit = BuildPermit { backlog: self, begun, making: None };
-        while permit.making.is_none() {
+        let mut permit = BuildPermit { backlog: self, begun, building: None };
+        while permit.building.is_none() {
             // Waits outside the lock, so that a stalled connection blocks no other.
             self.wait(|| self.has_room(Responses::complete)).await;
-            let making = self.own.client.making.lock().await;
-            permit.making = Some(making).filter(|_| self.has_room(Responses::complete));
+            let building = self.own.client.building.lock().await;
+            permit.building = Some(building).filter(|_| self.has_room(Responses::complete));
         }
         permit
     }
 
     async fn wait(&self, has_room: impl Fn() -> bool) {
         while !has_room() {
-            let taken = self.own.total.taken.notified();
+            let freed = self.own.total.freed.notified();
             if !has_room() {
-                taken.await;
+                freed.await;
             }
         }
     }
 
+    /// Counts `text` if it is large enough to matter.
     pub(crate) fn count_text(&self, text: Bytes) -> Bytes {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }
@@ -276,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_of_one_client_have_a_bound_together() {
+    async fn connections_of_one_client_share_a_backlog_limit() {
         let (first, client) = (largest(), Arc::default());
         let connections: Vec<Backlog> = (0..9).map(|_| first.of_another(&client)).collect();
         let answers = connections.iter().map(|one| one.count_text(answer(CONNECTION_BYTES_MAX)));
@@ -312,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn together_connections_have_no_more_than_a_bound_and_one_answer_each() {
+    fn total_backlog_exceeds_its_limit_by_at_most_one_response_per_connection() {
         let backlogs: Vec<Backlog> = {
             let first = largest();
             (0..3).map(|_| first.of_another(&Arc::default())).collect()

@@ -1,7 +1,8 @@
 //! Client connections: accepting, TLS, HTTP/1.1 and HTTP/2 on one port, and graceful shutdown.
 //!
-//! A connection moves to the member's runtime only once its client speaks HTTP
-//! (`docs/adr/007-threads.md`).
+//! A flood of connections must not slow down consensus, so a separate runtime accepts them. A
+//! connection moves to the member's runtime only once its client speaks HTTP, and from then on
+//! small calls stay on one thread (`docs/adr/007-threads.md`).
 //!
 //! Invariants:
 //! 1. Open connections never exceed the configured maximum, and one client cannot take all slots.
@@ -42,45 +43,54 @@ use crate::metered::{Meter, Metered};
 use crate::protocol::{self, Protocol};
 use crate::settings::Settings;
 
-/// HTTP/2's default, which a client may use before it has read the server's settings.
+/// The initial flow-control window of a stream. It is HTTP/2's default, which a client may use
+/// before it has read the server's settings. It grows once the memory budget allows a larger
+/// message.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
-/// The bandwidth-delay product of a fast link around the globe.
+/// The flow-control window of a connection: the bandwidth-delay product of a fast link around the
+/// globe.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Enough for a long authentication token.
+/// The largest headers of a request: enough for a long authentication token.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// The buffer of a long response stays in the CPU's cache. With its frame headers, it fits into two
-/// writes of TLS.
+/// Encoded responses that a connection may buffer beyond the kernel's socket buffer. At this size
+/// the buffer stays in the CPU's cache, and with its frame headers it fits into two TLS writes.
 const UNSENT_BYTES_MAX: usize = 126 << 10;
 
+/// The read buffer of HTTP/1.1, which limits headers to the same size as over HTTP/2.
 const HTTP1_BYTES_MAX: usize = HEADER_BYTES_MAX as usize;
 
+/// How long the headers of an HTTP/1.1 request may take, so that a silent client frees its slot.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Go's default.
+/// The idle time before the first TCP keepalive probe, and the interval between probes. It is Go's
+/// default.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
+/// How long to wait after `accept` has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// How long a TLS handshake may take: several round trips around the globe between loaded hosts.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each takes some tens of KiB.
+/// Concurrent TLS handshakes per listener. Each takes some tens of KiB, and a client whose
+/// handshake is aborted retries.
 const HANDSHAKES_MAX: usize = 1024;
 
 /// The first byte of every TLS handshake, and of no HTTP request.
 const TLS_RECORD: u8 = 0x16;
 
-/// What a listener accepts.
+/// Whether a listener's connections use TLS.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Security {
-    /// Plain text.
+    /// No connection uses TLS.
     Plain,
-    /// TLS.
+    /// Every connection uses TLS.
     Tls(Arc<Handshakes>),
-    /// Both.
+    /// The first byte decides, because an `http` and an `https` URL share the port.
     Either(Arc<Handshakes>),
 }
 
@@ -112,18 +122,20 @@ impl ClientListener {
     }
 }
 
+/// What all connections of a listener share.
 #[derive(Clone)]
 struct Shared {
     limits: Limits,
+    /// The runtime that serves requests.
     calls: Handle,
     /// Signals shutdown. The server waits until all receivers are dropped.
     ends: watch::Receiver<bool>,
 }
 
-/// Once `stop` resolves, waits for requests in flight for at most
-/// [`Settings::stop_timeout`](crate::Settings::stop_timeout).
+/// Serves clients on `listener` until `stop` resolves, then waits for requests in flight for at
+/// most [`Settings::stop_timeout`](crate::Settings::stop_timeout).
 ///
-/// Accepts on the current runtime, and serves requests on `calls`.
+/// It accepts connections on the current runtime, and serves their requests on `calls`.
 pub(crate) async fn serve_secured<B: MemberApi>(
     service: ApiService<B>,
     listener: ClientListener,
@@ -165,13 +177,13 @@ pub(crate) async fn serve_secured<B: MemberApi>(
                 let (transport, common_name) = (Transport::Plain, None);
                 let client = Client { transport, common_name, remote };
                 let stream = Stream::Plain(stream.into());
-                spawn(begin(service, stream, client, slot, shared));
+                spawn(detect_and_hand_over(service, stream, client, slot, shared));
                 continue;
             }
             Security::Tls(acceptor) => (Arc::clone(acceptor), true),
             Security::Either(acceptor) => (Arc::clone(acceptor), false),
         };
-        make_way(&mut handshakes);
+        evict_oldest_handshake(&mut handshakes);
         let finished = Handshake::default();
         let task = {
             let (finished, rejections) = (finished.clone(), Arc::clone(&rejections));
@@ -184,7 +196,8 @@ pub(crate) async fn serve_secured<B: MemberApi>(
                         Stream::Plain(_) => Transport::Plain,
                         Stream::Tls(_) => Transport::Tls,
                     };
-                    let name = certificate.as_ref().map(|shown| Arc::from(&*shown.common_name));
+                    let name =
+                        certificate.as_ref().map(|presented| Arc::from(&*presented.common_name));
                     let common_name = name.filter(|name: &Arc<str>| !name.is_empty());
                     if let Some(certificate) = certificate {
                         let revoked = handshakes.until_revoked(certificate);
@@ -196,7 +209,7 @@ pub(crate) async fn serve_secured<B: MemberApi>(
                         });
                     }
                     let client = Client { transport, common_name, remote };
-                    begin(service, stream, client, slot, shared).await;
+                    detect_and_hand_over(service, stream, client, slot, shared).await;
                 }
             })
         };
@@ -212,10 +225,12 @@ pub(crate) async fn serve_secured<B: MemberApi>(
     }
 }
 
+/// Whether a TLS handshake has finished.
 #[derive(Clone, Default)]
 struct Handshake(Arc<AtomicBool>);
 
-fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
+/// Aborts the oldest unfinished handshake if the limit is reached (invariant 3).
+fn evict_oldest_handshake(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     if handshakes.len() < HANDSHAKES_MAX {
         return;
     }
@@ -227,16 +242,24 @@ fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     }
 }
 
-/// Limits the rate of log lines, so that a flood cannot fill the disk.
+/// Logs rejected connections at a limited rate, so that a flood cannot fill the disk.
 #[derive(Default)]
-struct Rejections(Mutex<(Option<Instant>, usize)>);
+struct Rejections(Mutex<RejectionWindow>);
 
+/// The rejections of the current second.
+#[derive(Default)]
+struct RejectionWindow {
+    since: Option<Instant>,
+    count: usize,
+}
+
+/// The most rejected connections that are logged per second. The rest are only counted.
 const REJECTIONS_REPORTED_MAX: usize = 10;
 
 impl Rejections {
     fn report(&self, remote: Option<SocketAddr>, error: &dyn std::fmt::Display) {
         let mut state = self.0.lock().expect("nothing panics under the lock");
-        let (since, count) = &mut *state;
+        let RejectionWindow { since, count } = &mut *state;
         if since.is_none_or(|since| since.elapsed() >= Duration::from_secs(1)) {
             let unreported = count.saturating_sub(REJECTIONS_REPORTED_MAX);
             if unreported > 0 {
@@ -252,21 +275,23 @@ impl Rejections {
     }
 }
 
+/// Performs the TLS handshake, unless TLS is optional and the client begins without it. Returns
+/// `None` if the connection was rejected.
 async fn secure(
     stream: TcpStream,
     remote: SocketAddr,
-    (acceptor, always): (Arc<Handshakes>, bool),
+    (acceptor, requires_tls): (Arc<Handshakes>, bool),
     rejections: &Rejections,
 ) -> Option<(Stream<Socket>, Option<Certificate>)> {
-    let shaking = async {
+    let handshake = async {
         let mut first = [0];
-        if !always && (stream.peek(&mut first).await? == 0 || first[0] != TLS_RECORD) {
+        if !requires_tls && (stream.peek(&mut first).await? == 0 || first[0] != TLS_RECORD) {
             return Ok((Stream::Plain(stream.into()), None));
         }
         let (stream, certificate) = acceptor.accept(stream, remote).await?;
         Ok::<_, io::Error>((Stream::Tls(Box::new(stream)), certificate))
     };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(secured)) => Some(secured),
         Ok(Err(error)) => {
             rejections.report(Some(remote), &error);
@@ -279,7 +304,9 @@ async fn secure(
     }
 }
 
-async fn begin<B: MemberApi>(
+/// Waits until the client begins to speak HTTP, then moves the connection to the runtime that
+/// serves requests.
+async fn detect_and_hand_over<B: MemberApi>(
     service: ApiService<B>,
     mut stream: Stream<Socket>,
     client: Client,
@@ -299,19 +326,20 @@ async fn begin<B: MemberApi>(
                     .await
             });
         }
-        Some(Err(error)) => note_end(&error),
+        Some(Err(error)) => log_connection_error(&error),
         None => {}
     }
 }
 
-fn note_end(error: &io::Error) {
+fn log_connection_error(error: &io::Error) {
     tracing::debug!(%error, "a client's connection ended");
 }
 
+/// Serves a connection until it closes, or until its protocol is upgraded.
 async fn serve_connection<B: MemberApi>(
     service: ApiService<B>,
     mut stream: Stream<Socket>,
-    (protocol, said): (Protocol, Bytes),
+    (protocol, prefix): (Protocol, Bytes),
     client: Client,
     slot: ConnectionSlot,
     Shared { limits, mut ends, .. }: Shared,
@@ -324,22 +352,24 @@ async fn serve_connection<B: MemberApi>(
             let budget = service.budget().clone();
             let (service, client) = (&service, &client);
             let service = move |head, body| service.answer(head, body, client);
-            jangada_http2::serve(stream, &said, limits, budget, stop, service).await
+            jangada_http2::serve(stream, &prefix, limits, budget, stop, service).await
         }
         (Ok(()), Protocol::Http1) => {
             let budget = service.budget().clone();
             let meter = Meter::new(budget.clone());
-            let stream = meter.watch(said, stream);
-            let conversation = serve_http1(service, stream, meter, client, slot, stop);
-            jangada_http2::take_turns(&budget, conversation).await
+            let stream = meter.watch(prefix, stream);
+            let serving = serve_http1(service, stream, meter, client, slot, stop);
+            jangada_http2::take_turns(&budget, serving).await
         }
         (Err(error), _) => Err(error),
     };
     if let Err(error) = ended {
-        note_end(&error);
+        log_connection_error(&error);
     }
 }
 
+/// Serves HTTP/1.1. A request for an upgrade takes the slot and the meter along, because the
+/// WebSocket outlives this function.
 async fn serve_http1<B: MemberApi>(
     service: ApiService<B>,
     stream: Metered<Stream<Socket>>,
@@ -375,7 +405,8 @@ async fn serve_http1<B: MemberApi>(
     ended.map_err(io::Error::other)
 }
 
-/// The slot is `None` if the connection must be rejected.
+/// Accepts a connection and waits for its slot. The slot is `None` if the connection must be
+/// rejected (invariant 1).
 async fn accept(
     listener: &ClientListener,
     slots: &Arc<ConnectionSlots>,
@@ -385,7 +416,8 @@ async fn accept(
     Ok((stream, remote, slot))
 }
 
-/// Enables `TCP_NODELAY` and keepalive, if possible.
+/// Enables `TCP_NODELAY`, so that small responses leave at once, and keepalive, which detects
+/// vanished clients. A failure of either is only logged.
 pub fn tune_socket(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     if let Err(error) = stream.set_nodelay(true) {
@@ -396,6 +428,7 @@ pub fn tune_socket(stream: &TcpStream) {
     }
 }
 
+/// Whether the error is about one connection that broke before it was accepted (invariant 2).
 fn concerns_one_connection(error: &io::Error) -> bool {
     matches!(
         error.kind(),

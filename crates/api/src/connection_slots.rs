@@ -1,10 +1,11 @@
-//! Limits the number of open connections.
+//! Limits the number of open connections, and shares them fairly between clients.
 //!
-//! Once no slot is free, clients with many connections lose some to clients with few.
+//! With a plain limit, one program could hold all connections for hours and lock everyone else out.
+//! So once no slot is free, clients with many connections lose some to clients with few.
 //!
 //! Invariants:
 //! 1. The number of open connections never exceeds the number of slots.
-//! 2. A client within its share ([`KEPT_PART`]) loses no connection to another.
+//! 2. A client within its share ([`SHARE_DIVISOR`]) loses no connection to another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -17,11 +18,11 @@ use jangada_http2::WakeFilter;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Each client may keep one in this many slots.
-const KEPT_PART: usize = 8;
+/// Each client may keep one in this many slots, whatever other clients ask for.
+const SHARE_DIVISOR: usize = 8;
 
-/// Each client may keep at least this many.
-const KEPT_MIN: usize = 4;
+/// Each client may keep this many connections, however few slots there are: enough for one program.
+const SHARE_MIN: usize = 4;
 
 /// Connection slots, shared fairly between client addresses.
 #[derive(Debug)]
@@ -33,13 +34,15 @@ pub struct ConnectionSlots {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Open connections, including those that were asked to close and have not done so yet.
     open: usize,
+    /// The number of the newest connection.
     last: u64,
     /// Connections that were not asked to close, by client and number.
     by_client: HashMap<IpAddr, BTreeMap<u64, Arc<Notify>>>,
 }
 
-/// Released when all clones are dropped. An upgraded connection keeps its slot.
+/// One connection's slot, released when all clones are dropped. An upgraded connection keeps it.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlot(Arc<Held>);
 
@@ -48,14 +51,18 @@ struct Held {
     slots: Arc<ConnectionSlots>,
     client: IpAddr,
     number: u64,
-    has_to_go: Arc<Notify>,
+    /// Notified when the connection must close.
+    must_close: Arc<Notify>,
+    /// The task of [`ConnectionSlot::end_after`], which is aborted with the connection.
     watching: OnceLock<AbortHandle>,
 }
 
+/// What happens to a new connection while no slot is free.
 #[derive(Debug)]
 enum Full {
-    /// One will be free soon.
-    Waits,
+    /// It waits until a slot is released.
+    Wait,
+    /// It is rejected, because its client already has its share.
     Refused,
 }
 
@@ -76,7 +83,7 @@ impl ConnectionSlots {
             match self.try_take(client) {
                 Ok(slot) => return Some(slot),
                 Err(Full::Refused) => return None,
-                Err(Full::Waits) => freed.await,
+                Err(Full::Wait) => freed.await,
             }
         }
     }
@@ -84,16 +91,16 @@ impl ConnectionSlots {
     fn try_take(self: &Arc<ConnectionSlots>, client: IpAddr) -> Result<ConnectionSlot, Full> {
         let mut state = self.lock();
         if state.open >= self.max {
-            let kept = (self.max / KEPT_PART).max(KEPT_MIN);
-            return Err(state.make_way(client, kept));
+            let kept = (self.max / SHARE_DIVISOR).max(SHARE_MIN);
+            return Err(state.evict_from_largest_client(client, kept));
         }
         state.open += 1;
         state.last += 1;
-        let (number, has_to_go) = (state.last, Arc::new(Notify::new()));
-        state.by_client.entry(client).or_default().insert(number, Arc::clone(&has_to_go));
+        let (number, must_close) = (state.last, Arc::new(Notify::new()));
+        state.by_client.entry(client).or_default().insert(number, Arc::clone(&must_close));
         drop(state);
         let (slots, watching) = (Arc::clone(self), OnceLock::new());
-        Ok(ConnectionSlot(Arc::new(Held { slots, client, number, has_to_go, watching })))
+        Ok(ConnectionSlot(Arc::new(Held { slots, client, number, must_close, watching })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -102,31 +109,32 @@ impl ConnectionSlots {
 }
 
 impl State {
-    /// Asks the largest client's newest connection to close. Older ones are spared, in case a
-    /// misbehaving program shares the address.
-    fn make_way(&mut self, newcomer: IpAddr, kept: usize) -> Full {
-        if self.by_client.get(&newcomer).is_some_and(|own| kept <= own.len()) {
+    /// Asks the newest connection of the client with the most connections to close, if that client
+    /// has more than its share of `kept`. Older connections are spared, in case a misbehaving
+    /// program shares the address with a useful one.
+    fn evict_from_largest_client(&mut self, newcomer: IpAddr, kept: usize) -> Full {
+        if self.by_client.get(&newcomer).is_some_and(|own| own.len() >= kept) {
             return Full::Refused;
         }
         let largest = self.by_client.values_mut().max_by_key(|connections| connections.len());
-        if let Some(largest) = largest.filter(|largest| kept < largest.len())
-            && let Some((_, has_to_go)) = largest.pop_last()
+        if let Some(largest) = largest.filter(|largest| largest.len() > kept)
+            && let Some((_, must_close)) = largest.pop_last()
         {
-            has_to_go.notify_one();
+            must_close.notify_one();
         }
-        Full::Waits
+        Full::Wait
     }
 }
 
 impl ConnectionSlot {
     /// Runs `work`. Returns `None` if the connection has to close first.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let (mut has_to_go, mut work) = (pin!(self.0.has_to_go.notified()), pin!(work));
+        let (mut must_close, mut work) = (pin!(self.0.must_close.notified()), pin!(work));
         let mut filter = WakeFilter::default();
         poll_fn(|context| {
             if filter
                 .context(context)
-                .is_some_and(|mut it| has_to_go.as_mut().poll(&mut it).is_ready())
+                .is_some_and(|mut it| must_close.as_mut().poll(&mut it).is_ready())
             {
                 return Poll::Ready(None);
             }
@@ -135,11 +143,12 @@ impl ConnectionSlot {
         .await
     }
 
+    /// Closes the connection once `end` resolves.
     pub(crate) fn end_after(&self, end: impl Future<Output = ()> + Send + 'static) {
-        let has_to_go = Arc::clone(&self.0.has_to_go);
+        let must_close = Arc::clone(&self.0.must_close);
         let watching = crate::context::spawn(async move {
             end.await;
-            has_to_go.notify_one();
+            must_close.notify_one();
         });
         self.0.watching.get_or_init(|| watching.abort_handle());
     }
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_with_many_connections_make_way_for_others() {
+    async fn clients_above_their_share_lose_connections_to_others() {
         let slots = ConnectionSlots::new(40);
         let many = [[1; 20], [2; 20]].concat();
         let mut taken = fill(&slots, &many).await;
@@ -200,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_ends_after_what_it_depends_on() {
+    async fn end_after_closes_the_connection() {
         let slots = ConnectionSlots::new(1);
         let slot = slots.take(client(1)).await.expect("there is one");
         slot.end_after(async {});

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// As Go's `time.ParseDuration`, without negative durations.
+/// Parses a duration such as `1h30m` or `1.5s`, as Go's `time.ParseDuration` does. Returns `None`
+/// for invalid text and for negative durations.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
@@ -35,6 +36,7 @@ fn unit_nanoseconds(unit: &str) -> Option<u128> {
     })
 }
 
+/// Multiplies a decimal number by `unit` nanoseconds, and drops fractions of a nanosecond.
 fn decimal_times(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {

@@ -1,4 +1,4 @@
-//! Plain HTTP responses and origin checks.
+//! Plain HTTP responses and origin checks, shared by the HTTP endpoints, the gateway and the page.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -57,6 +57,7 @@ impl Body for HttpBody {
     }
 }
 
+/// The value for `Access-Control-Allow-Origin`, if `list` lets the request's origin read responses.
 pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
     if list.iter().any(|origin| origin == "*") {
         return Some(HeaderValue::from_static("*"));
@@ -65,7 +66,9 @@ pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option
     list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
 }
 
-/// CORS is not enough: a browser lets any page send a POST or open a WebSocket.
+/// Whether the client may make a call. Programs may, and so may web pages of the server's own
+/// origin or of one in `list`. CORS headers alone are not enough, because a browser lets any page
+/// send a POST or open a WebSocket.
 pub(crate) fn origin_may_call<T>(request: &Request<T>, list: &[String]) -> bool {
     let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
     let host = request.uri().authority().map(|host| host.as_str()).or(text("host"));
@@ -83,6 +86,7 @@ pub(crate) fn with_type(content_type: &'static str, body: impl Into<HttpBody>) -
     response
 }
 
+/// A one-line response in the form of Go's `http.Error`.
 pub(crate) fn text(status: StatusCode, line: &str) -> HttpResponse {
     let mut response = with_type("text/plain; charset=utf-8", format!("{line}\n"));
     *response.status_mut() = status;

@@ -27,7 +27,7 @@ impl fmt::Display for ClusterId {
 }
 
 impl MemberId {
-    /// SHA-1 over the sorted peer URLs and the cluster token.
+    /// The ID of an initial member: SHA-1 over its sorted peer URLs and the cluster token.
     #[must_use]
     pub fn of_first_member(peer_urls: &[Url], token: &str) -> MemberId {
         let mut hash = hash_of(peer_urls);
@@ -35,7 +35,8 @@ impl MemberId {
         MemberId(first_eight_bytes(hash))
     }
 
-    /// SHA-1 over the sorted peer URLs, and the adding member's ID and applied index.
+    /// The ID of an added member: SHA-1 over its sorted peer URLs, and the adding member's ID and
+    /// applied index. A member that is removed and added again therefore gets a new ID.
     #[must_use]
     pub(crate) fn of_later_member(peer_urls: &[Url], adder: u64, applied: u64) -> MemberId {
         let mut hash = hash_of(peer_urls);
@@ -56,7 +57,7 @@ fn hash_of(peer_urls: &[Url]) -> Context {
 }
 
 impl ClusterId {
-    /// SHA-1 over the sorted IDs of the initial members.
+    /// The ID of a new cluster: SHA-1 over the sorted IDs of its initial members.
     #[must_use]
     pub fn of_first_members(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
         let mut ids: Vec<MemberId> = members.into_iter().collect();
@@ -68,13 +69,14 @@ impl ClusterId {
         ClusterId(first_eight_bytes(hash))
     }
 
-    /// The ID after a restore from the running hash `state`. Only the lower half changes, and
-    /// always does.
+    /// The cluster's ID after a restore of data with the running hash `state`. The lower half
+    /// always changes. The upper half stays, so that [`ClusterId::comes_from`] still recognises the
+    /// ID.
     pub fn restored(self, state: u64) -> ClusterId {
         ClusterId(self.0 ^ u64::from(((state >> 32 ^ state) as u32).max(1)))
     }
 
-    /// Whether this is the ID that the flags give, or that of a restore.
+    /// Whether this ID is the one computed from the flags, or was derived from it by a restore.
     pub fn comes_from(self, flags: ClusterId) -> bool {
         self.0 >> 32 == flags.0 >> 32
     }
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_comes_again_has_another_id() {
+    fn a_member_added_again_gets_a_new_id() {
         let urls = ["http://a:2380".parse().expect("the text is a URL")];
         let first = MemberId::of_later_member(&urls, 1, 7);
         assert_eq!(first, MemberId::of_later_member(&urls, 1, 7));
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_urls_is_of_no_account() {
+    fn member_id_ignores_the_order_of_urls() {
         let urls = ["http://a:2380", "http://b:2380"];
         assert_eq!(id(&[urls[0], urls[1]], "t"), id(&[urls[1], urls[0]], "t"));
     }

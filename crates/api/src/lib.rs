@@ -1,5 +1,8 @@
 //! The etcd v3 API over a replicated key-value store.
 //!
+//! This crate turns gRPC and HTTP requests into commands and reads. The node replicates the
+//! commands, and `jangada_kv` applies them.
+//!
 //! A request passes through `connection.rs`, [`ApiService`] and `grpc/mod.rs` to its handler, which
 //! calls the member through [`MemberApi`].
 

@@ -1,4 +1,6 @@
 //! The key-value store as the node's state machine.
+//!
+//! The caller that opens the store provides the storage engine's files and thread.
 
 mod prefetcher;
 mod reports;
@@ -30,7 +32,9 @@ pub struct KvMachine {
     machine: WriteHandle,
     reader: ReadHandle,
     prefetcher: Prefetcher,
+    /// Called once, before the first change of the state.
     before_change: Option<BeforeChange>,
+    /// Enables the log lines about slow commands and auth changes. `None` in a simulation.
     metrics: Option<Arc<Metrics>>,
 }
 
@@ -44,7 +48,7 @@ impl std::fmt::Debug for KvMachine {
 pub type BeforeChange = Box<dyn FnOnce() + Send>;
 
 impl KvMachine {
-    /// Wraps the store. Take out its background writer first.
+    /// Wraps the store. If the store has a background writer, the caller must take that out first.
     #[must_use]
     pub fn new(machine: WriteHandle) -> KvMachine {
         let reader = machine.reader();
@@ -66,7 +70,8 @@ impl KvMachine {
         KvMachine { before_change: Some(before_change), ..self }
     }
 
-    fn changes(&mut self) {
+    /// Runs the callback of [`KvMachine::before_change`], if it has not run yet.
+    fn notify_before_change(&mut self) {
         if let Some(before_change) = self.before_change.take() {
             before_change();
         }
@@ -96,10 +101,11 @@ fn committed(entry: &Entry) -> CommittedCommand<'_> {
     }
 }
 
-fn puts(transaction: &TxnRequest) -> bool {
+/// Whether either branch of the transaction contains a put, at any depth.
+fn contains_put(transaction: &TxnRequest) -> bool {
     transaction.success.iter().chain(&transaction.failure).any(|operation| match operation {
         RequestOp::Put(_) => true,
-        RequestOp::Txn(nested) => puts(nested),
+        RequestOp::Txn(nested) => contains_put(nested),
         RequestOp::Range(_) | RequestOp::DeleteRange(_) => false,
     })
 }
@@ -107,14 +113,15 @@ fn puts(transaction: &TxnRequest) -> bool {
 impl StateMachine for KvMachine {
     type Reply = Reply;
 
-    /// Commands take microseconds, and reads use the store's own handle.
+    /// Runs on the event thread, because commands take microseconds and reads have their own
+    /// handle.
     fn placement(&self) -> Placement {
         Placement::Inline
     }
 
     /// Panics on an unknown command: skipping it would make this member diverge.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Reply>>) {
-        self.changes();
+        self.notify_before_change();
         let mut timing = self.metrics.as_ref().map(|metrics| Timing::begin(&metrics.slow));
         let entries = commands.iter().map(|entry| {
             if let Some(timing) = &mut timing {
@@ -132,6 +139,8 @@ impl StateMachine for KvMachine {
         results.extend(applied.into_iter().map(result));
     }
 
+    /// Returns how many entries can be applied without waiting for the disk. If the first of them
+    /// need evicted values, it starts reading those.
     fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<usize> {
         if let Some(prefetched) = ready!(self.prefetcher.poll()) {
             self.machine.set_prefetched(prefetched);
@@ -149,7 +158,8 @@ impl StateMachine for KvMachine {
         }
     }
 
-    /// Essential commands are accepted while disk space is low.
+    /// Whether the command is accepted while disk space is low. All are, except those that add
+    /// data: puts, lease grants and a standby's replays.
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
         let command = match Command::decode(&Bytes::copy_from_slice(command), version) {
             Ok(Command::Authenticated(_, command)) => *command,
@@ -159,7 +169,7 @@ impl StateMachine for KvMachine {
         match command {
             Command::Put(_) | Command::Lease(LeaseCommand::Grant { .. }) => false,
             Command::Standby(StandbyCommand::Replay { .. }) => false,
-            Command::Txn(transaction) => !puts(&transaction),
+            Command::Txn(transaction) => !contains_put(&transaction),
             _ => true,
         }
     }
@@ -197,7 +207,7 @@ impl StateMachine for KvMachine {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        self.changes();
+        self.notify_before_change();
         snapshots::load(&mut self.machine, state)
     }
 
@@ -209,7 +219,7 @@ impl StateMachine for KvMachine {
     }
 
     fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
-        self.changes();
+        self.notify_before_change();
         Ok(Box::new(snapshots::Stage::new(self.machine.restore())))
     }
 

@@ -20,23 +20,26 @@ use crate::etcd_file::Exported;
 use crate::membership::{Change, Member, Rules};
 use crate::prometheus::Exposition;
 
+/// The initial size of a command's buffer. It grows for larger commands.
 const COMMAND_BYTES: usize = 512;
 
-/// What a member may lack until a leader confirms the commit index.
+/// What a member may lack after its start, until a leader confirms the commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Startup {
-    /// Nothing.
+    /// Nothing: it has applied everything that was committed when it started.
     #[default]
     CaughtUp,
-    /// Entries committed while it was stopped.
+    /// Entries that the others committed while it was stopped. It has all that it had applied
+    /// before.
     Complete,
-    /// Almost everything, even whether authentication is enabled: the member is new.
+    /// Almost everything, because the member is new. It may not know that authentication is
+    /// enabled.
     Joining,
-    /// Entries that it had applied but not persisted.
+    /// Entries that it had already applied, because it was killed before they were persisted.
     Crashed,
 }
 
-/// The member's status, cheap to read.
+/// The member's current status. It is cheap to read, because every response needs it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Status {
     /// The cluster ID.
@@ -74,14 +77,15 @@ pub struct Status {
 /// Sizes of the store, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sizes {
-    /// The size of the file.
+    /// The size of the storage engine's files.
     pub allocated: u64,
-    /// The part in use.
+    /// The part in use, which counts towards the quota.
     pub in_use: u64,
     /// The quota; 0 for none.
     pub quota: u64,
 }
 
+/// A future that resolves after some time.
 pub(crate) type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The member behind the API.
@@ -109,7 +113,8 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         self.propose_encoded(buffer)
     }
 
-    /// Resolves when a read of [`MemberApi::store`] is linearizable (thesis §6.4).
+    /// Resolves when this member has applied everything that was committed before the call. A read
+    /// of [`MemberApi::store`] is linearizable from then on (thesis §6.4).
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -143,7 +148,7 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         getrandom::fill(secret).map_err(std::io::Error::other)
     }
 
-    /// Waits by the member's clock.
+    /// Waits for `time` by the member's clock, which may be that of a simulation.
     fn pause(&self, time: Duration) -> Pause;
 
     /// A consistent copy of the store and the members at the applied index.
@@ -155,11 +160,11 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// The member's current status.
     fn status(&self) -> Status;
 
-    /// The cluster's time in Unix milliseconds.
+    /// The cluster's time in Unix milliseconds: the leader's, advanced by this member's own clock.
     fn time_ms(&self) -> u64;
 
-    /// Resolves once [`MemberApi::time_ms`] follows the leader's clock, rather than a possibly old
-    /// entry.
+    /// Resolves once [`MemberApi::time_ms`] follows the leader's clock. After a restart, a member
+    /// knows only the time of its last entry, which may be long past.
     ///
     /// # Errors
     /// [`RequestError::NoLeader`], [`RequestError::Stopped`].

@@ -1,22 +1,24 @@
-//! The default of `--memory-budget`.
+//! The memory that this process may use, and the default of `--memory-budget`.
 
 use std::path::Path;
 
 use jangada_kv::MEMORY_BUDGET_MIN;
 
-/// The budget is a quarter of the memory. The index, connections and page cache need the rest.
-const PART: u64 = 4;
+/// The default budget is one part in this many of the memory. The index, the connections and the
+/// page cache, which holds evicted values, need the rest.
+const MEMORY_DIVISOR: u64 = 4;
 
-/// More gains little over the page cache.
+/// The largest default budget in bytes. More gains little over the page cache, and other programs
+/// often share the machine.
 const DEFAULT_MAX: u64 = 1 << 30;
 
-/// In bytes, for this machine and cgroup.
+/// The default of `--memory-budget` in bytes, for this machine and cgroup.
 #[must_use]
 pub fn default_memory_budget() -> u64 {
     budget_within(memory_limit())
 }
 
-/// The lower of the host's memory and the cgroup's limit, in bytes.
+/// The lower of the host's memory and the cgroup's limit, in bytes; `None` if neither is known.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
     limit_under(Path::new("/"))
@@ -27,7 +29,8 @@ fn limit_under(root: &Path) -> Option<u64> {
 }
 
 fn budget_within(memory: Option<u64>) -> u64 {
-    memory.map_or(DEFAULT_MAX, |bytes| (bytes / PART).clamp(MEMORY_BUDGET_MIN, DEFAULT_MAX))
+    memory
+        .map_or(DEFAULT_MAX, |bytes| (bytes / MEMORY_DIVISOR).clamp(MEMORY_BUDGET_MIN, DEFAULT_MAX))
 }
 
 fn machine_bytes(root: &Path) -> Option<u64> {
@@ -36,7 +39,8 @@ fn machine_bytes(root: &Path) -> Option<u64> {
     total.split_ascii_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Reads cgroup v2 or v1 (`cgroups(7)`). A container may see its own cgroup as the root.
+/// The limits of this process's cgroup and its ancestors, in version 2 or 1 (`cgroups(7)`). A
+/// container may see its own cgroup as the root, which is among the ancestors.
 fn cgroup_limits(root: &Path) -> Vec<u64> {
     let text = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();

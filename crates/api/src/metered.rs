@@ -1,5 +1,8 @@
-//! Bounds the memory of connections that buffer whole messages, such as WebSockets. Beyond an
-//! allowance, reading waits for room in the client's budget.
+//! Bounds the memory of connections whose library buffers whole messages, such as WebSockets.
+//!
+//! Each of many connections could otherwise hold an almost complete message of the largest size. So
+//! once a message exceeds [`UNCHECKED_BYTES_MAX`], reading waits until the client's budget has room
+//! for the largest message, and the message must be complete within [`MESSAGE_TIMEOUT`].
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -13,25 +16,34 @@ use tokio::time::Sleep;
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 
+/// A connection yields after reading this much, or it would read for as long as data arrives.
 const ITERATION_BYTES: usize = 64 << 10;
 
+/// Counts the bytes of a connection's incomplete message. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Meter(Arc<Mutex<State>>);
 
 struct State {
     budget: Budget,
+    /// The largest message; `None` until messages are counted.
     message_bytes_max: Option<usize>,
+    /// Bytes read of the incomplete message.
     read: usize,
+    /// The memory taken from the budget, which the connection keeps until it closes.
     taken: Option<Taken>,
+    /// The wait for that memory.
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    /// When the connection is closed if its large message is still incomplete.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-/// First returns the bytes that protocol detection has read.
+/// A stream whose reads a [`Meter`] counts.
 pub(crate) struct Metered<S> {
-    said: Bytes,
+    /// The bytes that protocol detection has read, which are returned first.
+    prefix: Bytes,
     stream: S,
     meter: Meter,
+    /// Bytes read since the last yield.
     iteration_bytes: usize,
 }
 
@@ -48,23 +60,27 @@ impl Meter {
         Meter(Arc::new(Mutex::new(state)))
     }
 
-    pub(crate) fn watch<S>(&self, said: Bytes, stream: S) -> Metered<S> {
-        Metered { said, stream, meter: self.clone(), iteration_bytes: 0 }
+    /// Wraps `stream`, of which `prefix` has been read already.
+    pub(crate) fn watch<S>(&self, prefix: Bytes, stream: S) -> Metered<S> {
+        Metered { prefix, stream, meter: self.clone(), iteration_bytes: 0 }
     }
 
+    /// Starts counting messages, once the connection has been upgraded.
     pub(crate) fn begin(&self, message_bytes_max: usize) {
         self.lock().message_bytes_max = Some(message_bytes_max);
     }
 
-    /// Resets the count but keeps the memory, because the library's buffer never shrinks.
+    /// Resets the count after the library has handed out a message. The memory stays reserved,
+    /// because the library's buffer never shrinks.
     pub(crate) fn was_taken(&self) {
         let mut state = self.lock();
         (state.read, state.reservation, state.deadline) = (0, None, None);
     }
 
-    /// A control frame may come between the fragments of a message.
+    /// Subtracts a control frame from the count. It may come between the fragments of a message,
+    /// which must go on counting.
     pub(crate) fn skip_control_frame(&self, payload_bytes: usize) {
-        /// With the masking key (RFC 6455 §5.2).
+        /// The header of a client's control frame, with the masking key (RFC 6455 §5.2).
         const HEADER_BYTES: usize = 6;
         let mut state = self.lock();
         state.read = state.read.saturating_sub(HEADER_BYTES + payload_bytes);
@@ -78,10 +94,17 @@ impl Meter {
         self.0.lock().expect("nothing panics under the lock")
     }
 
+    /// Ready once the connection may read on; fails if the message is late.
     fn poll(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.lock();
-        let State { budget, message_bytes_max: Some(most), read, taken, reservation, deadline } =
-            &mut *state
+        let State {
+            budget,
+            message_bytes_max: Some(bytes_max),
+            read,
+            taken,
+            reservation,
+            deadline,
+        } = &mut *state
         else {
             return Poll::Ready(Ok(()));
         };
@@ -97,8 +120,8 @@ impl Meter {
         if taken.is_none() {
             let reservation = reservation.get_or_insert_with(|| {
                 // A growing buffer takes twice the size.
-                let (budget, most) = (budget.clone(), 2 * *most);
-                Box::pin(async move { budget.take(most).await })
+                let (budget, bytes_max) = (budget.clone(), 2 * *bytes_max);
+                Box::pin(async move { budget.take(bytes_max).await })
             });
             *taken = Some(ready!(reservation.as_mut().poll(context)));
         }
@@ -112,9 +135,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.said.is_empty() {
-            let now = self.said.len().min(buffer.remaining());
-            buffer.put_slice(&self.said.split_to(now));
+        if !self.prefix.is_empty() {
+            let now = self.prefix.len().min(buffer.remaining());
+            buffer.put_slice(&self.prefix.split_to(now));
             return Poll::Ready(Ok(()));
         }
         ready!(self.meter.poll(context))?;

@@ -1,13 +1,15 @@
-//! Turns member IDs into `m1 (8211f1d0f64f3269)` in log lines.
+//! Turns member IDs into `m1 (8211f1d0f64f3269)` in log lines, because operators know members by
+//! name.
 //!
-//! Removed members stay, because later lines may mention them.
+//! The table is global, as the log is. Removed members stay in it, because later lines may mention
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 
 static NAMES: RwLock<BTreeMap<u64, String>> = RwLock::new(BTreeMap::new());
 
-/// Remembers names by ID.
+/// Remembers names by member ID. It ignores an empty name, which is not published yet.
 pub fn learn<'a>(members: impl IntoIterator<Item = (u64, &'a str)>) {
     for (id, name) in members.into_iter().filter(|(_, name)| !name.is_empty()) {
         let known =
@@ -18,6 +20,7 @@ pub fn learn<'a>(members: impl IntoIterator<Item = (u64, &'a str)>) {
     }
 }
 
+/// A member's name, or its ID in hexadecimal while the name is unknown.
 pub(crate) fn name_of(id: u64) -> String {
     let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
     names.get(&id).cloned().unwrap_or_else(|| format!("{id:x}"))
@@ -57,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_known_member_has_name_and_id() {
+    fn known_member_ids_are_shown_with_names() {
         let (known, unknown) = (0x8211_f1d0_f64f_3269, 0x91bc_3c39_8fb3_c146);
         learn([(known, "m1"), (unknown, "")]);
         assert_eq!((name_of(known), name_of(unknown)), ("m1".into(), "91bc3c398fb3c146".into()));

@@ -1,6 +1,7 @@
-//! Detects a connection's protocol by its first bytes.
+//! Detects a connection's protocol by its first bytes, because HTTP/1.1 and HTTP/2 share a port.
 //!
-//! The timeout keeps a silent client from holding a connection slot.
+//! A timeout keeps a silent client from holding a connection slot. Once the protocol is known, its
+//! own timeouts apply.
 
 use std::io;
 use std::time::Duration;
@@ -9,43 +10,46 @@ use bytes::{Buf, Bytes, BytesMut};
 use jangada_http2::frames::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a client may take to reveal its protocol: as long as for the headers of HTTP/1.1.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The size of one read: enough for the HTTP/2 preface and the frames sent with it.
 const FIRST_BYTES: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Protocol {
     Http2,
+    /// HTTP/1.1, or any other protocol, which the HTTP/1.1 server then rejects.
     Http1,
 }
 
-/// Also returns the bytes read so far, without an HTTP/2 preface.
+/// Reads until the protocol is known. Also returns the bytes read, without an HTTP/2 preface.
 pub(crate) async fn detect(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, Bytes)> {
-    let mut said = BytesMut::new();
-    let listening = async {
+    let mut prefix = BytesMut::new();
+    let reading = async {
         loop {
-            let known = said.len().min(PREFACE.len());
-            if said[..known] != PREFACE[..known] {
+            let known = prefix.len().min(PREFACE.len());
+            if prefix[..known] != PREFACE[..known] {
                 return Ok(false);
             }
             if known == PREFACE.len() {
                 return Ok(true);
             }
-            said.reserve(FIRST_BYTES);
-            if stream.read_buf(&mut said).await? == 0 {
+            prefix.reserve(FIRST_BYTES);
+            if stream.read_buf(&mut prefix).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
             }
         }
     };
     let problem = "the client sent no request in time";
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, problem);
-    let speaks_http2 = tokio::time::timeout(PATIENCE, listening).await.map_err(late)??;
-    let mut said = said.freeze();
+    let speaks_http2 = tokio::time::timeout(DETECTION_TIMEOUT, reading).await.map_err(late)??;
+    let mut prefix = prefix.freeze();
     if !speaks_http2 {
-        return Ok((Protocol::Http1, said));
+        return Ok((Protocol::Http1, prefix));
     }
-    said.advance(PREFACE.len());
-    Ok((Protocol::Http2, said))
+    prefix.advance(PREFACE.len());
+    Ok((Protocol::Http2, prefix))
 }
 
 #[cfg(test)]
@@ -56,9 +60,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_without_a_recognisable_preface_times_out() {
-        for said in [&b""[..], b"PRI", &PREFACE[..23]] {
+        for prefix in [&b""[..], b"PRI", &PREFACE[..23]] {
             let (mut client, mut server) = duplex(64);
-            client.write_all(said).await.expect("there is room");
+            client.write_all(prefix).await.expect("there is room");
             let error = detect(&mut server).await.expect_err("nothing more comes");
             assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         }
@@ -67,13 +71,13 @@ mod tests {
     #[tokio::test]
     async fn bytes_read_for_protocol_detection_are_passed_on() {
         for piece_bytes in [1, 10, 100] {
-            for (said, protocol, preface) in [
+            for (prefix, protocol, preface) in [
                 (PREFACE, Protocol::Http2, PREFACE),
                 (b"GET / HTTP/1.0\r\n\r\n", Protocol::Http1, b""),
                 (b"P", Protocol::Http1, b""),
             ] {
                 let (mut client, mut server) = duplex(64);
-                let all = [said, b"xyz"].concat();
+                let all = [prefix, b"xyz"].concat();
                 let sent = all.clone();
                 let sending = tokio::spawn(async move {
                     for piece in sent.chunks(piece_bytes) {

@@ -2,7 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files, which is often only 1024.
+/// Raises the soft limit of open files to the hard limit. Each client takes a file descriptor, and
+/// the soft limit is often only 1024.
 pub fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -14,6 +15,7 @@ pub fn raise_open_files_limit() {
     }
 }
 
+/// The limit of open files; `None` if there is none.
 #[must_use]
 pub(crate) fn open_files_limit() -> Option<f64> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);

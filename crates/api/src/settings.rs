@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::jwt::Jwt;
 
-/// Bytes that the transport accepts beyond the request limit, as in etcd.
+/// How many bytes beyond the request limit the transport accepts, as in etcd. A slightly larger
+/// request thus gets the error about requests, not the one about messages.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The versions that the API reports.
@@ -21,10 +22,11 @@ pub struct Versions {
 /// How watch events are split into responses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WatchResponseLimits {
-    /// A response of several revisions ends at this size, because some clients accept only four
-    /// megabytes.
+    /// A response with events of several revisions ends at this size, because some clients accept
+    /// messages of only four megabytes.
     pub response_bytes: usize,
-    /// The largest fragment with several events; `None` for the largest message.
+    /// The largest response with several events for a watcher that accepts fragments; `None` for
+    /// the largest message.
     pub fragment_bytes: Option<usize>,
 }
 
@@ -50,41 +52,44 @@ pub enum UiMode {
 pub struct Settings {
     /// The reported versions.
     pub version: Versions,
-    /// For `/debug/vars`, without secrets.
+    /// The command line that `/debug/vars` shows, without secrets.
     pub command_line: Vec<String>,
-    /// `--max-request-bytes`.
+    /// The largest request (`--max-request-bytes`).
     pub max_request_bytes: usize,
-    /// `--max-txn-ops`.
+    /// The most operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// `--max-concurrent-streams`, per connection.
+    /// The most concurrent streams of one connection (`--max-concurrent-streams`).
     pub max_concurrent_streams: u32,
-    /// `--grpc-keepalive-interval`.
+    /// How long a connection may be idle before the server pings it (`--grpc-keepalive-interval`).
     pub keepalive_interval: Duration,
-    /// `--grpc-keepalive-timeout`.
+    /// How long a client may take to answer a ping (`--grpc-keepalive-timeout`).
     pub keepalive_timeout: Duration,
-    /// `--grpc-keepalive-min-time`; zero for no limit.
+    /// The least time between an idle client's pings (`--grpc-keepalive-min-time`); zero for no
+    /// limit.
     pub keepalive_interval_min: Duration,
-    /// `--watch-progress-notify-interval`.
+    /// How often an idle watcher receives a progress notification, if it has asked for them
+    /// (`--watch-progress-notify-interval`).
     pub watch_progress_interval: Duration,
     /// Sizes of watch responses.
     pub watch_response_limits: WatchResponseLimits,
-    /// `--election-timeout`.
+    /// The minimum election timeout (`--election-timeout`).
     pub election_timeout: Duration,
-    /// The most open connections.
+    /// The most open connections. The default follows from the limits on open files and memory.
     pub connections_max: usize,
     /// How long a graceful shutdown waits for requests in flight.
     pub stop_timeout: Duration,
-    /// `--strict-reconfig-check`.
+    /// Whether to reject membership changes that leave too few running members
+    /// (`--strict-reconfig-check`).
     pub strict_reconfig: bool,
-    /// `--max-learners`.
+    /// The most learners (`--max-learners`).
     pub learners_max: usize,
-    /// `--enable-grpc-gateway`.
+    /// Whether to serve the JSON gateway (`--enable-grpc-gateway`).
     pub grpc_gateway: bool,
-    /// `--ui`. The page needs the gateway.
+    /// What the web page may do (`--ui`). It is served only together with the gateway.
     pub ui: UiMode,
-    /// `--cors`; `*` for all origins.
+    /// The origins allowed to make cross-origin requests (`--cors`); `*` for all.
     pub cors: Vec<String>,
-    /// `--host-whitelist`; `*` for all hosts.
+    /// The allowed `Host` headers of HTTP requests (`--host-whitelist`); `*` for all.
     pub host_whitelist: Vec<String>,
     /// Authentication: tokens and passwords.
     pub auth: AuthSettings,
@@ -124,7 +129,8 @@ impl Default for Versions {
 }
 
 impl Settings {
-    /// With the gateway disabled, the page would reopen the API to browsers.
+    /// Whether the web page is served. It is a client of the gateway, so with the gateway disabled
+    /// it would reopen the API to browsers.
     pub(crate) fn has_page(&self) -> bool {
         self.grpc_gateway && self.ui != UiMode::Off
     }
@@ -157,16 +163,18 @@ impl Default for Settings {
     }
 }
 
-/// Reserved for the log, the storage engine and peers; etcd's value.
+/// File descriptors reserved for the log, the storage engine and peer connections, as in etcd.
 const FILES_RESERVED: usize = 150;
 
-/// Reserved in addition, for the value log's segments: about 250 for 30 GB.
+/// One in this many file descriptors is also reserved, for the value log's segments. A store of 30
+/// GB has about 250.
 const VALUE_LOG_FILES_PART: usize = 8;
 
-/// Memory that a connection may use outside its client's budget.
+/// Memory that a connection may use outside its client's budget. Nearly all use only some KiB.
 const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 
-/// Connections must fit into the open files, and into half the memory.
+/// The default limit on connections. They must fit into the unreserved file descriptors, and into
+/// half the memory whatever their clients send.
 fn connections_max() -> usize {
     let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
     connections_within(files, crate::memory::memory_limit().unwrap_or(u64::MAX))
@@ -197,7 +205,7 @@ pub enum TokenSettings {
 pub struct AuthSettings {
     /// The type of token.
     pub tokens: TokenSettings,
-    /// `--bcrypt-cost`.
+    /// The cost of a password hash, as a power of two (`--bcrypt-cost`).
     pub bcrypt_cost: u32,
     /// The most concurrent password hashes.
     pub hashes_at_once: usize,
@@ -218,9 +226,11 @@ impl Default for AuthSettings {
     }
 }
 
+/// etcd's default cost.
 const BCRYPT_COST_DEFAULT: u32 = 10;
 
-/// A flood of logins must leave processors to other requests.
+/// The most concurrent password hashes by default, so that a flood of logins leaves processors to
+/// other requests.
 const HASHES_AT_ONCE_MAX: usize = 4;
 
 fn hashes_at_once() -> usize {

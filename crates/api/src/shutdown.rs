@@ -1,5 +1,8 @@
 //! Ends streams and waiting calls when this member stops serving.
 //!
+//! A watch on a member that is stopping or no longer follows the log would stay open and silent.
+//! Ending it with an error makes the client fail over to another member.
+//!
 //! Invariants:
 //! 1. A waiting call wakes up with the reason. A later call receives it at once.
 
@@ -13,8 +16,9 @@ use tokio::sync::futures::OwnedNotified;
 
 use crate::errors::ApiError;
 
+/// The state bit for a member that is shutting down.
 const STOPPED: u8 = 1;
-/// The member's state could be wrong, or no longer follows the log.
+/// The state bit for a member whose state could be wrong, or no longer follows the log.
 const UNHEALTHY: u8 = 2;
 
 /// Whether a member serves. Clones share the same state.
@@ -29,6 +33,7 @@ struct Inner {
     changed: Arc<Notify>,
 }
 
+/// One call's wait for the member to stop serving.
 pub(crate) struct Ended {
     shutdown: ShutdownSignal,
     changed: Pin<Box<OwnedNotified>>,
@@ -53,6 +58,7 @@ impl ShutdownSignal {
         }
     }
 
+    /// Why the member does not serve, if it does not. Both errors make clients try another member.
     fn reason(&self) -> Option<ApiError> {
         match self.inner.state.load(Ordering::SeqCst) {
             0 => None,

@@ -1,4 +1,5 @@
-//! Rate-limited log lines about slow requests, in etcd's format.
+//! Rate-limited log lines about slow requests, in etcd's format
+//! (`--warning-unary-request-duration`, `--warning-apply-duration`).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,27 +9,32 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::prometheus::Counter;
 use crate::timestamp;
 
-/// A stalled disk makes thousands of requests slow at once.
-const LINES_AT_ONCE: u64 = 100;
+/// The largest burst of lines. When a disk stalls, thousands of requests are slow at once, and
+/// logging each would delay the member further.
+const BURST_LINES_MAX: u64 = 100;
 
-/// Keeps a client from filling the disk.
+/// The sustained rate of lines, so that a client cannot fill the disk by sending slow requests.
 const LINES_PER_SECOND: u64 = 10;
 
+/// The thresholds for slow requests, and the rate limit of their log lines.
 #[derive(Debug)]
 pub(crate) struct SlowRequests {
     call_limit: Duration,
     apply_limit: Duration,
     started: Instant,
     budget: Mutex<Budget>,
+    /// The number of slow applies and reads, whether logged or not.
     pub(crate) applies: Counter,
 }
 
+/// A slow call, as its log line describes it.
 pub(crate) struct SlowCall<'a> {
     pub(crate) path: String,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) took: Duration,
     pub(crate) request: &'a str,
     pub(crate) request_bytes: usize,
+    /// The size of the response in bytes, or the error's text.
     pub(crate) response: Result<usize, &'a str>,
 }
 
@@ -40,7 +46,7 @@ impl Default for SlowRequests {
 }
 
 impl SlowRequests {
-    /// Sets the thresholds. `apply_limit` covers reads as well.
+    /// Reports calls slower than `call_limit`, and applies or reads slower than `apply_limit`.
     #[must_use]
     pub(crate) fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
         let (budget, applies) = Default::default();
@@ -77,6 +83,7 @@ impl SlowRequests {
         );
     }
 
+    /// Logs a slow apply or read. `prefix` tells them apart, as in etcd's lines.
     pub(crate) fn report_apply(&self, took: Duration, prefix: &str, request: &str, error: &str) {
         self.applies.increment();
         let Some(suppressed) = self.admit() else { return };
@@ -97,10 +104,14 @@ impl SlowRequests {
     }
 }
 
+/// A leaky bucket for log lines.
 #[derive(Debug, Default)]
 struct Budget {
+    /// The time of the last attempt, in seconds since the start.
     second: u64,
+    /// Logged lines that the sustained rate has not made up for yet.
     lines: u64,
+    /// Lines dropped since the last logged one.
     suppressed: u64,
 }
 
@@ -110,7 +121,7 @@ impl Budget {
         let passed = second.saturating_sub(self.second);
         self.lines = self.lines.saturating_sub(passed.saturating_mul(LINES_PER_SECOND));
         self.second = second;
-        if self.lines == LINES_AT_ONCE {
+        if self.lines == BURST_LINES_MAX {
             self.suppressed += 1;
             return None;
         }
@@ -119,10 +130,11 @@ impl Budget {
     }
 }
 
-/// etcd's value.
+/// The duration from which a sync of the log counts as slow, as in etcd.
 pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// Slow syncs since the last check.
+/// The slow syncs since the last check. The log's thread adds them, and the event thread takes
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct SlowSyncs {
     count: AtomicU64,
@@ -138,7 +150,7 @@ impl SlowSyncs {
         }
     }
 
-    /// The count since the last call, and the slowest.
+    /// The number of slow syncs since the last call, and the duration of the slowest.
     pub(crate) fn take(&self) -> (u64, Duration) {
         let slowest_us = self.slowest_us.swap(0, Ordering::Relaxed);
         (self.count.swap(0, Ordering::Relaxed), Duration::from_micros(slowest_us))

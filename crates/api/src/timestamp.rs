@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_times() {
+    fn timestamps_match_known_dates() {
         let check = |seconds: u64, microseconds: u64, expect: &str| {
             let mut line = String::new();
             let since = Duration::from_secs(seconds) + Duration::from_micros(microseconds);

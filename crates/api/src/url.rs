@@ -75,16 +75,9 @@ impl fmt::Display for Url {
 }
 
 /// Why a URL is invalid; completes the sentence "it takes ...".
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct UrlError(&'static str);
-
-impl fmt::Display for UrlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
-    }
-}
-
-impl std::error::Error for UrlError {}
 
 impl FromStr for Url {
     type Err = UrlError;
@@ -135,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_urls_come_apart() {
+    fn valid_urls_are_parsed_into_their_parts() {
         let check = |text: &str, host: &str, port: u16, authority: &str| {
             let url: Url = text.parse().expect("the text is a URL");
             assert_eq!((url.host(), url.port()), (host, port));

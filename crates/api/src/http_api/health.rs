@@ -1,4 +1,8 @@
 //! `/health`, `/livez` and `/readyz`, with etcd's bodies and reasons.
+//!
+//! A member is alive if it can read its store; one that fails `/livez` should be restarted. It is
+//! ready if it is connected to the cluster and its data is intact; one that fails `/readyz` should
+//! receive no requests.
 
 use http::{Method, StatusCode, Uri};
 use jangada_kv::{AlarmKind, RangeRequest};
@@ -10,20 +14,24 @@ use crate::errors::ApiError;
 use crate::member_api::{MemberApi, Startup};
 use crate::metrics::HEALTH_CHECKS;
 
+/// The body of `/health`. The fields are in etcd's order.
 #[derive(Serialize)]
 struct HealthAnswer {
     health: &'static str,
     reason: String,
 }
 
+/// How new the state must be that a check reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Read {
     Linearizable,
+    /// Not older than what clients have already read from this member.
     Serializable,
-    /// Of any age: a restart would not make the member's state newer.
+    /// Of any age. `/livez` uses this, because a restart would not make the member's state newer.
     Any,
 }
 
+/// Answers `/health`: the member is healthy with no alarm, a leader and a successful read.
 pub(super) async fn health<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -51,6 +59,7 @@ pub(super) async fn health<B: MemberApi>(
     }
 }
 
+/// Runs the checks of `/health`. The error is the reason for the response.
 async fn check_health<B: MemberApi>(
     context: &Context<B>,
     query: &Query<'_>,
@@ -83,6 +92,7 @@ async fn check_health<B: MemberApi>(
     Ok(())
 }
 
+/// Runs all checks of `endpoint` (`livez` or `readyz`), or the one that the path names.
 pub(super) async fn checks<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -130,6 +140,7 @@ pub(super) async fn checks<B: MemberApi>(
     }
 }
 
+/// Runs one of [`HEALTH_CHECKS`].
 async fn check<B: MemberApi>(
     context: &Context<B>,
     endpoint: &str,
@@ -167,6 +178,7 @@ async fn check<B: MemberApi>(
     }
 }
 
+/// Reads one key as a client would.
 async fn check_read<B: MemberApi>(context: &Context<B>, read: Read) -> Result<(), ApiError> {
     match read {
         Read::Linearizable => context.api.read_barrier().await?,
@@ -186,6 +198,7 @@ async fn check_read<B: MemberApi>(context: &Context<B>, read: Read) -> Result<()
     Ok(())
 }
 
+/// The alarm's name in reasons and in the parameter `exclude`.
 fn alarm_name(kind: AlarmKind) -> &'static str {
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
@@ -194,6 +207,7 @@ fn alarm_name(kind: AlarmKind) -> &'static str {
     }
 }
 
+/// A URL's query. It is not unescaped, because names of alarms and checks need no escaping.
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {

@@ -1,4 +1,6 @@
 //! The HTTP API: health, metrics, version, the JSON gateway and the web page.
+//!
+//! Errors look like those of Go's library. Everything but the gateway and the page is read-only.
 
 mod health;
 
@@ -20,12 +22,14 @@ use crate::metrics;
 use crate::settings::Settings;
 use crate::ui;
 
+/// Which endpoints a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
     All,
     MetricsAndHealth,
 }
 
+/// Handles one request if its host is allowed, and adds the CORS headers.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     scope: Scope,
@@ -91,7 +95,8 @@ fn route<B: MemberApi>(
     }
 }
 
-/// RFC 9110 §9.3: HEAD gets the length without the body, and a successful CONNECT gets neither.
+/// Sets the response's length, and removes the body where RFC 9110 §9.3 allows none: HEAD gets only
+/// the length, and a successful CONNECT gets neither.
 fn framed(method: &Method, mut response: HttpResponse) -> HttpResponse {
     if method == Method::CONNECT && response.status().is_success() {
         return response.map(|_| HttpBody::empty());
@@ -105,6 +110,7 @@ fn framed(method: &Method, mut response: HttpResponse) -> HttpResponse {
     response
 }
 
+/// The body of `/version`. The fields are in etcd's order.
 #[derive(Serialize)]
 struct VersionAnswer<'a> {
     etcdserver: &'a str,
@@ -126,7 +132,7 @@ fn version(settings: &Settings, method: &Method) -> HttpResponse {
     with_type("application/json", body)
 }
 
-/// Go's `expvar`, which monitoring agents read.
+/// Answers `/debug/vars` in the format of Go's `expvar`, which monitoring agents read.
 fn variables(settings: &Settings, method: &Method) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
@@ -135,10 +141,11 @@ fn variables(settings: &Settings, method: &Method) -> HttpResponse {
     with_type("application/json; charset=utf-8", variables.to_string())
 }
 
-/// Rendering runs on the member's thread: a low-priority thread could hold a lock that the member
-/// waits for.
+/// About how long rendering all metrics blocks the event thread. It runs there because a thread
+/// with a lower priority could hold a lock that the member waits for.
 const EXPOSITION_TIME: Duration = Duration::from_millis(1);
 
+/// Answers `/metrics`, within the client's share of the event thread and of the backlog.
 async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
     let Context { share, backlog, .. } = context;
     loop {
@@ -153,7 +160,8 @@ async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
     with_type(crate::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
 }
 
-/// Prevents DNS rebinding (CVE-2018-5702). Over TLS, the browser checks the certificate.
+/// Whether `--host-whitelist` allows the request's host, which prevents DNS rebinding
+/// (CVE-2018-5702). Over TLS every host is allowed, because the browser checks the certificate.
 fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String]) -> bool {
     if transport == Transport::Tls || list.is_empty() || list.iter().any(|host| host == "*") {
         return true;
@@ -168,6 +176,7 @@ fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String
     list.iter().any(|allowed| allowed == host)
 }
 
+/// Removes the port from a `Host` header. An IPv6 address keeps its brackets.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -188,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_known_by_its_name_alone() {
+    fn host_whitelist_ignores_the_port() {
         let list = ["db.example".to_owned(), "::1".to_owned()];
         let plain = |request, list| host_is_allowed(&request, Transport::Plain, list);
         let allowed = |host| plain(request("/health", &[("host", host)]), &list[..]);

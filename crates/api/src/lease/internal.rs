@@ -2,21 +2,22 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The most leases in one request: 32 KiB.
+/// The most leases in one request. They take 32 KiB, well below the size limit of a leader call.
 pub(crate) const LEASES_ASKED_MAX: usize = 4096;
 
 const TAG_RENEW: u8 = 1;
 const TAG_REMAINING: u8 = 2;
 const TAG_TIME: u8 = 3;
 
-/// Encodes a lease that does not exist.
+/// The number in a response that stands for a lease that does not exist.
 const GONE: i64 = -1;
 
+/// A member's request to the leader's lessor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum LeaseInternalRequest {
-    /// Renews these leases, and returns their full TTLs.
+    /// Renews these leases. The response has each lease's full TTL, in seconds.
     Renew(Vec<i64>),
-    /// Asks for the remaining TTL of these leases.
+    /// Asks for the remaining TTL of these leases, in seconds.
     Remaining(Vec<i64>),
     /// Asks for the cluster's time, in Unix milliseconds.
     Time,
@@ -26,6 +27,7 @@ pub(crate) enum LeaseInternalRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseInternalResponse(pub(crate) Vec<Option<i64>>);
 
+/// The bytes are not a valid request, or not a valid response to the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Malformed;
 
@@ -66,6 +68,7 @@ impl LeaseInternalResponse {
         bytes.freeze()
     }
 
+    /// Decodes the response to a request about `count` leases.
     pub(crate) fn decode(bytes: &[u8], count: usize) -> Result<LeaseInternalResponse, Malformed> {
         let seconds = numbers(bytes)?;
         if seconds.len() != count || seconds.iter().any(|seconds| *seconds < GONE) {

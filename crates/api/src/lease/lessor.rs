@@ -1,7 +1,10 @@
 //! Counts down leases while this member leads, as a sans-I/O component.
 //!
-//! A new leader counts from the remaining TTL in the store plus one election timeout, during which
-//! the previous leader may have confirmed renewals.
+//! Renewals are not logged, so a new leader does not know when each lease was last renewed. To end
+//! no lease early, it counts from the remaining TTL in the store plus one election timeout, during
+//! which the previous leader may have confirmed renewals. Frequent elections would then keep a long
+//! lease alive for ever, so the leader regularly writes the remaining TTL to the log as a
+//! *checkpoint*.
 //!
 //! Invariants:
 //! 1. The lessor counts only after applying an entry of its own term. Until then, its store may
@@ -16,34 +19,42 @@ use std::time::Duration;
 
 use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
 
-/// The most leases that one entry revokes, which bounds the delay for other writes.
-const LEASES_ENDED_MAX: usize = 512;
+/// The most leases that one entry revokes. With one key each, that blocks other writes for about a
+/// millisecond. The next batch waits for the commit, so that other writes can go in between.
+const EXPIRY_BATCH_LEASES_MAX: usize = 512;
 
-/// A batch takes no further lease once it deletes this many keys.
-const KEYS_ENDED_MAX: usize = 2048;
+/// A batch of expiries takes no further lease once it deletes this many keys, because one lease may
+/// have many.
+const EXPIRY_BATCH_KEYS_MAX: usize = 2048;
 
 /// How often remaining TTLs are checkpointed, as in etcd. A leader change extends a lease by at
 /// most this much.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// The most leases in one checkpoint entry, which then takes some 20 KB.
 const CHECKPOINTS_MAX: usize = 1024;
 
-const AGAIN_AFTER_US: u64 = 500_000;
+/// The delay before a failed proposal is repeated.
+const RETRY_DELAY_US: u64 = 500_000;
 
 const SECOND_US: u64 = 1_000_000;
 
+/// A command that the driver must propose.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseProposal {
+    /// Identifies the proposal in [`Lessor::done`].
     pub(crate) number: u64,
     /// The only term in which it may enter the log.
     pub(crate) term: u64,
     pub(crate) command: LeaseCommand,
 }
 
+/// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Renewal {
     /// The lease has this many seconds left.
     Renewed(i64),
+    /// The lease does not exist.
     Gone,
     /// A command is in flight; retry after the next step.
     Wait,
@@ -56,18 +67,23 @@ pub(crate) enum Renewal {
 pub struct Lessor {
     election_timeout_us: u64,
     checkpoint_interval_us: u64,
+    /// The countdowns, while this member leads.
     leading: Option<Leading>,
+    /// The number of the newest proposal.
     last_proposal: u64,
     expired: u64,
 }
 
+/// The lessor's state for one term of leadership.
 #[derive(Debug)]
 struct Leading {
     term: u64,
     checkpoint_interval_us: u64,
+    /// All leases, by ID.
     leases: BTreeMap<i64, CountedLease>,
-    /// Deadlines whose expiry is not proposed yet.
+    /// Deadline in microseconds and ID of each lease whose expiry is not proposed yet.
     due: BTreeSet<(u64, i64)>,
+    /// Time in microseconds and lease ID of each scheduled checkpoint.
     checkpoints: BTreeSet<(u64, i64)>,
     /// Leases whose renewal waits for a checkpoint of the full TTL.
     awaiting_full_ttl: BTreeSet<i64>,
@@ -75,25 +91,32 @@ struct Leading {
     checkpoints_in_flight: InFlight,
 }
 
+/// A lease with its countdown.
 #[derive(Clone, Debug)]
 struct CountedLease {
+    /// The lease as the store has it.
     lease: Lease,
     deadline_us: u64,
+    /// When its next checkpoint is due; `None` if it expires before that.
     checkpoint_us: Option<u64>,
+    /// Whether its expiry has been proposed (invariant 2).
     ending: bool,
     /// The number of a checkpoint proposal with an unknown outcome.
     checkpoint_in_flight: Option<u64>,
 }
 
+/// The one batch of expiries or checkpoints that may be in flight (invariant 4).
 #[derive(Debug, Default)]
 struct InFlight {
+    /// The proposal's number, and the IDs of its leases.
     proposal: Option<(u64, Vec<i64>)>,
+    /// The earliest time for the next proposal.
     not_before_us: u64,
 }
 
 impl InFlight {
     fn may_propose(&self, now_us: u64) -> bool {
-        self.proposal.is_none() && self.not_before_us <= now_us
+        self.proposal.is_none() && now_us >= self.not_before_us
     }
 }
 
@@ -155,7 +178,7 @@ impl Lessor {
     /// Reports a proposal's outcome. `applied` is false if it failed or is in doubt.
     pub(crate) fn done(&mut self, now_us: u64, number: u64, applied: bool) {
         let Some(leading) = &mut self.leading else { return };
-        let not_before_us = if applied { now_us } else { now_us + AGAIN_AFTER_US };
+        let not_before_us = if applied { now_us } else { now_us + RETRY_DELAY_US };
         if let Some((_, ids)) =
             leading.expiries_in_flight.proposal.take_if(|(in_flight, _)| *in_flight == number)
         {
@@ -211,6 +234,7 @@ impl Lessor {
         self.leading.as_ref().map(|leading| leading.term)
     }
 
+    /// Starts counting for the term `leads_in`, or stops if that is `None`.
     fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {
         let Some(term) = leads_in else {
             self.leading = None;
@@ -247,6 +271,7 @@ impl Leading {
         self.leases.insert(lease.uid.id, counted);
     }
 
+    /// Sets a lease's deadline to `seconds` plus `more_us` from now.
     fn set_deadline(&mut self, now_us: u64, id: i64, seconds: i64, more_us: u64) {
         let Some(counted) = self.leases.get_mut(&id) else { return };
         self.due.remove(&(counted.deadline_us, id));
@@ -257,6 +282,7 @@ impl Leading {
         self.plan_checkpoint(now_us, id);
     }
 
+    /// Schedules a lease's next checkpoint, unless the lease expires before it.
     fn plan_checkpoint(&mut self, now_us: u64, id: i64) {
         let Some(counted) = self.leases.get_mut(&id) else { return };
         if let Some(at_us) = counted.checkpoint_us.take() {
@@ -278,7 +304,7 @@ impl Leading {
             }
             LeaseChange::Updated(lease) if self.knows(lease.uid) => {
                 let counted = self.leases.get_mut(&lease.uid.id);
-                counted.expect("it was just seen").lease = lease;
+                counted.expect("a known lease is counted").lease = lease;
             }
             LeaseChange::Updated(lease) => {
                 self.remove(lease.uid.id);
@@ -302,27 +328,31 @@ impl Leading {
         self.awaiting_full_ttl.remove(&id);
     }
 
+    /// Replaces the known leases with a full list, after more changes than the store keeps. New
+    /// leases get their full TTL.
     fn resync(&mut self, now_us: u64, leases: Vec<Lease>) {
-        let there: BTreeSet<LeaseUid> = leases.iter().map(|lease| lease.uid).collect();
+        let existing: BTreeSet<LeaseUid> = leases.iter().map(|lease| lease.uid).collect();
         let known = self.leases.values().map(|counted| counted.lease.uid);
-        let gone: Vec<i64> = known.filter(|uid| !there.contains(uid)).map(|uid| uid.id).collect();
+        let gone: Vec<i64> =
+            known.filter(|uid| !existing.contains(uid)).map(|uid| uid.id).collect();
         gone.into_iter().for_each(|id| self.remove(id));
         leases.into_iter().for_each(|lease| self.apply_change(now_us, LeaseChange::Updated(lease)));
     }
 
+    /// Builds a proposal that revokes the leases past their deadline (invariant 4).
     fn propose_expiries(
         &mut self,
         now_us: u64,
         number: u64,
         store: &ReadHandle,
     ) -> Option<LeaseProposal> {
-        let over = self.due.first().is_some_and(|(deadline_us, _)| *deadline_us <= now_us);
-        if !over || !self.expiries_in_flight.may_propose(now_us) {
+        let is_due = self.due.first().is_some_and(|(deadline_us, _)| *deadline_us <= now_us);
+        if !is_due || !self.expiries_in_flight.may_propose(now_us) {
             return None;
         }
         let guard = store.read();
         let (mut leases, mut keys) = (Vec::new(), 0);
-        while leases.len() < LEASES_ENDED_MAX && keys < KEYS_ENDED_MAX {
+        while leases.len() < EXPIRY_BATCH_LEASES_MAX && keys < EXPIRY_BATCH_KEYS_MAX {
             let Some((deadline_us, id)) = self.due.first().copied() else { break };
             if now_us < deadline_us {
                 break;
@@ -339,7 +369,8 @@ impl Leading {
         Some(LeaseProposal { number, term, command: LeaseCommand::Expire { term, leases } })
     }
 
-    /// The lease stays non-renewable: the first proposal may still take effect.
+    /// Schedules an expiry again if its lease still exists. The lease cannot be renewed meanwhile,
+    /// because the first proposal may still take effect.
     fn requeue_expiry(&mut self, id: i64) {
         if let Some(counted) = self.leases.get(&id)
             && counted.ending
@@ -348,6 +379,8 @@ impl Leading {
         }
     }
 
+    /// Builds a proposal of checkpoints. Full TTLs that a renewal waits for come before the
+    /// periodic checkpoints of long leases.
     fn propose_checkpoints(&mut self, now_us: u64, number: u64) -> Option<LeaseProposal> {
         if !self.checkpoints_in_flight.may_propose(now_us) {
             return None;

@@ -50,7 +50,7 @@ impl World {
         self.step();
     }
 
-    fn carry_out(&mut self) -> Vec<LeaseCommand> {
+    fn apply_proposals(&mut self) -> Vec<LeaseCommand> {
         let mut done = Vec::new();
         while !self.proposals.is_empty() {
             for LeaseProposal { number, term, command } in std::mem::take(&mut self.proposals) {
@@ -86,7 +86,7 @@ impl World {
 }
 
 #[test]
-fn a_lease_ends_when_its_time_is_over_and_not_before() {
+fn a_lease_expires_at_its_deadline_and_not_before() {
     let mut world = World::new();
     world.step();
     world.grant(7, 10);
@@ -98,14 +98,14 @@ fn a_lease_ends_when_its_time_is_over_and_not_before() {
     world.after(9);
     assert!(world.proposals.is_empty());
     world.after(1);
-    assert_eq!(world.carry_out().len(), 1);
+    assert_eq!(world.apply_proposals().len(), 1);
     assert!(world.leases().is_empty());
     assert_eq!(world.renew(7), Renewal::Gone);
     assert_eq!(world.lessor.expired(), 1);
 }
 
 #[test]
-fn a_new_leader_counts_from_the_full_time_and_an_election_more() {
+fn a_new_leader_adds_an_election_timeout_to_the_full_ttl() {
     let mut world = World::new();
     world.grant(7, 10);
     world.step();
@@ -115,7 +115,7 @@ fn a_new_leader_counts_from_the_full_time_and_an_election_more() {
     assert!(world.proposals.is_empty(), "the leader before may have renewed it a moment ago");
     assert_eq!(world.lessor.remaining(world.now_us, 7), Some(1));
     world.after(1);
-    assert_eq!(world.carry_out().len(), 1);
+    assert_eq!(world.apply_proposals().len(), 1);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_follower_expires_no_leases() {
 }
 
 #[test]
-fn a_lease_is_not_renewed_once_its_end_is_proposed() {
+fn a_lease_is_not_renewed_once_its_expiry_is_proposed() {
     let mut world = World::new();
     world.grant(7, 2);
     world.step();
@@ -142,12 +142,12 @@ fn a_lease_is_not_renewed_once_its_end_is_proposed() {
     world.lessor.done(world.now_us, number, false);
     assert_eq!(world.renew(7), Renewal::Wait);
     world.after(1);
-    assert_eq!(world.carry_out().len(), 1, "it is ordered again");
+    assert_eq!(world.apply_proposals().len(), 1, "it is ordered again");
     assert_eq!(world.renew(7), Renewal::Gone);
 }
 
 #[test]
-fn a_long_lease_is_noted_and_renewed_through_the_log_first() {
+fn a_checkpointed_lease_is_renewed_through_the_log() {
     let mut world = World::new();
     world.step();
     world.grant(7, 1000);
@@ -156,17 +156,17 @@ fn a_long_lease_is_noted_and_renewed_through_the_log_first() {
     world.after(300);
     assert_eq!(world.proposals.len(), 2, "the short one expires, the long one gets a checkpoint");
     assert_eq!(world.renew(7), Renewal::Wait);
-    world.carry_out();
+    world.apply_proposals();
     assert_eq!(world.remaining(7), Some(1000), "a waiting renewal causes a new checkpoint");
     assert_eq!(world.renew(7), Renewal::Renewed(1000));
     world.after(301);
-    world.carry_out();
+    world.apply_proposals();
     assert_eq!(world.remaining(7), Some(699));
     world.change_leader();
     world.after(699);
     assert_eq!(world.leases(), [7]);
     world.after(1);
-    world.carry_out();
+    world.apply_proposals();
     assert!(world.leases().is_empty());
 }
 
@@ -182,7 +182,7 @@ fn renewal_overwrites_in_doubt_checkpoint() {
     world.after(1);
     // The lost proposal is applied after all, before the next one.
     world.apply(&Command::Lease(lost.command));
-    assert_eq!(world.carry_out().len(), 1);
+    assert_eq!(world.apply_proposals().len(), 1);
     assert_eq!(world.remaining(7), Some(1000));
     assert_eq!(world.renew(7), Renewal::Renewed(1000));
 }
@@ -193,17 +193,17 @@ fn a_renewal_waits_for_the_checkpoint_of_the_full_ttl() {
     world.grant(7, 1000);
     world.step();
     world.after(300);
-    world.carry_out();
+    world.apply_proposals();
     assert_eq!(world.renew(7), Renewal::Wait);
     world.step();
     assert_eq!(world.proposals.len(), 1, "its full time is noted");
     assert_eq!(world.renew(7), Renewal::Wait);
-    assert_eq!(world.carry_out().len(), 1, "once is enough, however many ask");
+    assert_eq!(world.apply_proposals().len(), 1, "once is enough, however many ask");
     assert_eq!(world.renew(7), Renewal::Renewed(1000));
 }
 
 #[test]
-fn very_many_leases_end_in_batches_one_after_the_other() {
+fn many_leases_expire_in_sequential_batches() {
     let mut world = World::new();
     for id in 1..=2000 {
         world.grant(id, 2);
@@ -219,7 +219,7 @@ fn very_many_leases_end_in_batches_one_after_the_other() {
     world.step();
     assert_eq!(world.proposals.len(), 1, "the next one waits for this one");
     let batches: Vec<usize> = world
-        .carry_out()
+        .apply_proposals()
         .iter()
         .map(|command| match command {
             LeaseCommand::Expire { leases, .. } => leases.len(),
@@ -227,7 +227,10 @@ fn very_many_leases_end_in_batches_one_after_the_other() {
         })
         .collect();
     assert_eq!(batches[0], 1, "a lease with very many keys goes alone");
-    assert_eq!(batches[1..], [LEASES_ENDED_MAX, LEASES_ENDED_MAX, LEASES_ENDED_MAX, 463]);
+    assert_eq!(
+        batches[1..],
+        [EXPIRY_BATCH_LEASES_MAX, EXPIRY_BATCH_LEASES_MAX, EXPIRY_BATCH_LEASES_MAX, 463]
+    );
     assert_eq!((world.leases(), world.machine.reader().read().keys()), (vec![], 0));
 }
 
@@ -246,7 +249,7 @@ fn a_new_lease_with_a_reused_id_gets_its_full_ttl() {
 }
 
 #[test]
-fn leases_are_never_early_and_end_in_the_end() {
+fn leases_expire_eventually_and_never_early() {
     for seed in 1..=60_u64 {
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut roll = |sides: u64| {
@@ -276,7 +279,7 @@ fn leases_are_never_early_and_end_in_the_end() {
                 }
                 5..=6 => world.after(roll(100)),
                 7 => {
-                    world.carry_out();
+                    world.apply_proposals();
                 }
                 8 => {
                     if let Some(proposal) = world.proposals.pop() {
@@ -302,10 +305,10 @@ fn leases_are_never_early_and_end_in_the_end() {
             promised.retain(|id, _| there.contains(id));
         }
         for _ in 0..30 {
-            world.carry_out();
+            world.apply_proposals();
             world.after(100);
         }
-        world.carry_out();
+        world.apply_proposals();
         assert!(world.leases().is_empty(), "seed {seed}");
     }
 }

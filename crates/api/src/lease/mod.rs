@@ -1,7 +1,10 @@
 //! Lease expiry and renewal.
 //!
-//! The store has all leases. The leader counts by its own clock alone ([`Lessor`]), and the other
-//! members forward renewals to it.
+//! Members' clocks differ, so the replicated store reads none. It holds each lease with the
+//! remaining TTL from which a new leader continues. The leader counts down by its own clock
+//! ([`Lessor`]), and the other members forward renewals to it as leader calls.
+//!
+//! A renewal writes no log entry, unless a new leader would count from less than the full TTL.
 
 mod internal;
 mod lessor;
@@ -14,7 +17,8 @@ pub(crate) use internal::{
 pub use lessor::Lessor;
 pub(crate) use lessor::{LeaseProposal, Renewal};
 
-/// The minimum TTL in seconds: 1.5 election timeouts, as in etcd, to survive a leader change.
+/// The minimum TTL of a lease in seconds. It is 1.5 election timeouts, as in etcd, so that a lease
+/// survives a change of leader.
 #[must_use]
 pub fn lease_ttl_min(heartbeat_interval: Duration, election_timeout: Duration) -> i64 {
     let heartbeat = heartbeat_interval.as_millis().max(1);
@@ -28,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_time_is_etcds() {
+    fn minimum_ttl_matches_etcd() {
         let least = |heartbeat, election| {
             lease_ttl_min(Duration::from_millis(heartbeat), Duration::from_millis(election))
         };

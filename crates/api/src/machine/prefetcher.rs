@@ -1,4 +1,7 @@
-//! Runs one prefetch at a time, so that the event thread does not wait for the disk.
+//! Reads evicted values ahead of the commands that need them, one prefetch at a time.
+//!
+//! Commands are applied on the event thread, where a wait for the disk would also hold up
+//! heartbeats and all clients.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
@@ -22,7 +25,8 @@ struct Job {
 }
 
 impl Prefetcher {
-    /// Not one of the clients' threads, whose priority is lower.
+    /// Starts a thread for prefetches. The clients' threads will not do, because their priority is
+    /// lower.
     pub(super) fn with_thread() -> io::Result<Prefetcher> {
         let (sender, jobs) = mpsc::channel();
         let thread = std::thread::Builder::new().name("prefetch".to_owned());
@@ -30,7 +34,7 @@ impl Prefetcher {
         Ok(Prefetcher { thread: Some(sender), ..Prefetcher::default() })
     }
 
-    /// `None` if no prefetch is in flight.
+    /// The result of the prefetch in flight, or `None` if there is none.
     pub(super) fn poll(&mut self) -> Poll<Option<Prefetched>> {
         let Some(in_flight) = &self.in_flight else { return Poll::Ready(None) };
         match in_flight.try_recv() {

@@ -1,6 +1,7 @@
-//! Logs slow commands and auth changes.
+//! Logs slow commands, and changes of users, roles and permissions.
 //!
-//! A replay after a restart logs them again.
+//! Commands that are replayed after a restart are logged again. The field `proposed-at` shows when
+//! a change was really made.
 
 use std::time::{Duration, Instant};
 
@@ -14,17 +15,21 @@ use crate::request_text;
 use crate::slow::SlowRequests;
 use crate::timestamp;
 
+/// Measures the commands of one batch, which are applied one after the other.
 pub(super) struct Timing<'a> {
     slow: &'a SlowRequests,
+    /// When the current command began.
     began: Instant,
+    /// The number of commands that have begun.
     begun: usize,
-    found: Vec<(usize, Duration)>,
+    /// The slow commands: position in the batch, and duration.
+    slow_commands: Vec<(usize, Duration)>,
 }
 
 impl<'a> Timing<'a> {
-    /// The wait for the store's lock counts towards the first command.
+    /// Starts the clock. The wait for the store's lock counts towards the first command.
     pub(super) fn begin(slow: &'a SlowRequests) -> Timing<'a> {
-        Timing { slow, began: Instant::now(), begun: 0, found: Vec::new() }
+        Timing { slow, began: Instant::now(), begun: 0, slow_commands: Vec::new() }
     }
 
     pub(super) fn next(&mut self) {
@@ -38,7 +43,7 @@ impl<'a> Timing<'a> {
         let now = Instant::now();
         let took = now - std::mem::replace(&mut self.began, now);
         if self.slow.is_slow_apply(took) {
-            self.found.push((self.begun - 1, took));
+            self.slow_commands.push((self.begun - 1, took));
         }
     }
 
@@ -46,7 +51,7 @@ impl<'a> Timing<'a> {
         if self.begun > 0 {
             self.end();
         }
-        for (place, took) in self.found {
+        for (place, took) in self.slow_commands {
             let (header, payload) = (commands[place].header(), commands[place].payload());
             let command = Command::decode(&Bytes::copy_from_slice(payload), header.version);
             let request = command.map(|command| request_text::of_command(&command));
@@ -57,7 +62,8 @@ impl<'a> Timing<'a> {
     }
 }
 
-/// The texts are etcd's. `is_enabled` is the state before these commands.
+/// Logs the successful auth changes with etcd's texts. `is_enabled` is whether authentication was
+/// enabled before these commands.
 pub(super) fn report_auth_changes(
     commands: &[Entry],
     outcomes: &[ApplyResult],
@@ -69,7 +75,7 @@ pub(super) fn report_auth_changes(
         let Some((auth_info, change)) = found.filter(|_| outcome.reply.result.is_ok()) else {
             continue;
         };
-        if !is_news(&change, &mut is_enabled) {
+        if !should_log(&change, &mut is_enabled) {
             continue;
         }
         let mut proposed_at = String::new();
@@ -87,8 +93,9 @@ pub(super) fn report_auth_changes(
     }
 }
 
-/// The first login after a restore enables authentication again, only to set the key for tokens.
-fn is_news(change: &AuthCommand, is_enabled: &mut bool) -> bool {
+/// Whether the change is worth a log line; updates `is_enabled`. The first login after a restore
+/// enables authentication again only to set the key for tokens, and is not logged.
+fn should_log(change: &AuthCommand, is_enabled: &mut bool) -> bool {
     match change {
         AuthCommand::Enable { .. } => !std::mem::replace(is_enabled, true),
         AuthCommand::Disable => std::mem::replace(is_enabled, false),
@@ -96,6 +103,7 @@ fn is_news(change: &AuthCommand, is_enabled: &mut bool) -> bool {
     }
 }
 
+/// An auth change without its secrets.
 struct LoggedChange<'a> {
     what: &'static str,
     user: Option<&'a str>,
@@ -135,7 +143,7 @@ mod tests {
         let enable = AuthCommand::Enable { key: TokenKey([1; TOKEN_KEY_BYTES]) };
         let mut is_enabled = true;
         let changes = [&enable, &AuthCommand::Disable, &enable, &enable];
-        let news = changes.map(|change| is_news(change, &mut is_enabled));
+        let news = changes.map(|change| should_log(change, &mut is_enabled));
         assert_eq!(news, [false, true, true, false]);
     }
 

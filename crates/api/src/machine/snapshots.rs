@@ -1,4 +1,4 @@
-//! Snapshots of the store.
+//! Adapts the store's snapshots to the node's interface.
 
 use bytes::Bytes;
 use jangada::{Chunk, Index, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};
@@ -6,8 +6,12 @@ use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };
 
+/// How long a restore waits before it asks the storage engine again: about as long as a few
+/// commits.
 const ENGINE_WAIT_US: u64 = 2_000;
 
+/// Opens a snapshot of the persisted state. `resume` continues an interrupted transfer, if
+/// possible.
 pub(super) fn read(
     machine: &WriteHandle,
     resume: Option<&[u8]>,
@@ -19,13 +23,14 @@ pub(super) fn read(
     Ok(Box::new(Reader { stream, resumes }))
 }
 
-/// For a store without a storage engine. Writes length-prefixed chunks.
+/// A view of a store without a storage engine, which writes length-prefixed chunks. Taking the view
+/// copies only references to the rows.
 pub(super) fn view(machine: &WriteHandle) -> StateView {
-    let sound = "a store in memory is always readable";
-    let stream = machine.snapshot(&[]).expect(sound);
+    let invariant = "a store in memory is always readable";
+    let stream = machine.snapshot(&[]).expect(invariant);
     Box::new(move |out| {
         let Some(mut stream) = stream else { return };
-        while let Some(chunk) = stream.next_chunk(CHUNK_BYTES).expect(sound) {
+        while let Some(chunk) = stream.next_chunk(CHUNK_BYTES).expect(invariant) {
             let length = u32::try_from(chunk.len()).expect("a chunk is bounded");
             out.extend_from_slice(&length.to_le_bytes());
             out.extend_from_slice(&chunk);
@@ -33,24 +38,25 @@ pub(super) fn view(machine: &WriteHandle) -> StateView {
     })
 }
 
+/// Restores the store from the chunks of a [`view`].
 pub(super) fn load(machine: &mut WriteHandle, state: &[u8]) -> Result<(), SnapshotError> {
     let mut restoration = machine.restore();
     let mut rest = state;
     let mut last = None;
     while let Some((length, behind)) = rest.split_first_chunk::<4>() {
         let length = u32::from_le_bytes(*length) as usize;
-        let (chunk, behind) = behind.split_at_checked(length).ok_or_else(cut_short)?;
+        let (chunk, behind) = behind.split_at_checked(length).ok_or_else(truncated)?;
         restoration.push(&Bytes::copy_from_slice(chunk)).map_err(restore_error)?;
         rest = behind;
         last = restoration.end();
     }
-    let (applied, record) = last.filter(|_| rest.is_empty()).ok_or_else(cut_short)?;
+    let (applied, record) = last.filter(|_| rest.is_empty()).ok_or_else(truncated)?;
     restoration.finish(applied, record).map_err(restore_error)?;
     machine.installed();
     Ok(())
 }
 
-fn cut_short() -> SnapshotError {
+fn truncated() -> SnapshotError {
     SnapshotError::Invalid("the saved state is truncated".to_owned())
 }
 
@@ -71,6 +77,7 @@ fn restore_error(error: RestoreError) -> SnapshotError {
 
 struct Reader {
     stream: SnapshotStream,
+    /// Whether the stream continues an earlier transfer instead of starting over.
     resumes: bool,
 }
 
@@ -90,9 +97,12 @@ impl SnapshotReader for Reader {
     }
 }
 
+/// A snapshot that is being restored. The storage engine's writer does the work.
 pub(super) struct Stage {
     restoration: Restoration,
+    /// Why the last chunk was rejected, for the next step to report.
     refused: Option<RestoreError>,
+    /// Whether all chunks have arrived.
     finishing: bool,
 }
 

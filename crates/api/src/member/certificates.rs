@@ -1,4 +1,6 @@
-//! Warns of configured certificates that expire soon.
+//! Warns of certificates that expire soon, in the files that the flags name.
+//!
+//! The operating system's authorities are updated with the system, and are not checked.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,14 +10,19 @@ use jangada_tls::Expiry;
 
 use crate::{Metrics, timestamp};
 
+/// How long before its expiry a certificate causes warnings. Issuing a new one may take weeks.
 const WARN_SECONDS: i64 = 30 * DAY_SECONDS;
 
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
+/// How often the files are read, so that a renewed certificate soon ends an alert.
 const READ_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
+/// Repeats the warnings once a day.
 const READS_PER_WARNING: u64 = DAY_SECONDS as u64 / READ_INTERVAL.as_secs();
 
+/// Updates the expiry metrics and logs the warnings. An unreadable file is skipped, because its
+/// users report that.
 pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
     if files.is_empty() {
         return;
@@ -63,6 +70,7 @@ fn warn(now: i64, file: &std::path::Path, expiry: &Expiry) {
     }
 }
 
+/// The whole days until expiry, if that is close enough for a warning; negative after the expiry.
 fn days_left(now: i64, not_after: i64) -> Option<i64> {
     let left = not_after.saturating_sub(now);
     (left < WARN_SECONDS).then(|| left.div_euclid(DAY_SECONDS))
@@ -73,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_worth_a_warning_in_its_last_thirty_days_and_after() {
+    fn certificates_cause_a_warning_from_thirty_days_before_expiry() {
         let now = 1_800_000_000;
         assert_eq!(days_left(now, now + 30 * DAY_SECONDS), None);
         assert_eq!(days_left(now, now + 30 * DAY_SECONDS - 1), Some(29));

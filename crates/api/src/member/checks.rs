@@ -15,15 +15,25 @@ use crate::member_api::{MemberApi, Sizes};
 use crate::membership::Connection;
 use crate::shutdown::ShutdownSignal;
 
+/// How often the checks run.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tokens expire by the leader's time, and a suspended or lagging member drifts from it.
+/// How often to request the leader's time. Tokens expire by that time, and a member that was
+/// suspended or applies entries late drifts from it.
 const TIME_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long to wait before the alarm CORRUPT is proposed again, in case the proposal was lost.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The log size that causes the first warning. A log grows this large only if it cannot be purged.
 const LOG_WARNING_BYTES: u64 = 1 << 30;
 
+/// Runs the checks once a second, until the member stops.
+///
+/// It logs compactions, defragmentations, snapshots, alarms and a growing log, and ends the streams
+/// of a member that is quarantined or cut off. It disarms NOSPACE once the store is below its
+/// quota, and raises CORRUPT if the members' states differ and no majority agrees. If the storage
+/// engine could not be read it aborts the process, because the store's content is then unknown.
 pub(super) async fn run(
     metrics: Arc<jangada::NodeMetrics>,
     api: LocalMember,
@@ -34,7 +44,7 @@ pub(super) async fn run(
     let begin = Instant::now();
     let mut warn_at = LOG_WARNING_BYTES;
     let mut compacted = store.read().compact_revision();
-    let mut snapshots = (0, 0);
+    let mut snapshots = SnapshotCounts::default();
     let mut defragmented = 0;
     let mut alarms = Vec::new();
     let mut space = Space::default();
@@ -42,7 +52,7 @@ pub(super) async fn run(
     let mut time_asked = begin;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        reports.look(begin.elapsed(), &api, &metrics);
+        reports.check(begin.elapsed(), &api, &metrics);
         if store.is_auth_enabled() && time_asked.elapsed() >= TIME_INTERVAL {
             time_asked = Instant::now();
             let api = api.clone();
@@ -54,21 +64,21 @@ pub(super) async fn run(
             compacted = compact_revision;
         }
         log_defragmentation(&mut defragmented, &api);
-        let standing = api.node_status();
-        shutdown.set_unhealthy(standing.quarantine.is_some() || api.is_cut_off());
+        let node_status = api.node_status();
+        shutdown.set_unhealthy(node_status.quarantine.is_some() || api.is_cut_off());
         let raised = store.read().alarms();
         log_alarms(&mut alarms, raised);
-        log_snapshots(&mut snapshots, &standing);
+        log_snapshots(&mut snapshots, &node_status);
         if let Some(fault) = store.fault() {
             broken(&fault)
         }
-        if let Some(command) = space.step(begin.elapsed(), &observed(&api)) {
+        if let Some(command) = space.step(begin.elapsed(), &observe_space(&api)) {
             tracing::info!("the store is below its quota again; ending the alarm NOSPACE");
             let api = api.clone();
             spawn_detached(async move { api.propose(command).await });
         }
         let recently_reported = corrupt_reported.is_some_and(|at| at.elapsed() < REPORT_INTERVAL);
-        if let Some(index) = standing.hashes_differ
+        if let Some(index) = node_status.hashes_differ
             && !recently_reported
             && !store.read().is_raised(AlarmKind::Corrupt)
         {
@@ -86,22 +96,31 @@ pub(super) async fn run(
     }
 }
 
+/// Runs a task without waiting for it, so that a lost proposal does not stall the checks.
 fn spawn_detached(task: impl Future + 'static) {
     tokio::task::spawn_local(task.map(drop).boxed_local());
 }
 
-fn log_snapshots(logged: &mut (u64, u64), status: &jangada::Status) {
-    if logged.0 < status.snapshots_sent {
-        tracing::info!(count = status.snapshots_sent - logged.0, "sent database snapshot");
-    }
-    if logged.1 < status.snapshots_installed {
-        tracing::info!(applied = status.applied_state.applied.index.0, "applied snapshot");
-    }
-    *logged = (status.snapshots_sent, status.snapshots_installed);
+/// How many snapshots have been logged.
+#[derive(Default)]
+struct SnapshotCounts {
+    sent: u64,
+    installed: u64,
 }
 
+fn log_snapshots(logged: &mut SnapshotCounts, status: &jangada::Status) {
+    if status.snapshots_sent > logged.sent {
+        tracing::info!(count = status.snapshots_sent - logged.sent, "sent database snapshot");
+    }
+    if status.snapshots_installed > logged.installed {
+        tracing::info!(applied = status.applied_state.applied.index.0, "applied snapshot");
+    }
+    *logged = SnapshotCounts { sent: status.snapshots_sent, installed: status.snapshots_installed };
+}
+
+/// Warns at [`LOG_WARNING_BYTES`], and again each time the log has doubled.
 fn warn_of_log_size(warn_at: &mut u64, bytes: u64) {
-    if *warn_at <= bytes {
+    if bytes >= *warn_at {
         tracing::warn!(
             bytes,
             "the log is kept because a member is away or the engine is behind; bring the \
@@ -135,7 +154,7 @@ fn log_alarms(known: &mut Vec<Alarm>, raised: Vec<Alarm>) {
     *known = raised;
 }
 
-fn observed(api: &LocalMember) -> SpaceObservation {
+fn observe_space(api: &LocalMember) -> SpaceObservation {
     let status = api.status();
     let (in_use, alarms) = {
         let guard = api.store().read();

@@ -1,7 +1,8 @@
 //! The cluster's time, as a member knows it.
 //!
-//! Between the leader's stamped entries, a member uses its own clock. Entries may arrive late, so
-//! it also requests the leader's time.
+//! All members must agree on when a token expires, although their wall clocks may differ. So they
+//! follow the time that the leader stamps on entries, and advance it by their monotonic clocks in
+//! between. An entry may be old when it arrives, so a member also requests the leader's time.
 //!
 //! Invariants:
 //! 1. Only the leader's wall clock counts.
@@ -11,9 +12,12 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+/// The time of the last applied entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryTime {
+    /// Milliseconds since the Unix epoch.
     pub(super) ms: u64,
+    /// Whether this member stamped the entry as the current leader.
     pub(super) is_own: bool,
 }
 
@@ -24,9 +28,13 @@ pub(super) struct ClusterClock {
 
 #[derive(Debug, Default)]
 struct State {
-    /// A cluster time, and the local clock at that moment.
-    anchor: (u64, Duration),
+    /// A cluster time in Unix milliseconds, from which the current time is extrapolated.
+    anchor_ms: u64,
+    /// The local clock at the moment of `anchor_ms`.
+    anchor_at: Duration,
+    /// The time of the last entry seen.
     entry_ms: u64,
+    /// The local clock at the last reading.
     read_at: Duration,
     /// False while the only source is an entry of unknown age.
     is_known: bool,
@@ -41,21 +49,27 @@ impl ClusterClock {
             let since = now.saturating_sub(then).as_millis();
             time_ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
         };
-        let mut time_ms = after(state.anchor.0, state.anchor.1);
+        let mut time_ms = after(state.anchor_ms, state.anchor_at);
         if state.entry_ms < entry.ms {
             let latest_ms = if entry.is_own { after(entry.ms, state.read_at) } else { u64::MAX };
             time_ms = time_ms.clamp(entry.ms, latest_ms);
-            (state.entry_ms, state.anchor) = (entry.ms, (time_ms, now));
+            state.entry_ms = entry.ms;
+            state.anchor_ms = time_ms;
+            state.anchor_at = now;
         }
         state.read_at = now;
         time_ms
     }
 
+    /// Sets the time that the leader has returned.
     pub(super) fn set(&self, time_ms: u64, now: Duration) {
         let mut state = self.state();
-        (state.anchor, state.is_known) = ((time_ms, now), true);
+        state.anchor_ms = time_ms;
+        state.anchor_at = now;
+        state.is_known = true;
     }
 
+    /// Falls back to the entries' times, because the leader does not return its time.
     pub(super) fn rely_on_entries(&self) {
         self.state().is_known = true;
     }
@@ -78,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn time_goes_on_between_entries() {
+    fn cluster_time_advances_between_entries() {
         let clock = ClusterClock::default();
         assert_eq!(at(&clock, 1_000_000, false, 10), 1_000_000);
         assert_eq!(at(&clock, 1_000_000, false, 60), 1_000_050);

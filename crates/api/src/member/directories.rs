@@ -13,11 +13,14 @@ use super::local_member::{LocalMember, lock};
 use crate::machine::STORE_FILE;
 use crate::member_api::MemberApi;
 
+/// How often the files are checked. Two checks in a row must miss the same file.
 const INTERVAL: Duration = Duration::from_millis(250);
 
+/// How often the error is logged again.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Files that reappear may be copies, so only a restart ends the condition.
+/// Checks the files until one is missing, and from then on repeats the error. Only a restart ends
+/// the condition, because files that reappear may be copies of the open ones.
 pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
     let mut was_missing = None;
     let path = loop {
@@ -32,7 +35,7 @@ pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
             missing => was_missing = missing,
         }
     };
-    lock(api.disks()).files_are_missing();
+    lock(api.disks()).set_files_missing();
     loop {
         tracing::error!(
             path = %path.display(),
@@ -44,6 +47,8 @@ pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
     }
 }
 
+/// The first path that is missing or displaced. Other errors are ignored, because they concern the
+/// disk itself, which the next write reveals.
 fn missing(data: &FileDisk, log: &FileDisk, segments: &[String]) -> Option<PathBuf> {
     let [store, values] = [STORE_FILE, VALUES_FOLDER].map(|name| data.path().join(name));
     if data.is_displaced() {

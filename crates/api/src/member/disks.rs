@@ -1,7 +1,9 @@
 //! Limits the effect of full disks on the cluster, as a sans-I/O component.
 //!
-//! A leader with a full disk transfers leadership. It rejects commands that need space only if no
-//! quorum has any. Reports are not replicated, and expire unless repeated.
+//! One full disk must not stop the cluster's writes, as a replicated alarm would. So a member with
+//! a full disk reports that to the leader, and a leader with a full disk transfers leadership. The
+//! leader rejects commands that need space only if no quorum has any. Reports are not replicated,
+//! and expire unless they are repeated.
 //!
 //! ```text
 //!   full member -- report, each second --> leader
@@ -20,13 +22,16 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{Configuration, NodeId, SpaceReport};
 
+/// How long the leader keeps a report. Reports are sent each second, so a few may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
+/// The time between attempts to transfer leadership. A failed attempt takes an election timeout.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// See `docs/wire-format.md`. Other leader calls use 1 to 4.
+/// The first byte of a disk report, which tells it from other leader calls (`docs/wire-format.md`).
 const TAG_DISK: u8 = 5;
 
+/// A member's report to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DiskReport {
     pub(super) is_full: bool,
@@ -45,9 +50,12 @@ impl DiskReport {
     }
 }
 
+/// The leader's response to a [`DiskReport`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct DiskResponse {
+    /// The leader's applied index.
     pub(super) applied: u64,
+    /// The members whose disk is full.
     pub(super) full: Vec<u64>,
 }
 
@@ -69,32 +77,46 @@ impl DiskResponse {
     }
 }
 
+/// What the driver has measured for one step.
 #[derive(Debug)]
 pub(super) struct DiskObservation<'a> {
     pub(super) own: u64,
     pub(super) leads: bool,
+    /// Whether the disk of the log or of the storage engine is full.
     pub(super) is_full: bool,
     pub(super) is_engine_full: bool,
     pub(super) configuration: &'a Configuration,
+    /// The members that are not connected to this one.
     pub(super) disconnected: &'a [u64],
 }
 
+/// What the driver must do after a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct DiskActions {
-    /// The disk has become full (`true`) or has space again.
+    /// Log that this member's disk has become full (`true`) or has space again.
     pub(super) changed: Option<bool>,
+    /// Pass this report to the node.
     pub(super) space: Option<SpaceReport>,
+    /// Send this report to the leader.
     pub(super) report: Option<DiskReport>,
+    /// Transfer leadership to this voter.
     pub(super) transfer_to: Option<u64>,
 }
 
+/// What a member knows about full disks.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
+    /// Whether this member's disk is full.
     is_full: bool,
+    /// Whether the leader may still consider this member's disk full.
     is_reported: bool,
+    /// On the leader: the full members, with the time of each one's last report.
     full: BTreeMap<u64, Duration>,
+    /// The last report to the node.
     space: SpaceReport,
+    /// The last transfer's target, and when it began.
     transfer: Option<(u64, Duration)>,
+    /// The leader's applied index in its last response.
     leader_applied: Option<u64>,
     is_cut_off: Arc<AtomicBool>,
     are_files_missing: bool,
@@ -105,11 +127,13 @@ impl Disks {
         self.is_full
     }
 
-    /// Whether this member has no space to follow the log, so that requests would only time out.
+    /// A flag that is set while this member has no space to follow the log. It then applies no
+    /// committed entries, so requests would only time out.
     pub(super) fn cut_off_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_cut_off)
     }
 
+    /// Whether this member leads, and refuses writes because no quorum has space.
     pub(super) fn is_quorum_full(&self) -> bool {
         self.space.quorum_is_full
     }
@@ -118,10 +142,11 @@ impl Disks {
         self.are_files_missing
     }
 
-    pub(super) fn files_are_missing(&mut self) {
+    pub(super) fn set_files_missing(&mut self) {
         self.are_files_missing = true;
     }
 
+    /// Whether [`Disks::step`] has nothing to do while this member's disk has space.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_full
             && !self.is_reported
@@ -133,6 +158,7 @@ impl Disks {
         self.full.keys().copied().collect()
     }
 
+    /// Decides what is due. The driver calls it each second.
     pub(super) fn step(&mut self, now: Duration, observed: &DiskObservation<'_>) -> DiskActions {
         let mut actions = DiskActions::default();
         if std::mem::replace(&mut self.is_full, observed.is_full) != observed.is_full {
@@ -171,7 +197,8 @@ impl Disks {
         actions
     }
 
-    /// Tries the voters in turn, because one may lag.
+    /// The voter to transfer leadership to, if a transfer is due. Voters with space are tried in
+    /// turn, because one of them may lag.
     fn successor(&mut self, now: Duration, observed: &DiskObservation<'_>) -> Option<u64> {
         let is_recent = |(_, at): (u64, Duration)| now < at + TRANSFER_INTERVAL;
         if !observed.is_full || self.transfer.is_some_and(is_recent) {
@@ -186,7 +213,7 @@ impl Disks {
         Some(to)
     }
 
-    /// Returns whether the member's state has changed.
+    /// On the leader: records a member's report, and returns whether it differs from the last one.
     pub(super) fn reported(&mut self, now: Duration, member: u64, report: DiskReport) -> bool {
         match report.is_full {
             true => self.full.insert(member, now).is_none(),
@@ -194,7 +221,8 @@ impl Disks {
         }
     }
 
-    /// `applied` is this member's own applied index.
+    /// Records the leader's response to the report `sent`. `applied` is this member's applied
+    /// index.
     pub(super) fn responded(&mut self, sent: DiskReport, response: &DiskResponse, applied: u64) {
         self.is_reported &= sent.is_full;
         if !self.is_full {

@@ -115,7 +115,7 @@ fn a_full_follower_reports_until_the_leader_knows_that_it_has_space() {
 }
 
 #[test]
-fn reports_and_responses_are_read_back() {
+fn disk_reports_and_responses_round_trip() {
     for report in [FULL, HAS_SPACE] {
         assert_eq!(DiskReport::decode(&report.encode()), Some(report));
     }

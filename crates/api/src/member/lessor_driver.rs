@@ -1,6 +1,9 @@
-//! Handles leader calls, and drives [`Lessor`] and [`Disks`](super::disks::Disks).
+//! Handles leader calls about leases, time, connectivity, full disks and reports, and drives
+//! [`Lessor`] and [`Disks`](super::disks::Disks).
 //!
-//! A lease request is answered only after a leadership confirmation that began after it arrived.
+//! A deposed leader could confirm the renewal of a lease that its successor then expires. So a
+//! lease request is answered only after a leadership confirmation that began after the request
+//! arrived. Waiting requests share one round of heartbeats.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -24,11 +27,15 @@ use crate::membership::Connectivity;
 use crate::metrics::Metrics;
 use crate::overview::{self, Exchange, Leading};
 
+/// How often the lessor steps: a fifth of etcd's interval. A step is cheap, because it processes
+/// only the leases that are due.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Often enough: the log still has a reserve when it first reports a full disk.
+/// How often the disks are checked. That is soon enough, because the log still has a reserve when
+/// it first reports a full disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a request for connectivity checks whether all members have responded.
 const RESPONSE_POLL: Duration = Duration::from_millis(10);
 
 /// A future on the lessor's thread.
@@ -42,13 +49,15 @@ pub struct LessorDriver<T> {
     metrics: Arc<Metrics>,
     timer: T,
     election_timeout: Duration,
+    /// Reads the cluster's time, as this member knows it.
     time_ms: Box<dyn Fn() -> u64>,
     spawn: Box<dyn Fn(BackgroundTask)>,
     lessor: RefCell<Lessor>,
     own: u64,
     node_metrics: Arc<NodeMetrics>,
     disks: Arc<Mutex<Disks>>,
-    moved: Notify,
+    /// Tells waiting renewals that a command was applied or that leadership has changed.
+    progress: Notify,
 }
 
 impl<T> std::fmt::Debug for LessorDriver<T> {
@@ -58,7 +67,8 @@ impl<T> std::fmt::Debug for LessorDriver<T> {
 }
 
 impl<T: Timer> LessorDriver<T> {
-    /// `timer` is the member's own clock. `spawn` runs a future on the driver's thread.
+    /// Creates the driver of a lessor that does not lead yet. `timer` is the member's own clock,
+    /// and `spawn` runs a future on the driver's thread.
     pub fn new<S: Timer>(
         api: &LocalMember<S>,
         metrics: Arc<Metrics>,
@@ -82,15 +92,15 @@ impl<T: Timer> LessorDriver<T> {
             own: api.status().member_id,
             node_metrics: Arc::clone(api.metrics()),
             disks: Arc::clone(api.disks()),
-            moved: Notify::new(),
+            progress: Notify::new(),
         })
     }
 
-    /// Runs until the member stops.
+    /// Steps the lessor and responds to leader calls, until the member stops.
     pub async fn run(self: Rc<Self>) {
         let mut calls: LeaderCallStream<KvMachine> = self.handle.leader_calls();
         let mut advanced = self.timer.now();
-        let mut looked = advanced;
+        let mut disks_checked = advanced;
         self.advance();
         loop {
             let left = (advanced + INTERVAL).saturating_sub(self.timer.now());
@@ -99,9 +109,9 @@ impl<T: Timer> LessorDriver<T> {
                 advanced = self.timer.now();
                 let state = self.handle.with_status(|status| status.soft_state);
                 self.metrics.overview.note_leader(state.term.0, state.leader.map(|id| id.0));
-                if looked + DISK_INTERVAL <= advanced {
-                    looked = advanced;
-                    self.look_at_disks();
+                if advanced >= disks_checked + DISK_INTERVAL {
+                    disks_checked = advanced;
+                    self.check_disks();
                     // The cluster's clock needs regular readings.
                     (self.time_ms)();
                 }
@@ -119,10 +129,10 @@ impl<T: Timer> LessorDriver<T> {
                 self.handle.respond(from, self.exchange_reports(from, exchange));
                 continue;
             }
-            let desk = Rc::clone(&self);
+            let driver = Rc::clone(&self);
             (self.spawn)(Box::pin(async move {
-                let answer = desk.answer(&bytes).await;
-                desk.handle.respond(from, answer);
+                let answer = driver.answer(&bytes).await;
+                driver.handle.respond(from, answer);
             }));
         }
     }
@@ -131,7 +141,8 @@ impl<T: Timer> LessorDriver<T> {
         u64::try_from(self.timer.now().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn look_at_disks(self: &Rc<Self>) {
+    /// Measures this member's disks, and carries out what [`Disks`] decides.
+    fn check_disks(self: &Rc<Self>) {
         let are_files_missing = lock(&self.disks).are_files_missing();
         let is_engine_full = are_files_missing || self.store.is_short_of_space();
         let is_log_full = self.handle.with_status(|status| status.log_full);
@@ -186,6 +197,7 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
+    /// Sends a report to the leader. A lost report is repeated by the next step.
     async fn report_disk(self: Rc<Self>, report: DiskReport) {
         let Ok(response) = self.handle.call_leader(report.encode()).await else { return };
         if let Some(response) = DiskResponse::decode(&response) {
@@ -209,6 +221,8 @@ impl<T: Timer> LessorDriver<T> {
         DiskResponse { applied, full: disks.full() }
     }
 
+    /// Stores a member's report for the web page, and returns all reports; `None` if this member
+    /// does not lead.
     fn exchange_reports(&self, from: LeaderCaller, exchange: Exchange) -> Option<Bytes> {
         let from = match from {
             LeaderCaller::Own(_) => self.own,
@@ -237,29 +251,33 @@ impl<T: Timer> LessorDriver<T> {
         members.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
+    /// The term in which this member leads and has applied an entry of its own.
     fn leads_in(&self) -> Option<u64> {
-        let (standing, applied) =
+        let (soft_state, applied) =
             self.handle.with_status(|status| (status.soft_state, status.applied_state.applied));
-        let leads = standing.role == RoleKind::Leader && applied.term == standing.term;
-        leads.then_some(standing.term.0)
+        let leads = soft_state.role == RoleKind::Leader && applied.term == soft_state.term;
+        leads.then_some(soft_state.term.0)
     }
 
+    /// Steps the lessor and proposes its commands. A standby counts no leases; once it is opened,
+    /// it begins as a new leader does.
     fn advance(self: &Rc<Self>) {
         let leads_in = self.leads_in().filter(|_| self.store.read().standby_epoch().is_none());
         let mut proposals = Vec::new();
         {
             let mut lessor = self.lessor.borrow_mut();
             if lessor.leads_in() != leads_in {
-                self.moved.notify_waiters();
+                self.progress.notify_waiters();
             }
             lessor.step(self.now_us(), leads_in, &self.store, &mut proposals);
         }
         for proposal in proposals {
-            (self.spawn)(Box::pin(Rc::clone(self).carry_out(proposal)));
+            (self.spawn)(Box::pin(Rc::clone(self).propose(proposal)));
         }
     }
 
-    async fn carry_out(self: Rc<Self>, proposal: LeaseProposal) {
+    /// Proposes a command in the lessor's term, and reports the outcome to the lessor.
+    async fn propose(self: Rc<Self>, proposal: LeaseProposal) {
         let LeaseProposal { number, term, command } = proposal;
         let mut buffer = EntryBuilder::buffer(0);
         Command::Lease(command).encode_into(&mut buffer);
@@ -272,9 +290,11 @@ impl<T: Timer> LessorDriver<T> {
             self.metrics.leases.expired.add(lessor.expired() - before);
         }
         self.advance();
-        self.moved.notify_waiters();
+        self.progress.notify_waiters();
     }
 
+    /// Answers a leader call about leases, time or connectivity; `None` if the call is malformed or
+    /// this member does not lead.
     async fn answer(self: &Rc<Self>, bytes: &[u8]) -> Option<Bytes> {
         if bytes == Connectivity::QUESTION {
             return Some(self.connectivity().await?.encode());
@@ -297,8 +317,9 @@ impl<T: Timer> LessorDriver<T> {
         Some(LeaseInternalResponse(seconds).encode())
     }
 
-    /// Counts only members that have responded since the request. A frozen member still looks
-    /// connected, and relying on it could cost the quorum.
+    /// The connections to those members that have responded since the request arrived. A frozen
+    /// member still looks connected, and a membership change that relied on it could cost the
+    /// quorum.
     async fn connectivity(&self) -> Option<Connectivity> {
         let asked_us = self.handle.with_status(|status| status.now_us);
         // The caller waits for an election timeout.
@@ -309,7 +330,9 @@ impl<T: Timer> LessorDriver<T> {
             if status.soft_state.role != RoleKind::Leader {
                 return None;
             }
-            let is_silent = |peer: &&NodeId| status.heard_us.get(peer) < Some(&asked_us);
+            let is_silent = |peer: &&NodeId| {
+                status.heard_us.get(peer).is_none_or(|heard_us| *heard_us < asked_us)
+            };
             let silent = status.connected.keys().filter(is_silent);
             let mut absent: Vec<u64> = silent.map(|peer| peer.0).collect();
             if absent.is_empty() || self.timer.now() >= deadline {
@@ -321,41 +344,44 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
+    /// Renews leases, and waits for commands in flight where necessary. Returns each full TTL in
+    /// seconds, or `None` if this member no longer leads.
     async fn renew(self: &Rc<Self>, ids: &[i64]) -> Option<Vec<Option<i64>>> {
         let mut seconds = vec![None; ids.len()];
         let mut left: Vec<usize> = (0..ids.len()).collect();
         loop {
-            let mut moved = std::pin::pin!(self.moved.notified());
-            moved.as_mut().enable();
+            let mut progress = std::pin::pin!(self.progress.notified());
+            progress.as_mut().enable();
             left = self.renew_some(ids, &left, &mut seconds)?;
             if left.is_empty() {
                 return Some(seconds);
             }
             self.advance();
-            moved.await;
+            progress.await;
             // Another member may have become leader meanwhile.
             self.handle.read_barrier().await.ok()?;
             self.advance();
         }
     }
 
-    /// Returns the positions that must wait, or `None` if this member does not lead.
+    /// Renews the leases at these `positions` in `ids`. Returns the positions that must wait, or
+    /// `None` if this member does not lead.
     fn renew_some(
         &self,
         ids: &[i64],
-        places: &[usize],
+        positions: &[usize],
         seconds: &mut [Option<i64>],
     ) -> Option<Vec<usize>> {
         let (mut lessor, now_us) = (self.lessor.borrow_mut(), self.now_us());
         let mut wait = Vec::new();
-        for place in places.iter().copied() {
-            match lessor.renew(now_us, ids[place]) {
+        for position in positions.iter().copied() {
+            match lessor.renew(now_us, ids[position]) {
                 Renewal::Renewed(ttl) => {
                     self.metrics.leases.renewed.increment();
-                    seconds[place] = Some(ttl);
+                    seconds[position] = Some(ttl);
                 }
-                Renewal::Gone => seconds[place] = None,
-                Renewal::Wait => wait.push(place),
+                Renewal::Gone => seconds[position] = None,
+                Renewal::Wait => wait.push(position),
                 Renewal::NotLeading => return None,
             }
         }

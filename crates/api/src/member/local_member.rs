@@ -1,4 +1,5 @@
-//! Implements [`MemberApi`] over the node.
+//! Implements [`MemberApi`] over the node: proposals, reads, leases, membership changes and
+//! metrics.
 
 use std::any::Any;
 use std::future::Future;
@@ -75,7 +76,7 @@ impl Timer for TokioTimer {
         let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
         let done = tokio::task::spawn_blocking(work).await;
         let done = done.expect("a panic ends the process, and the runtime outlives its requests");
-        *done.downcast().expect("it is the result of the work")
+        *done.downcast().expect("the task returns the work's result")
     }
 
     fn now(&self) -> Duration {
@@ -99,16 +100,22 @@ impl<T> std::fmt::Debug for LocalMember<T> {
 struct Inner<T> {
     member: LocalMemberOptions,
     timer: T,
+    /// See [`Status::is_starting`].
     starting_until: Duration,
     counts: Counts,
     disks: Arc<Mutex<Disks>>,
+    /// See [`Disks::cut_off_flag`]. Requests read it without taking the lock.
     is_disk_cut_off: Arc<AtomicBool>,
+    /// The peers whose connections are open, but that do not respond.
     silent: Mutex<Vec<NodeId>>,
+    /// Whether this member applies nothing, because the disk of its store hangs.
     is_store_hung: AtomicBool,
     clock: ClusterClock,
     /// Whether everything committed before the start is known to be applied.
     caught_up: AtomicBool,
+    /// Serialises this member's membership changes.
     changing: tokio::sync::Mutex<()>,
+    /// Limits concurrent long reads to [`OFFLOADED_MAX`].
     offloaded: Arc<tokio::sync::Semaphore>,
 }
 
@@ -154,11 +161,15 @@ pub(super) fn lock(disks: &Mutex<Disks>) -> MutexGuard<'_, Disks> {
 
 #[derive(Debug, Default)]
 struct Counts {
+    /// Proposals in flight.
     pending: AtomicU64,
+    /// Proposals that have failed since the start.
     failed: AtomicU64,
+    /// Lease IDs generated since the start.
     lease_ids: AtomicU64,
 }
 
+/// Counts a proposal as in flight until it is dropped.
 struct Pending<'a>(&'a AtomicU64);
 
 impl Drop for Pending<'_> {
@@ -174,7 +185,7 @@ impl<T: Timer> LocalMember<T> {
         let (clock, caught_up, changing) = Default::default();
         let disks = Disks::default();
         let counts = Counts::default();
-        let other = Arc::new(tokio::sync::Semaphore::new(OFFLOADED_MAX));
+        let offloaded = Arc::new(tokio::sync::Semaphore::new(OFFLOADED_MAX));
         LocalMember {
             inner: Arc::new(Inner {
                 starting_until: timer.now() + STARTING_TIMEOUTS * member.election_timeout,
@@ -188,7 +199,7 @@ impl<T: Timer> LocalMember<T> {
                 clock,
                 caught_up,
                 changing,
-                offloaded: other,
+                offloaded,
             }),
         }
     }
@@ -209,6 +220,8 @@ impl<T: Timer> LocalMember<T> {
         &self.inner.member.metrics
     }
 
+    /// Whether a full or hung disk keeps this member from applying entries. Requests then fail at
+    /// once instead of timing out, so that their clients try another member.
     pub(super) fn is_cut_off(&self) -> bool {
         let follows = |status: &jangada::Status| status.soft_state.role != RoleKind::Leader;
         let is_blocked = self.metrics().log_blocked.load(Ordering::Relaxed);
@@ -233,7 +246,8 @@ impl<T: Timer> LocalMember<T> {
         self.inner.member.handle.status()
     }
 
-    fn caught_up(&self) {
+    /// Records that everything committed before the start is applied.
+    fn set_caught_up(&self) {
         let caught_up = &self.inner.caught_up;
         if !caught_up.load(Ordering::Relaxed) {
             caught_up.store(true, Ordering::Release);
@@ -247,6 +261,8 @@ impl<T: Timer> LocalMember<T> {
         }
     }
 
+    /// Proposes a command and waits until this member has applied it. After a timeout or an error
+    /// in doubt, the command may still take effect.
     async fn propose_and_wait(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
@@ -256,14 +272,14 @@ impl<T: Timer> LocalMember<T> {
         }
         counts.pending.fetch_add(1, Ordering::Relaxed);
         let _pending = Pending(&counts.pending);
-        let again = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
+        let retry_copy = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
         let began = timer.now();
-        let is_late = || began + *request_timeout <= timer.now() + EXPIRY_MARGIN;
+        let is_late = || timer.now() + EXPIRY_MARGIN >= began + *request_timeout;
         // The node times out each attempt, so no timer is needed.
-        let answer = match (handle.propose_buffer(buffer, COMMAND_VERSION).await, again) {
+        let answer = match (handle.propose_buffer(buffer, COMMAND_VERSION).await, retry_copy) {
             // Boxed to keep every put's future small.
             (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
-                Box::pin(self.propose_again(copy, &is_late)).await
+                Box::pin(self.retry_proposal(copy, &is_late)).await
             }
             (answer, _) => answer,
         };
@@ -282,7 +298,7 @@ impl<T: Timer> LocalMember<T> {
         });
         match answer {
             // The entry follows everything committed before the start.
-            Ok(_) => self.caught_up(),
+            Ok(_) => self.set_caught_up(),
             Err(_) => {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
             }
@@ -290,14 +306,15 @@ impl<T: Timer> LocalMember<T> {
         answer
     }
 
-    /// A proposal rejected during a leadership transfer never takes effect, so a retry is safe.
-    async fn propose_again(
+    /// Repeats a proposal that was rejected during a leadership transfer. Such a proposal never
+    /// takes effect, so a retry cannot apply it twice.
+    async fn retry_proposal(
         &self,
         buffer: BytesMut,
         is_late: impl Fn() -> bool,
     ) -> Result<Reply, ProposeError> {
         let Inner { member, .. } = &*self.inner;
-        for _ in 0..AGAIN_MAX {
+        for _ in 0..PROPOSAL_RETRIES_MAX {
             self.pause(LEADER_PAUSE).await;
             match member.handle.propose_buffer(buffer.clone(), COMMAND_VERSION).await {
                 Err(ProposeError::NoLeader) if !is_late() => {}
@@ -308,30 +325,42 @@ impl<T: Timer> LocalMember<T> {
     }
 }
 
-/// A write may time out this much early, because the node counts from the start of its iteration.
+/// A write that fails this much before the request timeout counts as timed out, because the node
+/// measures from the start of its iteration.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
-/// How many election timeouts a member counts as starting.
+/// For how many election timeouts a member counts as starting: long enough for members that are
+/// started together to elect a leader.
 const STARTING_TIMEOUTS: u32 = 5;
 
-/// Each full scan takes a processor and prevents page reuse.
+/// Concurrent scans of the whole store. Each takes a processor and keeps the storage engine from
+/// reusing pages.
 const OFFLOADED_MAX: usize = 2;
 
+/// The delay before an export is retried on a full disk. The storage engine takes some milliseconds
+/// to find out whether the disk is still full.
 const EXPORT_PAUSE: Duration = Duration::from_millis(5);
 
+/// The delay before a proposal is retried. A leadership transfer takes some milliseconds.
 const LEADER_PAUSE: Duration = Duration::from_millis(5);
 
-/// The retries last about an election timeout, the longest transfer.
-const AGAIN_MAX: usize = 200;
+/// The most retries of a proposal. Together they last about an election timeout, which is the
+/// longest that a transfer takes.
+const PROPOSAL_RETRIES_MAX: usize = 200;
 
+/// The delay before a failed leader call is retried: shorter than an election, and about as long as
+/// a leadership transfer.
 const LESSOR_PAUSE: Duration = Duration::from_millis(20);
 
-const TIME_ASKED_MAX: usize = 5;
+/// How often the leader's time is requested before the member relies on the times of entries.
+const TIME_REQUESTS_MAX: usize = 5;
 
-/// Election timeouts that a request with a token waits for the leader's time.
+/// For how many election timeouts a request with a token waits for the leader's time. An ordinary
+/// election takes less than one.
 const LEADER_TIMEOUTS: u32 = 2;
 
 impl<T: Timer> LocalMember<T> {
+    /// Sets the cluster clock to the leader's time.
     pub(super) async fn learn_time(&self) -> Result<(), LeaderCallError> {
         let Inner { member, timer, clock, .. } = &*self.inner;
         let answer = member.handle.call_leader(LeaseInternalRequest::Time.encode()).await?;
@@ -342,6 +371,8 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
+    /// Sends a request about `count` leases to the leader, and retries until the request timeout.
+    /// That is safe because the requests are idempotent.
     async fn ask_lessor(
         &self,
         request: &LeaseInternalRequest,
@@ -367,13 +398,16 @@ impl<T: Timer> LocalMember<T> {
     }
 }
 
+/// The delay before a membership change is retried while another is in progress.
 const CHANGE_RETRY: Duration = Duration::from_millis(50);
 
-/// In election timeouts: the learner needs one to catch up, and the leader checks once in each.
+/// For how many election timeouts a promotion waits. The learner must complete a round of
+/// replication within one, and the leader checks once in each.
 const PROMOTION_TIMEOUTS: u32 = 3;
 
 impl<T: Timer> LocalMember<T> {
-    /// The leader's view, or this member's if there is no leader.
+    /// The leader's view of the connections. Without a leader, this member's own view lets the
+    /// checks reject a change that could not be committed anyway.
     async fn connectivity(&self) -> Connectivity {
         let Inner { member, timer, .. } = &*self.inner;
         let LocalMemberOptions { handle, member_id, election_timeout, .. } = member;
@@ -394,14 +428,15 @@ impl<T: Timer> LocalMember<T> {
         membership::members_of(membership.configuration(), &published, |id| connectivity.to(id))
     }
 
+    /// Makes a membership change, and recomputes it whenever another change has come first.
     async fn change(&self, change: &Change, rules: Rules) -> Result<(), ApiError> {
         let Inner { member, changing, .. } = &*self.inner;
         let _permit = changing.lock().await;
         loop {
             match self.change_once(change, rules).await {
                 Ok(()) => break,
-                Err(Step::Again) => self.pause(CHANGE_RETRY).await,
-                Err(Step::Failed(error)) => return Err(error),
+                Err(AttemptError::Retry) => self.pause(CHANGE_RETRY).await,
+                Err(AttemptError::Failed(error)) => return Err(error),
             }
         }
         if let Change::Remove { id } = change
@@ -412,7 +447,9 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    async fn change_once(&self, change: &Change, rules: Rules) -> Result<(), Step> {
+    /// Checks a change and attempts it once. The checks run again after the read barrier, which may
+    /// take seconds in which members change or fail.
+    async fn change_once(&self, change: &Change, rules: Rules) -> Result<(), AttemptError> {
         let Inner { member, .. } = &*self.inner;
         let check = |connectivity: &Connectivity| {
             let members = self.members_by(connectivity);
@@ -423,7 +460,7 @@ impl<T: Timer> LocalMember<T> {
         self.read_barrier().await.map_err(ApiError::from)?;
         let connectivity = self.connectivity().await;
         if self.status().leader.is_none() {
-            return Err(Step::Again);
+            return Err(AttemptError::Retry);
         }
         check(&connectivity)?;
         let before = member.handle.membership().configuration().clone();
@@ -439,35 +476,37 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    /// The first step is not retried, because its checks go stale.
+    /// Makes the steps of a change, each based on the previous one's result. The first step is not
+    /// retried, because its checks do not stay valid for long.
     async fn take_steps(
         &self,
         before: &Configuration,
         steps: Vec<MemberChange>,
-    ) -> Result<Configuration, Step> {
+    ) -> Result<Configuration, AttemptError> {
         let mut reached = before.clone();
         for (place, step) in steps.into_iter().enumerate() {
             let taken = match place {
-                0 => self.ask_for_step(&reached, step).await,
+                0 => self.propose_step(&reached, step).await,
                 _ => self.take_step(&reached, step).await,
             };
             match taken {
                 Ok(configuration) => reached = configuration,
                 // Another change has built on the first step, which makes the second redundant.
                 Err(ChangeError::Conflict) if place > 0 => break,
-                Err(error) => return Err(Step::of(error)),
+                Err(error) => return Err(AttemptError::of(error)),
             }
         }
         Ok(reached)
     }
 
+    /// Makes one step, and retries while another change or a leadership transfer is in progress.
     async fn take_step(
         &self,
         before: &Configuration,
         step: MemberChange,
     ) -> Result<Configuration, ChangeError> {
         loop {
-            match self.ask_for_step(before, step.clone()).await {
+            match self.propose_step(before, step.clone()).await {
                 Err(
                     ChangeError::InProgress | ChangeError::TransferInProgress | ChangeError::Busy,
                 ) => {
@@ -478,7 +517,7 @@ impl<T: Timer> LocalMember<T> {
         }
     }
 
-    async fn ask_for_step(
+    async fn propose_step(
         &self,
         before: &Configuration,
         step: MemberChange,
@@ -486,12 +525,14 @@ impl<T: Timer> LocalMember<T> {
         self.handle().change_members_if_match(ConfigurationTag::of(before), step).await
     }
 
+    /// Promotes a learner. If it does not catch up in time the promotion is withdrawn, so that it
+    /// does not take effect after the client was told of a failure.
     async fn promote(
         &self,
         before: &Configuration,
         steps: Vec<MemberChange>,
         id: u64,
-    ) -> Result<(), Step> {
+    ) -> Result<(), AttemptError> {
         let Inner { member, timer, .. } = &*self.inner;
         if !member.store.read().members().iter().any(|published| published.id == id) {
             return Err(ApiError::LearnerNotReady.into()); // the learner has not started
@@ -506,8 +547,8 @@ impl<T: Timer> LocalMember<T> {
                 }
             }
         };
-        let patience = member.election_timeout * PROMOTION_TIMEOUTS;
-        if timer.within(patience, promoted).await.is_some() {
+        let timeout = member.election_timeout * PROMOTION_TIMEOUTS;
+        if timer.within(timeout, promoted).await.is_some() {
             return Ok(());
         }
         let mut reached = waits;
@@ -519,14 +560,15 @@ impl<T: Timer> LocalMember<T> {
                     self.pause(CHANGE_RETRY).await;
                     reached = member.handle.membership().configuration().clone();
                 }
-                Err(error) => return Err(Step::of(error)),
+                Err(error) => return Err(AttemptError::of(error)),
             }
         }
         if votes() { Ok(()) } else { Err(ApiError::LearnerNotReady.into()) }
     }
 }
 
-/// etcd's error names no member, and clients compare its text.
+/// Logs which members made a change unhealthy. The error cannot name them, because clients compare
+/// its text with etcd's.
 fn log_refusal(error: ApiError, members: &[Member]) {
     let with = |connection: Connection| {
         let found = members.iter().filter(|member| member.connection == connection);
@@ -542,18 +584,20 @@ fn log_refusal(error: ApiError, members: &[Member]) {
     }
 }
 
-enum Step {
-    Again,
+/// Why an attempt at a membership change did not take effect.
+enum AttemptError {
+    /// The configuration is changing, so the change must be recomputed.
+    Retry,
     Failed(ApiError),
 }
 
-impl Step {
-    fn of(error: ChangeError) -> Step {
-        Step::Failed(match error {
+impl AttemptError {
+    fn of(error: ChangeError) -> AttemptError {
+        AttemptError::Failed(match error {
             ChangeError::Conflict
             | ChangeError::InProgress
             | ChangeError::TransferInProgress
-            | ChangeError::Busy => return Step::Again,
+            | ChangeError::Busy => return AttemptError::Retry,
             ChangeError::NoLeader => ApiError::NoLeader,
             ChangeError::InvalidMembership => ApiError::MemberBadUrls,
             ChangeError::RemovedBefore => ApiError::MemberNotFound,
@@ -565,9 +609,9 @@ impl Step {
     }
 }
 
-impl From<ApiError> for Step {
-    fn from(error: ApiError) -> Step {
-        Step::Failed(error)
+impl From<ApiError> for AttemptError {
+    fn from(error: ApiError) -> AttemptError {
+        AttemptError::Failed(error)
     }
 }
 
@@ -592,7 +636,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         }
         match self.handle().read_barrier().await {
             Ok(()) => {
-                self.caught_up();
+                self.set_caught_up();
                 Ok(())
             }
             Err(ReadError::Quarantined) => Err(RequestError::Corrupt),
@@ -609,9 +653,9 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         &self,
         work: impl FnOnce(&ReadHandle) -> R + Send + 'static,
     ) -> R {
-        let Inner { member, timer, offloaded: other, .. } = &*self.inner;
+        let Inner { member, timer, offloaded, .. } = &*self.inner;
         let permit =
-            Arc::clone(other).acquire_owned().await.expect("the semaphore is never closed");
+            Arc::clone(offloaded).acquire_owned().await.expect("the semaphore is never closed");
         let store = member.store.clone();
         let work = move || {
             let _permit = permit;
@@ -640,7 +684,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         let until = timer.now() + member.request_timeout;
         let mut state = loop {
             match self.offload(ReadHandle::export).await {
-                Err(KvError::NoSpace) if until < timer.now() => return Err(ApiError::DiskFull),
+                Err(KvError::NoSpace) if timer.now() > until => return Err(ApiError::DiskFull),
                 Err(KvError::NoSpace) => self.pause(EXPORT_PAUSE).await,
                 exported => break exported?,
             }
@@ -687,11 +731,11 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     fn time_ms(&self) -> u64 {
         let Inner { member, timer, clock, .. } = &*self.inner;
         let entry = member.handle.with_status(|status| {
-            let (standing, applied_state) = (status.soft_state, &status.applied_state);
-            let leads = standing.role == RoleKind::Leader;
+            let (soft_state, applied_state) = (status.soft_state, &status.applied_state);
+            let leads = soft_state.role == RoleKind::Leader;
             EntryTime {
                 ms: applied_state.time_ms,
-                is_own: leads && applied_state.applied.term == standing.term,
+                is_own: leads && applied_state.applied.term == soft_state.term,
             }
         });
         clock.time_ms(entry, timer.now())
@@ -704,7 +748,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     async fn renew_time(&self) -> Result<(), RequestError> {
         let Inner { member, timer, clock, .. } = &*self.inner;
         let learnt = async {
-            for _ in 0..TIME_ASKED_MAX {
+            for _ in 0..TIME_REQUESTS_MAX {
                 match self.learn_time().await {
                     Ok(()) => return Ok(()),
                     Err(LeaderCallError::Stopped) => return Err(RequestError::Stopped),
@@ -720,8 +764,8 @@ impl<T: Timer> MemberApi for LocalMember<T> {
             clock.rely_on_entries();
             Ok(())
         };
-        let patience = member.election_timeout * LEADER_TIMEOUTS;
-        timer.within(patience, learnt).await.unwrap_or(Err(RequestError::NoLeader))
+        let timeout = member.election_timeout * LEADER_TIMEOUTS;
+        timer.within(timeout, learnt).await.unwrap_or(Err(RequestError::NoLeader))
     }
 
     fn is_disk_full(&self) -> bool {
@@ -773,7 +817,8 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         self.inner.member.lease_ttl_min
     }
 
-    /// The applied index keeps IDs distinct across restarts.
+    /// Hashes the member ID, the applied index and a counter. The applied index keeps IDs distinct
+    /// across restarts.
     fn new_lease_id(&self) -> i64 {
         let Inner { member, counts, .. } = &*self.inner;
         let number = counts.lease_ids.fetch_add(1, Ordering::Relaxed);

@@ -15,12 +15,13 @@ enum Change<'a> {
     Moved(&'a Member),
 }
 
+/// Logs each applied membership change, until the member stops.
 pub(super) async fn follow(api: LocalMember) {
     let mut watch = api.handle().watch_membership();
     let voters = || api.handle().membership().configuration().voters.clone();
     let (mut before, mut voted) = (api.members(), voters());
     while watch.changed().await.is_some() {
-        take_names(&mut before, &api);
+        update_names(&mut before, &api);
         let (now, votes) = (api.members(), voters());
         let is_promoted = |id| votes.contains(&NodeId(id)) && !voted.contains(&NodeId(id));
         changes(&before, &now, is_promoted).into_iter().for_each(log);
@@ -28,8 +29,9 @@ pub(super) async fn follow(api: LocalMember) {
     }
 }
 
-/// Remembers names, which are published after the addition and deleted soon after the removal.
-fn take_names(members: &mut [Member], api: &LocalMember) {
+/// Copies newly published names into `members`. A member publishes its name after it was added, and
+/// the name is deleted soon after its removal, so the line about the removal needs this copy.
+fn update_names(members: &mut [Member], api: &LocalMember) {
     for published in api.store().read().members() {
         if let Some(member) = members.iter_mut().find(|member| member.id == published.id) {
             member.name = published.name;
@@ -37,7 +39,8 @@ fn take_names(members: &mut [Member], api: &LocalMember) {
     }
 }
 
-/// The member list cannot show a promotion: it lists voters that still catch up.
+/// The differences between two member lists. Promotions come from `is_promoted`, because the list
+/// shows a member as a voter while it still catches up.
 fn changes<'a>(
     before: &'a [Member],
     now: &'a [Member],
@@ -80,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_names_each_member_that_changed() {
+    fn changes_lists_each_changed_member() {
         let member = |id: u64, url: &str, is_learner| Member {
             id,
             peer_urls: vec![url.to_owned()],

@@ -1,5 +1,5 @@
-//! Measures peer round trips. Each probe has its own connection, so that the send queue does not
-//! count.
+//! Measures `etcd_network_peer_round_trip_time_seconds`. Each probe has its own connection, so that
+//! time in the transport's send queue does not count.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use super::local_member::LocalMember;
 use crate::Metrics;
 use crate::member_api::MemberApi;
 
-/// etcd's value.
+/// The pause between rounds of probes, as in etcd.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long a probe waits for its response. The metric ignores slower ones.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn probe(api: LocalMember, security: Arc<dyn Security>, metrics: Arc<Metrics>) {

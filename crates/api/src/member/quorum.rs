@@ -1,10 +1,12 @@
 //! Decides when to log a lost quorum or unreachable members.
 //!
+//! This is a sans-I/O component, which `reports.rs` drives.
+//!
 //! Invariants:
 //! 1. Every member that cannot reach a quorum reports that. A follower connected to its leader
 //!    counts as having a quorum.
 //! 2. Only the leader reports other missing members.
-//! 3. A condition is reported after [`PATIENCE`], then every [`REPEAT`] or when it changes.
+//! 3. A condition is reported after [`GRACE_PERIOD`], then every [`REPEAT`] or when it changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,14 +14,17 @@ use std::time::Duration;
 use jangada::NodeId;
 use jangada::raft::Configuration;
 
-/// Longer than a member's restart.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a condition must last before it is logged: longer than a member's restart.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// How often an unchanged condition is logged again.
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// Election timeouts allowed for an election, including split votes.
+/// How many election timeouts a reachable quorum may take to elect a leader. One or two are usual,
+/// and split votes add some.
 const ELECTIONS_MAX: u32 = 5;
 
+/// What this member knows of the cluster at one moment.
 #[derive(Clone, Debug)]
 pub(super) struct QuorumView<'a> {
     pub(super) own: NodeId,
@@ -28,44 +33,56 @@ pub(super) struct QuorumView<'a> {
     pub(super) connected: &'a BTreeSet<NodeId>,
 }
 
+/// A problem that is worth a log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
+    /// Too few voters are reachable.
     QuorumLost,
     /// A quorum is reachable, but no leader.
     NoLeader,
+    /// This member leads and has a quorum, but other members are unreachable.
     MembersMissing,
 }
 
+/// The content of one log line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Report {
     /// `None` when the condition has ended.
     pub(super) condition: Option<Condition>,
+    /// The reachable voters, including this member if it votes.
     pub(super) reachable: Vec<NodeId>,
+    /// The unreachable members, including learners.
     pub(super) unreachable: Vec<NodeId>,
     pub(super) voters: usize,
+    /// The size of a quorum.
     pub(super) needed: usize,
 }
 
+/// Decides when a [`Report`] is due.
 #[derive(Debug)]
 pub(super) struct QuorumWatch {
-    leader_patience: Duration,
+    /// How long [`Condition::NoLeader`] must last before it is logged.
+    leader_grace_period: Duration,
+    /// The current condition, and when it began.
     present: Option<(Condition, Duration)>,
-    said: Option<(Report, Duration)>,
+    /// The last log line about a condition that has not ended, and its time.
+    logged: Option<(Report, Duration)>,
 }
 
 impl QuorumWatch {
     pub(super) fn new(election_timeout: Duration) -> QuorumWatch {
-        let leader_patience = PATIENCE.max(ELECTIONS_MAX * election_timeout);
-        QuorumWatch { leader_patience, present: None, said: None }
+        let leader_grace_period = GRACE_PERIOD.max(ELECTIONS_MAX * election_timeout);
+        QuorumWatch { leader_grace_period, present: None, logged: None }
     }
 
-    pub(super) fn step(&mut self, now: Duration, reach: &QuorumView<'_>) -> Option<Report> {
-        let report = reach.report()?;
-        if let Some(said) = self.said.take() {
-            let was_refusing = said.0.condition != Some(Condition::MembersMissing);
+    /// The log line that is due at the monotonic time `now`, if any.
+    pub(super) fn step(&mut self, now: Duration, view: &QuorumView<'_>) -> Option<Report> {
+        let report = view.report()?;
+        if let Some(logged) = self.logged.take() {
+            let was_refusing = logged.0.condition != Some(Condition::MembersMissing);
             let is_refusing =
                 matches!(report.condition, Some(Condition::QuorumLost | Condition::NoLeader));
-            let leads = reach.leader == Some(reach.own);
+            let leads = view.leader == Some(view.own);
             let is_over = match was_refusing {
                 true => !is_refusing,
                 false => leads && report.condition.is_none(),
@@ -74,9 +91,9 @@ impl QuorumWatch {
                 self.present = None;
                 return Some(Report { condition: None, ..report });
             }
-            // Invariant 2.
+            // If this member no longer leads, the new leader reports missing members (invariant 2).
             if was_refusing || leads {
-                self.said = Some(said);
+                self.logged = Some(logged);
             }
         }
         let Some(condition) = report.condition else {
@@ -88,30 +105,31 @@ impl QuorumWatch {
             _ => now,
         };
         self.present = Some((condition, since));
-        let patience = match condition {
-            Condition::NoLeader => self.leader_patience,
-            Condition::QuorumLost | Condition::MembersMissing => PATIENCE,
+        let grace_period = match condition {
+            Condition::NoLeader => self.leader_grace_period,
+            Condition::QuorumLost | Condition::MembersMissing => GRACE_PERIOD,
         };
-        let is_due = match &self.said {
-            Some((said, at)) if *said == report => at.saturating_add(REPEAT) <= now,
-            Some((_, at)) => at.saturating_add(PATIENCE) <= now && since + patience <= now,
-            None => since + patience <= now,
+        let is_due = match &self.logged {
+            Some((logged, at)) if *logged == report => now >= at.saturating_add(REPEAT),
+            Some((_, at)) => now >= at.saturating_add(GRACE_PERIOD) && now >= since + grace_period,
+            None => now >= since + grace_period,
         };
         if !is_due {
             return None;
         }
-        self.said = Some((report.clone(), now));
+        self.logged = Some((report.clone(), now));
         Some(report)
     }
 }
 
 impl QuorumView<'_> {
+    /// The current state; `None` for a member that knows of no voters yet.
     fn report(&self) -> Option<Report> {
         let Configuration { voters, outgoing, learners, .. } = self.configuration;
         let is_reachable = |id: &NodeId| *id == self.own || self.connected.contains(id);
         let has_quorum = |voters: &[NodeId]| {
             voters.is_empty()
-                || majority(voters) <= voters.iter().filter(|id| is_reachable(id)).count()
+                || voters.iter().filter(|id| is_reachable(id)).count() >= majority(voters)
         };
         if voters.is_empty() {
             return None;
@@ -209,13 +227,13 @@ mod tests {
             let mut lines = Vec::new();
             for _ in 0..seconds {
                 self.now += Duration::from_secs(1);
-                let reach = QuorumView {
+                let view = QuorumView {
                     own: NodeId(1),
                     leader: Some(NodeId(leader)).filter(|leader| leader.0 != 0),
                     configuration: &self.configuration,
                     connected: &connected,
                 };
-                if let Some(report) = self.watch.step(self.now, &reach) {
+                if let Some(report) = self.watch.step(self.now, &view) {
                     let sentence = report.sentence(|id| format!("m{}", id.0));
                     lines.push((self.now.as_secs(), sentence));
                 }
@@ -247,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_steps_down_for_want_of_a_quorum_reports_it_at_once() {
+    fn a_leader_that_steps_down_reports_quorum_loss_at_once() {
         let mut looks = Looks::new(3);
         let missing = "2 of 3 members reachable (m1, m2), 2 needed: writes are accepted, but not \
                        if one more member fails";
@@ -271,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_reports_members_that_it_misses() {
+    fn a_leader_reports_unreachable_members() {
         let mut looks = Looks::new(5);
         let one = "4 of 5 members reachable (m1, m2, m3, m4), 3 needed: writes are accepted";
         let two = "3 of 5 members reachable (m1, m2, m3), 3 needed: writes are accepted, but not \
@@ -285,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_is_missed_and_counts_for_nothing() {
+    fn an_unreachable_learner_is_reported_but_does_not_affect_the_quorum() {
         let mut looks = Looks::new(3);
         looks.configuration.learners = vec![NodeId(4)];
         let missed = "3 of 3 members reachable (m1, m2, m3), 2 needed: writes are accepted, but m4 \

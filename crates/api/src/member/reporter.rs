@@ -12,13 +12,18 @@ use crate::member_api::MemberApi;
 use crate::metrics::{self, Metrics};
 use crate::overview::{self, Load, Report, SAMPLE_INTERVAL_MS};
 
+/// The interval of reports while a page is open on any member.
 const WATCHED_INTERVAL_MS: i64 = 500;
 
+/// How long to wait for the leader's response. A later one would be out of date, and the next
+/// report follows anyway.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The least span of rates and percentiles; allows for timer jitter.
+/// The shortest time that rates and percentiles cover: a sample's interval, less the timer's
+/// jitter.
 const WINDOW_MS: i64 = SAMPLE_INTERVAL_MS - WATCHED_INTERVAL_MS;
 
+/// Reports to the leader and takes samples, until the task is aborted.
 pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
     let overview = &metrics.overview;
     let own = api.status().member_id;
@@ -27,7 +32,7 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
     let mut copies = Copies::default();
     loop {
         let reading = Reading::of(&metrics);
-        while readings.get(1).is_some_and(|next| next.at_ms + WINDOW_MS <= reading.at_ms) {
+        while readings.get(1).is_some_and(|next| reading.at_ms >= next.at_ms + WINDOW_MS) {
             readings.pop_front();
         }
         let mut report = report(&api, &metrics, reading.since(&readings[0]));
@@ -50,25 +55,28 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
             board.retain(|member| member == own || configuration.is_member(NodeId(member)));
             board.voters = configuration.voters.iter().map(|voter| voter.0).collect();
             copies.log(board.copies_seen_by_others(own));
-            if sample_at_ms <= now_ms {
+            if now_ms >= sample_at_ms {
                 board.sample(now_ms);
                 sample_at_ms = now_ms + SAMPLE_INTERVAL_MS;
             }
             if board.is_watched(now_ms) { WATCHED_INTERVAL_MS } else { sample_at_ms - now_ms }
         };
         let pause = Duration::from_millis(pause_ms.unsigned_abs());
-        let _ = tokio::time::timeout(pause, overview.hurry.notified()).await;
+        let _ = tokio::time::timeout(pause, overview.report_now.notified()).await;
     }
 }
 
-/// Long enough to reach all members across an election.
+/// How long a line about a cloned member stays in reports: long enough to reach all members, also
+/// across an election.
 const COPY_REPORTED_MS: i64 = 6 * SAMPLE_INTERVAL_MS;
 
-/// Spreads the log line about a cloned or rolled-back member, which stops before most members meet
-/// it.
+/// Spreads the log line about a cloned or rolled-back member. Such a copy stops at its first
+/// rejection, so most members never meet it and would log nothing.
 #[derive(Default)]
 struct Copies {
+    /// This member's lines, each with the time at which it was first reported.
     own: BTreeMap<String, i64>,
+    /// The other members' lines that were already logged here.
     logged: BTreeSet<String>,
 }
 
@@ -110,6 +118,7 @@ fn report(api: &LocalMember, metrics: &Metrics, load: Load) -> Report {
     }
 }
 
+/// The member's counters at one time.
 struct Reading {
     at_ms: i64,
     writes: u64,
@@ -120,7 +129,7 @@ struct Reading {
     sync_seconds: f64,
 }
 
-/// Upper bounds in seconds, with cumulative counts.
+/// A histogram: each bucket's upper bound in seconds, with the number of observations up to it.
 type Buckets = Vec<(f64, u64)>;
 
 impl Reading {
@@ -136,6 +145,7 @@ impl Reading {
         }
     }
 
+    /// The rates and latencies between two readings. The sizes are left at zero.
     fn since(&self, earlier: &Reading) -> Load {
         let seconds = (self.at_ms - earlier.at_ms).max(WATCHED_INTERVAL_MS) as f32 / 1e3;
         let syncs = self.syncs - earlier.syncs;
@@ -153,7 +163,8 @@ impl Reading {
     }
 }
 
-/// Interpolates like Prometheus's `histogram_quantile`.
+/// A quantile of the observations between two readings. It interpolates within a bucket, as
+/// Prometheus's `histogram_quantile` does.
 fn quantile_ms(earlier: &Buckets, later: &Buckets, quantile: f64) -> Option<f32> {
     let buckets = later.iter().zip(earlier);
     let buckets =

@@ -1,4 +1,6 @@
-//! Logs quorum loss, slow disks and stalls.
+//! Writes the log lines that `quorum.rs` and `slow_disk.rs` decide on, and those about stalls.
+//!
+//! It also stops a member whose store has hung for a minute while committed entries wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use super::slow_disk::{DiskReports, SlowDiskObservation};
 use crate::member_api::{MemberApi, Status};
 use crate::{Metrics, names};
 
-/// A candidate asks each voter at least every two election timeouts.
+/// After how many election timeouts without a message a connected peer counts as frozen. A
+/// candidate asks each voter at least every two.
 const SILENT_TIMEOUTS: u32 = 3;
 
 fn learn_names(store: &ReadHandle) {
@@ -21,43 +24,55 @@ fn learn_names(store: &ReadHandle) {
     names::learn(members.iter().map(|member| (member.id, &*member.name)));
 }
 
-const STALL_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a wait without progress lasts before it is logged: much longer than a commit of the
+/// store, or a leader's first contact, takes.
+const STALL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// How often a lasting stall is logged again.
 const STALL_REPEAT: Duration = Duration::from_secs(60);
 
+/// Decides when to log a wait that makes no progress.
 #[derive(Default)]
 struct Stall {
     /// The position, and when the next line is due.
     waiting: Option<(u64, Duration)>,
+    /// How many lines were due at that position.
     lines: u32,
 }
 
 impl Stall {
+    /// Whether a line is due. `position` changes with progress, and is `None` while nothing waits.
     fn is_due(&mut self, now: Duration, position: Option<u64>) -> bool {
         let unchanged = self.waiting.filter(|(before, _)| Some(*before) == position);
-        let due = unchanged.map_or(now + STALL_PATIENCE, |(_, due)| due);
-        let next = if due <= now { now + STALL_REPEAT } else { due };
+        let due = unchanged.map_or(now + STALL_GRACE_PERIOD, |(_, due)| due);
+        let next = if now >= due { now + STALL_REPEAT } else { due };
         self.waiting = position.map(|position| (position, next));
-        self.lines = unchanged.map_or(0, |_| self.lines + u32::from(due <= now));
-        due <= now
+        self.lines = unchanged.map_or(0, |_| self.lines + u32::from(now >= due));
+        now >= due
     }
 }
 
-/// A rolling restart causes one or two losses.
+/// How often a member must lose its leader, within one term and one minute, for a warning. A
+/// rolling restart causes one or two losses.
 const LEADER_LOSSES_MAX: u32 = 3;
 
+/// Notices a member that loses its leader again and again, while the others keep it.
 #[derive(Default)]
 struct LeaderLosses {
     has_leader: bool,
-    /// The term, and the start of the minute.
-    period: (u64, Duration),
+    /// The term in which `count` losses happened.
+    term: u64,
+    /// The start of the minute in which they happened.
+    since: Duration,
     count: u32,
 }
 
 impl LeaderLosses {
     fn is_due(&mut self, now: Duration, term: u64, has_leader: bool) -> bool {
-        if self.period.0 != term || self.period.1 + STALL_REPEAT <= now {
-            (self.period, self.count) = ((term, now), 0);
+        if self.term != term || now >= self.since + STALL_REPEAT {
+            self.term = term;
+            self.since = now;
+            self.count = 0;
         }
         let is_lost = std::mem::replace(&mut self.has_leader, has_leader) && !has_leader;
         self.count += u32::from(is_lost);
@@ -65,16 +80,22 @@ impl LeaderLosses {
     }
 }
 
+/// The state behind the periodic log lines.
 pub(super) struct Reports {
     leader_losses: LeaderLosses,
+    /// A new member's wait for its first leader.
     joining: Stall,
+    /// The wait for a leader of a member that has lost its store.
     empty: Stall,
+    /// The storage engine's wait to persist applied changes.
     store: Stall,
+    /// The wait of committed entries behind a stalled storage engine.
     applying: Stall,
     quorum: QuorumWatch,
     disk: DiskReports,
     /// Each peer's message count, and when it last changed.
     received: BTreeMap<NodeId, (u64, Duration)>,
+    /// [`SILENT_TIMEOUTS`] as a duration.
     silence_max: Duration,
     metrics: Arc<Metrics>,
 }
@@ -95,20 +116,21 @@ impl Reports {
         }
     }
 
-    pub(super) fn look(&mut self, now: Duration, api: &LocalMember, metrics: &NodeMetrics) {
+    /// Checks the member's state at the monotonic time `now`. It is called about once a second.
+    pub(super) fn check(&mut self, now: Duration, api: &LocalMember, metrics: &NodeMetrics) {
         learn_names(api.store());
         let Status { member_id: own, leader, .. } = api.status();
-        self.look_at_quorum(now, api, metrics, (NodeId(own), leader.map(NodeId)));
+        self.check_quorum(now, api, metrics, (NodeId(own), leader.map(NodeId)));
         let (slow, slowest) = self.metrics.slow_syncs.take();
         let observed =
             SlowDiskObservation { own, leader, writing: metrics.log_write_lasts(), slow, slowest };
         if let Some(line) = self.disk.step(now, &observed) {
             tracing::warn!(took = ?line.took, "{}", line.sentence(names::name_of));
         }
-        self.look_at_stalls(now, api, leader.is_some());
+        self.check_stalls(now, api, leader.is_some());
     }
 
-    fn look_at_stalls(&mut self, now: Duration, api: &LocalMember, has_leader: bool) {
+    fn check_stalls(&mut self, now: Duration, api: &LocalMember, has_leader: bool) {
         let (status, store) = (api.node_status(), api.store());
         if self.leader_losses.is_due(now, status.soft_state.term.0, has_leader) {
             tracing::warn!(
@@ -150,7 +172,7 @@ impl Reports {
         }
     }
 
-    /// Excludes frozen peers, whose connections stay open.
+    /// The connected peers, without frozen ones, whose operating systems keep the connections open.
     fn responsive(
         &mut self,
         now: Duration,
@@ -167,7 +189,8 @@ impl Reports {
         recent.map(|(peer, _)| *peer).collect()
     }
 
-    fn look_at_quorum(
+    /// Records which peers are silent, and logs what [`QuorumWatch`] reports.
+    fn check_quorum(
         &mut self,
         now: Duration,
         api: &LocalMember,
@@ -185,8 +208,8 @@ impl Reports {
         let silent = self.received.keys().filter(|peer| !connected.contains(peer));
         self.metrics.overview.board().silent = silent.clone().map(|peer| peer.0).collect();
         api.set_silent(silent.copied().collect());
-        let reach = QuorumView { own, leader, configuration, connected: &connected };
-        let Some(report) = self.quorum.step(now, &reach) else { return };
+        let view = QuorumView { own, leader, configuration, connected: &connected };
+        let Some(report) = self.quorum.step(now, &view) else { return };
         let mut sentence = report.sentence(|id| names::name_of(id.0));
         let is_full = lock(api.disks()).is_quorum_full();
         if is_full || api.store().read().is_raised(AlarmKind::NoSpace) {

@@ -1,4 +1,6 @@
 //! Reads the store in the background: to fill the value cache, and to find corruption early.
+//!
+//! Rows that no client reads could otherwise be corrupt for months, until no intact copy is left.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +10,22 @@ use super::broken;
 use super::local_member::LocalMember;
 use crate::member_api::MemberApi;
 
-/// At most 10 MiB/s.
+/// How much one step of the scrub reads. With [`STEP_PAUSE`], that is at most 10 MiB/s.
 const STEP_BYTES: usize = 1 << 20;
+/// The pause between steps, which leaves the disk to requests.
 const STEP_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets the member catch up first.
+/// The delay before the first round, which lets the member catch up first.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 
+/// The pause between two rounds over the whole store.
 const ROUND_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
+/// How often that pause checks for an installed snapshot, which starts the next round at once.
 const INSTALL_POLL: Duration = Duration::from_secs(1);
 
+/// Fills the cache, then scrubs the store for ever. Corruption stops the member only if a restart
+/// can repair it from a peer.
 pub(super) async fn run(api: LocalMember) {
     warm_up(&api).await;
     tokio::time::sleep(FIRST_PAUSE).await;
@@ -39,7 +46,7 @@ pub(super) async fn run(api: LocalMember) {
     }
 }
 
-/// A start leaves all large values evicted. A scan loads them while there is room.
+/// Loads values into the cache while it has room, because a start leaves all large values evicted.
 async fn warm_up(api: &LocalMember) {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let mut slices = RangeSlices::new(all);
@@ -56,6 +63,7 @@ async fn warm_up(api: &LocalMember) {
     }
 }
 
+/// Verifies the whole store once, and returns the number of rows.
 async fn round(api: &LocalMember) -> Result<u64, EngineError> {
     let mut scrub = api.store().scrub();
     loop {

@@ -1,5 +1,7 @@
 //! Decides when to log slow syncs of the log.
 //!
+//! This is a sans-I/O component. It does not react to a slow disk: the node transfers leadership.
+//!
 //! Invariants:
 //! 1. A sync of a second or longer is reported once it has ended, with at most one line per
 //!    [`INTERVAL`].
@@ -7,42 +9,58 @@
 
 use std::time::Duration;
 
+/// The least time between two lines, so that a disk that is slow for hours does not flood the log.
 const INTERVAL: Duration = Duration::from_secs(10);
 
+/// The duration from which a sync is reported before it has ended. Most slow syncs end earlier.
 const STALLED: Duration = Duration::from_secs(5);
 
+/// The longest write during which the disk counts as healthy, for [`DiskReports::led`].
 const STEADY: Duration = Duration::from_millis(100);
 
+/// What the driver has measured since the last step.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowDiskObservation {
     pub(super) own: u64,
     pub(super) leader: Option<u64>,
+    /// How long the current write to the log has lasted; zero if there is none.
     pub(super) writing: Duration,
+    /// The number of slow syncs that have ended.
     pub(super) slow: u64,
     pub(super) slowest: Duration,
 }
 
+/// The content of one log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SlowDisk {
+    /// The duration of the slowest sync, or of the current one so far.
     pub(super) took: Duration,
-    /// 0 if the line is about an unfinished sync.
+    /// The number of slow syncs that have ended; 0 if the line is about an unfinished sync.
     pub(super) syncs: u64,
     pub(super) leadership: Leadership,
 }
 
+/// How this member's leadership has changed since its disk became slow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Leadership {
+    /// This member still leads, or did not lead before.
     Unchanged,
     MovedTo(u64),
+    /// This member no longer leads, and knows of no other leader.
     Lost,
 }
 
+/// Decides when a [`SlowDisk`] line is due.
 #[derive(Debug, Default)]
 pub(super) struct DiskReports {
+    /// Whether this member led before the disk became slow.
     led: bool,
+    /// The slow syncs that no line has covered yet.
     slow: u64,
     slowest: Duration,
+    /// When the last line about ended syncs was due.
     ended_at: Option<Duration>,
+    /// When the last line about an unfinished sync was due.
     lasting_at: Option<Duration>,
 }
 
@@ -63,7 +81,7 @@ impl DiskReports {
         if self.slow == 0 && observed.writing <= STEADY {
             self.led = leads;
         }
-        let is_due = |at: Option<Duration>| at.is_none_or(|at| at + INTERVAL <= now);
+        let is_due = |at: Option<Duration>| at.is_none_or(|at| now >= at + INTERVAL);
         if self.slow > 0 && is_due(self.ended_at) {
             let line = SlowDisk { took: self.slowest, syncs: self.slow, leadership };
             *self = DiskReports { led: leads, ended_at: Some(now), ..DiskReports::default() };

@@ -1,19 +1,23 @@
 //! Decides when the quota's NOSPACE alarm ends.
 //!
+//! Without this, a cluster would refuse writes after a compaction has freed space, until an
+//! operator disarms the alarm. Full disks are a different matter, handled in `disks.rs`.
+//!
 //! Invariants:
 //! 1. A member disarms its own alarm. The leader disarms those of disconnected members.
-//! 2. An alarm ends by itself only after its cause has been gone for [`CALM`].
+//! 2. An alarm ends by itself only after its cause has been gone for [`HOLD_TIME`].
 
 use std::time::Duration;
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 
-/// Keeps the alarm from flapping.
-const CALM: Duration = Duration::from_secs(60);
+/// How long there must have been enough space before the alarm ends, so that it does not flap.
+const HOLD_TIME: Duration = Duration::from_secs(60);
 
+/// There is enough space while less than this percentage of the quota is in use.
 const ENOUGH_PERCENT: u64 = 90;
 
-/// The delay before a proposal is repeated.
+/// The least time between two proposals. It repeats a lost one, and gives time to one in flight.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The driver's observations.
@@ -36,29 +40,31 @@ pub struct SpaceObservation {
 /// Decides when to disarm NOSPACE.
 #[derive(Debug)]
 pub struct Space {
-    calm: Duration,
+    hold_time: Duration,
+    /// Since when there has been enough space while an alarm is raised.
     enough_since: Option<Duration>,
+    /// When disarming was last proposed.
     proposed_at: Option<Duration>,
 }
 
 impl Default for Space {
     fn default() -> Space {
-        Space::new(CALM)
+        Space::new(HOLD_TIME)
     }
 }
 
 impl Space {
-    /// `calm` is how long the cause must have been gone.
+    /// Ends an alarm once its cause has been gone for `hold_time`. The default is a minute.
     #[must_use]
-    pub fn new(calm: Duration) -> Space {
-        Space { calm, enough_since: None, proposed_at: None }
+    pub fn new(hold_time: Duration) -> Space {
+        Space { hold_time, enough_since: None, proposed_at: None }
     }
 
     /// The command to propose now, if any.
     pub fn step(&mut self, now: Duration, observed: &SpaceObservation) -> Option<Command> {
         let used_percent = |quota: u64| observed.in_use.saturating_mul(100) / quota.max(1);
         let fits = observed.quota.is_none_or(|quota| used_percent(quota) < ENOUGH_PERCENT);
-        // An alarm that a client raises also lasts for `calm`.
+        // An alarm that a client raises also lasts for `hold_time`.
         if fits && !observed.raised.is_empty() {
             self.enough_since.get_or_insert(now);
         } else {
@@ -73,7 +79,7 @@ impl Space {
     }
 
     fn change(&self, now: Duration, observed: &SpaceObservation) -> Option<Command> {
-        if self.enough_since.is_none_or(|since| now < since + self.calm) {
+        if self.enough_since.is_none_or(|since| now < since + self.hold_time) {
             return None;
         }
         // space invariant 1
@@ -126,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_ends_the_alarms_of_those_that_are_gone() {
+    fn the_leader_disarms_alarms_of_disconnected_members() {
         let gone = |leads| {
             let mut space = Space::default();
             let observed =

@@ -1,4 +1,8 @@
 //! Translates between clients' membership changes and Raft configurations.
+//!
+//! A client asks to add or remove one member, whereas the node takes the complete target
+//! configuration. That target must include the voters that earlier changes still wait for, or it
+//! would cancel them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,27 +12,29 @@ use super::{Change, NewRole};
 use crate::errors::ApiError;
 use crate::membership::{Connection, Member};
 
-/// A configuration's target, including voters that still catch up.
+/// The membership that a configuration is heading for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Wanted {
+struct Target {
+    /// The voters, including those that still have to catch up.
     voters: BTreeSet<NodeId>,
+    /// The voters that have caught up with the log, and vote.
     present: BTreeSet<NodeId>,
     learners: BTreeSet<NodeId>,
     addresses: BTreeMap<NodeId, Vec<String>>,
 }
 
-impl Wanted {
-    fn of(configuration: &Configuration) -> Wanted {
+impl Target {
+    fn of(configuration: &Configuration) -> Target {
         let present: BTreeSet<NodeId> = configuration.voters.iter().copied().collect();
         let pending_voters: BTreeSet<NodeId> =
             configuration.pending_voters.iter().copied().collect();
         let voters = if pending_voters.is_empty() { present.clone() } else { pending_voters };
         let learners = configuration.learners.iter().copied();
         let learners = learners.filter(|id| !voters.contains(id)).collect();
-        Wanted { voters, present, learners, addresses: configuration.addresses.clone() }
+        Target { voters, present, learners, addresses: configuration.addresses.clone() }
     }
 
-    fn names(&self, id: NodeId) -> bool {
+    fn contains(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 
@@ -41,7 +47,7 @@ impl Wanted {
         }
     }
 
-    /// Makes learners of voters that have not caught up.
+    /// The same target without waiting: voters that have not caught up become learners.
     fn at_once(&self) -> MemberChange {
         let (voters, waiting): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.voters.iter().partition(|id| self.present.contains(id));
@@ -65,63 +71,63 @@ pub(crate) fn steps(
     configuration: &Configuration,
     change: &Change,
 ) -> Result<Vec<MemberChange>, ApiError> {
-    let mut wanted = Wanted::of(configuration);
+    let mut target = Target::of(configuration);
     match change {
         Change::Add { id, peer_urls, role } => {
             let id = NodeId(*id);
-            if wanted.names(id) {
+            if target.contains(id) {
                 return Err(ApiError::MemberExists);
             }
-            if wanted.addresses.values().flatten().any(|url| peer_urls.contains(url)) {
+            if target.addresses.values().flatten().any(|url| peer_urls.contains(url)) {
                 return Err(ApiError::PeerUrlsExist);
             }
-            wanted.addresses.insert(id, peer_urls.clone());
+            target.addresses.insert(id, peer_urls.clone());
             match role {
-                NewRole::Learner => wanted.learners.insert(id),
-                NewRole::Voter | NewRole::VoterAtOnce => wanted.voters.insert(id),
+                NewRole::Learner => target.learners.insert(id),
+                NewRole::Voter | NewRole::VoterAtOnce => target.voters.insert(id),
             };
             // A second voter would have to commit its own addition, without which it cannot join.
-            let skip = *role == NewRole::VoterAtOnce && wanted.present.len() > 1;
-            Ok(vec![wanted.change(if skip { CatchUp::Skip } else { CatchUp::First })])
+            let skip = *role == NewRole::VoterAtOnce && target.present.len() > 1;
+            Ok(vec![target.change(if skip { CatchUp::Skip } else { CatchUp::First })])
         }
         Change::Remove { id } => {
             let id = NodeId(*id);
-            if !wanted.names(id) {
+            if !target.contains(id) {
                 return Err(ApiError::MemberNotFound);
             }
-            wanted.voters.remove(&id);
-            wanted.learners.remove(&id);
-            wanted.addresses.remove(&id);
-            let first = wanted.at_once();
+            target.voters.remove(&id);
+            target.learners.remove(&id);
+            target.addresses.remove(&id);
+            let first = target.at_once();
             if first.voters.is_empty() {
                 return Err(ApiError::MemberNotEnoughStarted); // membership invariant 2
             }
-            let waits = wanted.voters.iter().any(|id| !wanted.present.contains(id));
-            let then = waits.then(|| wanted.change(CatchUp::First));
+            let waits = target.voters.iter().any(|id| !target.present.contains(id));
+            let then = waits.then(|| target.change(CatchUp::First));
             Ok(std::iter::once(first).chain(then).collect())
         }
         Change::Update { id, peer_urls } => {
             let id = NodeId(*id);
-            if !wanted.names(id) {
+            if !target.contains(id) {
                 return Err(ApiError::MemberNotFound);
             }
-            let others = wanted.addresses.iter().filter(|(other, _)| **other != id);
+            let others = target.addresses.iter().filter(|(other, _)| **other != id);
             if others.flat_map(|(_, urls)| urls).any(|url| peer_urls.contains(url)) {
                 return Err(ApiError::PeerUrlsExist);
             }
-            wanted.addresses.insert(id, peer_urls.clone());
-            Ok(vec![wanted.change(CatchUp::First)])
+            target.addresses.insert(id, peer_urls.clone());
+            Ok(vec![target.change(CatchUp::First)])
         }
         Change::Promote { id } => {
             let id = NodeId(*id);
-            if !wanted.names(id) {
+            if !target.contains(id) {
                 return Err(ApiError::MemberNotFound);
             }
-            if !wanted.learners.remove(&id) {
+            if !target.learners.remove(&id) {
                 return Err(ApiError::MemberNotLearner);
             }
-            wanted.voters.insert(id);
-            Ok(vec![wanted.change(CatchUp::First)])
+            target.voters.insert(id);
+            Ok(vec![target.change(CatchUp::First)])
         }
     }
 }
@@ -129,31 +135,31 @@ pub(crate) fn steps(
 /// The change that withdraws a pending promotion, if any.
 #[must_use]
 pub(crate) fn without_promotion(configuration: &Configuration, id: u64) -> Option<MemberChange> {
-    let (mut wanted, id) = (Wanted::of(configuration), NodeId(id));
-    if wanted.present.contains(&id) || !wanted.voters.remove(&id) {
+    let (mut target, id) = (Target::of(configuration), NodeId(id));
+    if target.present.contains(&id) || !target.voters.remove(&id) {
         return None;
     }
-    wanted.learners.insert(id);
-    Some(wanted.change(CatchUp::First))
+    target.learners.insert(id);
+    Some(target.change(CatchUp::First))
 }
 
 /// Whether clients see the member as a learner (membership invariant 3).
 #[must_use]
 pub(crate) fn is_learner(configuration: &Configuration, id: u64) -> bool {
     let Configuration { voters, pending_voters, learners, .. } = configuration;
-    let wanted = if pending_voters.is_empty() { voters } else { pending_voters };
-    learners.contains(&NodeId(id)) && !wanted.contains(&NodeId(id))
+    let target = if pending_voters.is_empty() { voters } else { pending_voters };
+    learners.contains(&NodeId(id)) && !target.contains(&NodeId(id))
 }
 
-/// The members, ordered by ID.
+/// The members of a configuration, ordered by ID, with their `published` attributes.
 #[must_use]
 pub(crate) fn members_of(
     configuration: &Configuration,
     published: &[jangada_kv::MemberAttributes],
     connection: impl Fn(u64) -> Connection,
 ) -> Vec<Member> {
-    let wanted = Wanted::of(configuration);
-    let all = wanted.voters.iter().chain(&wanted.learners);
+    let target = Target::of(configuration);
+    let all = target.voters.iter().chain(&target.learners);
     let all: BTreeSet<NodeId> = all.chain(&configuration.voters).copied().collect();
     let member = |id: NodeId| {
         let known = published.iter().find(|member| member.id == id.0);
@@ -162,7 +168,7 @@ pub(crate) fn members_of(
             name: known.map(|member| member.name.clone()).unwrap_or_default(),
             peer_urls: configuration.addresses.get(&id).cloned().unwrap_or_default(),
             client_urls: known.map(|member| member.client_urls.clone()).unwrap_or_default(),
-            is_learner: wanted.learners.contains(&id),
+            is_learner: target.learners.contains(&id),
             connection: connection(id.0),
         }
     };
@@ -220,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_is_waited_for_is_not_forgotten_by_the_next_change() {
+    fn a_later_change_keeps_pending_voters() {
         let waits = configuration(&[1, 2, 3], &[4], &[1, 2, 3, 4]);
         check(&waits, &add(5, NewRole::Voter), &[(&[1, 2, 3, 4, 5], &[], false)]);
         check(&waits, &add(5, NewRole::Learner), &[(&[1, 2, 3, 4], &[5], false)]);
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_came_too_late_is_refused() {
+    fn a_change_that_is_no_longer_valid_is_rejected() {
         let refused = |configuration: &Configuration, change: Change, error: ApiError| {
             assert_eq!(steps(configuration, &change), Err(error), "{change:?}");
         };
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_moves_a_member() {
+    fn an_update_replaces_peer_urls() {
         let three = configuration(&[1, 2, 3], &[], &[]);
         let moved = vec!["http://elsewhere:1".to_owned()];
         let change = Change::Update { id: 2, peer_urls: moved.clone() };
@@ -271,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_what_their_configuration_and_they_themselves_say() {
+    fn member_list_combines_configuration_and_published_attributes() {
         let configuration = configuration(&[1], &[2, 3], &[1, 3]);
         let client_urls = vec!["http://c:2".to_owned()];
         let two = jangada_kv::MemberAttributes { id: 2, name: "two".to_owned(), client_urls };

@@ -1,4 +1,4 @@
-//! Checks of membership changes.
+//! Checks of membership changes: etcd's `--strict-reconfig-check`, and those that always apply.
 
 use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
 
@@ -10,9 +10,9 @@ use crate::membership::{Connection, Member};
 /// Settings for the checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rules {
-    /// `--strict-reconfig-check`.
+    /// Whether to reject changes that leave too few running members (`--strict-reconfig-check`).
     pub strict: bool,
-    /// `--max-learners`.
+    /// The most learners (`--max-learners`).
     pub learners_max: usize,
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn check(
     }
 }
 
-/// etcd skips this check for an update, and can then crash.
+/// Rejects peer URLs that no member could connect to. Unlike in etcd, updates are checked too.
 fn check_urls(peer_urls: &[String]) -> Result<(), ApiError> {
     let usable = |url: &String| url.parse::<Url>().is_ok_and(|url| !url.host().is_empty());
     if peer_urls.is_empty() || !peer_urls.iter().all(usable) {
@@ -56,6 +56,7 @@ fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|member| !member.is_learner)
 }
 
+/// A member counts as started once it has published its name.
 fn is_started(member: &&Member) -> bool {
     !member.name.is_empty()
 }
@@ -64,23 +65,26 @@ fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Growing from one voter to two is always allowed.
+/// Requires the started voters to be a quorum of the larger cluster. Growing from one voter to two
+/// is the unavoidable exception.
 fn check_started_to_add(members: &[Member]) -> Result<(), ApiError> {
     let started = voters(members).filter(is_started).count();
     let grown = voters(members).count() + 1;
-    if (started, grown) == (1, 2) || quorum_of(grown) <= started {
+    if (started, grown) == (1, 2) || started >= quorum_of(grown) {
         return Ok(());
     }
     Err(ApiError::MemberNotEnoughStarted)
 }
 
+/// Requires the voters with a lasting connection to be a quorum of the larger cluster, unless there
+/// is only one voter.
 fn check_healthy_to_add(role: NewRole, members: &[Member]) -> Result<(), ApiError> {
     if role != NewRole::Learner {
         check_started_to_add(members)?;
     }
     let connected = voters(members).filter(|m| m.connection == Connection::Lasting).count();
     let count = voters(members).count();
-    if count <= 1 || quorum_of(count + 1) <= connected {
+    if count <= 1 || connected >= quorum_of(count + 1) {
         return Ok(());
     }
     Err(ApiError::Unhealthy)
@@ -137,7 +141,8 @@ fn check_remove(id: u64, own: u64, members: &[Member], rules: Rules) -> Result<(
     Ok(())
 }
 
-/// A voter that is down may always be removed.
+/// Requires enough other connected voters if the leaving one runs. A voter that is down may always
+/// be removed.
 fn check_healthy_to_remove(
     leaving: Option<&Member>,
     own: u64,
@@ -155,8 +160,11 @@ fn check_healthy_to_remove(
     Ok(())
 }
 
-/// Whether the connected voters are a quorum after each step (membership invariant 4). etcd's
-/// checks also count voters that still catch up.
+/// Whether the connected voters are a quorum after each step (membership invariant 4).
+///
+/// etcd's checks are not enough, because they also count new voters that still catch up. Suppose
+/// that a, b and c vote, c is down, and d and e are catching up. Without a, three of four members
+/// are connected, but only b and c vote, and they are no quorum.
 #[must_use]
 pub(crate) fn keeps_quorum(
     before: &Configuration,
@@ -170,7 +178,7 @@ pub(crate) fn keeps_quorum(
     };
     let is_connected = |id: &&NodeId| connectivity.to(id.0) != Connection::None;
     let has_quorum =
-        |voters: &[NodeId]| quorum_of(voters.len()) <= voters.iter().filter(is_connected).count();
+        |voters: &[NodeId]| voters.iter().filter(is_connected).count() >= quorum_of(voters.len());
     // Only a change of voters can cost the quorum.
     let mut changed = steps.iter().map(votes_at_once).filter(|voters| *voters != before.voters);
     before.voters.len() <= 1 || changed.all(|voters| has_quorum(&voters))
@@ -228,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_comes_when_enough_others_run() {
+    fn adding_a_voter_requires_enough_running_members() {
         use ApiError::{MemberNotEnoughStarted as TooFew, Unhealthy};
         let cases = [
             ("S", Ok(())),
@@ -252,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_comes_while_there_are_not_too_many() {
+    fn adding_a_learner_respects_max_learners() {
         let judged = |text, rules| judged(text, &add(NewRole::Learner), rules);
         assert_eq!(judged("S-=", STRICT), Err(ApiError::Unhealthy));
         assert_eq!(judged("SSS", STRICT), Ok(()));
@@ -261,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_urls_and_used_once() {
+    fn peer_urls_must_be_valid_and_unique() {
         let change = |peer_urls: &[&str]| Change::Add {
             id: 9,
             peer_urls: peer_urls.iter().map(|url| (*url).to_owned()).collect(),
@@ -289,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_goes_while_enough_others_run() {
+    fn removing_a_voter_requires_enough_running_members() {
         use ApiError::{MemberNotEnoughStarted as TooFew, MemberNotFound, Unhealthy};
         let cases = [
             ("SSS", 2, Ok(())),
@@ -329,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_voters_that_are_connected_stay_a_quorum() {
+    fn connected_voters_must_remain_a_quorum() {
         let ids = |ids: &[u64]| -> Vec<NodeId> { ids.iter().copied().map(NodeId).collect() };
         let keeps = |voters: &[u64], pending_voters: &[u64], connected: &[u64], change: &Change| {
             let (voters, pending_voters) = (ids(voters), ids(pending_voters));

@@ -1,6 +1,7 @@
-//! The leader call for connectivity (`docs/wire-format.md`).
+//! The leader call for the connections between members (`docs/wire-format.md`).
 //!
-//! Membership checks use the leader's view, because followers exchange no messages.
+//! Membership checks use the leader's view, because followers exchange no messages with each other,
+//! and the member that receives the change may have just started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::membership::Connection;
 pub(crate) struct Connectivity(BTreeMap<u64, Duration>);
 
 impl Connectivity {
+    /// The leader call that asks for this information. Other leader calls begin with other tags.
     pub(crate) const QUESTION: &[u8] = &[4];
 
     #[must_use]
@@ -51,6 +53,7 @@ impl Connectivity {
         bytes.freeze()
     }
 
+    /// Decodes the leader's response; `None` if it is malformed.
     #[must_use]
     pub(crate) fn decode(bytes: &[u8]) -> Option<Connectivity> {
         let (pairs, rest) = bytes.as_chunks::<16>();
@@ -76,7 +79,7 @@ mod tests {
     use crate::lease::LeaseInternalRequest;
 
     #[test]
-    fn a_connection_lasts_once_it_has_been_open_for_five_seconds() {
+    fn a_connection_is_healthy_after_five_seconds() {
         let seconds = [(1, 4999), (2, 5000)].map(|(id, ms)| (id, Duration::from_millis(ms)));
         let connectivity: Connectivity = seconds.into_iter().collect();
         let kinds = [1, 2, 3].map(|id| connectivity.to(id));
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_does_not_know_the_question_does_not_take_it_for_another() {
+    fn connectivity_request_is_not_decoded_as_another_leader_call() {
         assert!(LeaseInternalRequest::decode(Connectivity::QUESTION).is_err());
     }
 }

@@ -17,7 +17,8 @@ pub(crate) use ask::{is_learner, members_of, steps, without_promotion};
 pub(crate) use checks::{Rules, check, keeps_quorum};
 pub(crate) use connectivity::Connectivity;
 
-/// How long a member must have been connected to count as healthy; etcd's value.
+/// How long a member must have been connected to count as healthy, as in etcd. A quorum must not
+/// depend on a member with an unstable connection.
 const HEALTHY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A change of the membership.

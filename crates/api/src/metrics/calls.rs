@@ -1,4 +1,5 @@
-//! gRPC metrics, named as in etcd. Unused methods are listed too, so that their rate is zero.
+//! Metrics of gRPC calls, named as by etcd's Go interceptors. All methods are listed from the
+//! start, so that an unused one has a rate of zero instead of none.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +8,10 @@ use tonic::Code;
 use crate::methods::{METHODS, Method};
 use crate::prometheus::{Counter, Exposition, Histogram, Kind};
 
+/// The number of gRPC status codes, including `OK`.
 const CODES: usize = 17;
 
+/// The codes' names in Go, by number.
 const CODE_NAMES: [&str; CODES] = [
     "OK",
     "Canceled",
@@ -31,17 +34,22 @@ const CODE_NAMES: [&str; CODES] = [
 
 type Count = fn(&CallCounts) -> u64;
 
+/// The metrics of one method.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts {
     pub(crate) started: Counter,
     pub(crate) received: Counter,
     pub(crate) sent: Counter,
+    /// Completed calls, by status code.
     handled: [Counter; CODES],
+    /// The duration of calls, with `--metrics extensive`.
     handling: Option<Histogram>,
 }
 
+/// The bucket bounds of Go's library.
 const HANDLING_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
+/// The metrics of all methods, in the order of [`METHODS`].
 #[derive(Debug)]
 pub(crate) struct Calls {
     counts: Vec<CallCounts>,
@@ -52,11 +60,13 @@ impl CallCounts {
         self.handled[code as usize].increment();
     }
 
+    /// Reads the clock, but only if durations are measured.
     #[must_use]
     pub(crate) fn begin(&self) -> Option<Instant> {
         self.handling.is_some().then(Instant::now)
     }
 
+    /// Records the duration of a call that began at `begin`.
     pub(crate) fn took(&self, begin: Option<Instant>) {
         if let (Some(handling), Some(begin)) = (&self.handling, begin) {
             handling.observe(begin.elapsed());

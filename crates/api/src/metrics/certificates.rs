@@ -1,4 +1,4 @@
-//! Expiry of certificates.
+//! Expiry of this member's certificates and of its trusted authorities.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -16,6 +16,7 @@ impl Certificates {
         *self.locked() = certificates;
     }
 
+    /// When the first certificate expires, in seconds since the Unix epoch.
     pub(crate) fn first_expiry(&self) -> Option<i64> {
         self.locked().iter().map(|(_, expiry)| expiry.not_after).min()
     }

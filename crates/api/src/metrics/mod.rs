@@ -1,4 +1,5 @@
-//! Metrics with etcd's names.
+//! Metrics with etcd's names, so that existing dashboards and alerts work. The member's components
+//! add their own through [`MemberApi::expose`].
 
 mod calls;
 mod certificates;
@@ -25,6 +26,7 @@ use leases::Leases;
 pub(crate) use process::{resident_bytes, variables};
 use round_trips::RoundTrips;
 
+/// The checks of `/livez` and `/readyz`: the endpoint's name and the check's.
 pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
     ("livez", "serializable_read"),
     ("readyz", "data_corruption"),
@@ -33,6 +35,7 @@ pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
     ("readyz", "serializable_read"),
 ];
 
+/// The last result of a health check, and the number of results.
 #[derive(Debug, Default)]
 pub(crate) struct CheckCounts {
     /// 1 after a success, 0 after a failure.
@@ -44,7 +47,9 @@ pub(crate) struct CheckCounts {
 /// A member's metrics.
 #[derive(Debug)]
 pub struct Metrics {
+    /// The duration of the log's syncs.
     pub(crate) wal_fsync: Histogram,
+    /// The duration of the storage engine's commits.
     pub(crate) backend_commit: Histogram,
     pub(crate) defragment: Histogram,
     pub(crate) wal_written_bytes: Counter,
@@ -52,7 +57,9 @@ pub struct Metrics {
     pub(crate) slow: SlowRequests,
     pub(crate) certificates: Certificates,
     pub(crate) round_trips: RoundTrips,
+    /// Bytes of messages received from clients.
     pub(crate) received_bytes: Counter,
+    /// Bytes of messages sent to clients.
     pub(crate) sent_bytes: Counter,
     pub(crate) ranges: Counter,
     pub(crate) puts: Counter,
@@ -63,17 +70,20 @@ pub struct Metrics {
     pub(crate) read_indexes_slow: Counter,
     pub(crate) health_success: Counter,
     pub(crate) health_failures: Counter,
-    /// In the order of `HEALTH_CHECKS`.
+    /// The results of the health checks, in the order of `HEALTH_CHECKS`.
     pub(crate) checks: [CheckCounts; HEALTH_CHECKS.len()],
     pub(crate) promotions: Promotions,
     pub(crate) leases: Leases,
     pub(crate) calls: Calls,
+    /// What the web page shows of the cluster.
     pub(crate) overview: Overview,
 }
 
+/// Results of the promotions that this member received.
 #[derive(Debug, Default)]
 pub(crate) struct Promotions {
     successes: Counter,
+    /// Failures by the error's text.
     failures: Mutex<BTreeMap<&'static str, u64>>,
 }
 
@@ -139,7 +149,8 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Also logs requests and commands that take longer than these.
+    /// Metrics that also log requests slower than `slow_request`, and commands slower than
+    /// `slow_apply`.
     #[must_use]
     pub fn new(slow_request: Duration, slow_apply: Duration) -> Metrics {
         Metrics { slow: SlowRequests::new(slow_request, slow_apply), ..Metrics::default() }
@@ -163,6 +174,7 @@ impl Metrics {
         Metrics { calls: Calls::timed(), ..self }
     }
 
+    /// The response of `/metrics`.
     #[must_use]
     pub(crate) fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
         let mut exposition = Exposition::default();

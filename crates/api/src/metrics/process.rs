@@ -1,4 +1,4 @@
-//! Process metrics from `/proc`, where it exists.
+//! Process metrics, read from `/proc` on each scrape and omitted on systems without it.
 
 use crate::rlimit::open_files_limit;
 use std::sync::OnceLock;
@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::prometheus::{Exposition, Kind};
 
+/// The process's start time, cached because finding it out takes a while.
 static STARTED: OnceLock<Option<f64>> = OnceLock::new();
 
 pub(super) fn expose(exposition: &mut Exposition) {
@@ -45,6 +46,8 @@ pub(super) fn expose(exposition: &mut Exposition) {
         .sample(&[], processor_seconds());
 }
 
+/// The process in the format of Go's `expvar`: its command line, and those memory statistics that
+/// are not specific to Go.
 pub(crate) fn variables(command_line: &[String]) -> Value {
     let (virtual_bytes, resident_bytes) = memory().unwrap_or_default();
     json!({
@@ -58,6 +61,7 @@ pub(crate) fn variables(command_line: &[String]) -> Value {
     })
 }
 
+/// The process's resident memory; 0 on systems without `/proc`.
 pub(crate) fn resident_bytes() -> u64 {
     memory().unwrap_or_default().1 as u64
 }
@@ -80,7 +84,7 @@ fn memory() -> Option<(f64, f64)> {
     Some((pages.next()?? * page_bytes, pages.next()?? * page_bytes))
 }
 
-/// In seconds since the Unix epoch.
+/// When the process started, in seconds since the Unix epoch.
 fn start_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The program's name may contain anything. The start time is the twentieth field after it.

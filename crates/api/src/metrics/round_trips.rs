@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{Exposition, Histogram, Kind};
 
+/// One histogram per peer, with etcd's buckets.
 #[derive(Debug, Default)]
 pub(crate) struct RoundTrips {
     peers: Mutex<BTreeMap<u64, Histogram>>,
@@ -17,6 +18,7 @@ impl RoundTrips {
         self.peers().entry(peer).or_insert_with(histogram).observe(took);
     }
 
+    /// Removes the histograms of members that no longer exist.
     pub(crate) fn retain(&self, members: &BTreeSet<u64>) {
         self.peers().retain(|peer, _| members.contains(peer));
     }

@@ -1,5 +1,5 @@
-//! A member's reports, terms and samples. Times are milliseconds since its start, and may be
-//! negative.
+//! The reports, terms and samples that a member keeps, as a sans-I/O component. Times are
+//! milliseconds since the member started, and negative for a report that is older than that.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,26 +7,31 @@ use serde::Serialize;
 
 use super::report::{Exchange, Load, Report, Row, Table};
 
+/// How often the load is sampled, and how often members report while no page is open.
 pub(crate) const SAMPLE_INTERVAL_MS: i64 = 10_000;
 
+/// The most samples kept: one hour.
 const SAMPLES_MAX: usize = 360;
 
+/// The most changes of leader kept: more than a time line can show.
 const TERMS_MAX: usize = 256;
 
 const _: () = assert!(SAMPLES_MAX * size_of::<Sample>() + TERMS_MAX * size_of::<Term>() < 40 << 10);
 
-/// How long a page counts as open after a request.
+/// How long a page counts as open after its last request. An open page sends several a second.
 const VIEW_MS: i64 = 3_000;
 
-/// Allows for one missed report.
+/// How long a report or a table counts as current. This allows for one missed report.
 const CURRENT_MS: i64 = 2 * SAMPLE_INTERVAL_MS;
 
+/// The load of the cluster at one time.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct Sample {
     at_ms: i64,
     load: Load,
 }
 
+/// From when on this member knew a term and its leader, or knew no leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Term {
     pub(crate) at_ms: i64,
@@ -34,6 +39,7 @@ pub(crate) struct Term {
     pub(crate) leader: Option<u64>,
 }
 
+/// The leader's state when a report arrives.
 #[derive(Clone, Debug)]
 pub(crate) struct Leading {
     pub(crate) term: u64,
@@ -41,18 +47,29 @@ pub(crate) struct Leading {
     pub(crate) connected: Vec<u64>,
 }
 
+/// A member's latest report, and when it was made.
 #[derive(Clone, Debug)]
-struct Kept {
+struct StoredReport {
     at_ms: i64,
+    /// Committed entries that the member had not applied. Only the leader can tell.
     behind: u64,
     report: Report,
 }
 
+/// The leader's connections, according to its last table.
+#[derive(Debug)]
+struct LeaderView {
+    at_ms: i64,
+    term: u64,
+    connected: Vec<u64>,
+}
+
+/// What a member knows of the whole cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Board {
-    reports: BTreeMap<u64, Kept>,
-    /// The last table's time, term and connections.
-    leader_view: Option<(i64, u64, Vec<u64>)>,
+    reports: BTreeMap<u64, StoredReport>,
+    leader_view: Option<LeaderView>,
+    /// Until when this member's own page counts as open.
     viewed_until_ms: i64,
     /// On the leader: until when any page counts as open.
     asked_until_ms: i64,
@@ -60,27 +77,31 @@ pub(crate) struct Board {
     watched_until_ms: i64,
     terms: VecDeque<Term>,
     samples: VecDeque<Sample>,
-    /// Excludes voters that are still catching up.
+    /// The members that vote now. The member list also names those that are still catching up.
     pub(crate) voters: Vec<u64>,
     /// Connected peers that do not respond.
     pub(crate) silent: Vec<u64>,
 }
 
 impl Board {
+    /// Records that this member's page has asked for the state of the cluster.
     pub(crate) fn view(&mut self, now_ms: i64) {
         self.viewed_until_ms = now_ms + VIEW_MS;
     }
 
+    /// Whether a page is open, here or on another member.
     pub(crate) fn is_watched(&self, now_ms: i64) -> bool {
         now_ms < self.viewed_until_ms.max(self.asked_until_ms).max(self.watched_until_ms)
     }
 
+    /// Keeps this member's own report, and returns the request for the leader.
     pub(crate) fn report(&mut self, now_ms: i64, own: u64, report: Report) -> Exchange {
-        let behind = self.reports.get(&own).map_or(0, |kept| kept.behind);
-        self.reports.insert(own, Kept { at_ms: now_ms, behind, report: report.clone() });
+        let behind = self.reports.get(&own).map_or(0, |stored| stored.behind);
+        self.reports.insert(own, StoredReport { at_ms: now_ms, behind, report: report.clone() });
         Exchange { is_viewed: now_ms < self.viewed_until_ms, report }
     }
 
+    /// On the leader: keeps a member's report, and returns the response.
     pub(crate) fn respond(
         &mut self,
         now_ms: i64,
@@ -92,22 +113,24 @@ impl Board {
             self.asked_until_ms = now_ms + VIEW_MS;
         }
         let behind = commit.saturating_sub(report.applied);
-        self.reports.insert(from, Kept { at_ms: now_ms, behind, report });
+        self.reports.insert(from, StoredReport { at_ms: now_ms, behind, report });
         let rows = self.reports.keys().filter_map(|member| self.row(now_ms, *member)).collect();
         Table { term, is_watched: now_ms < self.asked_until_ms, connected, rows }
     }
 
-    /// A new leader may have older reports than this member.
+    /// Takes in the leader's response. The newer of two reports wins, because a new leader may have
+    /// older ones than this member.
     pub(crate) fn merge(&mut self, now_ms: i64, table: Table) {
         // A new leader may not know of an open page yet.
         if table.is_watched {
             self.watched_until_ms = now_ms + VIEW_MS;
         }
-        self.leader_view = Some((now_ms, table.term, table.connected));
+        self.leader_view =
+            Some(LeaderView { at_ms: now_ms, term: table.term, connected: table.connected });
         for Row { member, age_ms, behind, report } in table.rows {
             let at_ms = now_ms - i64::from(age_ms);
-            if self.reports.get(&member).is_none_or(|kept| kept.at_ms <= at_ms) {
-                self.reports.insert(member, Kept { at_ms, behind, report });
+            if self.reports.get(&member).is_none_or(|stored| stored.at_ms <= at_ms) {
+                self.reports.insert(member, StoredReport { at_ms, behind, report });
             }
         }
     }
@@ -117,44 +140,45 @@ impl Board {
     }
 
     pub(crate) fn row(&self, now_ms: i64, member: u64) -> Option<Row> {
-        let Kept { at_ms, behind, report } = self.reports.get(&member)?.clone();
+        let StoredReport { at_ms, behind, report } = self.reports.get(&member)?.clone();
         let age_ms = u32::try_from((now_ms - at_ms).max(0)).unwrap_or(u32::MAX);
         Some(Row { member, age_ms, behind, report })
     }
 
     pub(crate) fn copies_seen_by_others(&self, own: u64) -> BTreeSet<String> {
         let others = self.reports.iter().filter(|(member, _)| **member != own);
-        others.flat_map(|(_, kept)| kept.report.copies_seen.clone()).collect()
+        others.flat_map(|(_, stored)| stored.report.copies_seen.clone()).collect()
     }
 
-    /// `None` without a recent table of `term`.
+    /// The members that the leader of `term` reaches, if it has said so recently.
     pub(crate) fn reached_by_leader(&self, now_ms: i64, term: u64) -> Option<&[u64]> {
-        let (at_ms, of_term, connected) = self.leader_view.as_ref()?;
+        let LeaderView { at_ms, term: of_term, connected } = self.leader_view.as_ref()?;
         (*of_term == term && now_ms < at_ms + CURRENT_MS).then_some(connected)
     }
 
+    /// The combined load of the members that still report.
     pub(crate) fn load(&self, now_ms: i64) -> Load {
-        let is_current = |(member, kept): &(&u64, &Kept)| {
-            let was_lost = |(at_ms, _, connected): &(i64, u64, Vec<u64>)| {
-                kept.at_ms <= *at_ms && !connected.contains(member)
+        let is_current = |(member, stored): &(&u64, &StoredReport)| {
+            let was_lost = |LeaderView { at_ms, connected, .. }: &LeaderView| {
+                stored.at_ms <= *at_ms && !connected.contains(member)
             };
-            now_ms < kept.at_ms + CURRENT_MS && !self.leader_view.as_ref().is_some_and(was_lost)
+            now_ms < stored.at_ms + CURRENT_MS && !self.leader_view.as_ref().is_some_and(was_lost)
         };
-        let loads = self.reports.iter().filter(is_current).map(|(_, kept)| kept.report.load);
+        let loads = self.reports.iter().filter(is_current).map(|(_, stored)| stored.report.load);
         loads.fold(Load::default(), Load::and)
     }
 
     pub(crate) fn sample(&mut self, now_ms: i64) {
         let sample = Sample { at_ms: now_ms, load: self.load(now_ms) };
-        push_within(&mut self.samples, sample, SAMPLES_MAX);
+        push_bounded(&mut self.samples, sample, SAMPLES_MAX);
     }
 
-    /// Returns whether the term or its leader is new.
+    /// Records the term and its leader, and returns whether either is new.
     pub(super) fn note_leader(&mut self, now_ms: i64, term: u64, leader: Option<u64>) -> bool {
         let is_new =
             self.terms.back().is_none_or(|last| (last.term, last.leader) != (term, leader));
         if is_new {
-            push_within(&mut self.terms, Term { at_ms: now_ms, term, leader }, TERMS_MAX);
+            push_bounded(&mut self.terms, Term { at_ms: now_ms, term, leader }, TERMS_MAX);
         }
         is_new
     }
@@ -168,8 +192,8 @@ impl Board {
     }
 }
 
-fn push_within<T>(queue: &mut VecDeque<T>, item: T, most: usize) {
-    if queue.len() == most {
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
+    if queue.len() == len_max {
         queue.pop_front();
     }
     queue.push_back(item);
@@ -231,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_leaves_an_hour_of_samples_and_the_last_terms() {
+    fn only_an_hour_of_samples_and_the_latest_terms_are_kept() {
         let mut board = Board::default();
         for step in 1..=24 * 360 {
             board.sample(step * SAMPLE_INTERVAL_MS);

@@ -1,5 +1,8 @@
 //! A member's view of the cluster for its web page (`docs/adr/015-web-page.md`).
 //!
+//! It holds the latest report of each member, the terms, and an hour of samples.
+//! `member/reporter.rs` measures and sends, and `ui` serves the result.
+//!
 //! ```text
 //!   member -- its report; whether its page is open ----------------> leader
 //!   member <- all reports; connections; whether any page is open -- leader
@@ -23,22 +26,25 @@ use crate::prometheus::Histogram;
 pub(crate) use board::{Board, Leading, SAMPLE_INTERVAL_MS};
 pub(crate) use report::{Exchange, Load, Report, decode, encode};
 
+/// A member's view of the cluster, and the latency of its own calls.
 #[derive(Debug)]
 pub(crate) struct Overview {
     began: Instant,
     board: Mutex<Board>,
-    pub(crate) hurry: Notify,
+    /// Notified when the next report is due earlier than planned.
+    pub(crate) report_now: Notify,
     pub(crate) write_latency: Histogram,
     pub(crate) read_latency: Histogram,
 }
 
 impl Default for Overview {
     fn default() -> Overview {
+        // From 8 us to 17 s, which is above the request timeout.
         let latency = || Histogram::doubling(Duration::from_micros(8), 22);
         Overview {
             began: Instant::now(),
             board: Mutex::default(),
-            hurry: Notify::new(),
+            report_now: Notify::new(),
             write_latency: latency(),
             read_latency: latency(),
         }
@@ -46,6 +52,7 @@ impl Default for Overview {
 }
 
 impl Overview {
+    /// Milliseconds since this member started, which is the board's clock.
     pub(crate) fn now_ms(&self) -> i64 {
         i64::try_from(self.began.elapsed().as_millis()).unwrap_or(i64::MAX)
     }
@@ -54,22 +61,25 @@ impl Overview {
         self.board.lock().expect("the board does not panic")
     }
 
+    /// Changes the board, and asks for a report at once if a page has just been opened.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Board, i64) -> T) -> T {
         let (mut board, now_ms) = (self.board(), self.now_ms());
         let was_watched = board.is_watched(now_ms);
         let result = change(&mut board, now_ms);
         if !was_watched && board.is_watched(now_ms) {
-            self.hurry.notify_one();
+            self.report_now.notify_one();
         }
         result
     }
 
+    /// Records an election, so that a new leader receives a report at once.
     pub(crate) fn note_leader(&self, term: u64, leader: Option<u64>) {
         if self.board().note_leader(self.now_ms(), term, leader) {
-            self.hurry.notify_one();
+            self.report_now.notify_one();
         }
     }
 
+    /// Records the duration of a successful call. Every transaction counts as a write.
     pub(crate) fn note_call(&self, method: Method, took: Duration) {
         match method {
             Method::Put | Method::DeleteRange | Method::Txn => self.write_latency.observe(took),

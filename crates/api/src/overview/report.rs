@@ -7,8 +7,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+/// The first byte of request and response, which tells them from other leader calls.
 const TAG_REPORT: u8 = 6;
 
+/// What a member reports about itself.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -18,14 +20,15 @@ pub(crate) struct Report {
     pub(crate) is_quarantined: bool,
     pub(crate) needs_snapshot: bool,
     pub(crate) is_disk_full: bool,
+    /// How long the current write to the log has lasted.
     pub(crate) log_stalled_ms: u64,
     pub(crate) log_bytes: u64,
     pub(crate) store_file_bytes: u64,
-    /// 0 for none.
+    /// The storage quota; 0 for none.
     pub(crate) quota_bytes: u64,
     pub(crate) watchers: u64,
     pub(crate) slow_watchers: u64,
-    /// Until the first expiry; negative after it.
+    /// Seconds until the first of its certificates expires; negative after that.
     pub(crate) certificate_left_s: Option<i64>,
     pub(crate) load: Load,
     /// Log lines about cloned or rolled-back peers.
@@ -33,7 +36,8 @@ pub(crate) struct Report {
     pub(crate) copies_seen: Vec<String>,
 }
 
-/// Covers the last ten seconds. A duration is `None` without observations.
+/// The work of a member or a cluster in the last ten seconds, and its present size. A duration is
+/// `None` if there was nothing to measure.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Load {
@@ -44,11 +48,13 @@ pub(crate) struct Load {
     pub(crate) read_p50_ms: Option<f32>,
     pub(crate) read_p99_ms: Option<f32>,
     pub(crate) sync_mean_ms: Option<f32>,
+    /// The part of the store that counts towards the quota.
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
 }
 
 impl Load {
+    /// The load of two members together: rates add up, and otherwise the higher value counts.
     pub(super) fn and(self, other: Load) -> Load {
         let higher = |own: Option<f32>, other| [own, other].into_iter().flatten().reduce(f32::max);
         Load {
@@ -65,22 +71,28 @@ impl Load {
     }
 }
 
+/// A member's request to the leader.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Exchange {
+    /// Whether the sender's own page is open.
     pub(crate) is_viewed: bool,
     pub(crate) report: Report,
 }
 
+/// The leader's response, with the reports of all members.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Table {
     pub(super) term: u64,
+    /// Whether the page of any member is open.
     pub(super) is_watched: bool,
+    /// The leader, and the members that are connected to it.
     pub(super) connected: Vec<u64>,
     pub(super) rows: Vec<Row>,
 }
 
+/// The latest report of one member.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Row {
@@ -97,6 +109,7 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     bytes.into()
 }
 
+/// Decodes a message; `None` for another leader call or for malformed bytes.
 pub(crate) fn decode<M: DeserializeOwned>(bytes: &[u8]) -> Option<M> {
     serde_json::from_slice(bytes.strip_prefix(&[TAG_REPORT])?).ok()
 }

@@ -18,6 +18,7 @@ pub(crate) enum Kind {
     Histogram,
 }
 
+/// The labels of a sample, as names and values.
 pub(crate) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// The response of `/metrics`.
@@ -26,6 +27,7 @@ pub struct Exposition {
     text: String,
 }
 
+/// Writes the samples of one metric, after its `HELP` and `TYPE` lines.
 #[derive(Debug)]
 pub(crate) struct Family<'a> {
     text: &'a mut String,
@@ -88,6 +90,7 @@ impl Family<'_> {
     }
 }
 
+/// Displays a label's value with the format's escapes.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {
@@ -115,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_out_as_they_are_given() {
+    fn metric_names_are_written_unchanged() {
         let mut exposition = Exposition::default();
         let counter = Counter::default();
         counter.add(3);
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_counts_upwards() {
+    fn histogram_buckets_are_cumulative() {
         let histogram = Histogram::doubling(Duration::from_millis(1), 2);
         histogram.observe(Duration::from_micros(1500));
         histogram.observe(Duration::from_secs(1));

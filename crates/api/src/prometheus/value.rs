@@ -1,4 +1,4 @@
-//! Atomic counters, gauges and histograms.
+//! Counters, gauges and histograms. An update takes one or two relaxed atomic operations.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,11 +9,14 @@ pub(crate) struct Counter(AtomicU64);
 #[derive(Debug, Default)]
 pub(crate) struct Gauge(AtomicI64);
 
+/// A histogram of durations.
 #[derive(Debug)]
 pub(crate) struct Histogram {
+    /// The upper bound of each bucket, in nanoseconds.
     bounds: Box<[u64]>,
+    /// The observations per bucket. The last bucket has no bound.
     counts: Box<[AtomicU64]>,
-    /// In nanoseconds.
+    /// The sum of all observations, in nanoseconds.
     sum: AtomicU64,
 }
 
@@ -44,6 +47,7 @@ impl Gauge {
 }
 
 impl Histogram {
+    /// A histogram whose first bucket ends at `start`, and whose bounds double from there.
     #[must_use]
     pub(crate) fn doubling(start: Duration, buckets: usize) -> Histogram {
         let start = nanoseconds(start);
@@ -111,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_observation_at_a_bound_belongs_below_it() {
+    fn bucket_upper_bounds_are_inclusive() {
         let histogram = Histogram::doubling(Duration::from_millis(1), 3);
         for millis in [1, 2, 3, 4, 5] {
             histogram.observe(Duration::from_millis(millis));

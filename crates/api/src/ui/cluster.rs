@@ -1,4 +1,5 @@
-//! The cluster's state and history, available without a leader.
+//! The cluster's state and history for the web page. Both come from this member's memory, so they
+//! are available without a leader.
 
 use std::time::Duration;
 
@@ -16,8 +17,10 @@ use crate::overview::Board;
 use crate::settings::UiMode;
 use crate::{grpc, names};
 
+/// About how long the event thread takes to write an hour of samples.
 const HISTORY_TIME: Duration = Duration::from_millis(1);
 
+/// Checks the user as the RPC `Status` does.
 async fn authorize<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -32,6 +35,7 @@ async fn authorize<B: MemberApi>(
     grpc::check_call(context, Method::Status, credentials).await
 }
 
+/// The members, alarms, terms and current load, as JSON.
 pub(super) async fn state<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -103,6 +107,7 @@ pub(super) async fn state<B: MemberApi>(
     Ok(state.to_string())
 }
 
+/// The last hour of samples, as JSON.
 pub(super) async fn history<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -113,7 +118,7 @@ pub(super) async fn history<B: MemberApi>(
     Ok(samples.expect("a sample has only text as keys"))
 }
 
-/// JavaScript's numbers cannot hold an ID.
+/// An ID as text, because JavaScript's numbers cannot hold 64 bits.
 fn hexadecimal(id: u64) -> String {
     format!("{id:x}")
 }

@@ -21,16 +21,23 @@ use crate::grpc::{self, lease_id_text};
 use crate::member_api::MemberApi;
 use crate::methods::Method;
 
+/// The most leases or locks in a response. A search finds the others.
 const LISTED_MAX: usize = 100;
 
+/// The most keys shown of one lease or one queue.
 const KEYS_MAX: usize = 8;
 
+/// Only this much of a key or a value is shown and searched.
 const TEXT_BYTES_MAX: usize = 512;
 
+/// How many leases and keys are examined before other requests run: some hundred microseconds.
 const SLICE_ITEMS: usize = 1024;
 
+/// How long to wait for the leader. After that, the response lacks the remaining times.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The leases whose ID or one of whose keys contains `filter`, as JSON.
+///
 /// A user that may not list leases sees those whose keys it may read. It must not see a lease
 /// without keys, which every user may revoke.
 pub(super) async fn leases<B: MemberApi>(
@@ -46,11 +53,12 @@ pub(super) async fn leases<B: MemberApi>(
         let id = lease.uid.id;
         let sees_all = match sees_all {
             Some(sees_all) => sees_all,
-            None => *sees_all.insert(may(store, &user, Access::Leases)?),
+            None => *sees_all.insert(is_permitted(store, &user, Access::Leases)?),
         };
         let keys = || store.lease_keys(id).into_iter().flatten();
         let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
-        let is_visible = (sees_all || key_count > 0) && may(store, &user, Access::LeaseRead(id))?;
+        let is_visible =
+            (sees_all || key_count > 0) && is_permitted(store, &user, Access::LeaseRead(id))?;
         let is_named = filter.needle().is_empty() || contains(lease_id_text(id).as_bytes(), filter);
         let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
         if !is_visible || !is_named && found.peek().is_none() {
@@ -58,7 +66,7 @@ pub(super) async fn leases<B: MemberApi>(
         }
         count += 1;
         if listed.len() < LISTED_MAX {
-            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| shown(key)).collect();
+            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| encode_truncated(key)).collect();
             listed.push((lease, key_count, keys));
         }
         Ok(())
@@ -78,7 +86,8 @@ pub(super) async fn leases<B: MemberApi>(
     Ok(json!({"count": count, "leases": leases.collect::<Value>()}).to_string())
 }
 
-/// Lists only queues that the user may read in full. Needs no leader.
+/// The locks and elections whose name contains `filter`, and whose whole queue the user may read,
+/// as JSON. The read is serializable, so it needs no leader.
 pub(super) async fn locks<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -95,7 +104,7 @@ pub(super) async fn locks<B: MemberApi>(
             let name = name.filter(|name| name.len() <= TEXT_BYTES_MAX && contains(name, filter));
             let Some(name) = name else { continue };
             let RangeRequest { key: first, range_end, .. } = queue_of(name);
-            if may(store, &user, Access::Read(&first, &range_end))? {
+            if is_permitted(store, &user, Access::Read(&first, &range_end))? {
                 names.insert(key.slice(..name.len()));
             }
             // One more shows that the list is incomplete.
@@ -131,12 +140,13 @@ pub(super) async fn locks<B: MemberApi>(
             waiter["remaining_s"] = json!(remaining.get(&lease));
             waiter
         });
-        json!({"name": shown(name), "count": count, "queue": queue.collect::<Value>()})
+        json!({"name": encode_truncated(name), "count": count, "queue": queue.collect::<Value>()})
     });
-    Ok(json!({"more": LISTED_MAX < names.len(), "locks": locks.collect::<Value>()}).to_string())
+    Ok(json!({"more": names.len() > LISTED_MAX, "locks": locks.collect::<Value>()}).to_string())
 }
 
-/// Every key with the prefix counts, as for the lock's clients.
+/// A request for the first keys of a queue. Every key with the prefix counts, as it does for the
+/// lock's clients.
 fn queue_of(name: &[u8]) -> RangeRequest {
     RangeRequest {
         key: [name, b"/"].concat().into(),
@@ -148,7 +158,8 @@ fn queue_of(name: &[u8]) -> RangeRequest {
     }
 }
 
-/// A lock's key does not name its client, but other keys of its lease often do.
+/// Describes one key of a queue. A lock's key does not name its client, so this adds another key of
+/// the same lease, which often does.
 fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     let suffix = format!("/{}", lease_id_text(kv.lease));
     let is_shown = |key: &&Bytes| {
@@ -158,14 +169,15 @@ fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     };
     let mut others = store.lease_keys(kv.lease).into_iter().flatten().take(KEYS_MAX);
     json!({
-        "key": shown(&kv.key),
-        "value": shown(&kv.value),
+        "key": encode_truncated(&kv.key),
+        "value": encode_truncated(&kv.value),
         "create_revision": kv.create_revision,
         "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
-        "other_key": others.find(is_shown).map(|key| shown(key)),
+        "other_key": others.find(is_shown).map(|key| encode_truncated(key)),
     })
 }
 
+/// The user of a request that passes the checks of `method`; anonymous without authentication.
 async fn user<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -178,15 +190,20 @@ async fn user<B: MemberApi>(
     Ok(user)
 }
 
-/// Fails if the user has to log in again.
-fn may(store: &ReadGuard<'_>, user: &AuthInfo, access: Access<'_>) -> Result<bool, KvError> {
+/// Whether the user has this access. Fails if the user has to log in again.
+fn is_permitted(
+    store: &ReadGuard<'_>,
+    user: &AuthInfo,
+    access: Access<'_>,
+) -> Result<bool, KvError> {
     match store.permit(user, access) {
         Err(KvError::PermissionDenied) => Ok(false),
         verdict => verdict.map(|()| true),
     }
 }
 
-/// Copies the leases, so the caller must hold its client's permit.
+/// Visits all leases, within the client's share of the event thread. It copies them, so the caller
+/// must hold its client's permit to build a response.
 async fn scan<B: MemberApi>(
     context: &Context<B>,
     mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
@@ -216,6 +233,8 @@ async fn scan<B: MemberApi>(
     Ok(())
 }
 
+/// The remaining seconds of leases, as the leader counts them. The result is empty without a
+/// leader, and on a learner or a standby, which refuse `LeaseTimeToLive` too.
 async fn remaining<B: MemberApi>(context: &Context<B>, ids: Vec<i64>) -> BTreeMap<i64, i64> {
     let (api, mut remaining) = (&context.api, BTreeMap::new());
     let (status, is_standby) = (api.status(), api.store().read().standby_epoch().is_some());
@@ -230,14 +249,15 @@ async fn remaining<B: MemberApi>(context: &Context<B>, ids: Vec<i64>) -> BTreeMa
     remaining
 }
 
-fn beginning(text: &[u8]) -> &[u8] {
+fn truncated(text: &[u8]) -> &[u8] {
     &text[..text.len().min(TEXT_BYTES_MAX)]
 }
 
 fn contains(text: &[u8], part: &Finder<'_>) -> bool {
-    part.find(beginning(text)).is_some()
+    part.find(truncated(text)).is_some()
 }
 
-fn shown(text: &[u8]) -> String {
-    BASE64_STANDARD.encode(beginning(text))
+/// The beginning of a key or value in base64, as the gateway encodes bytes.
+fn encode_truncated(text: &[u8]) -> String {
+    BASE64_STANDARD.encode(truncated(text))
 }

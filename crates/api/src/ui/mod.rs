@@ -30,6 +30,7 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::settings::UiMode;
 
+/// Each file's path, content type and content.
 const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     ("/ui/base.css", "text/css; charset=utf-8", include_str!("base.css")),
@@ -38,17 +39,21 @@ const FILES: [(&str, &str, &str); 5] = [
     ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),
 ];
 
-/// Trusted Types keep the browser from turning any text into markup.
+/// The content security policy: no inline script or style, no other host, and no frame around the
+/// page. Trusted Types keep the browser from turning any text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
 
-/// No preflight response allows this header, so other origins cannot send it (invariant 3).
+/// The header that the page's script sends with each request. Another origin would need permission
+/// for it in a preflight response, which never names it (invariant 3).
 const PAGE_HEADER: &str = "jangada-page";
 
+/// About how long the event thread takes to send the largest file, which any client may ask for.
 const FILE_TIME: Duration = Duration::from_micros(100);
 
+/// The longest search text.
 const FILTER_BYTES_MAX: usize = 256;
 
 pub(crate) async fn answer<B: MemberApi>(
@@ -98,6 +103,7 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<HttpBody
     (context.rare.summary)(context, summary.unwrap_or_default(), request.into_parts().0).await
 }
 
+/// Answers a request for `/ui/data/NAME`.
 pub(crate) async fn summary<B: MemberApi>(
     context: &Context<B>,
     name: &str,
@@ -119,6 +125,7 @@ pub(crate) async fn summary<B: MemberApi>(
     }
 }
 
+/// Checks that the page may call a method at all (invariant 2). The gateway then checks the user.
 fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
     use Method as M;
     match method {
@@ -132,7 +139,7 @@ fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
     }
 }
 
-/// The whole query is the search text, in base64.
+/// Decodes the search text. It is the whole query, in base64 because keys are bytes.
 fn filter(query: Option<&str>) -> Result<Finder<'static>, Status> {
     let query = query.unwrap_or_default();
     let query = Some(query).filter(|query| query.len() <= FILTER_BYTES_MAX.div_ceil(3) * 4);
