@@ -1,4 +1,7 @@
 //! Parses the command line as Go's flag package does.
+//!
+//! Flags have one or two dashes. A value follows `=` or, except for booleans, a space. The last of
+//! repeated flags wins.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -7,11 +10,12 @@ use super::error::ConfigError;
 use super::setting::Kind;
 use super::table;
 
+/// A parsed command line, whose values are not validated yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Arguments {
     /// The flags with their values.
     pub flags: BTreeMap<&'static str, String>,
-    /// The flag of [`table::ACTIONS`].
+    /// The first flag of [`table::ACTIONS`], if there is one.
     pub action: Option<&'static str>,
 }
 
@@ -23,7 +27,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Argumen
     let mut arguments = Arguments::default();
     while let Some(word) = words.next().transpose()? {
         let Some(flag) = flag_of(&word) else {
-            return Err(stray(word, words.next().transpose()?));
+            return Err(unexpected_argument(word, words.next().transpose()?));
         };
         let (name, inline) = match flag.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -51,6 +55,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Argumen
     Ok(arguments)
 }
 
+/// The word without its leading dashes; `None` if it is not a flag.
 fn flag_of(word: &str) -> Option<&str> {
     let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
     (!flag.is_empty() && !flag.starts_with(['-', '='])).then_some(flag)
@@ -61,7 +66,8 @@ fn action_of(name: &str) -> Option<&'static str> {
     table::ACTIONS.iter().copied().find(|action| *action == name)
 }
 
-fn stray(word: String, next: Option<String>) -> ConfigError {
+/// The error for a word that is not a flag. After `--`, it names the next word.
+fn unexpected_argument(word: String, next: Option<String>) -> ConfigError {
     if word == "gateway" || word == "grpc-proxy" {
         return ConfigError::SubCommand { command: word };
     }
@@ -84,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn both_dashes_and_both_forms_of_value() {
+    fn flags_accept_one_or_two_dashes_and_both_value_forms() {
         check("--name a --data-dir=d", &[("name", "a"), ("data-dir", "d")]);
         check("-name a -data-dir=d", &[("name", "a"), ("data-dir", "d")]);
         check("--initial-cluster a=http://b:1", &[("initial-cluster", "a=http://b:1")]);
@@ -94,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_stand_alone() {
+    fn boolean_flags_need_no_value() {
         check("--pre-vote --name a", &[("pre-vote", "true"), ("name", "a")]);
         check("--pre-vote=false", &[("pre-vote", "false")]);
         assert!(parse_line("--pre-vote false").expect_err("a stray word").contains("'false'"));
@@ -109,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_get_a_sentence() {
+    fn invalid_input_gets_a_specific_error() {
         let check = |line: &str, expect: &str| {
             let error = parse_line(line).expect_err("the line is bad");
             assert!(error.contains(expect), "{line}: {error}");

@@ -1,4 +1,4 @@
-//! Parses `--initial-cluster`.
+//! The initial members of a cluster, from `--initial-cluster`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
@@ -9,7 +9,7 @@ use super::{ClusterId, MemberId, Url};
 /// An initial member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// A hash of its peer URLs and the cluster token.
+    /// Its ID: as in etcd, a hash of its peer URLs and the cluster token.
     pub id: MemberId,
     /// Its name.
     pub name: String,
@@ -22,17 +22,18 @@ pub struct Member {
 /// Invariants: 1. at least one member; 2. IDs, names and peer URLs are unique.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InitialCluster {
-    /// Sorted by ID.
+    /// The members, sorted by ID.
     pub members: Vec<Member>,
-    /// A hash of the members' IDs, unless joining an existing cluster.
+    /// A hash of the members' IDs. A member that joins an existing cluster does not use it.
     pub id: ClusterId,
 }
 
-fn bad(problem: String) -> ConfigError {
+fn invalid(problem: String) -> ConfigError {
     ConfigError::InitialCluster { problem }
 }
 
 impl InitialCluster {
+    /// Parses `name=url,name=url`. A repeated name has several URLs.
     pub(super) fn parse(text: &str, token: &str) -> Result<InitialCluster, ConfigError> {
         let mut by_name: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
         let mut seen = BTreeSet::new();
@@ -40,17 +41,17 @@ impl InitialCluster {
             let (name, url) = part
                 .split_once('=')
                 .filter(|(name, _)| !name.is_empty())
-                .ok_or_else(|| bad(format!("'{part}' is not name=url")))?;
+                .ok_or_else(|| invalid(format!("'{part}' is not name=url")))?;
             let url: Url =
-                url.parse().map_err(|error| bad(format!("'{part}': it takes {error}")))?;
+                url.parse().map_err(|error| invalid(format!("'{part}': it takes {error}")))?;
             check_peer_url("initial-cluster", &url)?;
             if !seen.insert(url.clone()) {
-                return Err(bad(format!("{url} is given twice")));
+                return Err(invalid(format!("{url} is given twice")));
             }
             by_name.entry(name).or_default().push(url);
         }
         if by_name.is_empty() {
-            return Err(bad("it names no member".to_owned()));
+            return Err(invalid("it names no member".to_owned()));
         }
         let mut members: Vec<Member> = by_name
             .into_iter()
@@ -67,6 +68,7 @@ impl InitialCluster {
         Ok(InitialCluster { members, id })
     }
 
+    /// The member with this name, if its URLs equal the advertised ones.
     pub(super) fn own(&self, name: &str, advertised: &[Url]) -> Result<&Member, ConfigError> {
         let member = self.members.iter().find(|member| member.name == name).ok_or_else(|| {
             ConfigError::NameNotInCluster {
@@ -74,7 +76,7 @@ impl InitialCluster {
                 members: self.members.iter().map(|member| member.name.clone()).collect(),
             }
         })?;
-        if same_places(&member.peer_urls, advertised) {
+        if same_addresses(&member.peer_urls, advertised) {
             return Ok(member);
         }
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
@@ -85,15 +87,19 @@ impl InitialCluster {
         })
     }
 
+    /// Whether the URLs listed under this name include all advertised ones.
     pub(super) fn has_all(&self, name: &str, advertised: &[Url]) -> bool {
         let named = self.members.iter().filter(|member| member.name == name);
         let mut named: Vec<&Url> = named.flat_map(|member| &member.peer_urls).collect();
-        advertised.iter().all(|url| take(&mut named, url))
+        advertised.iter().all(|url| remove_equivalent(&mut named, url))
     }
 }
 
-pub(crate) fn take(urls: &mut Vec<&Url>, url: &Url) -> bool {
-    let same = |other: &&Url| same_places(std::slice::from_ref(*other), std::slice::from_ref(url));
+/// Removes an equivalent URL from `urls`, and returns whether there was one. Host names are
+/// resolved only if no text matches.
+pub(crate) fn remove_equivalent(urls: &mut Vec<&Url>, url: &Url) -> bool {
+    let same =
+        |other: &&Url| same_addresses(std::slice::from_ref(*other), std::slice::from_ref(url));
     let at = urls.iter().position(|other| *other == url).or_else(|| urls.iter().position(same));
     at.map(|at| urls.swap_remove(at)).is_some()
 }
@@ -106,11 +112,13 @@ pub(super) fn check_peer_url(name: &'static str, url: &Url) -> Result<(), Config
     Err(ConfigError::UnusableUrl { name, url: url.to_string(), problem })
 }
 
-/// `localhost` equals `127.0.0.1`, as in etcd.
-pub(crate) fn same_places(left: &[Url], right: &[Url]) -> bool {
+/// Whether two lists have the same URLs, by text or else by address. So `localhost` equals
+/// `127.0.0.1`, as in etcd.
+pub(crate) fn same_addresses(left: &[Url], right: &[Url]) -> bool {
     left == right || (left.len() == right.len() && addresses(left) == addresses(right))
 }
 
+/// The first address of each URL, preferring IPv4. A host that does not resolve stands for itself.
 fn addresses(urls: &[Url]) -> BTreeSet<String> {
     urls.iter()
         .map(|url| {
@@ -141,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_twice_has_two_urls() {
+    fn a_repeated_name_has_two_urls() {
         let cluster =
             InitialCluster::parse("a=http://x:2,a=http://x:1", "t").expect("a good cluster");
         let urls: Vec<&str> = cluster.members[0].peer_urls.iter().map(Url::as_str).collect();
@@ -149,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn localhost_agrees_with_its_address() {
+    fn localhost_equals_its_address() {
         let cluster = InitialCluster::parse("a=http://localhost:1", "t").expect("a good cluster");
         let check =
             |url: &str| cluster.own("a", &[url.parse().expect("the text is a URL")]).is_ok();
@@ -160,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_get_a_sentence() {
+    fn invalid_input_gets_a_specific_error() {
         let check = |text: &str, expect: &str| {
             let error = InitialCluster::parse(text, "t").expect_err("a bad cluster").to_string();
             assert!(error.contains(expect), "{text}: {error}");

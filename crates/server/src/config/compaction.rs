@@ -19,6 +19,7 @@ pub enum AutoCompaction {
 const RETENTION: &str = "auto-compaction-retention";
 
 impl AutoCompaction {
+    /// Reads the mode and the retention; `None` if automatic compaction is off.
     pub(super) fn from_settings(
         settings: &Settings,
     ) -> Result<Option<AutoCompaction>, ConfigError> {
@@ -42,13 +43,13 @@ impl AutoCompaction {
     }
 }
 
-/// The outer `None` means invalid text.
+/// Parses a number of revisions. The outer `None` means invalid text, and the inner one means off.
 fn revisions(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = if text.is_empty() { 0 } else { text.parse::<i64>().ok()? };
     (kept >= 0).then(|| (kept > 0).then_some(AutoCompaction::Revision(kept)))
 }
 
-/// A bare number means hours.
+/// Parses a duration, where a bare number means hours. The result is as for [`revisions`].
 fn period(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = match text.parse::<u32>() {
         Ok(hours) => Duration::from_secs(u64::from(hours) * 60 * 60),
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn retentions_as_etcd_reads_them() {
+    fn retentions_are_parsed_as_in_etcd() {
         let seconds = |seconds| Some(AutoCompaction::Periodic(Duration::from_secs(seconds)));
         check("", None);
         check("--auto-compaction-mode=revision", None);

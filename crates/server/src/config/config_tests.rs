@@ -32,7 +32,7 @@ fn warnings(config: &Config) -> Vec<String> {
 }
 
 #[test]
-fn no_settings_make_etcds_default_member() {
+fn defaults_match_etcds_default_member() {
     let config = config("").expect("defaults are good");
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
@@ -49,7 +49,7 @@ fn no_settings_make_etcds_default_member() {
 }
 
 #[test]
-fn a_member_of_three() {
+fn flags_configure_a_member_of_a_three_member_cluster() {
     let config = config(
         "--name b --data-dir d --wal-dir w --listen-peer-urls http://127.0.0.1:22380 \
          --initial-advertise-peer-urls http://127.0.0.1:22380 \
@@ -120,12 +120,12 @@ fn a_file_replaces_flags_and_variables_and_says_so() {
 }
 
 #[test]
-fn a_file_that_is_not_there_gets_a_sentence() {
+fn a_missing_config_file_is_reported() {
     refused("--config-file /nowhere/etcd.yml", "cannot be read");
 }
 
 #[test]
-fn settings_of_etcd_that_do_nothing_here_get_one_warning_each() {
+fn ignored_settings_get_one_warning_each() {
     let config = config("--enable-v2 --logger=zap --experimental-max-learners 2 --pre-vote=false")
         .expect("a good line");
     let shown = warnings(&config);
@@ -195,13 +195,13 @@ fn weak_cipher_suites_get_a_warning_unless_no_other_is_left() {
 }
 
 #[test]
-fn a_new_cluster_is_forced_by_order_only() {
+fn force_new_cluster_is_off_unless_set() {
     assert!(!config("").expect("defaults are good").force_new_cluster);
     assert!(config("--force-new-cluster").expect("a good line").force_new_cluster);
 }
 
 #[test]
-fn the_settings_of_tls_must_go_together() {
+fn inconsistent_tls_settings_are_rejected() {
     let https = "--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1";
     refused(
         https,
@@ -289,7 +289,7 @@ fn large_limits_get_a_warning() {
 }
 
 #[test]
-fn the_version_begins_as_etcds() {
+fn version_output_begins_with_etcds_line() {
     let print = |line: &str| match invoke(line, &[]) {
         Ok(Invocation::Print(text)) => text,
         other => panic!("{line} prints: {other:?}"),
@@ -323,7 +323,7 @@ fn the_printed_configuration_is_a_configuration_file() {
 }
 
 #[test]
-fn a_member_finds_itself_among_the_first() {
+fn a_member_finds_itself_in_the_initial_cluster() {
     let refused = |line: &str, expect: &str| {
         let config = config(line).expect("the line by itself is good");
         let error = config.own().expect_err("it is not named").to_string();

@@ -95,6 +95,7 @@ impl Config {
 
 const DATA: &str = "data-dir";
 
+/// The canonical path, or the given one if nothing exists there.
 pub(crate) fn real(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }

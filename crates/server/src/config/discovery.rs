@@ -1,33 +1,45 @@
 //! Discovery through DNS SRV records (RFC 2782), as in etcd.
+//!
+//! The records give host names, which are resolved only when a member connects.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use crate::config::dns::{Resolver, SrvRecord};
 use crate::config::{Scheme, Url};
 
+/// The most records used of one name: more members than any cluster has.
 const RECORDS_MAX: usize = 256;
 
 /// Where to find a cluster's records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Discovery {
-    /// `--discovery-srv`.
+    /// The domain (`--discovery-srv`).
     pub domain: String,
-    /// `--discovery-srv-name`; empty for none.
+    /// Tells clusters of one domain apart (`--discovery-srv-name`); empty for none.
     pub name: String,
-    /// The DNS server; `None` for the system's.
+    /// The DNS server (`--discovery-srv-resolver`); `None` for the system's.
     pub resolver: Option<SocketAddr>,
 }
 
 /// Why discovery failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiscoveryError {
     /// No records exist.
+    #[error(
+        "error querying DNS SRV records: {}; check the records and --discovery-srv",
+        .queried.join("; ")
+    )]
     NoRecords {
         /// The queried names, each with its result.
         queried: Vec<String>,
     },
     /// None of the discovered members is this one.
+    #[error(
+        "cannot find the local member in SRV records: it advertises {}, and the records name \
+         {}; add a record for it, or correct --initial-advertise-peer-urls",
+        .advertised.join(","), .found.join(",")
+    )]
     NotAmong {
         /// This member's peer URLs.
         advertised: Vec<String>,
@@ -35,6 +47,10 @@ pub enum DiscoveryError {
         found: Vec<String>,
     },
     /// The records give this member another URL scheme.
+    #[error(
+        "bootstrap at {found} from DNS has scheme mismatch with expected peer {advertised}; \
+         _etcd-server-ssl is for https, _etcd-server for http"
+    )]
     Scheme {
         /// This member's peer URL.
         advertised: String,
@@ -43,32 +59,6 @@ pub enum DiscoveryError {
     },
 }
 
-impl std::fmt::Display for DiscoveryError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            DiscoveryError::NoRecords { queried } => write!(
-                f,
-                "error querying DNS SRV records: {}; check the records and --discovery-srv",
-                queried.join("; ")
-            ),
-            DiscoveryError::NotAmong { advertised, found } => write!(
-                f,
-                "cannot find the local member in SRV records: it advertises {}, and the records name \
-                 {}; add a record for it, or correct --initial-advertise-peer-urls",
-                advertised.join(","),
-                found.join(",")
-            ),
-            DiscoveryError::Scheme { advertised, found } => write!(
-                f,
-                "bootstrap at {found} from DNS has scheme mismatch with expected peer {advertised}; \
-                 _etcd-server-ssl is for https, _etcd-server for http"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for DiscoveryError {}
-
 impl SrvRecord {
     fn url(&self, scheme: &str) -> String {
         format!("{scheme}://{}:{}", self.host, self.port)
@@ -76,8 +66,8 @@ impl SrvRecord {
 }
 
 impl Discovery {
-    /// The initial members in the form of `--initial-cluster`. This member is named `own`, and the
-    /// others are numbered.
+    /// The initial members in the form of `--initial-cluster`. This member is named `own`. The
+    /// others get numbers, because SRV records contain no names.
     pub(crate) fn members(&self, own: &str, advertised: &[Url]) -> Result<String, DiscoveryError> {
         let found = self.srv_records(&[("etcd-server-ssl", "https"), ("etcd-server", "http")])?;
         cluster(own, advertised, &found)
@@ -92,6 +82,7 @@ impl Discovery {
         Ok(found.iter().map(|(scheme, record)| record.url(scheme)).collect())
     }
 
+    /// The SRV targets of these services, each with its URL scheme. Fails if there are none.
     fn srv_records(
         &self,
         services: &[(&str, &'static str)],
@@ -115,11 +106,12 @@ impl Discovery {
         }
     }
 
+    /// The SRV records of one name, in order of priority.
     fn lookup(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let resolver = self.resolver.map_or_else(Resolver::of_system, Resolver::at);
         let mut srv_records = resolver.lookup(name)?;
         srv_records.truncate(RECORDS_MAX);
-        // The root means no such service (RFC 2782).
+        // The target `.` means that the service does not exist (RFC 2782).
         srv_records.retain(|record| !record.host.is_empty());
         // All members must give the others the same numbers.
         srv_records.sort();
@@ -127,6 +119,7 @@ impl Discovery {
     }
 }
 
+/// Writes `name=url` for each record, separated by commas. Fails unless one of them is this member.
 fn cluster(
     own: &str,
     advertised: &[Url],
@@ -160,6 +153,7 @@ fn scheme_of(text: &str) -> Scheme {
     if text == "https" { Scheme::Https } else { Scheme::Http }
 }
 
+/// Whether a URL refers to an SRV target, by host name or else by address.
 fn is_at(url: &Url, record: &SrvRecord) -> bool {
     if url.port() != record.port {
         return false;
@@ -186,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_that_asks_has_its_name_and_the_others_numbers() {
+    fn srv_discovery_names_this_member_and_numbers_the_others() {
         let found =
             [("http", record("b", 1)), ("http", record("localhost", 2)), ("http", record("a", 1))];
         let check = |own: &str, advertised: &[&str], expect: &str| {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::error::ConfigError;
 use super::settings::Settings;
 
-/// The cluster at which initial members register.
+/// How to reach the cluster at which the initial members of a new one register.
 #[derive(Clone)]
 pub struct DiscoveryService {
     /// Its client endpoints.
     pub endpoints: Vec<String>,
-    /// The request timeout.
+    /// The time limit of one request.
     pub timeout: Duration,
     /// The CA certificates, the client certificate and its key.
     pub tls_files: [Option<PathBuf>; 3],
@@ -53,6 +53,7 @@ impl DiscoveryService {
     }
 }
 
+/// Leaves out the credentials.
 impl fmt::Debug for DiscoveryService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DiscoveryService")

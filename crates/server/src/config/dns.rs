@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
-/// For all attempts together.
+/// How long the lookup of one name may take, over all servers and attempts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long one server may take, so that a dead one leaves time for the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PORT: u16 = 53;
 
-/// Fits the smallest MTU of IPv6.
+/// The largest UDP response that is requested. It fits the smallest MTU of IPv6.
 const DATAGRAM_BYTES: u16 = 1232;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -60,6 +61,7 @@ impl Resolver {
         Err(problem)
     }
 
+    /// Sends one query to one server, and returns the response code and the SRV records.
     fn ask(
         &self,
         name: &str,
@@ -99,6 +101,7 @@ impl Resolver {
     }
 }
 
+/// Whether `response` is a response with the ID of `request`.
 fn answers(response: &[u8], request: &[u8]) -> bool {
     header_buffer::has_flags(response, PacketFlag::RESPONSE).is_ok_and(|is_response| is_response)
         && header_buffer::id(response).ok() == header_buffer::id(request).ok()

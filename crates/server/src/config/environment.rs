@@ -1,4 +1,4 @@
-//! Reads settings from `ETCD_*` environment variables.
+//! Reads settings from environment variables: `ETCD_` followed by the flag's name in upper case.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +21,7 @@ pub(super) struct Environment {
     pub unknown: Vec<(String, Option<String>)>,
 }
 
+/// Sorts the variables into known and unknown ones. An empty variable counts as unset.
 pub(super) fn parse(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
     let known: BTreeMap<String, &'static str> =
         table::all().map(|setting| (variable_of(setting.name), setting.name)).collect();
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_sorted_out() {
+    fn variables_are_split_into_known_and_unknown() {
         let variables = [
             ("ETCD_NAME", "a"),
             ("ETCD_DATA_DIR", ""),

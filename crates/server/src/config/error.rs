@@ -1,4 +1,4 @@
-//! Configuration errors.
+//! Errors in the configuration. Each message names its remedy.
 
 use std::fmt::{self, Display};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! etcd's `--feature-gates`. Only one has an effect here.
+//! etcd's `--feature-gates`. All but one concern mechanisms that are always on here, or absent.
 
 use std::net::IpAddr;
 
@@ -25,6 +25,8 @@ const GATES: [&str; 11] = [
     "TxnModeWriteWithSharedBuffer",
 ];
 
+/// Validates all gates. With `SetMemberLocalAddr`, returns the first advertised IP address, and a
+/// loopback address only if there is no other.
 pub(super) fn peer_source_address(
     settings: &Settings,
     warnings: &mut Vec<Warning>,

@@ -1,4 +1,5 @@
-//! Reads etcd's YAML configuration file.
+//! Reads a configuration file in etcd's format: a YAML map whose keys are flags. JSON is valid YAML
+//! too. Some settings, such as those for TLS, are in nested maps called sections.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,6 +12,7 @@ use super::source::Source;
 use super::table;
 use super::value::Value;
 
+/// The largest configuration file, so that a wrong path does not load a huge file into memory.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn read(path: &Path) -> Result<BTreeMap<&'static str, Value>, ConfigError> {
@@ -48,6 +50,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, Value>, Confi
     Ok(settings)
 }
 
+/// The prefix of a section's flags that its keys omit; `None` if `key` is not a section.
 fn section_prefix(key: &str) -> Option<&'static str> {
     match key {
         "client-transport-security" => Some(""),
@@ -58,6 +61,7 @@ fn section_prefix(key: &str) -> Option<&'static str> {
     }
 }
 
+/// Reads a section, and maps each of its keys to the name of a flag.
 fn read_section(
     path: &Path,
     section: &str,
@@ -93,6 +97,7 @@ fn read_section(
     Ok(())
 }
 
+/// Stores the value of the setting `name`. Errors show `key`, as the file spells it.
 fn read_key(
     path: &Path,
     key: &str,
@@ -123,6 +128,7 @@ fn read_key(
     Ok(())
 }
 
+/// The value as a flag's text, or `None` if it is empty. The error says what was expected.
 fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
     match node {
         Node::Null => Ok(None),
@@ -139,6 +145,7 @@ fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
             match (kind, texts) {
                 (Kind::List | Kind::Urls, Some(texts)) => Ok(Some(texts.join(","))),
                 (Kind::List | Kind::Urls, None) => Err("a list of texts".to_owned()),
+                // Newer versions of etcd's file have lists where the flags have one value.
                 (_, Some(texts)) if texts.len() == 1 => Ok(Some(texts.concat())),
                 _ => Err("one value, not a list".to_owned()),
             }
@@ -158,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_json_and_an_empty_file() {
+    fn yaml_json_and_empty_files_are_accepted() {
         let yaml = parse_text("name: 'a'\nheartbeat-interval: 50\nwal-dir:\n").expect("good YAML");
         let json = parse_text(r#"{"name": "a", "heartbeat-interval": 50}"#).expect("good JSON");
         assert_eq!(yaml, json);
@@ -189,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_sections() {
+    fn lists_and_sections_map_to_flags() {
         let settings = parse_text(
             "log-outputs: [stderr, /tmp/a.log]\npeer-transport-security:\n  cert-file: p.crt\n\
              client-transport-security:\n  client-cert-auth: true\n\
@@ -223,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_get_a_sentence() {
+    fn invalid_input_gets_a_specific_error() {
         let check = |text: &str, expect: &str| {
             let error = parse_text(text).expect_err("the file is bad");
             assert!(error.contains(expect), "{text}: {error}");

@@ -1,4 +1,4 @@
-//! The output of `--help`, `--version` and `--print-config`.
+//! The output of `--help`, `--version` and `--print-config`, generated from the settings table.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use super::value::Value;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Tools parse the first line, which is etcd's.
+/// The output of `--version`. Tools parse its first line, which is etcd's.
 pub(super) fn version(reported: &str) -> String {
     format!(
         "etcd Version: {reported}\nJangada Version: {VERSION}\nOS/Arch: {}/{}\n",
@@ -20,8 +20,10 @@ pub(super) fn version(reported: &str) -> String {
     )
 }
 
+/// The width of a terminal, in columns.
 const WIDTH: usize = 80;
 
+/// The output of `--help`. Ignored and rejected flags are listed only by name.
 pub(super) fn help() -> String {
     let mut text = String::from(
         "Run one member of a replicated key-value store with the etcd v3 API.\n\n\
@@ -80,6 +82,7 @@ fn append_names(text: &mut String, title: &str, wanted: impl Fn(State) -> bool) 
     append(text, format_args!("{line}\n"));
 }
 
+/// A configuration file with every supported setting, each with its source in a comment.
 pub(super) fn print_config(settings: &Settings) -> String {
     let mut text = String::new();
     for setting in table::all().filter(|setting| setting.name != "config-file") {
@@ -114,7 +117,7 @@ fn yaml(kind: Kind, value: &Value) -> String {
     }
 }
 
-/// JSON allows some unescaped characters that YAML does not.
+/// Quotes text for YAML: as JSON does, but also escaping the characters that only JSON allows.
 fn quote(text: &str) -> String {
     let json = serde_json::to_string(text).expect("a text is always JSON");
     let mut quoted = String::with_capacity(json.len());

@@ -1,4 +1,6 @@
 //! Opens a member's listening sockets.
+//!
+//! As in Go and etcd, an unspecified address covers IPv4 and IPv6, and `localhost` prefers IPv4.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -12,6 +14,7 @@ use super::Config;
 use super::error::ConfigError;
 use super::{Scheme, Url};
 
+/// The length of the accept queue. The system's own limit may be lower.
 const BACKLOG: i32 = 4096;
 
 #[derive(Debug)]
@@ -19,7 +22,7 @@ pub(crate) struct Listener {
     pub(crate) url: Url,
     /// The socket, non-blocking.
     pub(crate) socket: Socket,
-    /// The other scheme on the same address, if any.
+    /// The scheme of a second URL with the same address, if it differs.
     pub(crate) also: Option<Scheme>,
 }
 
@@ -52,7 +55,7 @@ impl Config {
         })
     }
 
-    /// An `http` and an `https` URL may share a port.
+    /// Opens one socket per address, because an `http` and an `https` URL may share a port.
     fn open_shared(&self, name: &'static str, urls: &[Url]) -> Result<Vec<Listener>, ConfigError> {
         let mut opened: Vec<Listener> = Vec::new();
         for url in urls {
@@ -73,6 +76,7 @@ impl Config {
     }
 }
 
+/// Rejects a URL that the setting `name` cannot listen on.
 pub(super) fn check(name: &'static str, url: &Url) -> Result<(), ConfigError> {
     let host = url.host();
     let problem = match url.socket_path() {
@@ -98,7 +102,8 @@ fn bind(url: &Url, reuse_port: bool) -> io::Result<Socket> {
     }
 }
 
-/// Replaces only a stale socket.
+/// Binds a Unix socket. It replaces the socket of an earlier run, but no other file and no socket
+/// that is in use.
 fn bind_path(path: &str) -> io::Result<Socket> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
@@ -117,6 +122,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
 }
 
+/// Binds all addresses, and falls back to IPv4 if the host has no IPv6.
 fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<Socket> {
     match bind_address(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), reuse_port) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -187,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_refused() {
+    fn host_names_are_rejected_in_listen_urls() {
         assert!(check("listen-client-urls", &url("http://localhost:1")).is_ok());
         assert!(check("listen-client-urls", &url("http://[::1]:1")).is_ok());
         assert!(check("listen-client-urls", &url("http://example.com:1")).is_err());

@@ -1,6 +1,7 @@
-//! Writes `tracing` events in etcd's log formats.
+//! Writes `tracing` events in etcd's log formats: JSON lines, or zap's console format.
 //!
-//! Callers must keep secrets out of their events.
+//! Libraries log only from `warn` on, so that `debug` stays readable. Members' names are added to
+//! their IDs. Callers must keep secrets out of their events.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -70,6 +71,7 @@ impl LogConfig {
                 _ => LogFormat::Json,
             },
             outputs: match settings.list("log-outputs") {
+                // A template that leaves the value empty hardly intends to disable the log.
                 [] => vec!["default".to_owned()],
                 outputs => outputs.to_vec(),
             },
@@ -98,16 +100,19 @@ pub fn install_log(config: &LogConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// How long a line waits for a full output: half a default heartbeat.
-const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+/// How long a line waits for a full pipe, socket or terminal: half a default heartbeat.
+const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
-/// Linux's `PIPE_BUF`: a ready pipe takes this much without blocking.
+/// The size of one write. It is Linux's `PIPE_BUF`, which a ready pipe takes without blocking.
 const PIECE_BYTES: usize = 4096;
 
-/// Drops lines while its reader is stuck, so that the member keeps serving.
+/// One destination of the log. It drops lines while its reader is stuck, because a member that
+/// waited would serve no client.
 struct Output {
     file: File,
+    /// Lines dropped since the last complete write.
     dropped: u64,
+    /// Whether only the beginning of a line was written.
     is_within_line: bool,
 }
 
@@ -127,6 +132,8 @@ impl Output {
         Ok(Output { file, dropped: 0, is_within_line: false })
     }
 
+    /// Writes a line, after a note on any dropped ones. While lines are being dropped, it does not
+    /// wait.
     fn log(&mut self, format: LogFormat, line: &str) {
         let mut text = String::from(if self.is_within_line { "\n" } else { "" });
         if self.dropped > 0 {
@@ -134,17 +141,17 @@ impl Output {
             let fields = Fields { message, rest: format!(",\"lines\":{}", self.dropped) };
             format_line(format, "warn", "config/log.rs", &fields, &mut text);
         }
-        let patience = if self.dropped == 0 { PATIENCE } else { Timespec::default() };
-        match self.write(&text, patience).and_then(|()| self.write(line, patience)) {
+        let timeout = if self.dropped == 0 { WRITE_TIMEOUT } else { Timespec::default() };
+        match self.write(&text, timeout).and_then(|()| self.write(line, timeout)) {
             Ok(()) => self.dropped = 0,
             Err(_) => self.dropped += 1,
         }
     }
 
-    fn write(&mut self, text: &str, patience: Timespec) -> io::Result<()> {
+    fn write(&mut self, text: &str, timeout: Timespec) -> io::Result<()> {
         for piece in text.as_bytes().chunks(PIECE_BYTES) {
             let mut ready = [PollFd::new(&self.file, PollFlags::OUT)];
-            if rustix::io::retry_on_intr(|| poll(&mut ready, Some(&patience)))? == 0 {
+            if rustix::io::retry_on_intr(|| poll(&mut ready, Some(&timeout)))? == 0 {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             self.file.write_all(piece)?;
@@ -167,6 +174,7 @@ thread_local! {
 impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         LINE.with(|line| {
+            // Formatting a field may itself log an event, which is dropped.
             let Ok(mut line) = line.try_borrow_mut() else { return };
             line.clear();
             let (mut fields, metadata) = (Fields::default(), event.metadata());
@@ -217,6 +225,7 @@ fn level_name(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
+/// The event's folder, file and line, like zap's short caller but without the folder `src`.
 fn caller(metadata: &Metadata<'_>) -> String {
     let path = metadata.file().unwrap_or("unknown");
     let mut parts = path.rsplit(['/', '\\']).filter(|part| *part != "src");
@@ -232,10 +241,11 @@ fn append_json<T: serde::Serialize + ?Sized>(line: &mut String, value: &T) {
     line.push_str(&serde_json::to_string(value).expect("texts and numbers are always JSON"));
 }
 
-/// `rest` holds each other field as `,"name":value`.
+/// The fields of one event.
 #[derive(Default)]
 struct Fields {
     message: String,
+    /// All fields but the message, each as `,"name":value`.
     rest: String,
 }
 
@@ -357,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_that_cannot_be_opened_gets_a_sentence() {
+    fn an_output_that_cannot_be_opened_is_reported() {
         let Err(error) = Output::open("/nowhere/at/all") else { panic!("there is no such file") };
         assert!(error.to_string().contains("name a file that can be written"), "{error}");
     }

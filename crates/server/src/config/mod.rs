@@ -1,5 +1,7 @@
 //! Reads etcd's flags, environment variables and configuration file into a [`Config`].
 //!
+//! One table (`table.rs`) drives parsing, the help text and the printed configuration.
+//!
 //! Invariants of a [`Config`]:
 //! 1. `initial` has at least one member.
 //! 2. Every listen URL has an IP address, `localhost` or a path; with TLS, it has certificates.
@@ -58,13 +60,13 @@ pub use warning::Warning;
 
 use crate::config::discovery::Discovery;
 
-/// etcd's maximum.
+/// The longest `--election-timeout`, as in etcd.
 const ELECTION_MS_MAX: u64 = 50_000;
-/// etcd's factor.
+/// The fewest heartbeats per election timeout, so that some may be lost. It is etcd's factor.
 const HEARTBEATS_PER_ELECTION: u64 = 5;
-/// etcd's default.
+/// The quota if `--quota-backend-bytes` is 0, as in etcd.
 const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
-/// etcd's default.
+/// A token's lifetime if `--auth-token-ttl` is 0, as in etcd.
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// etcd warns above this quota.
 const QUOTA_BYTES_SUGGESTED: u64 = 8 << 30;
@@ -85,7 +87,7 @@ impl Invocation {
     ///
     /// # Errors
     ///
-    /// The first error.
+    /// The first problem found in the flags, the variables or the configuration file.
     pub fn parse(
         words: impl IntoIterator<Item = OsString>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -145,7 +147,7 @@ pub struct Config {
     pub name: String,
     /// The data directory, which may not exist yet.
     pub data_dir: PathBuf,
-    /// By default `member/wal` in the data directory.
+    /// The log's directory: by default `member/wal` in the data directory.
     pub wal_dir: PathBuf,
     /// Listen addresses for peers.
     pub listen_peer_urls: Vec<Url>,
@@ -157,26 +159,26 @@ pub struct Config {
     pub listen_metrics_urls: Vec<Url>,
     /// The URLs that peers connect to.
     pub advertise_peer_urls: Vec<Url>,
-    /// Whether they were set explicitly.
+    /// Whether `advertise_peer_urls` was set explicitly.
     pub advertise_peer_urls_set: bool,
     /// The URLs that clients connect to.
     pub advertise_client_urls: Vec<Url>,
     /// The initial members, which matter only until this member has data.
     pub initial: InitialCluster,
-    /// DNS discovery; `initial` then has only this member.
+    /// Finds the initial members through DNS. Until then, `initial` has only this member.
     pub discovery: Option<Discovery>,
     /// The v3 discovery service. The caller of [`run`](crate::run) registers there, and calls
     /// [`Config::set_initial_members`].
     pub discovery_service: Option<DiscoveryService>,
     /// The local address for dialling peers; `None` lets the system choose.
     pub peer_source_address: Option<IpAddr>,
-    /// Whether the settings name a cluster explicitly.
+    /// Whether the settings name a cluster, as opposed to this member alone by default.
     pub names_cluster: bool,
     /// Distinguishes clusters with the same URLs.
     pub cluster_token: String,
     /// Whether to bootstrap a cluster.
     pub cluster_state: ClusterState,
-    /// Whether to drop all other members and keep the data.
+    /// Whether to drop all other members and continue alone with the existing data.
     pub force_new_cluster: bool,
     /// Whether peers with a known key must prove that they have it.
     pub peer_proof: bool,
@@ -200,21 +202,21 @@ pub struct Config {
     pub ui: UiMode,
     /// Whether to reject membership changes that leave too few running members.
     pub strict_reconfig: bool,
-    /// `None` disables automatic compaction.
+    /// How much history automatic compaction keeps; `None` disables it.
     pub auto_compaction: Option<AutoCompaction>,
     /// How much of the log to keep for lagging members.
     pub snapshot_catchup_bytes: u64,
-    /// The store's memory, in bytes; `None` derives it from the host.
+    /// The store's memory for values and buffers, in bytes; `None` derives it from the host.
     pub memory_budget: Option<u64>,
     /// Whether to time every call.
     pub metrics_extensive: bool,
-    /// Slower calls are logged.
+    /// The duration above which a call is logged.
     pub warning_unary_request: Duration,
-    /// Slower applies and reads are logged.
+    /// The duration above which an apply or a read is logged.
     pub warning_apply: Duration,
     /// Whether listeners set `SO_REUSEPORT`.
     pub reuse_port: bool,
-    /// The etcd version that the API reports.
+    /// The etcd version that the API reports, as `major.minor.patch`.
     pub reported_version: String,
     /// Configuration of the log.
     pub log: LogConfig,
@@ -223,6 +225,7 @@ pub struct Config {
 }
 
 impl Config {
+    /// Validates the settings and their combination.
     pub(crate) fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
         let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
@@ -302,8 +305,8 @@ impl Config {
         self.initial.own(&self.name, &self.advertise_peer_urls)
     }
 
-    /// This member's initial peer URLs. A joining member is identified by its URLs, since names may
-    /// all be "default".
+    /// This member's initial peer URLs. Unnamed members are all called "default", so a joining
+    /// member is identified by its URLs alone.
     ///
     /// # Errors
     ///
@@ -321,7 +324,8 @@ impl Config {
         }
     }
 
-    /// Finds the initial members through DNS if `--discovery-srv` is set. Blocks.
+    /// Finds the initial members through DNS if `--discovery-srv` is set. It blocks for as long as
+    /// the resolver takes.
     pub(crate) fn discover(&mut self) -> Result<(), ConfigError> {
         let Some(discovery) = &self.discovery else { return Ok(()) };
         let members = discovery.members(&self.name, &self.advertise_peer_urls);
@@ -341,6 +345,7 @@ impl Config {
     }
 }
 
+/// The heartbeat interval and the election timeout (invariant 3).
 fn timers(settings: &Settings) -> Result<(Duration, Duration), ConfigError> {
     let milliseconds = |name| settings.integer(name).unsigned_abs();
     let heartbeat_ms = milliseconds("heartbeat-interval");
@@ -373,7 +378,7 @@ fn optional_listen_urls(settings: &Settings, name: &'static str) -> Result<Vec<U
     Ok(urls.to_vec())
 }
 
-/// As in etcd, explicit listen URLs require explicit advertised URLs.
+/// The advertised client URLs. As in etcd, explicit listen URLs require explicit advertised ones.
 fn advertised(settings: &Settings) -> Result<Vec<Url>, ConfigError> {
     let name = "advertise-client-urls";
     if settings.source("listen-client-urls") != Source::Default
@@ -444,6 +449,8 @@ fn discovery(settings: &Settings) -> Result<Option<Discovery>, ConfigError> {
     Ok(Some(Discovery { domain: domain.trim_end_matches('.').to_owned(), name, resolver }))
 }
 
+/// The members of `--initial-cluster`. Without the flag, this member alone with its advertised
+/// URLs.
 fn first_members(
     settings: &Settings,
     name: &str,
@@ -476,7 +483,7 @@ fn auth(settings: &Settings) -> Result<AuthSettings, ConfigError> {
     let cost = settings.integer("bcrypt-cost");
     Ok(AuthSettings {
         tokens,
-        bcrypt_cost: u32::try_from(cost).expect("the table bounds it"),
+        bcrypt_cost: u32::try_from(cost).expect("the table bounds the setting"),
         certificates: settings.flag("client-cert-auth"),
         ..AuthSettings::default()
     })
@@ -497,7 +504,8 @@ fn memory_budget(settings: &Settings) -> Result<Option<u64>, ConfigError> {
 }
 
 fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
-    let count = |name| usize::try_from(settings.integer(name)).expect("the table bounds it");
+    let count =
+        |name| usize::try_from(settings.integer(name)).expect("the table bounds the setting");
     let quota_backend_bytes = match settings.integer("quota-backend-bytes") {
         0 => Some(QUOTA_BYTES_DEFAULT),
         bytes => u64::try_from(bytes).ok(),
@@ -516,7 +524,7 @@ fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
         transaction_operations_max: count("max-txn-ops"),
         quota_backend_bytes,
         concurrent_streams_max: u32::try_from(settings.integer("max-concurrent-streams"))
-            .expect("the table bounds it"),
+            .expect("the table bounds the setting"),
         keepalive_interval: (!keepalive.is_zero()).then_some(keepalive),
         keepalive_timeout: settings.duration("grpc-keepalive-timeout"),
         keepalive_interval_min: settings.duration("grpc-keepalive-min-time"),
@@ -528,10 +536,10 @@ fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
     }
 }
 
-/// etcd's value.
+/// The shortest interval of progress notifications, as in etcd.
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Clients parse each part as an integer.
+/// Checks `--reported-version`, whose three parts clients parse as integers.
 fn reported_version(settings: &Settings) -> Result<String, ConfigError> {
     let name = "reported-version";
     let text = settings.text(name);

@@ -3,7 +3,7 @@
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A boolean, as in Go.
+    /// A boolean as in Go: `1 t T true TRUE True` and their opposites. A flag alone means true.
     Bool,
     /// An integer within inclusive bounds.
     Integer {
@@ -33,16 +33,18 @@ pub enum Kind {
 pub enum State {
     /// It has the documented effect.
     Supported,
-    /// Accepted for compatibility, with this warning.
+    /// Accepted so that existing service files and Helm charts work. The text, logged as a warning,
+    /// explains why it has no effect.
     Ignored(&'static str),
-    /// Rejected with this advice, unless it has its default value.
+    /// Rejected unless it has its default value, because ignoring it would be dangerous. The text
+    /// explains what to do instead.
     Rejected(&'static str),
 }
 
 /// Definition of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Setting {
-    /// The flag without dashes.
+    /// The flag without dashes, which is also the key in the configuration file.
     pub name: &'static str,
     /// The type of its value.
     pub kind: Kind,
@@ -86,6 +88,7 @@ impl Setting {
     }
 }
 
+/// Related settings, in the order of the help text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group {
     pub(crate) title: &'static str,

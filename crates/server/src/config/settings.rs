@@ -46,11 +46,12 @@ impl Settings {
             settings.warnings.push(Warning::UnknownVariable { variable, nearest });
         }
         settings.validate()?;
-        settings.join_names()?;
+        settings.merge_experimental_aliases()?;
         settings.fill_defaults();
         Ok(settings)
     }
 
+    /// Takes all values from the file, and warns of each flag or variable that it replaces.
     fn take_file(
         &mut self,
         path: &Path,
@@ -82,6 +83,7 @@ impl Settings {
         Ok(())
     }
 
+    /// Parses and stores one value. As in etcd, a flag that differs from its variable is an error.
     fn take(&mut self, name: &'static str, text: &str, source: Source) -> Result<(), ConfigError> {
         let setting = table::find(name).expect("the readers return names of the table alone");
         let value = Value::parse(setting.kind, text).map_err(|expected| {
@@ -98,6 +100,7 @@ impl Settings {
         Ok(())
     }
 
+    /// Warns of ignored settings, and fails on rejected ones (invariant 2).
     fn validate(&mut self) -> Result<(), ConfigError> {
         for (name, (value, source)) in &self.values {
             let setting = table::find(name).expect("only names of the table are taken");
@@ -115,7 +118,8 @@ impl Settings {
         Ok(())
     }
 
-    fn join_names(&mut self) -> Result<(), ConfigError> {
+    /// Gives a setting and its older name, with the prefix `experimental-`, the same value.
+    fn merge_experimental_aliases(&mut self) -> Result<(), ConfigError> {
         for older in table::all().map(|setting| setting.name) {
             let current = older.strip_prefix("experimental-").and_then(table::find);
             let Some(&Setting { name, .. }) = current else { continue };
@@ -168,6 +172,7 @@ impl Settings {
         }
     }
 
+    /// The setting as a path; `None` if it is empty.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
     }

@@ -1,8 +1,11 @@
 //! Suggests a known name for a mistyped one.
 
-/// Bounds the time to compare a huge key from a file.
+/// The longest name that gets a suggestion: more than twice any setting's. A key in a file may have
+/// a megabyte, and would take long to compare.
 const WRITTEN_BYTES_MAX: usize = 128;
 
+/// The candidate with the smallest edit distance, if at most a third of the letters differ. The
+/// first one wins a tie.
 pub(super) fn nearest(
     written: &str,
     candidates: impl Iterator<Item = &'static str>,
@@ -18,6 +21,7 @@ pub(super) fn nearest(
         .map(|(_, candidate)| candidate)
 }
 
+/// The edit distance, in which swapping two neighbours counts as one edit.
 fn distance(left: &[u8], right: &[u8]) -> usize {
     let mut above: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=right.len()).collect();
@@ -42,7 +46,7 @@ mod tests {
     use super::{WRITTEN_BYTES_MAX, distance, nearest};
 
     #[test]
-    fn a_name_that_is_far_too_long_is_near_none() {
+    fn an_overlong_name_gets_no_suggestion() {
         let name = "listen-client-urls";
         assert_eq!(nearest(&format!("{name}x"), [name].into_iter()), Some(name));
         let long = name.repeat(1 << 16);

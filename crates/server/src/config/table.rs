@@ -5,7 +5,9 @@
 use super::setting::Kind::{Bool, Choice, Duration, Integer, List, Path, Secret, Text, Urls};
 use super::setting::{Group, Kind, Setting, State};
 
+/// The type of a number that cannot be negative.
 const COUNT: Kind = Integer { min: 0, max: i64::MAX };
+/// The type of the Raft timers: from a millisecond to ten minutes.
 const MILLISECONDS: Kind = Integer { min: 1, max: 600_000 };
 
 const OLD_CA: &str = "use --trusted-ca-file and --client-cert-auth, or the same with --peer-";
@@ -23,6 +25,7 @@ const NO_SNAPSHOT: &str = "the log is purged by size; see --snapshot-catchup-byt
 const PACED: &str = "compaction paces itself";
 const FIXED_TIMEOUT: &str = "heartbeats monitor peer connections";
 
+/// All settings, grouped as in the help text.
 pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Member", settings: MEMBER },
     Group { title: "Clustering", settings: CLUSTERING },
@@ -626,6 +629,7 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     all().find(|setting| setting.name == name)
 }
 
+/// A command line with `***` for the values of secret settings.
 pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
     let is_secret =
         |flag: &str| find(flag.trim_start_matches('-')).is_some_and(|s| s.kind == Secret);
@@ -641,7 +645,7 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
 /// Flags that print something and exit.
 pub(crate) const ACTIONS: &[&str] = &["help", "version", "print-config"];
 
-/// The most similar name, preferring supported settings.
+/// The name most similar to a mistyped one. Supported settings win a tie.
 #[must_use]
 pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     let used = all().filter(|s| s.state == State::Supported).map(|s| s.name);
@@ -678,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_name_finds_its_neighbour() {
+    fn a_mistyped_name_gets_the_nearest_suggestion() {
         assert_eq!(nearest("listen-client-url"), Some("listen-client-urls"));
         assert_eq!(nearest("datadir"), Some("data-dir"));
         assert_eq!(nearest("inital-cluster"), Some("initial-cluster"));

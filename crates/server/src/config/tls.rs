@@ -1,4 +1,5 @@
-//! Parses the TLS settings. The files are read later.
+//! Parses and checks the TLS settings for clients and peers. The files are read later, once the
+//! data directory exists.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -46,6 +47,7 @@ pub struct TlsSide {
     pub check_origin: bool,
 }
 
+/// The names of one side's flags, so that clients and peers share the code below.
 struct Names {
     certificate: &'static str,
     key: &'static str,
@@ -99,6 +101,7 @@ impl Tls {
         };
         let suites = settings.list("cipher-suites").iter().cloned();
         let (weak, strong): (Vec<_>, Vec<_>) = suites.partition(|name| is_weak_suite(name));
+        // If all suites are weak, they are passed on so that the error names one.
         let suites = if strong.is_empty() { &weak } else { &strong };
         let protocol =
             Protocol::new(suites, version("tls-min-version")?, version("tls-max-version")?)
@@ -118,10 +121,11 @@ impl Tls {
     }
 }
 
-fn wrong(sentence: impl Into<String>) -> ConfigError {
+fn invalid(sentence: impl Into<String>) -> ConfigError {
     ConfigError::Tls(TlsError::Setting(sentence.into()))
 }
 
+/// Reads and checks the settings of one side, and rejects filters that would never be applied.
 fn side(
     settings: &Settings,
     names: &Names,
@@ -131,7 +135,9 @@ fn side(
     let pair = |certificate, key| match (path(certificate), path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
         (None, None) => Ok(None),
-        _ => Err(wrong(format!("--{certificate} and --{key} must both be present or both absent"))),
+        _ => {
+            Err(invalid(format!("--{certificate} and --{key} must both be present or both absent")))
+        }
     };
     let names_of = |name| settings.list(name).to_vec();
     let found = TlsSide {
@@ -146,14 +152,14 @@ fn side(
         check_origin: false,
     };
     if found.own.is_some() && found.client_cert_auth && found.trusted.is_none() {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "--{} needs --{}: the authorities that sign the clients' certificates",
             names.auth, names.trusted
         )));
     }
     if !found.common_names.is_empty() && !found.host_names.is_empty() {
         let common_names = names.common_names.expect("they were given under this name");
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "--{common_names} and --{} are mutually exclusive: remove one",
             names.host_names
         )));
@@ -165,7 +171,7 @@ fn side(
         (found.revoked.is_some(), names.revoked),
     ];
     if let Some((_, name)) = filters.iter().find(|(is_set, _)| *is_set && !asks) {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "--{name} checks client certificates, which are requested only with --{}",
             names.trusted
         )));
@@ -183,6 +189,7 @@ fn side(
     Ok(found)
 }
 
+/// Checks that the schemes of the listen URLs match the configured files.
 fn check_urls(
     settings: &Settings,
     names: &Names,
@@ -193,7 +200,7 @@ fn check_urls(
         for url in settings.urls(name) {
             match url.scheme() {
                 Scheme::Https if found.own.is_none() && !found.is_self_signed => {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "TLS key/cert (--{}, --{}) must be provided for {url} of --{name}; --{} \
                          makes them, for a trial",
                         names.certificate, names.key, names.auto
@@ -214,6 +221,7 @@ fn check_urls(
     Ok(())
 }
 
+/// A warning about the plain-text URLs that other hosts can reach, if there are any.
 pub(super) fn plain_text_warning(urls: &[&[Url]]) -> Option<Warning> {
     let is_exposed = |url: &&Url| {
         let is_local = url.host() == "localhost"

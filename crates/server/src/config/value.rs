@@ -35,7 +35,7 @@ impl Value {
                 parse_bool(text).map(Value::Bool).ok_or_else(|| "true or false".to_owned())
             }
             Kind::Integer { min, max } => parse_integer(text)
-                .filter(|number| min <= *number && *number <= max)
+                .filter(|number| (min..=max).contains(number))
                 .map(Value::Integer)
                 .ok_or_else(|| integer_range(min, max) + unit_hint(text)),
             Kind::Duration => parse_duration(text)
@@ -66,6 +66,7 @@ fn integer_range(min: i64, max: i64) -> String {
     }
 }
 
+/// An addition to the error's text if the number was written with a unit, such as `2GB`.
 fn unit_hint(text: &str) -> &'static str {
     let number = text.trim_end_matches(char::is_alphabetic);
     let has_unit = number != text && number.trim_end().parse::<f64>().is_ok();
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_as_go_reads_them() {
+    fn durations_are_parsed_as_in_go() {
         let check = |text: &str, expect: Option<u64>| {
             assert_eq!(parse_duration(text), expect.map(Duration::from_nanos), "{text}");
         };
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_as_go_reads_them() {
+    fn integers_are_parsed_as_in_go() {
         assert_eq!(parse_integer("1572864"), Some(1_572_864));
         assert_eq!(parse_integer("-1"), Some(-1));
         assert_eq!(parse_integer("0x10"), Some(16));

@@ -1,4 +1,4 @@
-//! Warnings about settings.
+//! Warnings about settings that have no effect, or a surprising one.
 
 use std::fmt;
 use std::path::PathBuf;

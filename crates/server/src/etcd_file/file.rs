@@ -9,31 +9,48 @@ use jangada_bolt::{ReadError, Reader, Source};
 use jangada_kv::ImportError;
 use ring::digest::{Context, SHA256};
 
+/// The size of the checksum, a SHA-256 digest.
 const SUM_BYTES: u64 = 32;
 
-/// The content's length is a multiple of this. Any other file length means that a checksum follows.
+/// The content's length is a multiple of this, so the file's length shows whether a checksum
+/// follows.
 const SECTOR_BYTES: u64 = 512;
 
+/// How much is read at a time for the checksum.
 const READ_BYTES: usize = 1 << 20;
 
 /// Why a snapshot file cannot be read or restored.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotFileError {
     /// The file cannot be opened or read.
+    #[error("{}: {error}", .path.display())]
     Io {
         /// The file.
         path: PathBuf,
         /// The system's error.
+        #[source]
         error: io::Error,
     },
     /// The file has no checksum.
+    #[error(
+        "{} has no checksum after its content: it was cut short, or 'snapshot save' did not \
+         make it; take a complete copy, or, for the database file of a data directory, use \
+         --skip-hash-check",
+        .0.display()
+    )]
     NoChecksum(PathBuf),
     /// The checksum does not match the content.
+    #[error(
+        "the checksum of {} is not that of its content: it is corrupt; take another copy",
+        .0.display()
+    )]
     Checksum(PathBuf),
     /// The file is corrupted, or not a bbolt database.
-    Read(ReadError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
     /// An entry is malformed.
+    #[error("the snapshot's bucket '{bucket}' cannot be understood: {problem}")]
     Entry {
         /// The bucket.
         bucket: &'static str,
@@ -41,72 +58,24 @@ pub enum SnapshotFileError {
         problem: String,
     },
     /// The new store cannot be written, or a row is malformed.
-    Import(ImportError),
+    #[error(transparent)]
+    Import(#[from] ImportError),
     /// etcd's log may have writes that this database lacks.
+    #[error(
+        "this etcd's database may lack acknowledged writes: {0}; start etcd again, stop all \
+         members with SIGTERM, and take the database with the highest revision; to accept the \
+         loss, restore a copy of the file from another directory"
+    )]
     Incomplete(String),
     /// The target directory is not empty.
+    #[error("{} is not empty; name a directory that does not exist yet", .0.display())]
     NotEmpty(PathBuf),
     /// The flags are invalid.
+    #[error(transparent)]
     Config(crate::config::ConfigError),
     /// The log cannot be created.
+    #[error("the log cannot be made: {0}")]
     Log(String),
-}
-
-impl std::fmt::Display for SnapshotFileError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SnapshotFileError::Io { path, error } => write!(f, "{}: {error}", path.display()),
-            SnapshotFileError::NoChecksum(path) => write!(
-                f,
-                "{} has no checksum after its content: it was cut short, or 'snapshot save' did not \
-                 make it; take a complete copy, or, for the database file of a data directory, use \
-                 --skip-hash-check",
-                path.display()
-            ),
-            SnapshotFileError::Checksum(path) => write!(
-                f,
-                "the checksum of {} is not that of its content: it is corrupt; take another copy",
-                path.display()
-            ),
-            SnapshotFileError::Read(error) => error.fmt(f),
-            SnapshotFileError::Entry { bucket, problem } => {
-                write!(f, "the snapshot's bucket '{bucket}' cannot be understood: {problem}")
-            }
-            SnapshotFileError::Import(error) => error.fmt(f),
-            SnapshotFileError::Incomplete(problem) => write!(
-                f,
-                "this etcd's database may lack acknowledged writes: {problem}; start etcd again, stop \
-                 all members with SIGTERM, and take the database with the highest revision; to \
-                 accept the loss, restore a copy of the file from another directory"
-            ),
-            SnapshotFileError::NotEmpty(path) => write!(
-                f,
-                "{} is not empty; name a directory that does not exist yet",
-                path.display()
-            ),
-            SnapshotFileError::Config(error) => error.fmt(f),
-            SnapshotFileError::Log(problem) => write!(f, "the log cannot be made: {problem}"),
-        }
-    }
-}
-
-impl std::error::Error for SnapshotFileError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        let inner: &dyn std::error::Error = match self {
-            SnapshotFileError::Io { error, .. } => return Some(error),
-            SnapshotFileError::Read(error) => error,
-            SnapshotFileError::Import(error) => error,
-            SnapshotFileError::Config(error) => error,
-            _ => return None,
-        };
-        inner.source()
-    }
-}
-
-impl From<ReadError> for SnapshotFileError {
-    fn from(error: ReadError) -> SnapshotFileError {
-        SnapshotFileError::Read(error)
-    }
 }
 
 impl From<MalformedEntry> for SnapshotFileError {
@@ -115,22 +84,21 @@ impl From<MalformedEntry> for SnapshotFileError {
     }
 }
 
-impl From<ImportError> for SnapshotFileError {
-    fn from(error: ImportError) -> SnapshotFileError {
-        SnapshotFileError::Import(error)
-    }
-}
-
+/// How to treat a file's checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
+    /// Fail without a valid checksum.
     Always,
-    /// Fails only if there is an invalid checksum.
+    /// Verify the checksum if there is one.
     IfThere,
+    /// Do not verify it.
     Never,
 }
 
+/// An open snapshot file.
 pub(crate) struct SnapshotFile {
     file: File,
+    /// The content's length in bytes, without the checksum.
     length: u64,
 }
 
@@ -171,6 +139,7 @@ pub(crate) fn is_database(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| jangada_bolt::has_magic(&file))
 }
 
+/// SHA-256 over the first `length` bytes.
 fn sum(file: &File, length: u64) -> io::Result<[u8; SUM_BYTES as usize]> {
     let mut sum = Context::new(&SHA256);
     let mut bytes = vec![0; READ_BYTES];

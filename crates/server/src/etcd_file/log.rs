@@ -1,5 +1,8 @@
 //! Reads enough of etcd's write-ahead log to tell whether its database is complete. Checksums are
 //! not verified (`docs/snapshot-file.md`).
+//!
+//! The database of a killed etcd may lack writes that only its log has. Restoring such a file would
+//! silently lose them.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -21,12 +24,15 @@ const HEADER_FIELD: u32 = 100;
 const WRITE_FIELDS: [u32; 16] =
     [4, 5, 6, 8, 9, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
 
+/// A summary of etcd's log.
 #[derive(Default)]
 pub(crate) struct EtcdLog {
     pub(crate) owner: Owner,
+    /// The members that the cluster was created with.
     pub(crate) members: Vec<MemberAddress>,
     /// Whether a leader has appended an entry.
     pub(crate) has_served: bool,
+    /// The indexes of the entries with writes, ascending.
     pub(crate) writes: Vec<u64>,
 }
 
@@ -76,7 +82,7 @@ struct Member {
 }
 
 impl EtcdLog {
-    /// Without the directory, the log is empty.
+    /// Reads the log in `folder`. If that does not exist, the log is empty.
     pub(crate) fn read(folder: &Path) -> io::Result<EtcdLog> {
         let mut log = EtcdLog::default();
         for path in files(folder)?.iter().filter(|path| is_segment(path)) {
@@ -108,6 +114,7 @@ impl EtcdLog {
     }
 }
 
+/// The files in a directory, sorted by name; none if it does not exist.
 pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -119,13 +126,14 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+/// Whether the file is named like one of etcd's segments: `SEQUENCE-INDEX.wal`.
 pub(crate) fn is_segment(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let numbers = name.and_then(|name| name.strip_suffix(".wal")?.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
 }
 
-/// `None` at the end of the file or at its preallocated zeros.
+/// The next record; `None` at the end of the file or at its preallocated zeros.
 fn next_record(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut word = [0; 8];
     match file.read_exact(&mut word) {
@@ -141,6 +149,7 @@ fn next_record(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok((length > 0).then_some(record))
 }
 
+/// Whether an encoded `InternalRaftRequest` is a v3 request with one of [`WRITE_FIELDS`].
 fn is_write(mut request: &[u8]) -> Result<bool, prost::DecodeError> {
     let (mut is_v3, mut writes) = (false, false);
     while !request.is_empty() {

@@ -13,11 +13,11 @@ use super::file::{Check, SnapshotFile, SnapshotFileError};
 /// The status of a snapshot file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotStatus {
-    /// CRC-32C over all buckets.
+    /// CRC-32C over the names and entries of all buckets.
     pub hash: u32,
     /// The main revision of the last row.
     pub revision: i64,
-    /// The number of entries in all buckets.
+    /// The number of entries in all buckets, including every version of a key.
     pub total_keys: u64,
     /// The size of all pages, in bytes.
     pub total_bytes: u64,
@@ -30,7 +30,8 @@ pub struct SnapshotStatus {
 /// # Errors
 /// The file cannot be read, or is corrupted.
 pub fn status(path: &Path) -> Result<SnapshotStatus, SnapshotFileError> {
-    // Each reads the whole file. A wrong checksum explains any error of the walk.
+    // The checksum and the walk each read the whole file, so they run in parallel. A wrong checksum
+    // is reported first, because it explains any error of the walk.
     std::thread::scope(|scope| {
         let verified = scope.spawn(|| SnapshotFile::open(path, Check::IfThere));
         let status = SnapshotFile::open(path, Check::Never).and_then(|file| walk(&file));

@@ -1,4 +1,4 @@
-//! Converts a data directory from `etcdutl snapshot restore` at startup.
+//! Converts a data directory that `etcdutl snapshot restore` has made, when a member starts on it.
 //!
 //! The member's files take the places of etcd's, so a crash in between would leave neither. The
 //! conversion therefore reads from a second name of etcd's files, in the folder [`IMPORTING`].
@@ -22,16 +22,19 @@ use crate::config::{Config, ConfigError, Directories, default_wal_dir};
 use crate::etcd_file::file::{Check, SnapshotFile, is_database};
 use crate::etcd_file::log::{EtcdLog, files, is_segment};
 
+/// The folder with etcd's files during the conversion.
 const IMPORTING: &str = "importing";
+/// That folder's name after the conversion. The operator may delete it.
 const IMPORTED: &str = "imported";
 
 /// etcd's database in these folders. It is not named `db`, so that no search for that file finds
 /// stale data.
 const SNAPSHOT: &str = "etcd-snapshot";
 
-/// This file names the log directory that the conversion may clear.
+/// A file that names the log directory that the conversion may clear.
 const LOG_NOTE: &str = "wal-dir";
 
+/// Converts the data directory if etcd's tools have just restored it, or resumes a conversion.
 pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
     try_adopt(config).map_err(|error| ConfigError::Directory {
         name: "data-dir",
@@ -94,6 +97,7 @@ fn preserve(config: &Config, log_dir: &Path) -> io::Result<()> {
     sync(&config.member_dir())
 }
 
+/// Builds the store and the log from the files in [`IMPORTING`]. It can be repeated after a crash.
 fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
     let folder = config.member_dir().join(IMPORTING);
     if fs::read(folder.join(LOG_NOTE))? != log_note(config)? {

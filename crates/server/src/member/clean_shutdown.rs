@@ -1,7 +1,8 @@
-//! Records that the store has persisted everything applied.
+//! Records at shutdown that the store has persisted everything that this member has applied.
 //!
-//! Clients get results before they are persisted. After a crash, only a leader can tell whether the
-//! member lacks state that they have seen.
+//! Clients get results before the store has persisted them. After a crash, the member may therefore
+//! lack state that they have seen, and it refuses local reads until a leader has confirmed its
+//! state. With this record, it can serve serializable reads without a leader.
 //!
 //! Invariants:
 //! 1. While the file contains the store's applied index, no later entry was ever applied.
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use jangada::raft::{Index, LogId};
 use jangada_api::Startup;
 
-/// Contains the applied index and its term, as text.
+/// The file in the member's folder. It contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";
 
 fn text(applied: LogId) -> String {
@@ -30,7 +31,8 @@ impl CleanShutdown {
         CleanShutdown { directory: directory.to_owned() }
     }
 
-    /// A member without a log has never served a request.
+    /// What a member with this applied state may lack. Without a log it has never served a request,
+    /// so it counts as cleanly stopped.
     pub(super) fn startup(&self, applied: LogId, has_log: bool) -> io::Result<Startup> {
         let is_new = applied == LogId::default();
         if !has_log && is_new {
@@ -61,7 +63,7 @@ impl CleanShutdown {
         self.sync()
     }
 
-    /// Must be called before anything more is applied.
+    /// Removes the record durably. It must be called before anything more is applied (invariant 1).
     pub(super) fn remove(&self) -> io::Result<()> {
         match std::fs::remove_file(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,7 +1,9 @@
-//! Automatic compaction, with etcd's two modes and rules.
+//! Automatic compaction, with etcd's two modes and rules. Without compaction, the history grows
+//! until the store reaches its quota.
 //!
-//! The periodic mode compacts to the revision of a period ago, once per period or at least hourly.
-//! The revision mode runs every five minutes.
+//! The periodic mode compacts to the revision of a period ago, once per period or per hour,
+//! whichever is shorter. It records revisions ten times as often, so it keeps up to a tenth more
+//! history. The revision mode compacts all but the latest revisions every five minutes.
 //!
 //! Invariants:
 //! 1. Only the leader compacts, but every member records revisions in case it becomes leader.
@@ -15,16 +17,22 @@ use jangada_kv::{Command, KvError};
 
 use crate::config::AutoCompaction;
 
+/// The longest interval between periodic compactions, as in etcd.
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
-const NOTES: u32 = 10;
+/// How many revisions are recorded per interval between compactions, as in etcd.
+const SAMPLES_PER_INTERVAL: u32 = 10;
 
+/// How often the revision mode compacts, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// Decides when to compact, and to which revision, as a sans-I/O component.
 #[derive(Debug)]
 pub(super) struct Compactor {
     mode: Mode,
+    /// When the next step is due.
     due: Duration,
+    /// The last compacted revision.
     last: i64,
 }
 
@@ -37,9 +45,13 @@ enum Mode {
 
 #[derive(Debug)]
 struct Periodic {
+    /// How much history to keep.
     period: Duration,
-    noted: VecDeque<i64>,
-    done: Duration,
+    /// The revisions recorded within the period, oldest first.
+    samples: VecDeque<i64>,
+    /// When the last compaction was; at first, when the member started.
+    compacted_at: Duration,
+    /// The least time until the next compaction: at first the whole period.
     pause: Duration,
 }
 
@@ -48,19 +60,20 @@ impl Periodic {
         self.period.min(INTERVAL_MAX)
     }
 
-    fn note_interval(&self) -> Duration {
-        self.interval() / NOTES
+    fn sample_interval(&self) -> Duration {
+        self.interval() / SAMPLES_PER_INTERVAL
     }
 
-    fn notes_max(&self) -> usize {
-        let interval = self.note_interval().max(Duration::from_nanos(1));
+    /// How many samples span the period: one at each end, and those in between.
+    fn samples_max(&self) -> usize {
+        let interval = self.sample_interval().max(Duration::from_nanos(1));
         usize::try_from(self.period.as_nanos() / interval.as_nanos()).unwrap_or(usize::MAX) + 1
     }
 
-    fn note(&mut self, revision: i64) {
-        self.noted.push_back(revision);
-        while self.notes_max() < self.noted.len() {
-            self.noted.pop_front();
+    fn record(&mut self, revision: i64) {
+        self.samples.push_back(revision);
+        while self.samples.len() > self.samples_max() {
+            self.samples.pop_front();
         }
     }
 }
@@ -69,9 +82,9 @@ impl Compactor {
     pub(super) fn new(settings: AutoCompaction, now: Duration, revision: i64) -> Compactor {
         let (mode, interval) = match settings {
             AutoCompaction::Periodic(period) => {
-                let noted = VecDeque::from([revision]);
-                let periodic = Periodic { period, noted, done: now, pause: period };
-                let interval = periodic.note_interval();
+                let samples = VecDeque::from([revision]);
+                let periodic = Periodic { period, samples, compacted_at: now, pause: period };
+                let interval = periodic.sample_interval();
                 (Mode::Periodic(periodic), interval)
             }
             AutoCompaction::Revision(kept) => (Mode::Revision(kept), REVISION_INTERVAL),
@@ -83,17 +96,18 @@ impl Compactor {
         self.due
     }
 
+    /// The revision to compact to now, if any. `revision` is the store's current one.
     pub(super) fn step(&mut self, now: Duration, revision: i64, leads: bool) -> Option<i64> {
         if now < self.due {
             return None;
         }
         let (to, interval) = match &mut self.mode {
             Mode::Periodic(periodic) => {
-                let oldest = periodic.noted.front().copied();
-                let rested = periodic.pause <= now.saturating_sub(periodic.done);
+                let oldest = periodic.samples.front().copied();
+                let is_due = now.saturating_sub(periodic.compacted_at) >= periodic.pause;
                 // As in etcd, the oldest revision is chosen before this one is recorded.
-                periodic.note(revision);
-                (oldest.filter(|_| rested), periodic.note_interval())
+                periodic.record(revision);
+                (oldest.filter(|_| is_due), periodic.sample_interval())
             }
             Mode::Revision(kept) => (Some(revision - *kept), REVISION_INTERVAL),
         };
@@ -102,16 +116,18 @@ impl Compactor {
         to.filter(|to| leads && *to > 0 && *to != self.last)
     }
 
+    /// Records that the store is compacted to `revision`.
     pub(super) fn compacted(&mut self, now: Duration, revision: i64) {
         self.last = revision;
         if let Mode::Periodic(periodic) = &mut self.mode {
-            periodic.done = now;
+            periodic.compacted_at = now;
             periodic.pause = periodic.interval();
         }
     }
 }
 
-pub(super) async fn tick(settings: AutoCompaction, api: LocalMember) {
+/// Drives a [`Compactor`] and proposes its compactions, until the task is aborted.
+pub(super) async fn run_compactor(settings: AutoCompaction, api: LocalMember) {
     let begin = Instant::now();
     let revision = || api.store().read().revision();
     let mut compactor = Compactor::new(settings, begin.elapsed(), revision());
@@ -158,7 +174,7 @@ mod tests {
     const HOUR: u64 = 60 * MINUTE;
 
     #[test]
-    fn a_short_period_is_waited_for_and_then_followed() {
+    fn a_short_period_compacts_once_per_period() {
         let settings = AutoCompaction::Periodic(Duration::from_secs(10 * MINUTE));
         let compacted = run(settings, 35 * MINUTE, |_| true);
         let expected = [(10, 0), (20, 9), (30, 19)];
@@ -167,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_period_is_waited_for_once_and_then_followed_each_hour() {
+    fn a_long_period_compacts_hourly_after_the_first_period() {
         let settings = AutoCompaction::Periodic(Duration::from_secs(5 * HOUR));
         let compacted = run(settings, 7 * HOUR + 1, |_| true);
-        let noted = [0, 54, 114].map(|minutes| 1 + (minutes * MINUTE) as i64);
-        let expected = [(5 * HOUR, noted[0]), (6 * HOUR, noted[1]), (7 * HOUR, noted[2])];
+        let samples = [0, 54, 114].map(|minutes| 1 + (minutes * MINUTE) as i64);
+        let expected = [(5 * HOUR, samples[0]), (6 * HOUR, samples[1]), (7 * HOUR, samples[2])];
         assert_eq!(compacted, expected);
     }
 

@@ -16,10 +16,11 @@ use jangada_kv::Command;
 
 use crate::config::Config;
 
-/// The default of `snapshot restore --bump-revision`: more writes than a member can lag by.
+/// How far the revision jumps: more writes than a member can lag by. It is also the default of
+/// `snapshot restore --bump-revision`.
 const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// Exists if the last start had the flag.
+/// An empty file in the member's folder, which exists if the last start had the flag.
 const NAME: &str = "forced";
 
 /// The entry that follows the forced configuration.
@@ -29,6 +30,7 @@ pub(super) fn command() -> Vec<u8> {
     payload.to_vec()
 }
 
+/// Whether this start has the flag, to be recorded for the next start.
 pub(super) struct Forced {
     directory: PathBuf,
     has_flag: bool,
@@ -55,7 +57,8 @@ impl Forced {
         Forced { directory, has_flag }
     }
 
-    /// Call once the log is open, before the member serves.
+    /// Records durably whether this start had the flag. Call it once the log is open, before the
+    /// member serves.
     pub(super) fn record(self, config: &Config) -> io::Result<()> {
         if config.force_new_cluster {
             tracing::warn!(

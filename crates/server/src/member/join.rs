@@ -1,4 +1,5 @@
-//! Joins an existing cluster, and checks `--initial-cluster` as etcd does.
+//! Joins an existing cluster: fetches the member list, finds this member in it, and checks
+//! `--initial-cluster` against it as etcd does.
 
 use std::time::Duration;
 
@@ -10,15 +11,22 @@ use jangada::{InitialClusterState, MemberAddress};
 
 use super::start::Start;
 use super::{RunError, texts};
-use crate::config::cluster::{same_places, take};
+use crate::config::cluster::{remove_equivalent, same_addresses};
 use crate::config::{Config, MemberId, Url};
 
 /// Why a member cannot join.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JoinError {
     /// No named member responds or knows these URLs.
-    Inquiry(MemberListError),
+    #[error("{}", inquiry_message(.0))]
+    Inquiry(#[source] MemberListError),
     /// The cluster has fewer members than the flags name.
+    #[error(
+        "error validating peerURLs: member count is unequal: the cluster has {cluster} \
+         members, and --initial-cluster names {named}; the cluster has no member at {}; \
+         {UPDATE_FLAGS_ADVICE}",
+        .surplus.join(",")
+    )]
     Count {
         /// Members in the cluster.
         cluster: usize,
@@ -28,6 +36,12 @@ pub enum JoinError {
         surplus: Vec<String>,
     },
     /// The flags name a member that the cluster does not have.
+    #[error(
+        "error validating peerURLs: unmatched member while checking PeerURLs: \
+         --initial-cluster names {}, where the cluster has no member; it has members at {}; \
+         {UPDATE_FLAGS_ADVICE}",
+        .named.join(","), .unnamed.join(",")
+    )]
     Unmatched {
         /// Peer URLs that only the flags have.
         named: Vec<String>,
@@ -36,72 +50,44 @@ pub enum JoinError {
     },
     /// This founding member has no data, and the voters that could recognise a lost disk do not
     /// respond.
+    #[error(
+        "this server has no data, but the cluster counts it as a voter, and the members at {} \
+         do not respond; they may hold writes that it has acknowledged. Start them first. Only \
+         if this server has never run, start it with --initial-cluster-state new instead",
+        .absent.join(",")
+    )]
     VotersAbsent {
         /// Their peer URLs.
         absent: Vec<String>,
     },
 }
 
-const CURRENT: &str = "write the members that 'jangada member list' shows into --initial-cluster";
+/// The advice if the flags are out of date: members may have left since `member add` printed them.
+const UPDATE_FLAGS_ADVICE: &str =
+    "write the members that 'jangada member list' shows into --initial-cluster";
 
-impl std::fmt::Display for JoinError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            JoinError::Inquiry(error @ MemberListError::Unreachable { .. }) => write!(
-                f,
-                "cannot fetch cluster info from peer urls: could not retrieve cluster information \
-                 from the given URLs: {error}; write the peer URLs that 'jangada member list' shows \
-                 into --initial-cluster, and correct wrong ones with 'jangada member update'"
-            ),
-            JoinError::Inquiry(error) => write!(
-                f,
-                "error validating peerURLs: unmatched member while checking PeerURLs: {error}"
-            ),
-            JoinError::Count { cluster, named, surplus } => write!(
-                f,
-                "error validating peerURLs: member count is unequal: the cluster has {cluster} \
-                 members, and --initial-cluster names {named}; the cluster has no member at {}; \
-                 {CURRENT}",
-                surplus.join(",")
-            ),
-            JoinError::Unmatched { named, unnamed } => write!(
-                f,
-                "error validating peerURLs: unmatched member while checking PeerURLs: \
-                 --initial-cluster names {}, where the cluster has no member; it has members at \
-                 {}; {CURRENT}",
-                named.join(","),
-                unnamed.join(",")
-            ),
-            JoinError::VotersAbsent { absent } => write!(
-                f,
-                "this server has no data, but the cluster counts it as a voter, and the members at \
-                 {} do not respond; they may hold writes that it has acknowledged. Start them \
-                 first. Only if this server has never run, start it with --initial-cluster-state \
-                 new instead",
-                absent.join(",")
-            ),
+/// The text of [`JoinError::Inquiry`], which begins as etcd's does for the same cause.
+fn inquiry_message(error: &MemberListError) -> String {
+    match error {
+        MemberListError::Unreachable { .. } => format!(
+            "cannot fetch cluster info from peer urls: could not retrieve cluster information \
+             from the given URLs: {error}; write the peer URLs that 'jangada member list' shows \
+             into --initial-cluster, and correct wrong ones with 'jangada member update'"
+        ),
+        _ => {
+            format!("error validating peerURLs: unmatched member while checking PeerURLs: {error}")
         }
     }
 }
 
-impl std::error::Error for JoinError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            JoinError::Inquiry(error) => Some(error),
-            JoinError::Count { .. }
-            | JoinError::Unmatched { .. }
-            | JoinError::VotersAbsent { .. } => None,
-        }
-    }
-}
+/// How long to keep asking for the member list, so that a lagging member can learn of the addition.
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Lets a lagging member learn of the addition.
-const PATIENCE: Duration = Duration::from_secs(5);
-
+/// How long a voter may take to show that it is running.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `earlier` owns an unused log from an earlier start. Also returns the member list, if a member
-/// has sent it.
+/// Finds this member's identity in the existing cluster. `earlier` is the owner of an unused log
+/// that an earlier start has left. Also returns the member list, if a member has sent it.
 pub(super) fn join(
     config: &Config,
     security: &dyn Security,
@@ -111,7 +97,7 @@ pub(super) fn join(
     let others = config.initial.members.iter().flat_map(|member| &member.peer_urls);
     let others: Vec<String> = others.filter(|url| !own.contains(url)).map(Url::to_string).collect();
     let is_founder = |id: u64| config.own().is_ok_and(|own| own.id.0 == id);
-    let fetched = fetch_member_list(&others, &texts(own), Some(security), PATIENCE);
+    let fetched = fetch_member_list(&others, &texts(own), Some(security), MEMBER_LIST_TIMEOUT);
     let (member_list, unknown) = match (fetched, earlier) {
         (Ok(member_list), _) => (member_list, None),
         // One side may use an IP address, and the other a host name.
@@ -125,10 +111,10 @@ pub(super) fn join(
         (Err(error), _) => return Err(JoinError::Inquiry(error).into()),
     };
     let is_listed = |earlier: &Identity| {
-        let is_it = |member: &MemberInfo| member.id.0 == earlier.member;
-        member_list.cluster == earlier.cluster && member_list.members.iter().any(is_it)
+        let is_same = |member: &MemberInfo| member.id.0 == earlier.member;
+        member_list.cluster == earlier.cluster && member_list.members.iter().any(is_same)
     };
-    let start = match (matched(config, member_list.clone()), earlier.filter(is_listed)) {
+    let start = match (match_member_list(config, member_list.clone()), earlier.filter(is_listed)) {
         (Ok(start), _) => start,
         // Members have moved since that start.
         (Err(_), Some(earlier)) => Start::of_log(config, earlier),
@@ -148,8 +134,10 @@ pub(super) fn join(
 }
 
 /// Keeps a founding member that has lost its disk from electing a leader that lacks acknowledged
-/// writes. Only peers that have met it reject it, so a member of each of its quorums must be
-/// running.
+/// writes.
+///
+/// Such a member has the same ID as before, but has forgotten its entries. Only peers that have met
+/// it notice that and reject it, so a member of each of its quorums must be running.
 fn check_voters(
     member_list: &MemberList,
     own: u64,
@@ -173,9 +161,12 @@ fn check_voters(
     Err(JoinError::VotersAbsent { absent })
 }
 
-/// As in etcd, names are not compared. Unlike in etcd, the flags may omit members, which may have
-/// been added since.
-fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
+/// Finds this member in the list by its URLs, and checks that the cluster has every URL in the
+/// flags.
+///
+/// As in etcd, names are not compared, because members may share one. Unlike in etcd, the flags may
+/// omit members, because those may have been added since.
+fn match_member_list(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
     let named = &config.initial.members;
     let own_urls = config.own_urls()?;
     let mut own = None;
@@ -184,10 +175,10 @@ fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> 
     for MemberInfo { id, addresses, .. } in &member_list.members {
         let urls: Vec<Url> = addresses.iter().filter_map(|url| url.parse().ok()).collect();
         let before = left.clone();
-        if urls.is_empty() || !urls.iter().all(|url| take(&mut left, url)) {
+        if urls.is_empty() || !urls.iter().all(|url| remove_equivalent(&mut left, url)) {
             left = before;
             unnamed.extend_from_slice(addresses);
-        } else if same_places(own_urls, &urls) {
+        } else if same_addresses(own_urls, &urls) {
             own = Some(id.0);
         }
     }
@@ -254,7 +245,7 @@ mod tests {
     fn a_joining_server_finds_its_member_id_by_its_urls() {
         let three =
             known(&[(1, "http://10.0.0.1:1"), (7, "http://10.0.0.3:1"), (4, "http://10.0.0.2:1")]);
-        let start = matched(&config(THREE), three.clone()).expect("they agree");
+        let start = match_member_list(&config(THREE), three.clone()).expect("they agree");
         assert_eq!(
             (start.cluster, start.member, start.initial_cluster_state),
             (9, 7, InitialClusterState::Join)
@@ -282,7 +273,7 @@ mod tests {
         let own = "http://localhost:1";
         let config = config_at(own, &format!("a=http://10.0.0.1:1,c={own}"));
         let two = known(&[(1, "http://10.0.0.1:1"), (7, "http://127.0.0.1:1")]);
-        assert_eq!(matched(&config, two).expect("they agree").member, 7);
+        assert_eq!(match_member_list(&config, two).expect("they agree").member, 7);
     }
 
     #[test]
@@ -298,8 +289,8 @@ mod tests {
             Invocation::Print(text) => panic!("the line serves: {text}"),
         };
         let three = known(&[(1, "http://10.0.0.1:1"), (4, "http://10.0.0.2:1"), (7, own)]);
-        assert_eq!(matched(&config, three).expect("they agree").member, 7);
-        let error = matched(&config, known(&[(1, "http://10.0.0.1:1"), (7, own)]));
+        assert_eq!(match_member_list(&config, three).expect("they agree").member, 7);
+        let error = match_member_list(&config, known(&[(1, "http://10.0.0.1:1"), (7, own)]));
         let error = error.expect_err("the list names one more").to_string();
         assert!(error.contains("names http://10.0.0.2:1, where"), "{error}");
     }
@@ -308,14 +299,15 @@ mod tests {
     fn others_may_have_been_added_since_the_flags_were_written() {
         let urls = ["http://10.0.0.1:1", "http://10.0.0.3:1", "http://10.0.0.2:1", "http://d:1"];
         let four: Vec<_> = (6..).zip(urls).collect();
-        let start = matched(&config(THREE), known(&four)).expect("all named members exist");
+        let start =
+            match_member_list(&config(THREE), known(&four)).expect("all named members exist");
         assert_eq!((start.member, start.members.len()), (7, 4));
     }
 
     #[test]
-    fn a_cluster_that_is_another_than_the_flags_say_is_not_joined() {
+    fn a_cluster_that_differs_from_the_flags_is_not_joined() {
         let check = |members: &[(u64, &str)], expect: &str| {
-            let error = matched(&config(THREE), known(members)).expect_err("they differ");
+            let error = match_member_list(&config(THREE), known(members)).expect_err("they differ");
             assert!(error.to_string().contains(expect), "{error}");
         };
         let two = [(1, "http://10.0.0.1:1"), (4, "http://10.0.0.2:1")];

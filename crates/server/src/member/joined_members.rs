@@ -1,6 +1,8 @@
-//! Keeps the member list from the join until the store has the members.
+//! Keeps the member list with which a new member has joined, until its store has the members.
 //!
-//! Flags contain no member IDs, so a new member that restarts early could otherwise call no peer.
+//! Flags contain no member IDs. Without this list, a new member that restarts before it has
+//! received the configuration could call no peer, and so could not tell them a new address. A
+//! failure to save the list does not stop the member, because the peers call it as well.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,6 +13,7 @@ use jangada::{InitialClusterState, MemberAddress, NodeId};
 
 use super::start::Start;
 
+/// The file in the member's folder, encoded like the response to a member list request.
 const NAME: &str = "joined-members";
 
 pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
@@ -26,6 +29,7 @@ pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
     }
 }
 
+/// Adds the saved peers and their keys to `start`, if that names no peers.
 pub(super) fn restore(directory: &Path, start: &mut Start) {
     if start.initial_cluster_state != InitialClusterState::Join || start.members.len() > 1 {
         return;
@@ -40,7 +44,8 @@ pub(super) fn restore(directory: &Path, start: &mut Start) {
     start.peer_keys = keys;
 }
 
-/// The list must not outlive its use: a stranger may later take a former member's address.
+/// Removes the list. It must not outlive its use, because a stranger may later listen at a former
+/// member's address.
 pub(super) fn remove(directory: &Path) {
     if let Err(error) = std::fs::remove_file(directory.join(NAME))
         && error.kind() != io::ErrorKind::NotFound

@@ -1,4 +1,4 @@
-//! Opens the store of a running member.
+//! Opens the store of a running member: the storage engine's files and its thread.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use jangada_kv::{
     EngineError, EngineThread, Options, Replacement, ReplacementFile, StorageBackend, WriteHandle,
 };
 
-/// Only for a member with a log: the store is created first.
+/// Logs an error if the store's file is missing or empty. Call it only for a member with a log,
+/// whose first start created the store before the log.
 pub(super) fn report_if_lost(directory: &Path) {
     let path = directory.join(STORE_FILE);
     let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
@@ -25,8 +26,10 @@ pub(super) fn report_if_lost(directory: &Path) {
     }
 }
 
-/// Moves a corrupted file aside if `others` have the state, and starts empty. The log is intact, so
-/// the member may vote while it waits for a snapshot.
+/// Opens the store, and starts the thread that persists it.
+///
+/// A corrupted file is moved aside if `others` reports that other members have the state. The
+/// member then starts empty and receives a snapshot. Its log is intact, so it may vote meanwhile.
 pub(super) fn open(
     directory: &Path,
     options: Options,
@@ -92,7 +95,8 @@ impl GuardedReplacement {
         Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, path, file })
     }
 
-    /// On `StorageFull`, the store keeps its open file.
+    /// Fails if the directory was moved or the file deleted. The error is `StorageFull`, because
+    /// the store then continues with its open file.
     fn check(&self) -> io::Result<()> {
         match self.directory.is_displaced() || !self.path.exists() {
             true => {

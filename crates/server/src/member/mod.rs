@@ -3,7 +3,9 @@
 //! Resources open in this order and close in reverse: sockets, the log's lock, the store, the log,
 //! the transport, the API. Sockets come first, so that a port in use changes nothing on disk.
 //!
-//! One thread runs the event loop, peers and clients (`docs/adr/007-threads.md`).
+//! One thread runs the event loop, peers and clients, because a hand-off costs more than most
+//! requests. The log and the storage engine have a thread each, and long work runs on threads with
+//! a lower priority (`docs/adr/007-threads.md`).
 
 mod adopt;
 mod clean_shutdown;
@@ -48,86 +50,27 @@ pub(crate) use start::Start;
 pub use start::has_data;
 
 /// Why a member failed to start, or stopped by itself.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
     /// The configuration is invalid, or names an unusable resource.
-    Config(ConfigError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     /// The log cannot be opened.
-    Log(OpenError),
+    #[error(transparent)]
+    Log(#[from] OpenError),
     /// The store cannot be opened.
-    Engine(EngineError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
     /// The node failed.
-    Node(NodeError),
+    #[error(transparent)]
+    Node(#[from] NodeError),
     /// The member cannot join the cluster.
-    Join(JoinError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
     /// The operating system refused a resource.
-    System(std::io::Error),
-}
-
-impl std::fmt::Display for RunError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RunError::Config(error) => error.fmt(f),
-            RunError::Log(error) => error.fmt(f),
-            RunError::Engine(error) => error.fmt(f),
-            RunError::Node(error) => error.fmt(f),
-            RunError::Join(error) => error.fmt(f),
-            RunError::System(error) => {
-                write!(f, "the operating system refused a resource: {error}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RunError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        let inner: &dyn std::error::Error = match self {
-            RunError::Config(error) => error,
-            RunError::Log(error) => error,
-            RunError::Engine(error) => error,
-            RunError::Node(error) => error,
-            RunError::Join(error) => error,
-            RunError::System(error) => return Some(error),
-        };
-        inner.source()
-    }
-}
-
-impl From<ConfigError> for RunError {
-    fn from(error: ConfigError) -> RunError {
-        RunError::Config(error)
-    }
-}
-
-impl From<OpenError> for RunError {
-    fn from(error: OpenError) -> RunError {
-        RunError::Log(error)
-    }
-}
-
-impl From<EngineError> for RunError {
-    fn from(error: EngineError) -> RunError {
-        RunError::Engine(error)
-    }
-}
-
-impl From<NodeError> for RunError {
-    fn from(error: NodeError) -> RunError {
-        RunError::Node(error)
-    }
-}
-
-impl From<JoinError> for RunError {
-    fn from(error: JoinError) -> RunError {
-        RunError::Join(error)
-    }
-}
-
-impl From<std::io::Error> for RunError {
-    fn from(error: std::io::Error) -> RunError {
-        RunError::System(error)
-    }
+    #[error("the operating system refused a resource: {0}")]
+    System(#[from] std::io::Error),
 }
 
 /// Runs a member until SIGTERM, SIGINT or its removal from the cluster.
@@ -219,7 +162,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     ended
 }
 
-/// Also returns the member list, if the server has asked a cluster for it.
+/// Determines this member's identity: from its log, from the flags of a new cluster, or by asking
+/// an existing cluster. In the last case it also returns the member list.
 fn find_start(
     config: &Config,
     owner: Option<Identity>,
@@ -255,6 +199,7 @@ fn new_metrics(config: &Config) -> Metrics {
     if config.metrics_extensive { metrics.extensive() } else { metrics }
 }
 
+/// A callback that removes the record of the clean shutdown before the state first changes.
 fn removal_of(clean_shutdown: CleanShutdown) -> BeforeChange {
     Box::new(move || clean_shutdown.remove().unwrap_or_else(|error| broken(&error)))
 }
@@ -293,7 +238,8 @@ fn member_options(
     }
 }
 
-/// Keeps the normal priority, or clients would wait while the processors are busy.
+/// Starts the thread that accepts client connections, until `stop` resolves. It keeps the normal
+/// priority, or new clients would wait long while the processors are busy.
 fn accepting_runtime(stop: oneshot::Receiver<()>) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -304,17 +250,21 @@ fn accepting_runtime(stop: oneshot::Receiver<()>) -> std::io::Result<Handle> {
     Ok(handle)
 }
 
+/// The event thread's runtime. Its threads for blocking work get a lower priority.
 fn member_runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().on_thread_start(lower_thread_priority).build()
 }
 
-/// More than most disks take. The transfer's window already leaves the network to other messages.
+/// The rate limit for sending a snapshot, which is more than most disks take. The transfer's window
+/// already leaves the network to other messages.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 1 << 30;
 
+/// Gives long work for clients about a tenth of a contended processor.
 #[cfg(target_os = "linux")]
 const CLIENT_THREAD_NICENESS: i32 = 10;
 
-/// Only Linux has priorities per thread.
+/// Lowers the current thread's priority, on Linux only. Elsewhere that would affect the whole
+/// process.
 fn lower_thread_priority() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(CLIENT_THREAD_NICENESS) {
@@ -326,6 +276,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
+/// The request timeout: 5 s plus two election timeouts, as in etcd.
 fn request_timeout(config: &Config) -> Duration {
     Duration::from_secs(5) + 2 * config.election_timeout
 }
@@ -401,9 +352,12 @@ fn settings(config: &Config) -> Settings {
     }
 }
 
+/// The largest command that is copied for a retry. Copying this much takes less than a microsecond.
 const RETRY_BYTES_MAX: usize = 16 << 10;
 
-/// Only streams last longer, and operators expect a prompt exit.
+/// How long a shutdown waits for requests in flight. They take milliseconds, only streams last
+/// longer, and operators expect an exit within a second or two.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Stands for a disabled timer: longer than any connection lives, but safe to add to a time.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);

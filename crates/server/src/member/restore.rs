@@ -1,4 +1,7 @@
-//! Restores a snapshot file from Jangada or etcd, as the first entry of a new cluster's log.
+//! Restores a snapshot file, from Jangada or etcd, for a member of a new cluster.
+//!
+//! All members use the same file and flags, except for their own names and URLs. The restored state
+//! counts as the first entry of a new log.
 //!
 //! Invariants:
 //! 1. Members restored from different files or options, or not at all, have different cluster IDs.
@@ -28,6 +31,7 @@ use crate::config::{ClusterId, Config, Directories, RESTORING, real};
 use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
 use crate::etcd_file::log::EtcdLog;
 
+/// The log ID of the restored state.
 const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };
 
 /// Options of a restore.
@@ -35,11 +39,13 @@ const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };
 pub struct Restoration {
     /// The snapshot file.
     pub snapshot: PathBuf,
-    /// Whether to accept a file without a checksum.
+    /// Whether to accept a file without a checksum, such as one copied from a data directory.
     pub skip_hash_check: bool,
-    /// How much to raise the revision. Unless it is 0, all earlier revisions count as compacted.
+    /// How much to raise the revision. All earlier revisions then count as compacted, so that
+    /// clients of the old cluster get an error instead of confusing them. With 0, the history
+    /// stays.
     pub bump_revision: u64,
-    /// Makes a standby for `jangada migrate`, which needs the revisions kept.
+    /// Whether the new cluster is a standby for `jangada migrate`, which needs the revisions kept.
     pub standby: bool,
 }
 
@@ -54,15 +60,17 @@ pub struct Restored {
     pub revision: i64,
     /// The number of rows.
     pub rows: u64,
-    /// Leases recreated because keys referred to them.
+    /// How many leases were recreated, because keys referred to them and the file lacked them.
     pub leases_recreated: usize,
 }
 
+/// The content of the snapshot's buckets, apart from the rows.
 #[derive(Default)]
 struct StoreMetadata {
     /// The last applied index of the old log.
     consistent_index: u64,
     compacted: Option<i64>,
+    /// Each lease's ID, TTL and remaining TTL, in seconds.
     leases: Vec<(i64, i64, i64)>,
     auth: AuthReader,
 }
@@ -71,20 +79,21 @@ struct StoreMetadata {
 ///
 /// # Errors
 /// The file is corrupted, the flags omit this member, or the directory is not empty or not usable.
-pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, SnapshotFileError> {
+pub fn restore(config: &Config, restoration: &Restoration) -> Result<Restored, SnapshotFileError> {
     let start = Start::first(config).map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
-    let check = if what.skip_hash_check { Check::Never } else { Check::Always };
-    let file = SnapshotFile::open(&what.snapshot, check)?;
+    let check = if restoration.skip_hash_check { Check::Never } else { Check::Always };
+    let file = SnapshotFile::open(&restoration.snapshot, check)?;
     let directories = config.open_directories().map_err(SnapshotFileError::Config)?;
+    // Another process may have written to the directories before they were locked.
     check_empty(config)?;
-    let begun = RestoreGuard::begin(config)?;
-    let restored = import_store(config, what, &start, &file).and_then(|restored| {
+    let guard = RestoreGuard::begin(config)?;
+    let restored = import_store(config, restoration, &start, &file).and_then(|restored| {
         create_log(config, &directories, &start, &restored).map(|()| restored)
     });
     // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
-        Ok(_) => begun.end()?,
+        Ok(_) => guard.end()?,
         Err(_) => drop(clear(config)),
     }
     restored
@@ -93,7 +102,7 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
 /// Builds the store under a temporary name, and gives it the store's name once it is complete.
 pub(super) fn import_store(
     config: &Config,
-    what: &Restoration,
+    restoration: &Restoration,
     start: &Start,
     file: &SnapshotFile,
 ) -> Result<Restored, SnapshotFileError> {
@@ -102,15 +111,15 @@ pub(super) fn import_store(
     let storage = opened.map_err(|error| io_at(&store, error))?;
     let mut import = Import::begin(storage)?;
     let metadata = read(file, &mut import)?;
-    check_complete(&what.snapshot, metadata.consistent_index)?;
+    check_complete(&restoration.snapshot, metadata.consistent_index)?;
     let newest = import.revision().max(metadata.compacted.unwrap_or_default());
-    let bump = i64::try_from(what.bump_revision).unwrap_or(i64::MAX);
+    let bump = i64::try_from(restoration.bump_revision).unwrap_or(i64::MAX);
     let compacted = match bump {
         0 => metadata.compacted,
         bump => Some(newest.saturating_add(bump).min(REVISION_MAX)),
     };
     let hash = import.digest() ^ compacted.unwrap_or_default().rotate_left(32) as u64;
-    let hash = hash ^ u64::from(what.standby);
+    let hash = hash ^ u64::from(restoration.standby);
     let applied_state = AppliedState {
         applied: APPLIED,
         time_ms: 0,
@@ -126,7 +135,7 @@ pub(super) fn import_store(
         compacted,
         leases: metadata.leases,
         auth,
-        standby: what.standby,
+        standby: restoration.standby,
     };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
     let renamed = std::fs::rename(&store, config.store_file());
@@ -148,6 +157,7 @@ fn first_configuration(start: &Start) -> Configuration {
     }
 }
 
+/// Rejects the database in an etcd's data directory if the log next to it has later writes.
 fn check_complete(database: &Path, consistent_index: u64) -> Result<(), SnapshotFileError> {
     let database = real(database);
     if !database.ends_with("snap/db") {
@@ -156,7 +166,7 @@ fn check_complete(database: &Path, consistent_index: u64) -> Result<(), Snapshot
     let log = EtcdLog::read(&database.with_file_name("../wal")).map_err(|error| {
         SnapshotFileError::Incomplete(format!("its log is unreadable ({error})"))
     })?;
-    match log.writes.iter().filter(|index| consistent_index < **index).count() {
+    match log.writes.iter().filter(|index| **index > consistent_index).count() {
         0 => Ok(()),
         later => Err(SnapshotFileError::Incomplete(format!("its log has {later} later requests"))),
     }
@@ -188,11 +198,12 @@ fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
     Ok(found)
 }
 
+/// Rejects directories that contain anything but the remains of an interrupted restore.
 fn check_empty(config: &Config) -> Result<(), SnapshotFileError> {
     let left = std::fs::read(config.member_dir().join(RESTORING));
     let left = left.is_ok_and(|log| log == real(&config.wal_dir).as_os_str().as_encoded_bytes());
     let contents = contents(config)?;
-    match contents.iter().find(|path| !is_mark(path)) {
+    match contents.iter().find(|path| !is_marker(path)) {
         Some(path) if !left => {
             let is_inner = path.starts_with(&config.data_dir);
             let folder = if is_inner { &config.data_dir } else { &config.wal_dir };
@@ -202,13 +213,14 @@ fn check_empty(config: &Config) -> Result<(), SnapshotFileError> {
     }
 }
 
-fn is_mark(path: &Path) -> bool {
+fn is_marker(path: &Path) -> bool {
     path.file_name() == Some(RESTORING.as_ref())
 }
 
+/// Removes what a restore has created, except for the marker file.
 fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     let made = contents(config)?.into_iter();
-    for path in made.filter(|path| !is_mark(path)) {
+    for path in made.filter(|path| !is_marker(path)) {
         let removed = match path == config.store_dir() {
             true => std::fs::remove_dir_all(&path),
             false => std::fs::remove_file(&path),
@@ -218,34 +230,36 @@ fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     Ok(())
 }
 
+/// A restore in progress, which has created its marker file (invariant 2).
 struct RestoreGuard {
     folder: PathBuf,
 }
 
 impl RestoreGuard {
+    /// Creates the marker file, and removes the remains of an earlier restore.
     fn begin(config: &Config) -> Result<RestoreGuard, SnapshotFileError> {
-        let begun = RestoreGuard { folder: config.member_dir() };
+        let guard = RestoreGuard { folder: config.member_dir() };
         // The marker names the log directory, so that a later restore clears no other.
         let log = real(&config.wal_dir);
-        let marked = File::create(begun.mark()).and_then(|mut mark| {
-            mark.write_all(log.as_os_str().as_encoded_bytes())?;
-            mark.sync_all()
+        let marked = File::create(guard.marker()).and_then(|mut marker| {
+            marker.write_all(log.as_os_str().as_encoded_bytes())?;
+            marker.sync_all()
         });
         if let Err(error) = marked {
-            drop(std::fs::remove_file(begun.mark()));
-            return Err(io_at(&begun.folder, error));
+            drop(std::fs::remove_file(guard.marker()));
+            return Err(io_at(&guard.folder, error));
         }
-        begun.sync()?;
+        guard.sync()?;
         clear(config)?;
-        Ok(begun)
+        Ok(guard)
     }
 
-    fn mark(&self) -> PathBuf {
+    fn marker(&self) -> PathBuf {
         self.folder.join(RESTORING)
     }
 
     fn end(self) -> Result<(), SnapshotFileError> {
-        std::fs::remove_file(self.mark()).map_err(|error| io_at(&self.folder, error))?;
+        std::fs::remove_file(self.marker()).map_err(|error| io_at(&self.folder, error))?;
         self.sync()
     }
 
@@ -255,6 +269,8 @@ impl RestoreGuard {
     }
 }
 
+/// Imports the rows, and returns the content of the other buckets. Members and alarms belong to the
+/// old cluster, and are skipped.
 fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, SnapshotFileError> {
     let reader = file.reader()?;
     let mut metadata = StoreMetadata::default();
@@ -294,7 +310,7 @@ fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, Snaps
     }
 }
 
-/// Returns the ID, the TTL and the remaining TTL.
+/// Decodes a lease: its ID, its TTL and its remaining TTL in seconds.
 fn lease(key: &[u8], value: &[u8]) -> Result<(i64, i64, i64), SnapshotFileError> {
     let bad =
         |problem: &str| SnapshotFileError::Entry { bucket: "lease", problem: problem.to_owned() };

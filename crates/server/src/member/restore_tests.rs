@@ -114,7 +114,7 @@ fn everything(revision: i64) -> RangeRequest {
 }
 
 #[test]
-fn a_snapshot_brings_every_revision_back() {
+fn restore_keeps_every_revision() {
     let source = Source::filled();
     let folder = TempDir::new().expect("a temporary folder can be made");
     let path = source.save(&folder);
@@ -157,7 +157,7 @@ fn a_bumped_revision_is_marked_as_compacted() {
 }
 
 #[test]
-fn an_empty_store_has_a_snapshot_too() {
+fn an_empty_store_can_be_saved_and_restored() {
     let source = Source::new();
     let folder = TempDir::new().expect("a temporary folder can be made");
     let path = source.save(&folder);

@@ -81,6 +81,8 @@ pub(super) fn warn_if_behind(clean_shutdown: &CleanShutdown, last: Index) {
     }
 }
 
+/// Keeps the newer log if the member has peers. A sole member rolls back to the copy if that is
+/// whole.
 fn resolve_overlay(
     config: &Config,
     log: &FileDisk,
@@ -124,7 +126,7 @@ fn resolve_overlay(
     Ok(set_aside(config, overlay, store.ok())?)
 }
 
-/// The log's own texts give advice that does not fit a copy.
+/// Describes an error in the copy's log, whose own text would give advice that does not fit a copy.
 fn corrupt_log(error: OpenError) -> Refusal {
     Refusal::Corrupt(match error {
         OpenError::Alone { lsn, .. } | OpenError::Corruption { lsn, .. } => {
@@ -158,7 +160,7 @@ fn check_copy(
     Ok(())
 }
 
-/// The inner error means that the store is corrupt.
+/// Opens the store to see what it holds. The inner error means that the store is corrupt.
 fn summarise_store(
     config: &Config,
     options: Options,
@@ -176,8 +178,8 @@ fn summarise_store(
     Ok(Ok(StoreSummary { last_applied, segments }))
 }
 
-/// The other members rely on this member's votes and acknowledgements, which are in the newer
-/// segments. The log's recovery treats any part that the copy has overwritten as corruption.
+/// Continues with the newer log, because the other members rely on the votes and acknowledgements
+/// in it. The log's recovery treats any part that the copy has overwritten as corruption.
 fn keep_newer_log(config: &Config, log: &FileDisk, options: Options) -> Result<(), RunError> {
     tracing::warn!(
         directory = %config.data_dir.display(),
@@ -229,7 +231,7 @@ fn set_aside(config: &Config, overlay: &Overlay, store: Option<StoreSummary>) ->
     Ok(())
 }
 
-/// Each move is durable before the next (invariant 2).
+/// Moves files into `folder`, each durably before the next (invariant 2).
 fn move_files(paths: &[PathBuf], folder: &Path) -> io::Result<()> {
     let sync = |folder: &Path| File::open(folder)?.sync_all();
     for path in paths {
@@ -237,7 +239,7 @@ fn move_files(paths: &[PathBuf], folder: &Path) -> io::Result<()> {
             fs::create_dir(folder)?;
             folder.parent().map_or(Ok(()), sync)?;
         }
-        fs::rename(path, folder.join(path.file_name().expect("it is a file")))?;
+        fs::rename(path, folder.join(path.file_name().expect("a file has a name")))?;
         sync(folder)?;
         path.parent().map_or(Ok(()), sync)?;
     }
@@ -254,7 +256,7 @@ fn free_folder(parent: &Path) -> PathBuf {
 fn move_command(log: &Path, overlay: &Overlay) -> String {
     let log = std::path::absolute(log).unwrap_or_else(|_| log.to_owned());
     let folder = free_folder(&log);
-    let folder = folder.file_name().expect("it has one").to_string_lossy();
+    let folder = folder.file_name().expect("the folder has a name").to_string_lossy();
     let quoted = log.to_string_lossy().replace('\'', r"'\''");
     format!("(cd '{quoted}' && mkdir {folder} && mv {} {folder})", overlay.newer_files.join(" "))
 }

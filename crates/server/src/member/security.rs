@@ -1,4 +1,4 @@
-//! TLS for listeners and transport.
+//! TLS for a running member's listeners and its peer transport.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,14 +12,17 @@ use jangada_tls::{
 
 use crate::config::{Config, ConfigError, Scheme, TlsSide, Url};
 
-/// As in etcd.
+/// The folder for self-signed certificates in the data directory, as in etcd.
 const FIXTURES: &str = "fixtures";
 
+/// The application protocols offered to clients (ALPN).
 const CLIENT_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Per address; enough for a proxy's clients.
+/// Concurrent handshakes per client address: enough for the reconnecting clients of a proxy.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
 
+/// The threads for clients' handshakes: a quarter of the processors, so that requests continue
+/// while all clients reconnect.
 fn client_threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).div_ceil(4)
 }
@@ -32,9 +35,11 @@ fn self_signed_certificate(config: &Config, name: &str) -> PathBuf {
     fixtures(config, name).join(jangada_tls::SELF_SIGNED_CERTIFICATE)
 }
 
+/// The TLS files of one side, clients or peers.
 struct Files<'a> {
     config: &'a Config,
     side: &'a TlsSide,
+    /// The configured certificate, or else a self-signed one if that is enabled and needed.
     own: Option<KeyPair>,
 }
 
@@ -59,9 +64,10 @@ impl<'a> Files<'a> {
         Ok(Files { config, side, own })
     }
 
+    /// Starts the threads for incoming handshakes; `None` without a certificate.
     fn acceptor(
         &self,
-        spoken: &[&[u8]],
+        alpn_protocols: &[&[u8]],
         threads: usize,
         per_address_max: usize,
     ) -> Result<Option<Arc<Handshakes>>, TlsError> {
@@ -77,7 +83,7 @@ impl<'a> Files<'a> {
             host_names: side.host_names.clone(),
             check_origin: side.check_origin,
             protocol: self.config.tls.protocol.clone(),
-            spoken: spoken.iter().map(|name| name.to_vec()).collect(),
+            alpn_protocols: alpn_protocols.iter().map(|name| name.to_vec()).collect(),
         };
         let acceptor = Acceptor::open(settings)?;
         let started =
@@ -101,11 +107,12 @@ impl<'a> Files<'a> {
             own: side.dialling.clone().or_else(|| self.own.clone()),
             trust,
             protocol: self.config.tls.protocol.clone(),
-            spoken: Vec::new(),
+            alpn_protocols: Vec::new(),
         })
     }
 }
 
+/// The acceptor for the client ports; `None` without a certificate.
 pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
     let urls = [
         &*config.listen_client_urls,
@@ -119,6 +126,7 @@ pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, Con
     files.and_then(acceptor).map_err(ConfigError::Tls)
 }
 
+/// Warns if clients' certificates are also valid on the peer port.
 pub(super) fn warn_of_shared_authority(config: &Config) {
     let (clients, peers) = (&config.tls.client, &config.tls.peer);
     let is_secured = config.listen_peer_urls.iter().any(|url| url.scheme() == Scheme::Https);
@@ -136,6 +144,7 @@ pub(super) fn warn_of_shared_authority(config: &Config) {
     }
 }
 
+/// The certificates in a PEM file, without the text between them and without line breaks.
 fn certificates(pem: &str) -> BTreeSet<String> {
     let begun = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
     let bodies = begun.filter_map(|rest| rest.split_once("-----END CERTIFICATE-----"));
@@ -156,10 +165,13 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
 }
 
+/// Whether one configured certificate serves for both accepting and dialling. A self-signed one
+/// does not count, because it has no allowed name.
 fn has_one_certificate(side: &TlsSide) -> bool {
     side.own.is_some() && (side.dialling.is_none() || side.dialling == side.own)
 }
 
+/// The files whose certificates are monitored for expiry.
 pub(super) fn certificate_files(config: &Config) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = Vec::new();
     for (side, name) in [(&config.tls.client, "client"), (&config.tls.peer, "peer")] {

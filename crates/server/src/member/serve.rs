@@ -1,7 +1,8 @@
 //! Serves clients until graceful shutdown.
 //!
-//! A leader first transfers leadership. Then the member drains its requests, and stops its event
-//! loop and storage engine. A second signal exits at once.
+//! A leader first transfers leadership, while it still serves. Then the member drains its requests,
+//! and stops its event loop and finally the storage engine. A second signal exits at once, which
+//! the log and the storage engine tolerate like any crash.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,27 +27,32 @@ use super::security::certificate_files;
 use super::{CleanShutdown, RunError, compaction, texts};
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 
-const STOPPED_AT_ONCE: i32 = 1;
+/// The exit status after a second signal, when requests in flight were not completed.
+const FORCED_EXIT_STATUS: i32 = 1;
 
+/// What the start has opened for serving.
 pub(super) struct ServeResources {
     pub(super) listeners: Listeners,
+    /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
     pub(super) security: Arc<dyn PeerSecurity>,
+    /// The runtime that accepts client connections.
     pub(super) accepting: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
 }
 
+/// Serves clients until a termination signal arrives or the member stops by itself.
 pub(super) async fn serve(
     config: Config,
     opened: jangada::Opened<KvMachine>,
     engine: EngineThread,
     api: LocalMember,
     mut server: Server,
-    outside: ServeResources,
+    resources: ServeResources,
 ) -> Result<(), RunError> {
     let handle = opened.handle();
     let election_timeout = config.election_timeout;
-    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = outside;
+    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = resources;
     accept_clients(&mut server, listeners, &acceptor, &accepting)?;
     let ids = api.status();
     tracing::info!(
@@ -88,7 +94,7 @@ pub(super) async fn serve(
         ended = orderly => ended,
         () = signals.stop() => {
             tracing::warn!("received second termination signal; exiting without graceful shutdown");
-            std::process::exit(STOPPED_AT_ONCE)
+            std::process::exit(FORCED_EXIT_STATUS)
         }
     }
 }
@@ -124,12 +130,13 @@ fn spawn_tasks(
     let monitored = Monitored { data, log, certificates: certificate_files(&config), security };
     let mut tasks = spawn_monitors(server.service(), monitored);
     if let Some(settings) = config.auto_compaction {
-        tasks.push(spawn_local(compaction::tick(settings, api.clone())));
+        tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
     tasks.push(spawn_local(publish(api.clone(), config)));
     Ok(tasks)
 }
 
+/// Records the clean shutdown, if the store has persisted everything that clients may have seen.
 fn record_clean_shutdown(
     clean_shutdown: &CleanShutdown,
     handle: &Handle<KvMachine>,
@@ -149,7 +156,8 @@ fn record_clean_shutdown(
     }
 }
 
-/// Start scripts wait for etcd's log lines.
+/// Decides whether a listener uses TLS, and logs that in etcd's words, which start scripts wait
+/// for.
 fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Result<Security> {
     let Listener { url, socket, also } = listener;
     let address = socket.local_addr()?.as_socket().map_or(url.authority(), |tcp| tcp.to_string());
@@ -189,19 +197,22 @@ impl Signals {
     }
 }
 
+/// Transfers leadership to spare clients an election. It waits for at most an election timeout.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
-    let standing = handle.status().soft_state;
-    if standing.role != jangada::raft::RoleKind::Leader {
+    let soft_state = handle.status().soft_state;
+    if soft_state.role != jangada::raft::RoleKind::Leader {
         return;
     }
-    let handed = tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
-    match handed {
+    let transferred =
+        tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
+    match transferred {
         Ok(Ok(to)) => tracing::info!(to = %to, "transferred leadership"),
         Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
         Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
     }
 }
 
+/// Logs why the node stopped. A removed member has stopped as intended, so that is no error.
 fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
     match ended {
         Ok(()) => {
@@ -217,10 +228,12 @@ fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
     }
 }
 
+/// The delay before the member's attributes are proposed again, or checked for durability again.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
-/// Without a leader, notifies the service manager after a timeout, because it may start the other
-/// members only afterwards.
+/// Publishes this member's name and client URLs, then notifies the service manager. Without a
+/// leader it notifies after a timeout, because the manager may start the other members only
+/// afterwards.
 async fn publish(api: LocalMember, config: Config) {
     let (ready_timeout, supervisor) =
         (config.limits.ready_timeout, std::env::var_os("NOTIFY_SOCKET"));
@@ -228,7 +241,7 @@ async fn publish(api: LocalMember, config: Config) {
     let mut published = std::pin::pin!(published);
     let in_time = tokio::time::timeout(ready_timeout, published.as_mut()).await.is_ok();
     if let Some(supervisor) = supervisor
-        && let Err(error) = tell_ready(&supervisor)
+        && let Err(error) = notify_ready(&supervisor)
     {
         tracing::warn!(%error, "cannot notify NOTIFY_SOCKET that this member is ready");
     }
@@ -237,6 +250,7 @@ async fn publish(api: LocalMember, config: Config) {
     }
 }
 
+/// Proposes this member's attributes until the store has them.
 async fn publish_until_known(api: LocalMember, config: Config) {
     let own = jangada_kv::MemberAttributes {
         id: api.status().member_id,
@@ -267,8 +281,8 @@ async fn publish_until_known(api: LocalMember, config: Config) {
     tracing::info!("ready to serve client requests");
 }
 
-/// `sd_notify(3)`. A leading `@` means an abstract socket.
-fn tell_ready(supervisor: &OsStr) -> io::Result<()> {
+/// Reports readiness as `sd_notify(3)` does. A leading `@` means an abstract socket, on Linux only.
+fn notify_ready(supervisor: &OsStr) -> io::Result<()> {
     let address = match supervisor.as_bytes().strip_prefix(b"@") {
         #[cfg(target_os = "linux")]
         Some(name) => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,

@@ -14,19 +14,25 @@ use crate::config::{
     ClusterId, ClusterState, Config, ConfigError, Member, MemberId, default_wal_dir,
 };
 
+/// A member's identity, and the members that it knows at the start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Start {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
+    /// The members that the flags or the cluster name, with their peer URLs.
     pub(crate) members: Vec<MemberAddress>,
+    /// Peer URLs from the flags, under which some member of the cluster may be found.
     pub(crate) seeds: Vec<String>,
+    /// This member's peer URLs; empty if the flags do not set them.
     pub(crate) advertised: Vec<String>,
     pub(crate) initial_cluster_state: InitialClusterState,
+    /// The other members' public keys, as far as the cluster has sent them.
     pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
 }
 
-/// An unused log from a failed first start does not count if the flags name a cluster: they may
-/// have been corrected.
+/// Whether the member has a log; creates and locks nothing. A failed first start can leave an
+/// unused log, which does not count if the flags name a cluster, because they may have been
+/// corrected.
 fn has_log(config: &Config) -> Result<bool, RunError> {
     if !config.wal_dir.exists() {
         return Ok(false);
@@ -40,7 +46,9 @@ fn has_log(config: &Config) -> Result<bool, RunError> {
     Ok(Wal::exists(&disk)? && !(config.names_cluster && jangada::wal::is_unused(&disk)?))
 }
 
-/// The log's configuration decides, since the flags may be older.
+/// Whether other voters could replace this member's store. The log's newest configuration decides,
+/// because the flags may be older. A new member that has no configuration yet counts as having
+/// peers.
 pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
     if !Wal::exists(disk).is_ok_and(|exists| exists) {
         return false;
@@ -53,6 +61,7 @@ pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
     })
 }
 
+/// Checks the flags of a member without data, with etcd's errors, before anything is created.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
     if has_log { Ok(()) } else { config.own_urls().map(|_| ()) }
 }
@@ -89,6 +98,7 @@ pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Resul
     })
 }
 
+/// Rejects flags that do not fit those of the restore, before the member changes anything.
 pub(super) fn check_restore(
     config: &Config,
     start: &Start,
@@ -133,6 +143,7 @@ pub fn has_data(config: &Config) -> Result<bool, RunError> {
 }
 
 impl Start {
+    /// The start of a member that bootstraps a new cluster with the members in its flags.
     pub(crate) fn first(config: &Config) -> Result<Start, ConfigError> {
         let own = config.own()?;
         Ok(Start {
@@ -146,13 +157,15 @@ impl Start {
         })
     }
 
+    /// The start of a member whose log has the identity `found`. Flags that contradict it cause a
+    /// warning.
     pub(super) fn of_log(config: &Config, found: Identity) -> Start {
         let differ = !ClusterId(found.cluster).comes_from(config.initial.id)
             || !config.own().is_ok_and(|own| own.id.0 == found.member);
-        let says = config.cluster_state == ClusterState::New
+        let flags_define_cluster = config.cluster_state == ClusterState::New
             && config.discovery.is_none()
             && config.discovery_service.is_none();
-        if differ && says {
+        if differ && flags_define_cluster {
             tracing::warn!(
                 member = %MemberId(found.member),
                 cluster = %format!("{:x}", found.cluster),
@@ -164,7 +177,7 @@ impl Start {
         let (cluster, member) = (found.cluster, found.member);
         let own = config.own().map_or(&config.advertise_peer_urls, |own| &own.peer_urls);
         let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
-        // Its own port does not answer yet, and would pass for a peer's.
+        // The member's own port does not answer yet, and would be mistaken for a peer's.
         let is_own = |member: &&Member| config.force_new_cluster && member.name == config.name;
         let named = config.initial.members.iter().filter(|member| !is_own(member));
         let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
