@@ -15,7 +15,7 @@ use jangada_raft::{
 };
 
 /// A message in flight.
-struct Letter {
+struct Envelope {
     from: NodeId,
     to: NodeId,
     message: Message,
@@ -24,7 +24,7 @@ struct Letter {
 /// Three members and the network between them.
 struct Cluster {
     members: BTreeMap<NodeId, Raft>,
-    network: VecDeque<Letter>,
+    network: VecDeque<Envelope>,
 }
 
 fn main() {
@@ -85,20 +85,20 @@ impl Cluster {
                     println!(
                         "  {id} writes term {} and {}",
                         write.hard_state.term,
-                        names(&write.range)
+                        describe_entries(&write.range)
                     );
                     self.step(id, Input::Persisted { write: write.number, last });
                 }
                 // `SendAfter` waits for a write, but writes are instant here.
                 Output::Send { to, message } | Output::SendAfter { to, message, .. } => {
-                    self.network.push_back(Letter { from: id, to, message });
+                    self.network.push_back(Envelope { from: id, to, message });
                 }
                 // Permission to send entries. The driver decides how many, attaches the payloads,
                 // and reports what it has sent.
                 Output::SendCredit(credit) => {
                     let (to, last) = (credit.peer, credit.range.last);
                     let message = Message::AppendRequest(credit.request(last));
-                    self.network.push_back(Letter { from: id, to, message });
+                    self.network.push_back(Envelope { from: id, to, message });
                     let bytes = 100 * credit.range.len();
                     self.feed(id, Input::Sent { peer: to, last, bytes });
                 }
@@ -127,14 +127,14 @@ impl Cluster {
     }
 
     fn deliver_all(&mut self) {
-        while let Some(Letter { from, to, message }) = self.network.pop_front() {
+        while let Some(Envelope { from, to, message }) = self.network.pop_front() {
             self.step(to, Input::Receive { from, message });
         }
     }
 }
 
 /// Describes the entries of a write.
-fn names(range: &Option<LogIdRange>) -> String {
+fn describe_entries(range: &Option<LogIdRange>) -> String {
     match range {
         None => "no entry".to_owned(),
         Some(range) => format!("entries {} to {}", range.first(), range.last),

@@ -68,11 +68,13 @@ impl PeerTransport for GrpcTransport {
             let connection = Connection { url: url.clone(), channel, streams: HashMap::new() };
             self.peers.insert(to.id, connection);
         }
-        let Connection { channel, streams, .. } = self.peers.get_mut(&to.id).expect("it is there");
+        let Connection { channel, streams, .. } =
+            self.peers.get_mut(&to.id).expect("the peer has a connection");
         streams.retain(|_, stream| !stream.is_closed());
         let stream = streams.entry(class).or_insert_with(|| {
             let (stream, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
-            let (peer, inbox) = (to.id, self.inbox.get().expect("it has started").clone());
+            let (peer, inbox) =
+                (to.id, self.inbox.get().expect("the transport has started").clone());
             tokio::spawn(call(channel.clone(), queue).map(move |ended| {
                 if ended.is_err() {
                     inbox.report_unreachable(peer);

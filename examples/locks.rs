@@ -183,7 +183,7 @@ fn main() -> Result<(), Failure> {
     let carol = Command::Acquire { name: "report".into(), owner: "carol".into(), lease_ms: 200 };
     assert_eq!(request(&members[2], &carol)?, Reply::Held { by: "bob".into() });
     request(&members[1], &Command::Release { name: "report".into(), token: bob })?;
-    assert!(matches!(request(&members[2], &carol)?, Reply::Granted { token } if bob < token));
+    assert!(matches!(request(&members[2], &carol)?, Reply::Granted { token } if token > bob));
     Ok(())
 }
 

@@ -220,7 +220,7 @@ fn main() -> Result<(), Failure> {
     for group in ["billing", "shipping"] {
         let processed = std::thread::scope(|scope| {
             let consumers = [(); 2].map(|()| scope.spawn(|| consume(&open()?, group)));
-            let ended = consumers.map(|consumer| consumer.join().expect("it does not panic"));
+            let ended = consumers.map(|consumer| consumer.join().expect("consumers do not panic"));
             ended.into_iter().collect::<Result<Vec<_>, _>>()
         })?
         .concat();

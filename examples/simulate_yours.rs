@@ -25,7 +25,8 @@ impl StateMachine for Account {
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
         for command in commands {
             let number = number_of(command.payload());
-            // The bug: it remembers only the newest number, which fails with a second client.
+            // The bug: to keep the set small, the account forgets all but the newest number. That
+            // is enough for one client, but only until another client's deposit comes in between.
             if self.seen.insert(number) {
                 self.balance += 1;
             }
@@ -41,6 +42,7 @@ fn number_of(command: &[u8]) -> u64 {
     command.try_into().map_or(0, u64::from_le_bytes)
 }
 
+/// The state machine, the commands of its clients, and what must hold.
 fn simulation(remembers_all: bool) -> Simulation<Account> {
     let machine = move || Account { remembers_all, ..Account::default() };
     Simulation::new("account", machine, |_, number| number.to_le_bytes().to_vec())

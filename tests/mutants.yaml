@@ -80,7 +80,7 @@ mutants:
   prints: complete no write
   edits:
   - file: crates/net/src/transport/probe.rs
-    before: shared.to_probe()
+    before: shared.addresses_to_probe()
     after: Vec::<String>::new()
 
 - name: new_member_waits_for_a_quorum
@@ -129,7 +129,7 @@ mutants:
   edits:
   - file: crates/node/src/member/recovery.rs
     before: self.rolled_back(witness);
-    after: self.rolled_back(witness); self.show_boot_count();
+    after: self.rolled_back(witness); self.advertise_boot_count();
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again

@@ -101,7 +101,7 @@ fn member_histories(states: &mut u64) -> Option<String> {
     *states = 9;
     catch_panic(|| {
         histories::a_response_to_an_earlier_process_completes_no_read();
-        histories::entries_read_for_one_place_are_not_sent_for_another();
+        histories::entries_read_for_an_earlier_send_credit_are_not_sent();
         histories::a_durable_entry_can_be_overwritten_before_it_is_committed();
         histories::a_leader_names_the_recovery_target_once_the_others_have_committed_it();
         histories::the_log_is_purged_up_to_the_persisted_state();

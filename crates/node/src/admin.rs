@@ -126,7 +126,7 @@ impl<M: StateMachine> Handle<M> {
         change.voters.sort_unstable();
         change.learners.sort_unstable();
         let (response, responder) = ResponseFuture::new();
-        self.ask(PendingRequest::Change(responder), |request_id| Event::ChangeMembers {
+        self.submit_request(PendingRequest::Change(responder), |request_id| Event::ChangeMembers {
             request_id,
             change,
             tag,
@@ -141,9 +141,8 @@ impl<M: StateMachine> Handle<M> {
         to: Option<NodeId>,
     ) -> ResponseFuture<Result<NodeId, TransferError>> {
         let (response, responder) = ResponseFuture::new();
-        self.ask(PendingRequest::Transfer(responder), |request_id| Event::TransferLeadership {
-            request_id,
-            to,
+        self.submit_request(PendingRequest::Transfer(responder), |request_id| {
+            Event::TransferLeadership { request_id, to }
         });
         response
     }

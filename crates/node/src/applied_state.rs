@@ -66,7 +66,7 @@ impl Membership {
     fn of(configuration: Configuration, removed: Vec<NodeId>) -> Membership {
         let payload = encode_configuration(&configuration);
         let mut bytes = BytesMut::with_capacity(6 + removed.len() * 8 + payload.len());
-        bytes.put_u16_le(u16::try_from(removed.len()).expect("bounded"));
+        bytes.put_u16_le(u16::try_from(removed.len()).expect("the length is within its limit"));
         removed.iter().for_each(|id| bytes.put_u64_le(id.0));
         bytes.put_slice(&payload);
         Membership { configuration, removed, bytes: bytes.freeze() }
@@ -124,50 +124,27 @@ pub(crate) fn members_of(configuration: &Configuration) -> impl Iterator<Item = 
 }
 
 /// Why stored metadata cannot be decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
     /// An unsupported version.
+    #[error(
+        "the node's metadata has version {0}, which this program does not support; start a \
+         program that is at least as new as the program that wrote it"
+    )]
     Version(u16),
     /// It is truncated or too long.
+    #[error("the node's metadata has an impossible length of {0} bytes")]
     Length(usize),
     /// Peers are duplicated or out of order.
+    #[error("the node's metadata lists a peer twice, or peers out of order")]
     Order,
     /// It holds values that no member writes.
+    #[error("the node's metadata holds values that no member writes; it is corrupt")]
     Encoding,
     /// Its configuration cannot be decoded.
-    Configuration(ConfigurationError),
-}
-
-impl std::fmt::Display for MetadataError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            MetadataError::Version(version) => write!(
-                f,
-                "the node's metadata has version {version}, which this program does not support; \
-                 start a program that is at least as new as the program that wrote it"
-            ),
-            MetadataError::Encoding => {
-                write!(f, "the node's metadata holds values that no member writes; it is corrupt")
-            }
-            MetadataError::Length(length) => {
-                write!(f, "the node's metadata has an impossible length of {length} bytes")
-            }
-            MetadataError::Order => {
-                write!(f, "the node's metadata lists a peer twice, or peers out of order")
-            }
-            MetadataError::Configuration(error) => write!(f, "in the node's metadata: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for MetadataError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            MetadataError::Configuration(error) => Some(error),
-            _ => None,
-        }
-    }
+    #[error("in the node's metadata: {0}")]
+    Configuration(#[source] ConfigurationError),
 }
 
 /// Hashes two words into one, by folding the halves of their product. The second factor is made
@@ -375,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn the_removed_that_are_remembered_are_bounded() {
+    fn the_list_of_removed_members_is_bounded() {
         let mut membership = Membership::default();
         for id in 1..=2 * REMOVED_MAX as u64 {
             membership = membership.followed_by(Configuration::of_voters([NodeId(id)]));
@@ -415,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_tells_order_term_and_effects_apart() {
+    fn the_running_hash_depends_on_order_term_and_effects() {
         let run = |entries: &[(u64, u64)]| {
             let mut applied_state = AppliedState::default();
             for (at, (term, digest)) in entries.iter().enumerate() {

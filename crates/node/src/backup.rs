@@ -55,47 +55,27 @@ pub struct BackupSummary {
 }
 
 /// Why a backup failed. The partial output cannot be restored.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
     /// The member has no leader, is quarantined or is stopping.
-    Read(ReadError),
+    #[error("no backup: {0}")]
+    Read(#[source] ReadError),
     /// The state machine supports no snapshots.
+    #[error(
+        "no backup: the state machine supports no snapshots; implement StateMachine::snapshots, \
+         or DurableStateMachine"
+    )]
     Unsupported,
     /// The state machine has no snapshot at present.
-    Snapshot(SnapshotError),
+    #[error("no backup: {0}")]
+    Snapshot(#[source] SnapshotError),
     /// This member is writing another backup.
+    #[error("this member is writing another backup; wait until it is complete")]
     Busy,
     /// The backup cannot be written.
-    Io(io::Error),
-}
-
-impl std::fmt::Display for BackupError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            BackupError::Read(error) => write!(f, "no backup: {error}"),
-            BackupError::Unsupported => f.write_str(
-                "no backup: the state machine supports no snapshots; implement \
-                 StateMachine::snapshots, or DurableStateMachine",
-            ),
-            BackupError::Snapshot(error) => write!(f, "no backup: {error}"),
-            BackupError::Busy => {
-                f.write_str("this member is writing another backup; wait until it is complete")
-            }
-            BackupError::Io(error) => write!(f, "cannot write the backup: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for BackupError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            BackupError::Read(error) => Some(error),
-            BackupError::Snapshot(error) => Some(error),
-            BackupError::Io(error) => Some(error),
-            BackupError::Unsupported | BackupError::Busy => None,
-        }
-    }
+    #[error("cannot write the backup: {0}")]
+    Io(#[source] io::Error),
 }
 
 type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;

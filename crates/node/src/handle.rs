@@ -39,39 +39,28 @@ const PROPOSALS_MAX: usize = 1 << 20;
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// Why a read was not served.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// No leader confirmed its leadership, or this member did not catch up, in time.
+    #[error("no leader confirmed itself in time; try again")]
     NoLeader,
     /// This member did not reach the index of [`ReadLevel::AtLeast`] in time. Ask another member.
+    #[error("this member did not apply the requested index in time; ask another member")]
     Lagging,
     /// Too many queries are in flight. Retry with backoff.
+    #[error("too many queries are in flight; retry with backoff")]
     Busy,
     /// This member is quarantined: its state differs from the majority's. Ask another member.
+    #[error(
+        "this member is quarantined because its state differs from that of a majority; ask \
+         another member"
+    )]
     Quarantined,
     /// The member is stopping.
+    #[error("the member is stopping")]
     Stopped,
 }
-
-impl std::fmt::Display for ReadError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            ReadError::NoLeader => "no leader confirmed itself in time; try again",
-            ReadError::Lagging => {
-                "this member did not apply the requested index in time; ask another member"
-            }
-            ReadError::Busy => "too many queries are in flight; retry with backoff",
-            ReadError::Quarantined => {
-                "this member is quarantined because its state differs from that of a majority; ask \
-                 another member"
-            }
-            ReadError::Stopped => "the member is stopping",
-        })
-    }
-}
-
-impl std::error::Error for ReadError {}
 
 /// A handle to a running member. Cheap to clone, usable from any thread and any async runtime.
 pub struct Handle<M: StateMachine> {
@@ -196,7 +185,7 @@ impl<R> Ring<R> {
     }
 
     /// Releases a slot. Slots are freed in order, so a released one may wait for earlier ones.
-    fn leave(&mut self, sequence: u64) {
+    fn release(&mut self, sequence: u64) {
         if let Some(slot) = self.slot(sequence) {
             *slot = Slot::Left;
         }
@@ -317,9 +306,9 @@ impl<M: StateMachine> Handle<M> {
         let proposal_id = ProposalId { boot_id: self.shared.boot_id, sequence };
         inner.events.push(event(builder.with_proposal_id(proposal_id)));
         let is_alone = inner.proposals.slots.len() == 1;
-        self.shared.go_on(inner, is_alone);
+        self.shared.dispatch(inner, is_alone);
         let (shared, span) = (self.shared.clone(), RequestSpan::default());
-        Proposed { shared, sequence, refused: None, has_left: false, span }
+        Proposed { shared, sequence, refused: None, is_released: false, span }
     }
 
     /// Waits until this member has applied every entry committed before this call. Later reads here
@@ -343,7 +332,7 @@ impl<M: StateMachine> Handle<M> {
             lock(&batch.state).queries.push(query);
         }
         let is_alone = inner.in_flight.len() == 1;
-        self.shared.go_on(inner, is_alone);
+        self.shared.dispatch(inner, is_alone);
         ReadBarrier { batch, place: None, span: RequestSpan::default() }
     }
 
@@ -360,7 +349,11 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Queues an admin request or a leader call under a new request ID.
-    pub(crate) fn ask(&self, request: PendingRequest, event: impl FnOnce(RequestId) -> Event) {
+    pub(crate) fn submit_request(
+        &self,
+        request: PendingRequest,
+        event: impl FnOnce(RequestId) -> Event,
+    ) {
         let mut inner = lock(&self.shared.inner);
         if inner.stopped {
             drop(inner);
@@ -541,7 +534,7 @@ impl<M: StateMachine> Shared<M> {
 
     /// Has a new request processed: on this thread if clients may run the members and no other is
     /// active, and otherwise by the loop.
-    fn go_on(&self, inner: MutexGuard<'_, Inner<M>>, is_alone: bool) {
+    fn dispatch(&self, inner: MutexGuard<'_, Inner<M>>, is_alone: bool) {
         let is_alone = is_alone && inner.taken <= 1;
         let caller_runs = self.caller_runs.get().filter(|_| is_alone).and_then(Weak::upgrade);
         let Some(members) = caller_runs else { return wake_loop(inner) };
@@ -652,7 +645,7 @@ impl<M: StateMachine> Shared<M> {
         let batches: Vec<_> = answers.reads.drain(..).filter_map(ended).collect();
         // Queries run without the lock, so that they may use a handle.
         drop(inner);
-        requests.into_iter().for_each(|(request, answer)| answer.give(request));
+        requests.into_iter().for_each(|(request, answer)| answer.deliver(request));
         wake.drain(..).for_each(Waker::wake);
         for ((batch, outcome), context) in batches {
             for query in settle(&batch, outcome, &mut wake) {
@@ -740,7 +733,7 @@ pub(crate) enum Answered {
 }
 
 impl Answered {
-    fn give(self, request: PendingRequest) {
+    fn deliver(self, request: PendingRequest) {
         match (self, request) {
             (Answered::Change(answer), PendingRequest::Change(responder)) => {
                 responder.answer(answer)
@@ -796,7 +789,7 @@ pub struct Proposed<M: StateMachine> {
     /// Set if the proposal was rejected before it got a slot.
     refused: Option<ProposeError>,
     /// Whether the future holds no slot any more.
-    has_left: bool,
+    is_released: bool,
     span: RequestSpan,
 }
 
@@ -806,7 +799,7 @@ impl<M: StateMachine> Proposed<M> {
             shared,
             sequence: 0,
             refused: Some(reason),
-            has_left: true,
+            is_released: true,
             span: RequestSpan::default(),
         }
     }
@@ -832,11 +825,11 @@ impl<M: StateMachine> Future for Proposed<M> {
 
 impl<M: StateMachine> Proposed<M> {
     fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<M::Reply, ProposeError>> {
-        let Proposed { shared, sequence, refused, has_left, .. } = self;
+        let Proposed { shared, sequence, refused, is_released, .. } = self;
         if let Some(reason) = refused {
             return Poll::Ready(Err(*reason));
         }
-        assert!(!*has_left, "a proposal is not polled after its answer was given");
+        assert!(!*is_released, "a proposal is not polled after its answer was given");
         let mut inner = lock(&shared.inner);
         let slot = inner.proposals.slot(*sequence).expect("the slot stays while it is waited for");
         match slot {
@@ -846,8 +839,8 @@ impl<M: StateMachine> Proposed<M> {
                 let Slot::Answered(answer) = std::mem::replace(slot, Slot::Left) else {
                     unreachable!("the slot was just seen to hold an answer")
                 };
-                inner.proposals.leave(*sequence);
-                *has_left = true;
+                inner.proposals.release(*sequence);
+                *is_released = true;
                 return Poll::Ready(answer);
             }
             Slot::Left => unreachable!("only a dropped or resolved future abandons its slot"),
@@ -858,10 +851,10 @@ impl<M: StateMachine> Proposed<M> {
 
 impl<M: StateMachine> Drop for Proposed<M> {
     fn drop(&mut self) {
-        if !self.has_left
+        if !self.is_released
             && let Ok(mut inner) = self.shared.inner.lock()
         {
-            inner.proposals.leave(self.sequence);
+            inner.proposals.release(self.sequence);
         }
     }
 }

@@ -50,9 +50,8 @@ impl<M: StateMachine> Handle<M> {
     /// repeat.
     pub fn call_leader(&self, bytes: Bytes) -> ResponseFuture<Result<Bytes, LeaderCallError>> {
         let (response, responder) = ResponseFuture::new();
-        self.ask(PendingRequest::LeaderCall(responder), |request_id| Event::CallLeader {
-            request_id,
-            bytes,
+        self.submit_request(PendingRequest::LeaderCall(responder), |request_id| {
+            Event::CallLeader { request_id, bytes }
         });
         response
     }

@@ -170,7 +170,7 @@ impl<M: StateMachine> LocalMembers<M> {
             clock,
             sent: Vec::new(),
             collected: 0,
-            keeper: Waker::noop().clone(),
+            loop_waker: Waker::noop().clone(),
             armed_us: 0,
             panic: None,
         };
@@ -234,9 +234,9 @@ struct Lender<M: StateMachine> {
 
 /// The loop's ownership of the cluster. Dropping it ends the members, even if a client is running
 /// them.
-struct Hold<M: StateMachine>(Arc<Lender<M>>);
+struct ClusterGuard<M: StateMachine>(Arc<Lender<M>>);
 
-impl<M: StateMachine> Drop for Hold<M> {
+impl<M: StateMachine> Drop for ClusterGuard<M> {
     fn drop(&mut self) {
         self.0.is_wanted.store(true, Ordering::Relaxed);
         self.0.cluster.lock().unwrap_or_else(PoisonError::into_inner).nodes.clear();
@@ -246,14 +246,18 @@ impl<M: StateMachine> Drop for Hold<M> {
 impl<M: StateMachine> Lender<M> {
     /// Wraps the cluster. It is lent only if there are no workers, because a client could otherwise
     /// not finish its request itself.
-    fn open(cluster: Cluster<M>, handles: &[Handle<M>], workers: &[JoinHandle<()>]) -> Hold<M> {
+    fn open(
+        cluster: Cluster<M>,
+        handles: &[Handle<M>],
+        workers: &[JoinHandle<()>],
+    ) -> ClusterGuard<M> {
         let (cluster, is_wanted) = (Mutex::new(cluster), AtomicBool::new(false));
         let lender = Arc::new(Lender { cluster, is_wanted });
         for handle in handles.iter().filter(|_| workers.is_empty()) {
             let lent: Weak<Lender<M>> = Arc::downgrade(&lender);
             handle.shared().lend(lent);
         }
-        Hold(lender)
+        ClusterGuard(lender)
     }
 
     fn take(&self) -> MutexGuard<'_, Cluster<M>> {
@@ -290,7 +294,7 @@ impl<M: StateMachine> LocalNode<M> {
         self.driver.has_events() || self.next_us <= now.monotonic_us
     }
 
-    fn step(&mut self, now: Now, sent: &mut Vec<Letter>) -> Round {
+    fn step(&mut self, now: Now, sent: &mut Vec<Envelope>) -> Round {
         if !self.is_due(now) {
             return Round::Idle;
         }
@@ -299,15 +303,15 @@ impl<M: StateMachine> LocalNode<M> {
         let LocalNode { driver, log, works, own, .. } = self;
         let answered = driver.step(now, &mut Memory { id, log, works, own, sent });
         own.drain(..).for_each(|event| driver.push(event));
-        self.look_ahead();
-        if answered { Round::Answered } else { Round::Went }
+        self.update_next_step();
+        if answered { Round::Answered } else { Round::Progressed }
     }
 
     /// Advances the snapshot work that is due. Work that must wait is queued again, since all
     /// members share this thread.
     fn work(&mut self, now_us: u64) {
         for _ in 0..self.works.len() {
-            let (at, mut work) = self.works.pop_front().expect("as many as there were");
+            let (at, mut work) = self.works.pop_front().expect("the queue holds the counted items");
             if now_us < at {
                 self.works.push_back((at, work));
                 continue;
@@ -323,14 +327,14 @@ impl<M: StateMachine> LocalNode<M> {
     }
 
     /// Updates when the member must run next.
-    fn look_ahead(&mut self) {
+    fn update_next_step(&mut self) {
         let works = self.works.iter().map(|(at, _)| *at).min();
         self.next_us = works.unwrap_or(u64::MAX).min(self.driver.member().next_step_us());
     }
 }
 
 /// An event for another member.
-type Letter = (NodeId, Event);
+type Envelope = (NodeId, Event);
 
 /// Carries out the effects of one member in memory.
 struct Memory<'a> {
@@ -338,7 +342,7 @@ struct Memory<'a> {
     log: &'a mut MemoryLog,
     works: &'a mut VecDeque<(u64, SnapshotWork)>,
     own: &'a mut Vec<Event>,
-    sent: &'a mut Vec<Letter>,
+    sent: &'a mut Vec<Envelope>,
 }
 
 const NO_DISK: &str = "a log in memory does not fail";
@@ -428,7 +432,7 @@ const PURGE_BYTES: u64 = 16 << 20;
 enum Round {
     Idle,
     /// At least one member had work.
-    Went,
+    Progressed,
     /// In addition, a client received a response.
     Answered,
 }
@@ -437,11 +441,11 @@ enum Round {
 struct Cluster<M: StateMachine> {
     nodes: Vec<LocalNode<M>>,
     clock: Clock,
-    sent: Vec<Letter>,
+    sent: Vec<Envelope>,
     /// The most events that one member had when the loop last found any.
     collected: usize,
     /// Wakes the loop, which otherwise sleeps until `armed_us`.
-    keeper: Waker,
+    loop_waker: Waker,
     armed_us: u64,
     /// A panic on a client's thread, which the loop resumes.
     panic: Option<Box<dyn Any + Send>>,
@@ -457,9 +461,9 @@ impl<M: StateMachine> CallerRuns for Lender<M> {
         if cluster.panic.is_some() {
             return false;
         }
-        let keeper = cluster.keeper.clone();
+        let loop_waker = cluster.loop_waker.clone();
         let run = catch_unwind(AssertUnwindSafe(|| {
-            let found = cluster.collect(&keeper);
+            let found = cluster.collect(&loop_waker);
             if found != Inbox::Stopping {
                 cluster.serve();
             }
@@ -473,7 +477,7 @@ impl<M: StateMachine> CallerRuns for Lender<M> {
             }
         };
         if is_left {
-            keeper.wake();
+            loop_waker.wake();
         }
         true
     }
@@ -485,7 +489,7 @@ impl<M: StateMachine> Cluster<M> {
         if let Some(panic) = self.panic.take() {
             resume_unwind(panic);
         }
-        self.keeper.clone_from(waker);
+        self.loop_waker.clone_from(waker);
         let mut most = 0;
         for node in &mut self.nodes {
             match node.driver.collect(waker) {
@@ -507,7 +511,7 @@ impl<M: StateMachine> Cluster<M> {
     fn settle(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
-            if self.round(now) != Round::Went {
+            if self.round(now) != Round::Progressed {
                 return;
             }
         }
@@ -528,8 +532,8 @@ impl<M: StateMachine> Cluster<M> {
                     round = round.max(self.step(at, now));
                 }
             }
-            self.tidy();
-            if round != Round::Went {
+            self.remove_stopped_and_purge();
+            if round != Round::Progressed {
                 return;
             }
         }
@@ -544,7 +548,7 @@ impl<M: StateMachine> Cluster<M> {
         for at in leader.into_iter().chain(others) {
             round = round.max(self.step(at, now));
         }
-        self.tidy();
+        self.remove_stopped_and_purge();
         round
     }
 
@@ -566,7 +570,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Drops members that have stopped, and purges long logs up to what all members have applied.
-    fn tidy(&mut self) {
+    fn remove_stopped_and_purge(&mut self) {
         self.nodes.retain(|node| node.driver.ended().is_none());
         let is_heavy = |node: &LocalNode<M>| node.log.bytes() >= PURGE_BYTES;
         let is_long = |node: &LocalNode<M>| node.log.entries() as u64 >= PURGE_ENTRIES;
@@ -579,11 +583,11 @@ impl<M: StateMachine> Cluster<M> {
         let raft = leader.driver.member().raft();
         let known = self.nodes.iter().filter_map(|node| raft.match_index(node.id()));
         let applied = self.nodes.iter().map(|node| node.driver.member().settled());
-        let Some(needless) = known.chain(applied).min() else { return };
+        let Some(purgeable) = known.chain(applied).min() else { return };
         for node in &mut self.nodes {
-            let entries = needless.0.saturating_sub(node.log.begins().index.0);
+            let entries = purgeable.0.saturating_sub(node.log.begins().index.0);
             if entries >= PURGE_ENTRIES || entries > 0 && is_heavy(node) {
-                let begins = node.log.purge_through(needless);
+                let begins = node.log.purge_through(purgeable);
                 node.driver.push(Event::LogPurged(begins));
             }
         }

@@ -62,13 +62,13 @@ impl<D: Disk> Log for Wal<D> {
             }
         }
         loop {
-            let (entries, later) = rest.split_at(one_batch(rest));
+            let (entries, later) = rest.split_at(batch_prefix_len(rest));
             let (hard_state, metadata_now) = (batch.hard_state, metadata.take());
             Wal::append(self, &Batch { hard_state, metadata: metadata_now, after, entries })?;
             if later.is_empty() {
                 return Ok(());
             }
-            after = entries.last().expect("a part of something is not empty").log_id().index;
+            after = entries.last().expect("a batch holds at least one entry").log_id().index;
             rest = later;
         }
     }
@@ -125,7 +125,7 @@ pub fn last_time_ms<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<u64,
 }
 
 /// How many of the entries fit into one batch of the log.
-fn one_batch(entries: &[Entry]) -> usize {
+fn batch_prefix_len(entries: &[Entry]) -> usize {
     let mut bytes = 0;
     let fits = entries.iter().take(BATCH_ENTRIES_MAX).take_while(|entry| {
         bytes += entry.bytes().len() as u64;
@@ -165,7 +165,7 @@ impl MemoryLog {
     /// Purges the entries up to `index`, and returns the log ID of the last purged one.
     pub(crate) fn purge_through(&mut self, index: Index) -> LogId {
         if self.begins.index < index {
-            let place = self.place(index.next());
+            let place = self.position(index.next());
             self.begins = self.entries[place - 1].log_id();
             self.bytes -= bytes_of(self.entries.drain(..place));
         }
@@ -177,12 +177,12 @@ impl MemoryLog {
         if let Some(reset) = &batch.reset {
             *self = MemoryLog { begins: reset.0, ..MemoryLog::default() };
         }
-        self.bytes -= bytes_of(self.entries.drain(self.place(batch.after.next())..));
+        self.bytes -= bytes_of(self.entries.drain(self.position(batch.after.next())..));
         self.bytes += bytes_of(&batch.entries);
         self.entries.extend(batch.entries);
     }
 
-    fn place(&self, index: Index) -> usize {
+    fn position(&self, index: Index) -> usize {
         let place = index.0.checked_sub(self.begins.index.0 + 1).expect("the log reaches so far");
         usize::try_from(place).expect("held in memory")
     }
@@ -200,7 +200,7 @@ impl Log for MemoryLog {
         if read.from <= self.begins.index {
             return Ok(entries);
         }
-        for entry in self.entries.range(self.place(read.from)..=self.place(read.last)) {
+        for entry in self.entries.range(self.position(read.from)..=self.position(read.last)) {
             bytes += entry.bytes().len() as u64;
             if bytes > read.bytes_max && !entries.is_empty() {
                 break;
@@ -215,7 +215,7 @@ impl Log for MemoryLog {
         let mut trailing = self.begins.index;
         for entry in self.entries.iter().rev() {
             kept += entry.bytes().len() as u64;
-            if purge.trailing_bytes < kept {
+            if kept > purge.trailing_bytes {
                 trailing = entry.log_id().index;
                 break;
             }

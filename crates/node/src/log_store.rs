@@ -285,7 +285,7 @@ impl StoredLog {
     fn write(&mut self, remove: Range<u64>, entries: &[Entry], record: Record) -> io::Result<()> {
         let write = LogWrite { remove, entries, record: record.encode() };
         self.store.write(&write)?;
-        let removed = self.place(write.remove.start)..self.place(write.remove.end);
+        let removed = self.position(write.remove.start)..self.position(write.remove.end);
         self.bytes -= self.entries.drain(removed).map(|(_, bytes)| bytes).sum::<u64>();
         self.configurations.retain(|(at, _)| !write.remove.contains(&at.0));
         entries.iter().for_each(|entry| self.push(entry));
@@ -305,8 +305,9 @@ impl StoredLog {
         }
     }
 
-    fn place(&self, index: u64) -> usize {
-        let place = index.checked_sub(self.record.base.index.0 + 1).expect("it is not purged");
+    fn position(&self, index: u64) -> usize {
+        let place =
+            index.checked_sub(self.record.base.index.0 + 1).expect("the index is not purged");
         usize::try_from(place).expect("each entry has a place in memory")
     }
 }
@@ -331,7 +332,7 @@ impl Log for StoredLog {
         }
         let mut bytes = 0;
         for index in read.from.0..=read.last.min(self.record.last).0 {
-            bytes += self.entries[self.place(index)].1;
+            bytes += self.entries[self.position(index)].1;
             if bytes > read.bytes_max && !entries.is_empty() {
                 break;
             }
@@ -351,7 +352,7 @@ impl Log for StoredLog {
         if index <= base.index {
             return Ok(base);
         }
-        let purged = LogId { index, term: self.entries[self.place(index.0)].0 };
+        let purged = LogId { index, term: self.entries[self.position(index.0)].0 };
         let mut record = Record { base: purged, ..self.record.clone() };
         // `purge.configuration` may come from an entry that stays.
         if let Some((_, newest)) = self.configurations.iter().rfind(|(at, _)| *at <= index) {

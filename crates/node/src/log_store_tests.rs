@@ -37,7 +37,7 @@ impl Store {
     }
 
     fn open(&self, last_applied: &LastApplied) -> (StoredLog, Recovered, u64) {
-        StoredLog::open(Box::new(self.clone()), last_applied).expect("it opens")
+        StoredLog::open(Box::new(self.clone()), last_applied).unwrap()
     }
 
     fn recovered(&self) -> Recovered {
@@ -76,8 +76,8 @@ fn batch(after: u64, term: u64, last: u64) -> LogBatch {
 fn filled() -> (Store, StoredLog) {
     let mut store = Store::default();
     let identity = Identity { cluster: 1, member: 2, incarnation: 3, group: 4 };
-    StoredLog::create(&mut store, identity, &Configuration::default()).expect("it is written");
-    assert_eq!(StoredLog::owner(&mut store).expect("it is read"), Some(identity));
+    StoredLog::create(&mut store, identity, &Configuration::default()).unwrap();
+    assert_eq!(StoredLog::owner(&mut store).unwrap(), Some(identity));
     let mut log = store.open(&LastApplied::default()).0;
     log.append(&LogBatch { metadata: Some("met".into()), ..batch(0, 1, 5) }).expect("a write");
     (store, log)
@@ -96,7 +96,7 @@ fn a_new_leader_replaces_a_suffix() {
 }
 
 #[test]
-fn a_purge_that_keeps_trailing_entries_stores_the_configuration_of_its_own_end() {
+fn a_partial_purge_stores_the_configuration_at_the_purged_index() {
     let (store, mut log) = filled();
     let trailing_bytes = (3..=5).map(|index| entry(index, 1).bytes().len() as u64).sum();
     let purge =
@@ -150,7 +150,7 @@ fn the_record_has_the_documented_layout_and_any_change_is_detected() {
     let expected: Vec<u8> =
         [1, 0, 1, 0].into_iter().chain(words).chain(*b"0123456789met").collect();
     assert_eq!(bytes[..bytes.len() - 4], expected);
-    assert_eq!(Record::decode(&bytes).expect("it decodes"), record);
+    assert_eq!(Record::decode(&bytes).unwrap(), record);
     for at in 0..bytes.len() {
         let mut changed = bytes.to_vec();
         changed[at] ^= 1;

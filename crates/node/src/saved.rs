@@ -76,12 +76,17 @@ pub struct StateSaved {
 }
 
 /// Why a saved state cannot be read or written.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SavedError {
     /// The disk failed.
-    Io(io::Error),
+    #[error("the saved state cannot be read: {0}")]
+    Io(#[from] io::Error),
     /// The file is corrupted.
+    #[error(
+        "the saved state in {name} is corrupted ({what}): check the disk, then remove the member \
+         and add it again with an empty data directory"
+    )]
     Corrupted {
         /// The file's name.
         name: String,
@@ -89,45 +94,16 @@ pub enum SavedError {
         what: &'static str,
     },
     /// The file's version is not supported.
+    #[error(
+        "the saved state in {name} has version {version}, which this program does not support; \
+         start a program that is at least as new as the program that wrote it"
+    )]
     Version {
         /// The file's name.
         name: String,
         /// The version.
         version: u16,
     },
-}
-
-impl std::fmt::Display for SavedError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SavedError::Io(error) => write!(f, "the saved state cannot be read: {error}"),
-            SavedError::Corrupted { name, what } => write!(
-                f,
-                "the saved state in {name} is corrupted ({what}): check the disk, then remove the \
-                 member and add it again with an empty data directory"
-            ),
-            SavedError::Version { name, version } => write!(
-                f,
-                "the saved state in {name} has version {version}, which this program does not \
-                 support; start a program that is at least as new as the program that wrote it"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for SavedError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            SavedError::Io(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<io::Error> for SavedError {
-    fn from(error: io::Error) -> SavedError {
-        SavedError::Io(error)
-    }
 }
 
 impl SavedState {
@@ -202,7 +178,8 @@ impl SavedState {
             return Err(corrupted("its content does not pass its check"));
         }
         let mut record = Bytes::from(bytes);
-        let state = record.split_off(usize::try_from(record_bytes).expect("less than all"));
+        let state = record
+            .split_off(usize::try_from(record_bytes).expect("the record is part of the file"));
         Ok(Some(SavedState { applied, record, state }))
     }
 
@@ -250,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_state_comes_back_and_older_ones_are_gone() {
+    fn load_returns_the_newest_state_and_save_removes_older_ones() {
         let disk = MemoryDisk::new();
         assert_eq!(SavedState::load(&disk).expect("a sound disk"), None);
         for applied in [3, 500] {

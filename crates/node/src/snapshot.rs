@@ -150,34 +150,19 @@ pub enum StepResult {
 }
 
 /// Why a snapshot cannot be read or received.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
     /// There is no snapshot at present. The member retries later.
+    #[error("the state machine has no snapshot at present; try again later")]
     Unavailable,
     /// The received bytes are invalid. The member aborts the transfer.
+    #[error("the state machine rejects the snapshot: {0}")]
     Invalid(String),
     /// The disk is full. The member retries later.
+    #[error("there is no space for the snapshot; free some space on the disk")]
     Full,
     /// The state machine's own data is corrupted. The process must stop.
+    #[error("{0}")]
     Broken(String),
 }
-
-impl std::fmt::Display for SnapshotError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SnapshotError::Unavailable => {
-                write!(f, "the state machine has no snapshot at present; try again later")
-            }
-            SnapshotError::Invalid(sentence) => {
-                write!(f, "the state machine rejects the snapshot: {sentence}")
-            }
-            SnapshotError::Full => {
-                write!(f, "there is no space for the snapshot; free some space on the disk")
-            }
-            SnapshotError::Broken(sentence) => f.write_str(sentence),
-        }
-    }
-}
-
-impl std::error::Error for SnapshotError {}

@@ -28,7 +28,7 @@ impl Versions {
     pub fn of<M: StateMachine>() -> Versions {
         const {
             assert!(
-                0 < M::COMMAND_VERSION && M::COMMAND_VERSION <= COMMAND_VERSION_MAX,
+                M::COMMAND_VERSION > 0 && M::COMMAND_VERSION <= COMMAND_VERSION_MAX,
                 "COMMAND_VERSION must be from 1 to 256"
             );
         }

@@ -80,6 +80,7 @@ fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
     harness.step([heartbeat(TWO, 2, 0)]);
     assert_eq!(harness.observed, [Observed::LeftLeadership]);
 
+    // The same holds without any leader.
     for mut harness in [Harness::leader(), Harness::new()] {
         harness.step([Event::LeaveLeadership]);
         while harness.observed.is_empty() {
@@ -164,7 +165,7 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
 }
 
 #[test]
-fn a_peer_that_was_never_met_and_has_no_vote_stops_no_member_that_has_a_leader() {
+fn a_rejection_by_an_unknown_non_voter_does_not_stop_a_member_with_a_leader() {
     let witness = NodeId(9);
     let cloned = || Event::Rejected { by: witness, reason: PeerRejection::ClonedDirectory };
     for mut harness in [Harness::leader(), Harness::follower()] {

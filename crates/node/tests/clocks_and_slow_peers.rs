@@ -55,6 +55,7 @@ fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() 
         harness.observed.clear();
         harness.sent.clear();
     }
+    // The cluster time does not jump with it either: 300 steps of 20 ms.
     assert!(time_ms - first_ms < 8_000, "{} ms", time_ms - first_ms);
 }
 
@@ -99,6 +100,7 @@ fn a_stalled_peer_costs_bounded_memory_and_delays_no_commit() {
     let window = options.limits.inflight_bytes_max;
     assert!(sent <= window + options.limits.append_bytes_max + (2 << 20), "{sent} were sent");
     assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
+    // The peer returns: entries that are no longer in memory are read from the log, in pieces.
     let (mut held, mut reads) = (1, 0);
     let last = harness.member.status().last.0;
     harness.disk = single_member::Disk::Stalled;

@@ -6,6 +6,7 @@ use jangada::Event;
 use jangada::entry::{EntryType, ProposalId};
 use jangada::net::{PeerMessage, Proposal};
 
+/// The gap between a client's consecutive requests.
 const SOON_US: u64 = 500;
 
 /// The number of entries and the commit index of each new append.
@@ -19,6 +20,7 @@ fn appends(harness: &mut Harness) -> Vec<(usize, u64)> {
     appends
 }
 
+/// A leader whose entries 2 and 3 are committed and came shortly after one another.
 fn busy() -> Harness {
     let mut harness = Harness::leader();
     harness.step([propose(1)]);

@@ -6,12 +6,12 @@ use crate::journals::{Journal, config, journal, places, propose, start, start_al
 use jangada::{Node, NodeError, NodeId, StopReason};
 
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir(to).expect("it is new");
-    for file in std::fs::read_dir(from).expect("it is there") {
-        let file = file.expect("it can be listed");
+    std::fs::create_dir(to).unwrap();
+    for file in std::fs::read_dir(from).unwrap() {
+        let file = file.unwrap();
         // A running member renames such a file at any moment, and never reads it.
         if !file.file_name().to_string_lossy().ends_with("-unfinished") {
-            std::fs::copy(file.path(), to.join(file.file_name())).expect("it can be copied");
+            std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
         }
     }
 }
@@ -25,27 +25,27 @@ fn a_member_on_an_older_image_of_its_disk_recovers_and_counts_again() {
         let members = places(3);
         let mut nodes = start_all(&members, directory.path());
         propose(&nodes[2], b"before");
-        nodes[0].handle().transfer_leadership(Some(NodeId(1))).wait().expect("it is healthy");
+        nodes[0].handle().transfer_leadership(Some(NodeId(1))).wait().unwrap();
         let [disk, image] = ["member-3", "image"].map(|name| directory.path().join(name));
         let again = || start(NodeId(3), &members, directory.path());
         if is_running {
             copy(&disk, &image);
         } else {
-            nodes.pop().expect("three").stop().expect("it stops");
+            nodes.pop().expect("three").stop().unwrap();
             copy(&disk, &image);
-            nodes.push(again().expect("it starts"));
+            nodes.push(again().unwrap());
         }
         // The leader has received the acknowledgement of some of them at least.
         (0..20).for_each(|_| propose(&nodes[2], b"forgotten"));
-        nodes.pop().expect("three").stop().expect("it stops");
+        nodes.pop().expect("three").stop().unwrap();
 
-        std::fs::remove_dir_all(&disk).expect("it is there");
-        std::fs::rename(&image, &disk).expect("it is there");
-        nodes.push(again().expect("it starts"));
+        std::fs::remove_dir_all(&disk).unwrap();
+        std::fs::rename(&image, &disk).unwrap();
+        nodes.push(again().unwrap());
         propose(&nodes[2], b"after");
         // Only a member that has recovered can lead.
         while nodes[0].handle().transfer_leadership(Some(NodeId(3))).wait().is_err() {}
-        nodes.remove(1).stop().expect("it stops");
+        nodes.remove(1).stop().unwrap();
         propose(&nodes[1], b"with its acknowledgement");
         let all = ["before", "forgotten", "after", "with its acknowledgement"];
         assert_eq!(journal(&nodes[1]), all.map(str::as_bytes));
@@ -58,10 +58,10 @@ fn a_cloned_member_stops_and_the_original_continues() {
     let members = places(3);
     let mut nodes = start_all(&members, directory.path());
     propose(&nodes[2], b"before");
-    nodes.pop().expect("three").stop().expect("it stops");
+    nodes.pop().expect("three").stop().unwrap();
     let elsewhere = tempfile::tempdir().expect("a folder");
     copy(&directory.path().join("member-3"), &elsewhere.path().join("member-3"));
-    nodes.push(start(NodeId(3), &members, directory.path()).expect("it starts"));
+    nodes.push(start(NodeId(3), &members, directory.path()).unwrap());
     propose(&nodes[2], b"after");
 
     let mut clone = config(NodeId(3), &members, elsewhere.path());

@@ -15,6 +15,7 @@ fn options() -> Options {
     Options::default()
 }
 
+/// Lets time pass while both peers keep the leader in its role.
 fn pass(harness: &mut Harness, us: u64) {
     let until_us = harness.now_us + us;
     while harness.now_us < until_us {
@@ -75,6 +76,7 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     assert_eq!(role(&harness), RoleKind::PreCandidate);
 }
 
+/// The other voters' disks may be as slow, and another leader no better.
 #[test]
 fn a_leader_waits_longer_for_its_disk_unless_other_voters_were_faster() {
     let mut harness = Harness::leader();
@@ -109,7 +111,7 @@ fn a_write_that_never_ends_stops_the_process() {
 }
 
 #[test]
-fn a_process_that_stood_still_does_not_blame_its_disk() {
+fn a_suspended_process_is_not_a_disk_stall() {
     let mut harness = Harness::leader();
     harness.disk = Disk::Stalled;
     harness.step([propose(1)]);
@@ -124,7 +126,7 @@ fn a_process_that_stood_still_does_not_blame_its_disk() {
 }
 
 #[test]
-fn a_disk_that_moves_is_not_stuck_however_much_waits() {
+fn a_disk_that_completes_writes_is_not_stalled_by_a_backlog() {
     let mut harness = Harness::leader();
     harness.disk = Disk::Stalled;
     let timeout_us = options().election_timeout_us;
@@ -139,7 +141,7 @@ fn a_disk_that_moves_is_not_stuck_however_much_waits() {
 }
 
 #[test]
-fn a_member_whose_disk_is_stuck_does_not_take_over() {
+fn a_member_with_a_stalled_disk_does_not_campaign() {
     let mut harness = Harness::follower();
     harness.disk = Disk::Stalled;
     harness.step([append(TWO, 1, at(0, 0), 1, 0)]);
@@ -193,7 +195,7 @@ fn refused(harness: &Harness, sequence: u64) -> bool {
 }
 
 #[test]
-fn a_leader_short_of_space_takes_what_frees_some_and_nothing_else() {
+fn a_leader_short_of_space_accepts_only_essential_commands() {
     let mut harness = Harness::leader();
     harness.step([Event::LogFull, no_quorum(true)]);
     assert!(harness.member.status().log_full);
@@ -205,6 +207,7 @@ fn a_leader_short_of_space_takes_what_frees_some_and_nothing_else() {
         harness.observed
     );
     assert_eq!(harness.member.status().last, last.next());
+    // Rejections of other members' commands are sent in a message of the protocol.
     let foreign = |sequence, payload: &'static [u8]| Proposal {
         kind: jangada::entry::EntryType::Command,
         version: 1,
@@ -230,7 +233,7 @@ fn a_leader_short_of_space_takes_what_frees_some_and_nothing_else() {
 }
 
 #[test]
-fn a_refusal_for_want_of_space_reaches_the_client_of_another_member() {
+fn a_forwarded_command_is_rejected_with_no_space() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     let reason = ForwardRefusal::NoSpace;
@@ -249,6 +252,7 @@ fn a_leader_whose_disk_fills_up_transfers_leadership_once() {
     assert_eq!(summons(&harness), 0);
     pass(&mut harness, 2);
     assert!(summons(&harness) > 0);
+    // No voter took over: it keeps its role, and accepts what it can.
     pass(&mut harness, 2 * timeout_us);
     harness.sent.clear();
     pass(&mut harness, 20 * timeout_us);
@@ -269,6 +273,7 @@ fn a_new_leader_with_a_full_disk_keeps_its_role() {
     assert_eq!(harness.member.status().soft_state.leader, Some(SELF));
 }
 
+/// A leader whose state machine stalls writes until the flag is cleared.
 fn leader_behind() -> (Harness, Arc<AtomicBool>) {
     let mut harness = Harness::leader();
     let is_write_stalled = harness.member.machine().is_write_stalled.clone();
@@ -342,6 +347,7 @@ fn only_what_does_not_fit_into_the_queue_is_refused_as_busy() {
         harness.step([Event::Propose(builder(sequence, &large))]);
     }
     assert_eq!(harness.observed, [Observed::Reject(3, ProposeError::Busy)]);
+    // No command waits for ever. The leader asks a voter to take over, and none does here.
     pass(&mut harness, options().leader_wait_us + 1);
     for sequence in [1, 2] {
         assert!(

@@ -16,10 +16,12 @@ fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
 }
 
 #[test]
-fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
+fn a_forwarded_proposal_is_never_resent() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     assert_eq!(forwarded(&harness, TWO, 1), 1);
+    // The connection breaks and opens again, the leader sends another heartbeat, and then another
+    // member leads.
     harness.step([Event::ConnectionLost(TWO), Event::PeerDown(TWO)]);
     harness.step([Event::PeerUp(TWO), Event::ConnectionUp(TWO), heartbeat(TWO, 1, 0)]);
     harness.step([heartbeat(THREE, 2, 0)]);
@@ -33,6 +35,7 @@ fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
         "its client decides: {:?}",
         harness.observed
     );
+    // It does not enter this member's own log either, if this member becomes the leader.
     harness.win();
     let own = harness.member.status().last;
     harness.step([]);
@@ -41,7 +44,7 @@ fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
 }
 
 #[test]
-fn a_proposal_that_could_not_be_sent_waits_for_the_lane_to_the_leader() {
+fn an_unsent_proposal_waits_for_the_connection_to_the_leader() {
     for next in [Event::ConnectionUp(TWO), heartbeat(THREE, 2, 0)] {
         let mut harness = Harness::follower();
         harness.step([propose(1)]);

@@ -9,6 +9,7 @@ use jangada::{
     ReadError, SnapshotError, SnapshotSupport, StateMachine,
 };
 
+/// The indexes whose hashes the leader has requested from a peer, the oldest first.
 fn questions(harness: &Harness, peer: NodeId) -> Vec<Index> {
     let index = |message: &PeerMessage| match message {
         PeerMessage::HashRequest { index } => Some(*index),
@@ -30,6 +31,7 @@ fn alive(peer: NodeId, term: u64) -> Event {
     )
 }
 
+/// Waits until the leader has requested the hash of its last applied entry.
 fn asked(harness: &mut Harness) -> (Index, u64) {
     let applied = harness.member.status().applied_state.applied.index;
     for _ in 0..100 {
@@ -61,6 +63,7 @@ fn members_that_agree_are_asked_once_for_each_index() {
         harness.sleep();
         harness.step([TWO, THREE].map(|peer| alive(peer, 1)));
     }
+    // The leader asks now and then, and never for hashes that it knows.
     assert!(questions(&harness, TWO).len() <= 3, "{:?}", questions(&harness, TWO));
     assert!(differs(&harness).is_empty());
     assert_eq!(harness.member.status().hashes_differ, None);
@@ -87,10 +90,11 @@ fn a_leader_whose_hash_differs_is_quarantined_and_transfers_leadership() {
     let (index, hash) = asked(&mut harness);
     harness.step([propose(2), Event::Read(ReadBatch(1))]);
     harness.step([answer(TWO, index, hash ^ 1), answer(THREE, index, hash ^ 1)]);
-    let quarantine = harness.member.quarantine().expect("it is the odd one");
+    let quarantine = harness.member.quarantine().unwrap();
     assert_eq!((quarantine.index, quarantine.own, quarantine.others), (index, hash, hash ^ 1));
     assert!(harness.observed.contains(&Observed::Quarantined(quarantine)));
     assert!(harness.observed.contains(&Observed::ReadRejected(1)), "{:?}", harness.observed);
+    // The command in flight is committed, and not applied to a wrong state.
     harness.step([matched(TWO, 1, 3), matched(THREE, 1, 3)]);
     assert!(
         !harness.observed.iter().any(|observed| matches!(observed, Observed::Reply(2, _))),
@@ -123,6 +127,7 @@ fn two_members_that_differ_are_reported_to_the_operator_once() {
     harness.step([propose(1)]);
     harness.step([matched(TWO, 1, 2), matched(THREE, 1, 2)]);
     let (index, hash) = asked(&mut harness);
+    // The third member never responds.
     harness.step([answer(TWO, index, hash ^ 1)]);
     let before_us = harness.now_us;
     while harness.now_us < before_us + 40_000_000 {
@@ -151,6 +156,7 @@ fn three_members_that_all_differ_are_reported_to_the_operator() {
     assert!(harness.observed.contains(&Observed::HashesDiffer(index, 3)), "{:?}", harness.observed);
 }
 
+/// A follower of `TWO` that has applied one command.
 fn follower() -> (Harness, u64) {
     let mut harness = Harness::follower();
     harness.step([append(TWO, 1, at(0, 0), 1, 1)]);
@@ -164,7 +170,7 @@ fn told_to_differ(from: NodeId, index: u64, hash: u64) -> Event {
 }
 
 #[test]
-fn a_follower_answers_when_it_has_applied_so_far() {
+fn a_follower_answers_a_hash_request_once_the_index_is_applied() {
     let (mut harness, hash) = follower();
     let ask = |index| Event::Received {
         from: TWO,
@@ -189,12 +195,13 @@ fn a_follower_answers_when_it_has_applied_so_far() {
         harness.member.status().applied_state.hash,
         "that is the hash of the fourth"
     );
+    // Many requests for much later indexes cost nothing.
     harness.step((0..1000).map(|n| ask(1000 + n)));
     assert!(harness.member.bounds().iter().all(|bound| bound.held <= bound.max));
 }
 
 #[test]
-fn a_follower_believes_only_its_leader_and_only_what_it_sees_itself() {
+fn a_follower_is_quarantined_only_by_its_leader_and_only_if_its_hash_differs() {
     let (mut harness, hash) = follower();
     harness.step([told_to_differ(THREE, 1, hash ^ 1)]);
     harness.step([told_to_differ(TWO, 1, hash)]);
@@ -236,6 +243,7 @@ fn a_quarantined_follower_neither_serves_nor_votes_nor_campaigns() {
 
 const LIE: u64 = 1 << 40;
 
+/// Adds up the lengths of the commands. One member miscounts after a while.
 struct Sum {
     sum: u64,
     lies_from: u64,
@@ -279,12 +287,13 @@ impl StateMachine for SavedSum {
     }
 }
 
+/// Runs in real time. The miscounting member may be the leader.
 #[test]
 fn a_wrong_state_is_replaced_by_a_snapshot_and_the_member_serves_again() {
     let lies_from = |id: NodeId| if id.0 == 2 { 20 } else { 0 };
     let machine = |id| SavedSum(Sum { sum: 0, lies_from: lies_from(id) });
     let options = Options { leader_wait_us: 1_000_000, ..Options::default() };
-    let cluster = LocalCluster::start(3, options, machine).expect("it starts");
+    let cluster = LocalCluster::start(3, options, machine).unwrap();
     let [honest, liar, _] = cluster.handles() else { panic!("three members") };
     for _ in 0..20 {
         honest.propose(b"a").wait().expect("a healthy cluster");
@@ -312,18 +321,20 @@ fn a_wrong_state_is_replaced_by_a_snapshot_and_the_member_serves_again() {
     assert!(counted < replied && replied < LIE, "{replied}");
 }
 
+/// Runs in real time. The miscounting member may be the leader.
 #[test]
 fn a_member_with_a_wrong_state_is_detected_and_quarantined() {
     let liar = 1;
     let machine = |id: NodeId| Sum { sum: 0, lies_from: if id.0 == liar + 1 { 20 } else { 0 } };
     let options = Options { leader_wait_us: 1_000_000, ..Options::default() };
-    let cluster = LocalCluster::start(3, options, machine).expect("it starts");
+    let cluster = LocalCluster::start(3, options, machine).unwrap();
     let handles = cluster.handles();
     for _ in 0..20 {
         handles[0].propose(b"a").wait().expect("a healthy cluster");
     }
     let liar = &handles[liar as usize];
     while liar.status().quarantine.is_none() {
+        // The others continue, except while leadership changes.
         let _ = handles[0].propose(b"b").wait();
     }
     assert_eq!(liar.read(|sum| sum.sum).wait(), Err(ReadError::Quarantined));
@@ -335,6 +346,8 @@ fn a_member_with_a_wrong_state_is_detected_and_quarantined() {
     };
     assert!(counted < LIE, "{counted} was counted right");
     assert!(handles[0].status().quarantine.is_none() && handles[2].status().quarantine.is_none());
+    // The quarantined member applies nothing more, and does not keep the others from purging their
+    // logs.
     let applied = liar.status().applied_state.applied.index;
     while handles[0].status().last_purged.index <= applied {
         let proposals: Vec<_> = (0..500).map(|_| handles[0].propose(b"e")).collect();

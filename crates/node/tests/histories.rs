@@ -8,8 +8,8 @@ fn a_response_to_an_earlier_process_completes_no_read() {
 }
 
 #[test]
-fn entries_read_for_one_place_are_not_sent_for_another() {
-    chosen::entries_read_for_one_place_are_not_sent_for_another();
+fn entries_read_for_an_earlier_send_credit_are_not_sent() {
+    chosen::entries_read_for_an_earlier_send_credit_are_not_sent();
 }
 
 #[test]

@@ -113,7 +113,7 @@ fn oversized_and_excess_leader_calls_are_rejected() {
 }
 
 #[test]
-fn a_proposal_for_a_term_is_taken_in_that_term_alone_and_never_forwarded() {
+fn propose_in_term_succeeds_only_in_that_term_and_is_never_forwarded() {
     let in_term = |sequence: u64, term: u64| Event::ProposeInTerm {
         builder: builder(sequence, b"mine"),
         term: Term(term),
@@ -153,6 +153,7 @@ fn any_member_reaches_the_leaders_application() {
     });
     let serving: Vec<_> = serving.collect();
     for handle in &handles {
+        // Leadership may move while the cluster is young.
         let reply = loop {
             match handle.call_leader(answer()).wait() {
                 Ok(reply) => break reply,
@@ -162,7 +163,7 @@ fn any_member_reaches_the_leaders_application() {
         assert_eq!(reply, "re: late");
     }
     drop(cluster);
-    let answered: u32 = serving.into_iter().map(|one| one.join().expect("it ends")).sum();
+    let answered: u32 = serving.into_iter().map(|one| one.join().unwrap()).sum();
     assert!(answered >= 3);
     assert_eq!(handles[0].call_leader(answer()).wait(), Err(LeaderCallError::Stopped));
 }

@@ -30,13 +30,14 @@ impl StateMachine for Sum {
 }
 
 fn cluster(members: u64) -> LocalCluster<Sum> {
-    LocalCluster::start(members, Options::default(), |_| Sum::default()).expect("it starts")
+    LocalCluster::start(members, Options::default(), |_| Sum::default()).unwrap()
 }
 
 #[test]
 fn proposals_on_every_member_count_once_and_are_seen_everywhere() {
     let cluster = cluster(3);
     let handles = cluster.handles();
+    // Many at once, so that they share batches; the futures wait together.
     let proposals: Vec<_> = (0..3000).map(|n| handles[n % 3].propose(&[0; 2])).collect();
     let mut replies: Vec<u64> =
         proposals.into_iter().map(|p| p.wait().expect("a healthy cluster")).collect();
@@ -97,7 +98,7 @@ fn options_without_a_limit_work() {
         snapshot_chunk_bytes: usize::MAX,
         ..Options::default()
     };
-    let cluster = LocalCluster::start(3, options, |_| Sum::default()).expect("it starts");
+    let cluster = LocalCluster::start(3, options, |_| Sum::default()).unwrap();
     assert_eq!(cluster.handles()[1].propose(b"a").wait(), Ok(1));
     assert_eq!(cluster.handles()[2].read(|sum| sum.0).wait(), Ok(1));
 }
@@ -109,6 +110,7 @@ fn any_member_can_lead_after_logs_are_purged() {
     let mut sum = 0;
     let begins = || handles.iter().map(|handle| handle.status().last_purged.index);
     for round in 0..3 {
+        // Single commands, and many together.
         let before = begins().max();
         while begins().min() <= before {
             sum += 1 + 500;
@@ -129,6 +131,7 @@ fn any_member_can_lead_after_logs_are_purged() {
 fn clients_of_a_member_outside_the_fastest_majority_get_responses() {
     let cluster = cluster(3);
     let handles = cluster.handles();
+    // One client for each member, all at the same time.
     std::thread::scope(|scope| {
         for handle in handles {
             scope.spawn(move || {
@@ -149,21 +152,21 @@ fn a_single_member_serves() {
 }
 
 #[test]
-fn a_dropped_future_takes_nothing_back() {
+fn dropping_a_proposal_does_not_cancel_it() {
     let cluster = cluster(3);
     drop(cluster.handles()[0].propose(b"abc"));
     assert_eq!(cluster.handles()[0].propose(b"d").wait(), Ok(4));
 }
 
 #[test]
-fn a_member_that_is_removed_ends_and_the_others_go_on() {
+fn a_removed_member_stops_and_the_others_continue() {
     let cluster = cluster(3);
     let handles = cluster.handles();
     assert_eq!(handles[0].propose(b"a").wait(), Ok(1));
     assert_eq!(handles[1].transfer_leadership(Some(NodeId(3))).wait(), Ok(NodeId(3)));
     let voters = vec![NodeId(1), NodeId(2)];
     let change = MemberChange { voters: voters.clone(), ..MemberChange::default() };
-    let configuration = handles[0].change_members(change).wait().expect("it is done");
+    let configuration = handles[0].change_members(change).wait().unwrap();
     assert_eq!(configuration.voters, voters);
     assert_eq!(handles[1].propose(b"b").wait(), Ok(2));
     while !handles[2].is_stopped() {
@@ -174,7 +177,7 @@ fn a_member_that_is_removed_ends_and_the_others_go_on() {
 
 /// The former leader has not sent member 3 its removal yet.
 #[test]
-fn a_removed_member_whose_leader_transfers_leadership_at_once_ends_too() {
+fn a_removed_member_stops_despite_an_immediate_leadership_transfer() {
     let cluster = cluster(3);
     let handles = cluster.handles();
     assert_eq!(handles[0].transfer_leadership(Some(NodeId(1))).wait(), Ok(NodeId(1)));
@@ -219,6 +222,7 @@ fn a_read_may_use_a_handle() {
     assert_eq!(proposed.wait(), Ok(3));
 }
 
+/// Ends a cluster whose thread has panicked. The cluster reports the panic when it is dropped.
 fn end_of_panicked(cluster: LocalCluster<impl StateMachine>) {
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(cluster)));
     assert!(ended.is_err(), "the panic is reported");
@@ -246,6 +250,7 @@ fn a_panicking_read_affects_only_its_caller() {
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
 }
 
+/// Counts, and stalls writes while the flag is set.
 struct Behind(u64, Arc<AtomicBool>);
 
 impl StateMachine for Behind {
@@ -273,7 +278,7 @@ impl StateMachine for Behind {
 fn no_entries_are_applied_during_a_write_stall() {
     let is_write_stalled = Arc::new(AtomicBool::new(false));
     let machine = |_| Behind(0, is_write_stalled.clone());
-    let cluster = LocalCluster::start(3, Options::default(), machine).expect("it starts");
+    let cluster = LocalCluster::start(3, Options::default(), machine).unwrap();
     let handle = cluster.handles()[0].clone();
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
     // Another member could be about to apply that command.
@@ -303,8 +308,7 @@ impl StateMachine for Broken {
 #[test]
 fn a_panic_of_the_state_machine_fails_all_waiting_calls() {
     for placement in [Placement::Worker, Placement::Inline] {
-        let cluster =
-            LocalCluster::start(3, Options::default(), |_| Broken(placement)).expect("it starts");
+        let cluster = LocalCluster::start(3, Options::default(), |_| Broken(placement)).unwrap();
         let handle = cluster.handles()[0].clone();
         let waiting: Vec<_> = (0..10).map(|_| handle.propose(b"a")).collect();
         for proposed in waiting {
@@ -315,6 +319,8 @@ fn a_panic_of_the_state_machine_fails_all_waiting_calls() {
     }
 }
 
+/// Whether a proposal has its result when it is first polled. Waits for it if not, so that the
+/// client stays alone.
 fn is_answered_at_once<M: StateMachine>(handle: &jangada::Handle<M>) -> bool {
     let mut proposed = handle.propose(b"a");
     let mut context = Context::from_waker(Waker::noop());
@@ -338,19 +344,21 @@ fn a_lone_client_need_not_wait_for_the_loop() {
 }
 
 #[test]
-fn a_panic_that_a_client_meets_is_the_loops() {
-    let cluster = LocalCluster::start(1, Options::default(), |_| Broken(Placement::Inline))
-        .expect("it starts");
+fn a_panic_on_a_client_thread_resumes_in_the_loop() {
+    let cluster =
+        LocalCluster::start(1, Options::default(), |_| Broken(Placement::Inline)).unwrap();
     let handle = cluster.handles()[0].clone();
     handle.read_barrier().wait().expect("a leader is found");
     assert_eq!(handle.propose(b"a").wait(), Err(ProposeError::Stopped));
     end_of_panicked(cluster);
 }
 
+/// The progress of a stage: not started, waiting for the test, released by the test.
 const NOT_STARTED: u8 = 0;
 const WAITING: u8 = 1;
 const LET_GO: u8 = 2;
 
+/// Counts. One member miscounts once, and stages its snapshot only when the test allows it.
 struct Slow {
     sum: u64,
     applied: Index,
@@ -394,7 +402,7 @@ impl StateMachine for Slow {
 
     fn installed(&mut self) {
         let staged = self.staged.lock().expect("nothing panics under the lock").take();
-        (self.applied, self.sum, self.record) = staged.expect("it was finished");
+        (self.applied, self.sum, self.record) = staged.unwrap();
     }
 }
 
@@ -448,7 +456,7 @@ impl SnapshotStage for Stage {
 }
 
 #[test]
-fn a_stage_that_waits_holds_up_no_other_member() {
+fn a_waiting_snapshot_stage_blocks_no_other_member() {
     let staging = Arc::new(AtomicU8::new(NOT_STARTED));
     let liar = 3;
     let machine = |id: NodeId| Slow {
@@ -459,12 +467,13 @@ fn a_stage_that_waits_holds_up_no_other_member() {
         staging: staging.clone(),
         staged: Arc::default(),
     };
-    let cluster = LocalCluster::start(3, Options::default(), machine).expect("it starts");
+    let cluster = LocalCluster::start(3, Options::default(), machine).unwrap();
     let [one, two, odd] = cluster.handles() else { panic!("three members") };
     while staging.load(Ordering::SeqCst) == NOT_STARTED {
         let _ = one.propose(b"a").wait();
     }
     assert!(odd.status().quarantine.is_some());
+    // All members share one thread. It serves those that do not wait.
     for handle in [one, two].into_iter().cycle().take(50) {
         handle.propose(b"b").wait().expect("a majority is whole");
     }

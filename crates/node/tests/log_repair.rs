@@ -55,13 +55,13 @@ fn corrupted_entries_are_repaired_from_peers_by_log_id() {
     cluster.start(3).expect("the log IDs of its entries are known");
     cluster.settle();
     cluster.kill(3);
-    cluster.start(3).expect("it is whole again");
+    cluster.start(3).unwrap();
     cluster.settle();
     assert_eq!(cluster.member(3).raft().recovering(), None, "nothing was given up");
 }
 
 #[test]
-fn a_member_that_misses_entries_takes_no_part_and_gives_others_what_it_has() {
+fn a_member_under_repair_ignores_consensus_but_serves_its_intact_entries() {
     let mut cluster = cluster();
     for id in 1..=3 {
         cluster.kill(id);
@@ -72,6 +72,7 @@ fn a_member_that_misses_entries_takes_no_part_and_gives_others_what_it_has() {
     cluster.pass(5_000_000);
     assert_eq!(cluster.leader(), None, "it does not campaign");
     assert_eq!(cluster.member(1).status().soft_state.term, cluster.member(1).raft().term());
+    // Each of the two has what the other lacks.
     cluster.start(2).expect("the log IDs of its entries are known");
     cluster.propose(1);
     cluster.settle();
@@ -80,10 +81,11 @@ fn a_member_that_misses_entries_takes_no_part_and_gives_others_what_it_has() {
 #[test]
 fn entries_that_no_peer_holds_are_given_up_and_the_member_recovers() {
     let mut cluster = cluster();
-    let leader = cluster.leader().expect("it has proposed");
+    let leader = cluster.leader().unwrap();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    // The leader alone gets one more entry.
     others.iter().for_each(|id| cluster.kill(*id));
-    cluster.propose_unheard(leader);
+    cluster.propose_isolated(leader);
     cluster.kill(leader);
     corrupt(&cluster, leader, [21]);
     others.iter().for_each(|id| cluster.start(*id).expect("its disk is sound"));
@@ -92,7 +94,7 @@ fn entries_that_no_peer_holds_are_given_up_and_the_member_recovers() {
     cluster.settle();
     cluster.until("it has recovered", |c| c.member(leader).raft().recovering().is_none());
     cluster.kill(leader);
-    cluster.start(leader).expect("it is whole again");
+    cluster.start(leader).unwrap();
     assert_eq!(cluster.member(leader).raft().recovering(), None, "durably so");
     cluster.settle();
 }

@@ -21,7 +21,7 @@ use crate::single_member::{
 };
 
 #[test]
-fn a_refusal_by_the_leader_is_a_refusal_here_unless_it_is_for_an_earlier_process() {
+fn a_leaders_refusal_rejects_the_command_unless_it_names_an_earlier_boot() {
     let mut harness = Harness::follower();
     harness.step([propose(1), propose(2)]);
     assert!(harness.sent_to(TWO).any(|m| matches!(m, PeerMessage::Forward(p) if p.len() == 2)));
@@ -39,7 +39,7 @@ fn a_refusal_by_the_leader_is_a_refusal_here_unless_it_is_for_an_earlier_process
 }
 
 #[test]
-fn a_change_of_leader_leaves_in_doubt_what_was_forwarded_before_it_and_nothing_else() {
+fn a_leader_change_leaves_only_earlier_forwarded_commands_in_doubt() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     harness.step([Event::PeerDown(TWO), propose(2)]);
@@ -61,7 +61,7 @@ fn a_change_of_leader_leaves_in_doubt_what_was_forwarded_before_it_and_nothing_e
 }
 
 #[test]
-fn a_command_that_no_leader_takes_up_becomes_doubtful_in_the_end() {
+fn an_unanswered_command_is_in_doubt_at_its_deadline() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     harness.sleep_until(Options::default().leader_wait_us - 1, TWO, 1);
@@ -71,7 +71,7 @@ fn a_command_that_no_leader_takes_up_becomes_doubtful_in_the_end() {
 }
 
 #[test]
-fn without_a_leader_commands_and_reads_wait_and_are_refused_when_their_time_is_up() {
+fn commands_and_reads_time_out_without_a_leader() {
     let mut harness = Harness::new();
     harness.now_us = 1;
     harness.step([propose(1), Event::Read(ReadBatch(1))]);
@@ -86,7 +86,7 @@ fn without_a_leader_commands_and_reads_wait_and_are_refused_when_their_time_is_u
 }
 
 #[test]
-fn many_forwarded_commands_travel_in_parts() {
+fn many_forwarded_commands_are_split_into_several_messages() {
     let mut harness = Harness::follower();
     harness.step((1..=10_000).map(propose));
     let counts: Vec<usize> = harness
@@ -177,7 +177,7 @@ fn a_read_of_a_follower_waits_until_the_index_is_applied_here() {
 }
 
 #[test]
-fn after_a_restart_the_machine_is_fed_from_the_log_when_the_commit_is_known() {
+fn a_restart_replays_the_log_once_the_commit_index_is_known() {
     let entries = |last: u64| -> Vec<Entry> {
         let entry = |index: u64| builder(index, &index.to_le_bytes()).stamp(at(index, 1), 0);
         (1..=last).map(entry).collect()
@@ -279,7 +279,7 @@ fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() 
     assert_eq!(harness.member.status().soft_state.role, RoleKind::Follower);
 
     let metadata = harness.unwritten.last().and_then(|batch| batch.metadata.clone());
-    let metadata = MemberMetadata::decode(&metadata.expect("it is written")).expect("it is valid");
+    let metadata = MemberMetadata::decode(&metadata.unwrap()).unwrap();
     assert_eq!((metadata.is_rolled_back, metadata.boots_min), (true, boots + 1));
     let written = harness.write();
     harness.step(written);
@@ -289,8 +289,10 @@ fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() 
     assert!(harness.unwritten.is_empty(), "a late rejection of the old count changes nothing");
 }
 
+/// The log is read for a peer once at a time, however often the peer's send credit changes in the
+/// meantime.
 #[test]
-fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
+fn a_lost_connection_does_not_multiply_log_reads() {
     let mut log = MemoryLog::default();
     let entries: Vec<Entry> = (1..=5).map(|i| builder(i, b"old").stamp(at(i, 1), 0)).collect();
     let batch = LogBatch {
@@ -313,6 +315,7 @@ fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     let last = at(5, 1);
     harness.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
     assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
+    // `TWO` holds nothing: all five entries are read back for it.
     let outcome = AppendOutcome::Conflict { rejected_index: Index(5), hint: LogId::default() };
     let refusal = Message::AppendResponse(AppendResponse { term, outcome, recovering: None });
     let now = Now { monotonic_us: harness.now_us, wall_ms: 0 };
@@ -363,7 +366,7 @@ fn a_member_that_joined_recovers_though_its_log_begins_without_members() {
 }
 
 #[test]
-fn a_durable_machine_without_snapshots_is_warned_of() {
+fn a_durable_machine_without_snapshots_causes_a_startup_warning() {
     let warning = |begins: u64, machine: Journal| {
         let range = LogIdRange::empty(at(begins, u64::from(begins > 0)));
         Harness::start_with(PROCESS, MemoryLog::default(), range, machine).member.startup_warning()
@@ -383,7 +386,7 @@ fn a_durable_machine_without_snapshots_is_warned_of() {
 
 /// The other two members have lost entries 2 and 3, and have elected a leader.
 #[test]
-fn a_leader_without_committed_entries_is_named_instead_of_breaking_an_invariant() {
+fn a_leader_that_lacks_committed_entries_stops_the_member_with_entries_lost() {
     for request in [(at(1, 1), 2), (at(3, 3), 3), (at(9, 1), 9)] {
         let mut harness = Harness::follower();
         harness.step([append(TWO, 1, at(0, 0), 1, 1), append(TWO, 2, at(1, 1), 3, 3)]);

@@ -10,6 +10,7 @@ use jangada::{
     StopReason, TransferError,
 };
 
+/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
 fn join(member_list: &MemberList, directory: &Path) -> Node<Journal> {
@@ -36,7 +37,7 @@ fn until_voters(node: &Node<Journal>, voters: &[u64]) {
             || watch.seen().configuration().is_joint()
         {
             let changed = tokio::time::timeout(HANG, watch.changed()).await;
-            changed.expect("it changes").expect("the member runs");
+            changed.unwrap().expect("the member runs");
         }
     });
 }
@@ -54,24 +55,26 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let nodes = start_all(members, directory.path());
     propose(&nodes[0], b"before");
 
-    let asked = nodes[1].handle().change_members(change(&places)).wait().expect("it is done");
+    // The new voter joins as a learner, requests the member list, and is promoted when it holds the
+    // log.
+    let asked = nodes[1].handle().change_members(change(&places)).wait().unwrap();
     assert_eq!((asked.voters.len(), &asked.learners[..]), (3, &[NodeId(4)][..]));
     let new = places[3].1.clone();
-    let member_list =
-        fetch_member_list(&[places[0].1.clone()], &[new], None, HANG).expect("it was added");
+    let member_list = fetch_member_list(&[places[0].1.clone()], &[new], None, HANG).unwrap();
     assert_eq!((member_list.member, member_list.members.len()), (Some(NodeId(4)), 4));
     let fourth = join(&member_list, directory.path());
     until_voters(&fourth, &[1, 2, 3, 4]);
     propose(&fourth, b"with four");
     assert_eq!(journal(&fourth), [&b"before"[..], b"with four"]);
 
+    // A member that does not lead replaces the leader.
     let old = leader(&fourth);
     let others: Vec<_> = places.iter().filter(|(id, _)| *id != old).cloned().collect();
-    let asked = fourth.handle().change_members(change(&others)).wait().expect("it is done");
+    let asked = fourth.handle().change_members(change(&others)).wait().unwrap();
     assert!(!asked.voters.contains(&old) && !asked.is_joint());
     propose(&fourth, b"with three");
     let mut nodes: Vec<_> = members.iter().map(|(id, _)| *id).zip(nodes).collect();
-    let at = nodes.iter().position(|(id, _)| *id == old).expect("it is one of the three");
+    let at = nodes.iter().position(|(id, _)| *id == old).unwrap();
     let (_, removed) = nodes.remove(at);
     let handle = removed.handle().clone();
     let ended = removed.wait();
@@ -84,18 +87,20 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let back = fourth.handle().change_members(change(&places)).wait();
     assert_eq!(back, Err(ChangeError::RemovedBefore));
 
-    let again = start(old, members, directory.path()).expect("it starts").wait();
+    // Its state machine starts empty, so its peers tell it again that it was removed.
+    let again = start(old, members, directory.path()).unwrap().wait();
     assert!(
         matches!(again, Err(NodeError::Ended(StopReason::Removed(id))) if id == old),
         "{again:?}"
     );
 
-    nodes.into_iter().for_each(|(_, node)| node.stop().expect("it stops"));
-    fourth.stop().expect("it stops");
+    // The members find one another by their logs, even if each starts with its own address alone.
+    nodes.into_iter().for_each(|(_, node)| node.stop().unwrap());
+    fourth.stop().unwrap();
     let mut nodes: Vec<_> = Vec::new();
     for (id, _) in &others {
         let list: Vec<_> = places.iter().filter(|(other, _)| other == id).cloned().collect();
-        nodes.push(start(*id, &list, directory.path()).expect("it starts"));
+        nodes.push(start(*id, &list, directory.path()).unwrap());
     }
     propose(&nodes[0], b"after");
     assert_eq!(
@@ -104,33 +109,36 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     );
 }
 
+/// The member was started as if the cluster were new, with members that the cluster did not have at
+/// first.
 #[test]
 fn a_member_restarts_despite_a_wrong_initial_cluster_state() {
     let directory = tempfile::tempdir().expect("a folder");
     let places = places(4);
     let nodes = start_all(&places[..3], directory.path());
-    nodes[1].handle().change_members(change(&places)).wait().expect("it is done");
-    let fourth = start(NodeId(4), &places, directory.path()).expect("it starts");
+    nodes[1].handle().change_members(change(&places)).wait().unwrap();
+    let fourth = start(NodeId(4), &places, directory.path()).unwrap();
     until_voters(&fourth, &[1, 2, 3, 4]);
     propose(&fourth, b"with four");
-    fourth.stop().expect("it stops");
-    let fourth = start(NodeId(4), &places, directory.path()).expect("it starts again");
+    fourth.stop().unwrap();
+    let fourth = start(NodeId(4), &places, directory.path()).unwrap();
     propose(&fourth, b"again");
     assert_eq!(journal(&fourth), [&b"with four"[..], b"again"]);
 }
 
+/// The two members that were given up come back at once, and together have the old majority.
 #[test]
-fn a_forced_member_refuses_the_members_it_gave_up() {
+fn a_forced_member_rejects_the_members_it_removed() {
     let directory = tempfile::tempdir().expect("a folder");
     let places = places(3);
     let nodes = start_all(&places, directory.path());
     propose(&nodes[0], b"before");
-    nodes.into_iter().for_each(|node| node.stop().expect("it stops"));
+    nodes.into_iter().for_each(|node| node.stop().unwrap());
     let forced =
         Config { force_new_cluster: true, ..config(places[0].0, &places, directory.path()) };
-    let alone = Node::start(forced, Journal::default()).expect("it goes on alone");
+    let alone = Node::start(forced, Journal::default()).unwrap();
     let others = places[1..].iter().map(|(id, _)| start(*id, &places, directory.path()));
-    let others: Vec<_> = others.map(|node| node.expect("it has its data")).collect();
+    let others: Vec<_> = others.map(|node| node.unwrap()).collect();
     propose(&alone, b"alone");
     for other in others {
         let ended = other.wait();
@@ -143,7 +151,7 @@ fn a_forced_member_refuses_the_members_it_gave_up() {
 }
 
 #[test]
-fn leadership_goes_where_it_is_asked_to_from_anywhere() {
+fn any_member_can_request_a_leadership_transfer() {
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);
     let nodes = start_all(&members, directory.path());
@@ -157,12 +165,13 @@ fn leadership_goes_where_it_is_asked_to_from_anywhere() {
     let stranger = nodes[1].handle().transfer_leadership(Some(NodeId(9))).wait();
     assert_eq!(stranger, Err(TransferError::BadTransferee));
 
+    // A member that is about to stop leaves the others with a leader.
     let handle = nodes[2].handle().clone();
     assert_eq!(handle.status().soft_state.leader, Some(NodeId(3)));
     handle.transfer_leadership_and_stop();
     let mut nodes = nodes.into_iter();
     let (one, two, three) = (nodes.next(), nodes.next(), nodes.next());
-    three.expect("three").wait().expect("it stops");
+    three.expect("three").wait().unwrap();
     let status = handle.status();
     assert_ne!(status.soft_state.leader, Some(NodeId(3)));
     propose(&one.expect("one"), b"after");
@@ -170,7 +179,7 @@ fn leadership_goes_where_it_is_asked_to_from_anywhere() {
 }
 
 #[test]
-fn the_version_rises_once_every_member_has_shown_what_it_speaks() {
+fn the_cluster_version_rises_once_every_member_supports_it() {
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);
     let start = |id: u64| start(NodeId(id), &members, directory.path()).expect("up");
@@ -193,9 +202,9 @@ fn a_member_that_lost_its_data_directory_stops_and_says_what_to_do() {
     }
     let mut nodes = nodes.into_iter();
     let (one, _two, three) = (nodes.next(), nodes.next(), nodes.next());
-    three.expect("three").stop().expect("it stops");
-    std::fs::remove_dir_all(directory.path().join("member-3")).expect("it is there");
-    let wiped = start(NodeId(3), &members, directory.path()).expect("it starts").wait();
+    three.expect("three").stop().unwrap();
+    std::fs::remove_dir_all(directory.path().join("member-3")).unwrap();
+    let wiped = start(NodeId(3), &members, directory.path()).unwrap().wait();
     let Err(error) = wiped else { panic!("it goes on") };
     let sentence = error.to_string();
     assert!(sentence.contains("member remove 3") && sentence.contains("member add"), "{sentence}");

@@ -40,6 +40,7 @@ fn members_with_new_addresses_find_one_another_and_are_listed_there() {
     assert_eq!(journal(&nodes[2]), [b"before".to_vec(), b"after".to_vec()]);
     stop(nodes);
 
+    // Two members exchange their addresses, and only their own flags say so.
     let mut swapped = moved.clone();
     (swapped[0].1, swapped[1].1) = (moved[1].1.clone(), moved[0].1.clone());
     let flags = [&swapped, &swapped, &moved];
@@ -61,6 +62,7 @@ fn a_restart_does_not_undo_an_update_of_the_member_list() {
     update(&nodes[1], &listing[0]);
     listed(&nodes, &listing);
 
+    // The first member keeps its flags, the second one moves.
     let moved = places(1).remove(0).1;
     restart(&mut nodes, 0, &members, directory.path());
     let mut flags = members.clone();
@@ -73,7 +75,7 @@ fn a_restart_does_not_undo_an_update_of_the_member_list() {
 
 fn restart(nodes: &mut Vec<Node<Journal>>, at: usize, members: &Places, directory: &Path) {
     stop([nodes.remove(at)]);
-    nodes.insert(at, start(members[at].0, members, directory).expect("it comes back"));
+    nodes.insert(at, start(members[at].0, members, directory).unwrap());
 }
 
 fn update(node: &Node<Journal>, (id, address): &(NodeId, String)) {

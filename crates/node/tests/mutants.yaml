@@ -113,9 +113,9 @@ mutants:
   finders: [snapshot transfers]
   edits:
   - file: crates/node/src/member/snapshots/receiver.rs
-    before: match receiver.stage.take().expect("nothing works on it") {
+    before: match receiver.stage.take().expect("a complete transfer holds its stage") {
     after: |
-      match receiver.stage.take().expect("nothing works on it") {
+      match receiver.stage.take().expect("a complete transfer holds its stage") {
           Stage::Streamed(_) => self.finished(),
   - file: crates/node/src/member/applier.rs
     before: if self.machine.snapshots() == SnapshotSupport::Streamed {
@@ -179,7 +179,7 @@ mutants:
     after: |
       let (request, known) = (sent.request.clone(), configuration.clone());
       sent.done = Some((index, configuration));
-      self.tell(AdminCaller::Own(request_id), &request, AdminResponse::Changed { index, configuration: known });
+      self.respond_to_admin(AdminCaller::Own(request_id), &request, AdminResponse::Changed { index, configuration: known });
 
 - name: change_rests_on_other_members
   bug: A membership change based on an outdated member list is made
@@ -203,8 +203,8 @@ mutants:
   finders: [member histories]
   edits:
   - file: crates/node/src/member/own_log.rs
-    before: self.applier.log_is_safe(self.raft.durable_index().min(self.raft.commit_index()))
-    after: self.applier.log_is_safe(self.raft.durable_index())
+    before: self.applier.allow_persisting(self.raft.durable_index().min(self.raft.commit_index()))
+    after: self.applier.allow_persisting(self.raft.durable_index())
 
 - name: session_duplicate_is_applied_again
   bug: A command that a client retries in its session is applied again
@@ -215,7 +215,7 @@ mutants:
     before: Verdict::Apply => {
     after: |
       Verdict::Again(_) => {
-          let ApplyResult { reply, digest } = self.apply_within(entry, command);
+          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
           ApplyResult { reply: SessionReply::Applied(reply), digest }
       }
       Verdict::Apply => {
@@ -229,7 +229,7 @@ mutants:
     before: Verdict::Apply => {
     after: |
       Verdict::Unknown => {
-          let ApplyResult { reply, digest } = self.apply_within(entry, command);
+          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
           ApplyResult { reply: SessionReply::Applied(reply), digest }
       }
       Verdict::Apply => {

@@ -34,7 +34,7 @@ fn every_member_serves_and_a_restart_forgets_nothing() {
 }
 
 #[test]
-fn two_of_three_go_on_and_the_third_catches_up() {
+fn two_of_three_members_serve_and_the_third_catches_up() {
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);
     let mut nodes = start_all(&members, directory.path());
@@ -44,7 +44,7 @@ fn two_of_three_go_on_and_the_third_catches_up() {
     for n in 0..20 {
         propose(&nodes[n % 2], format!("two {n}").as_bytes());
     }
-    nodes.insert(0, start(members[0].0, &members, directory.path()).expect("it comes back"));
+    nodes.insert(0, start(members[0].0, &members, directory.path()).unwrap());
     assert_eq!(journal(&nodes[0]).len(), 21);
     assert_eq!(journal(&nodes[0]), journal(&nodes[2]));
 }

@@ -10,6 +10,7 @@ use jangada::{
 
 use crate::journals::{config, places, propose};
 
+/// A number and some ballast, which the node keeps in files.
 #[derive(Default)]
 struct Sum {
     sum: u64,
@@ -22,6 +23,7 @@ impl StateMachine for Sum {
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
         for command in commands {
             self.sum += command.payload().len() as u64;
+            // More than a window of chunks.
             Arc::make_mut(&mut self.ballast).resize(3 << 20, 7);
             results.push(ApplyResult { reply: self.sum, digest: self.sum });
         }
@@ -74,6 +76,7 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot_and_all_restart_from_disk(
     let mut nodes: Vec<Node<Sum>> = all().collect();
     propose(&nodes[0], b"three");
     nodes.remove(2).stop().expect("an orderly end");
+    // Until the logs are purged up to a saved state.
     let is_purged = |nodes: &[Node<Sum>]| {
         nodes.iter().all(|node| node.handle().status().last_purged.index.0 > 3)
     };

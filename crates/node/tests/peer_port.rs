@@ -16,8 +16,10 @@ use jangada::raft::{Message, Term, VoteResponse};
 use jangada::{Config, FEATURE_LEVEL, Node, NodeId};
 use tokio::sync::Notify;
 
+/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
+/// The identity that an attacker claims.
 struct Pose {
     member: NodeId,
     proof: Option<Proof>,
@@ -25,7 +27,7 @@ struct Pose {
 }
 
 #[test]
-fn a_program_that_poses_as_a_member_is_not_heard() {
+fn an_impostor_of_a_member_is_ignored() {
     let directory = tempfile::tempdir().expect("a folder");
     let places = places(3);
     let nodes = start_all(&places, directory.path());
@@ -54,6 +56,7 @@ fn a_program_that_poses_as_a_member_is_not_heard() {
     assert!(nodes[0].handle().status().soft_state.term < Term(term.0 + 1000));
 }
 
+/// A program without a key that dials the first member at `address`.
 fn dialer(cluster: u64, member: NodeId, address: &str) -> TransportConfig {
     TransportConfig {
         cluster,
@@ -71,6 +74,7 @@ fn dialer(cluster: u64, member: NodeId, address: &str) -> TransportConfig {
     }
 }
 
+/// Dials the first member and claims a high term, until it is rejected for this reason.
 fn attack(config: TransportConfig, refusal: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime is to be had");
@@ -86,7 +90,7 @@ fn attack(config: TransportConfig, refusal: &str) {
             })
         };
         let listeners: [std::net::TcpListener; 0] = [];
-        let transport = Transport::start(config, listeners, sink).expect("it needs no listener");
+        let transport = Transport::start(config, listeners, sink).unwrap();
         let vote = VoteResponse {
             term: Term(1 << 40),
             granted: false,
@@ -94,6 +98,7 @@ fn attack(config: TransportConfig, refusal: &str) {
         };
         let message = PeerMessage::Raft(Message::VoteResponse(vote));
         while !observed.borrow().contains(refusal) {
+            // This is sent only if the members accept the connection.
             let _ = transport.send(NodeId(1), &message);
             transport.flush();
             news.notified().await;
@@ -101,11 +106,12 @@ fn attack(config: TransportConfig, refusal: &str) {
     };
     let refused = async { tokio::time::timeout(HANG, refused).await };
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, refused);
-    outcome.expect("it is refused");
+    outcome.unwrap();
 }
 
+/// The flags still name an address at which no member runs, and the member has lost its quorum.
 #[test]
-fn a_program_at_an_outdated_seed_is_no_guest_of_a_member_without_a_quorum() {
+fn a_member_without_a_quorum_rejects_a_stranger_at_an_outdated_seed() {
     let directory = tempfile::tempdir().expect("a folder");
     let (places, outdated) = (places(2), "127.0.0.1:1".to_owned());
     let start = |id| {
@@ -120,7 +126,7 @@ fn a_program_at_an_outdated_seed_is_no_guest_of_a_member_without_a_quorum() {
         propose(&nodes[0], b"with a quorum");
     }
     let cluster = config(NodeId(1), &places, directory.path()).cluster;
-    nodes.into_iter().for_each(|node| node.stop().expect("it stops"));
+    nodes.into_iter().for_each(|node| node.stop().unwrap());
     let alone = start(1);
     alone.handle().propose(b"alone").wait().expect_err("it waits for a leader in vain");
     let stranger = TransportConfig {
@@ -159,9 +165,9 @@ fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
     }
     for demand_proof in [false, true] {
         for at in 0..nodes.len() {
-            nodes.remove(at).stop().expect("it stops");
+            nodes.remove(at).stop().unwrap();
             if (at, demand_proof) == (1, false) {
-                std::fs::remove_file(of_member(2, "peer-key")).expect("it has a key");
+                std::fs::remove_file(of_member(2, "peer-key")).unwrap();
             }
             nodes.insert(at, start(at, demand_proof));
             serves(&nodes[at], b"again");

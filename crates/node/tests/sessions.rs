@@ -12,9 +12,11 @@ use jangada::{
     SnapshotReader, SnapshotStage, SnapshotSupport, StateMachine, StepResult,
 };
 
+/// Counts its commands. What was last stored with it outlives it.
 #[derive(Debug, Default)]
 struct Counter {
     count: u64,
+    /// The count and the record, as stored with the last batch.
     disk: Arc<Mutex<Option<(u64, Bytes)>>>,
 }
 
@@ -45,6 +47,7 @@ impl StateMachine for Counter {
     }
 }
 
+/// The end of a log, to which commands are applied one after the other.
 struct Applied {
     sessions: Sessions<Counter>,
     index: u64,
@@ -61,7 +64,7 @@ const LIMITS: SessionLimits = SessionLimits {
 
 impl Applied {
     fn new() -> Applied {
-        let sessions = Sessions::with_limits(Counter::default(), LIMITS).expect("it is empty");
+        let sessions = Sessions::with_limits(Counter::default(), LIMITS).unwrap();
         Applied { sessions, index: 0, now_ms: 5_000_000 }
     }
 
@@ -111,8 +114,10 @@ fn a_duplicate_gets_the_stored_reply_and_is_not_applied() {
     assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
     assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
     assert_eq!(applied.add(session, 2, 1), SessionReply::Applied(2));
+    // The client has acknowledged the first reply.
     assert_eq!(applied.add(session, 1, 0), refused(SessionRefusal::Answered));
     assert_eq!(applied.count(), 2);
+    // Without a session it is applied as often as it is proposed.
     for count in [3, 4] {
         assert_eq!(applied.apply(&SessionCommand::Plain(b"add")), SessionReply::Applied(count));
     }
@@ -136,6 +141,7 @@ fn a_command_of_an_expired_session_is_refused_and_never_applied() {
     applied.now_ms += LIMITS.timeout_ms - 1;
     assert_eq!(applied.apply(&SessionCommand::KeepAlive(used)), SessionReply::KeptAlive);
     applied.now_ms += 1;
+    // Sessions end by time, and only by the time in the log.
     assert_eq!(applied.sessions.open_sessions(), 2);
     assert_eq!(applied.add(idle, 2, 1), refused(SessionRefusal::Unknown));
     assert_eq!(applied.add(idle, 1, 0), refused(SessionRefusal::Unknown));
@@ -148,7 +154,7 @@ fn a_command_of_an_expired_session_is_refused_and_never_applied() {
 }
 
 #[test]
-fn the_session_not_used_for_longest_makes_room() {
+fn the_least_recently_used_session_is_evicted() {
     let mut applied = Applied::new();
     let [first, second, third] = [(); 3].map(|()| applied.open());
     assert_eq!(applied.add(first, 1, 0), SessionReply::Applied(1));
@@ -204,7 +210,7 @@ impl StateMachine for Echo {
 
 #[test]
 fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
-    let mut sessions = Sessions::with_limits(Echo(0), LIMITS).expect("it is empty");
+    let mut sessions = Sessions::with_limits(Echo(0), LIMITS).unwrap();
     let mut index = 0;
     let mut apply = |command: SessionCommand<'_>| {
         index += 1;
@@ -228,7 +234,7 @@ fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
 
 #[test]
 fn bytes_that_are_no_command_are_refused() {
-    let mut sessions = Sessions::new(Counter::default()).expect("it is empty");
+    let mut sessions = Sessions::new(Counter::default()).unwrap();
     let mut buffer = EntryBuilder::buffer(1);
     buffer.extend_from_slice(&[99]);
     let builder = EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default());
@@ -265,7 +271,7 @@ fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
     let run = |random: &mut fastrand::Rng, batch_max: usize| {
         let disk = Arc::default();
         let sessions = Sessions::with_limits(Counter::on(&disk), LIMITS);
-        let mut sessions = sessions.expect("it is empty");
+        let mut sessions = sessions.unwrap();
         let mut results = Vec::new();
         let mut rest = &entries[..];
         while !rest.is_empty() {
@@ -288,7 +294,7 @@ fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
 
 /// Sessions invariant 2.
 #[test]
-fn sessions_come_back_with_the_machine_they_were_stored_with() {
+fn sessions_are_recovered_with_their_state_machine() {
     let disk = Arc::default();
     let mut applied = Applied::new();
     applied.sessions =
@@ -297,8 +303,7 @@ fn sessions_come_back_with_the_machine_they_were_stored_with() {
     assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
     applied.sessions.end_batch(Index(2), Bytes::from_static(b"the node's notes"));
     assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
-    applied.sessions =
-        Sessions::with_limits(Counter::on(&disk), LIMITS).expect("it reads what it stored");
+    applied.sessions = Sessions::with_limits(Counter::on(&disk), LIMITS).unwrap();
     assert_eq!(applied.sessions.recovered(), Some(Bytes::from_static(b"the node's notes")));
     assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1), "as it was answered before");
     assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2), "it was not applied here yet");
@@ -310,6 +315,7 @@ fn sessions_come_back_with_the_machine_they_were_stored_with() {
     assert_eq!(error, SessionsError::Without);
 }
 
+/// Persists its state. A snapshot has one byte for each command, in chunks of one byte.
 #[derive(Debug, Default)]
 struct Streamed {
     stored: Arc<Mutex<(Vec<u8>, Bytes)>>,
@@ -423,11 +429,12 @@ fn commands(
     results.into_iter().map(|result| result.reply).collect()
 }
 
+/// Breaks a transfer after each number of chunks, and resumes it from a newer view.
 #[test]
-fn sessions_travel_in_a_streamed_snapshot_and_are_those_of_its_view() {
+fn a_streamed_snapshot_holds_the_sessions_as_of_its_view() {
     for breaks_after in 0..4 {
-        let mut from = Sessions::new(Streamed::default()).expect("it is empty");
-        let mut to = Sessions::new(Streamed::default()).expect("it is empty");
+        let mut from = Sessions::new(Streamed::default()).unwrap();
+        let mut to = Sessions::new(Streamed::default()).unwrap();
         let session = SessionId(1);
         let two = [SessionCommand::Open, add(session, 1, 0), add(session, 2, 0)];
         commands(&mut from, 1, &two);
@@ -436,16 +443,17 @@ fn sessions_travel_in_a_streamed_snapshot_and_are_those_of_its_view() {
         assert!(!view.resumes());
         let mut resume = None;
         for _ in 0..breaks_after {
-            let chunk = view.next(100).expect("it is read");
+            let chunk = view.next(100).unwrap();
             stage.push(chunk.bytes);
             assert_eq!(stage.step(), Ok(StepResult::Done));
             resume = Some(chunk.resume);
         }
+        // The transfer is broken, and more commands are applied in the meantime.
         commands(&mut from, 4, &[add(session, 3, 1), add(session, 4, 1)]);
         let mut view = from.snapshot(resume.as_deref()).expect("there is a view");
         assert_eq!(view.resumes(), resume.is_some(), "after {breaks_after}");
         loop {
-            let chunk = view.next(100).expect("it is read");
+            let chunk = view.next(100).unwrap();
             stage.push(chunk.bytes);
             assert_eq!(stage.step(), Ok(StepResult::Done));
             if chunk.is_last {
@@ -460,13 +468,13 @@ fn sessions_travel_in_a_streamed_snapshot_and_are_those_of_its_view() {
         let replies = commands(&mut to, 6, &again);
         assert_eq!(replies, [2, 4, 5].map(SessionReply::Applied), "after {breaks_after}");
         let opened_again = Sessions::new(Streamed { stored: to.machine().stored.clone() });
-        assert!(opened_again.expect("it was stored").is_open(session));
+        assert!(opened_again.unwrap().is_open(session));
     }
 }
 
 #[test]
 fn a_snapshot_without_sessions_is_refused() {
-    let mut sessions = Sessions::new(Streamed::default()).expect("it is empty");
+    let mut sessions = Sessions::new(Streamed::default()).unwrap();
     let mut stage = sessions.stage().expect("there is a place");
     for foreign in [&b"x"[..], &[0, 1, 2], &[]] {
         stage.push(Bytes::copy_from_slice(foreign));
@@ -507,8 +515,8 @@ impl StateMachine for Saved {
 }
 
 #[test]
-fn sessions_are_saved_with_a_machine_that_keeps_nothing() {
-    let mut from = Sessions::new(Saved(0)).expect("it is empty");
+fn sessions_are_saved_with_an_in_memory_state_machine() {
+    let mut from = Sessions::new(Saved(0)).unwrap();
     let session = SessionId(1);
     let apply = |sessions: &mut Sessions<Saved>, index, command: SessionCommand<'_>| {
         let builder =
@@ -522,7 +530,7 @@ fn sessions_are_saved_with_a_machine_that_keeps_nothing() {
     assert_eq!(apply(&mut from, 2, add(session, 1, 0)), SessionReply::Applied(1));
     let mut saved = Vec::new();
     from.save(&mut saved);
-    let mut to = Sessions::new(Saved(7)).expect("it is empty");
+    let mut to = Sessions::new(Saved(7)).unwrap();
     for length in [0, 3, 10, saved.len() - 1] {
         assert!(to.load(&saved[..length]).is_err(), "{length} bytes of it");
         assert_eq!((to.machine().0, to.open_sessions()), (7, 0), "it is as it was");
@@ -535,8 +543,8 @@ fn sessions_are_saved_with_a_machine_that_keeps_nothing() {
 type Cluster = LocalCluster<Sessions<Counter>>;
 
 fn cluster(options: Options) -> Cluster {
-    let machine = |_| Sessions::new(Counter::default()).expect("it starts empty");
-    LocalCluster::start(3, options, machine).expect("it starts")
+    let machine = |_| Sessions::new(Counter::default()).unwrap();
+    LocalCluster::start(3, options, machine).unwrap()
 }
 
 fn count_of(cluster: &Cluster) -> u64 {
@@ -545,11 +553,12 @@ fn count_of(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn a_command_sent_by_way_of_every_member_counts_once() {
+fn a_command_sent_through_every_member_is_applied_once() {
     let cluster = cluster(Options::default());
     let handles = cluster.handles();
     let session = Session::open(handles.to_vec()).wait().expect("a healthy cluster");
     assert_eq!(session.propose(b"add").wait(), Ok(1));
+    // Like a client that loses every response, only faster.
     let id = session.id();
     for serial in 2..200 {
         let asked: Vec<_> = handles
@@ -564,7 +573,7 @@ fn a_command_sent_by_way_of_every_member_counts_once() {
 }
 
 #[test]
-fn clients_that_cannot_wait_for_a_leader_ask_until_there_is_one() {
+fn a_session_retries_until_there_is_a_leader() {
     // Without a leader, commands are rejected at once, as they are until the first election.
     let options = Options { leader_wait_us: 1, ..Options::default() };
     let cluster = cluster(options);
@@ -573,14 +582,14 @@ fn clients_that_cannot_wait_for_a_leader_ask_until_there_is_one() {
             let mut handles = cluster.handles().to_vec();
             handles.rotate_left(first);
             std::thread::spawn(move || {
-                let session = Session::open(handles).wait().expect("it is opened");
+                let session = Session::open(handles).wait().unwrap();
                 let mut last = 0;
                 for _ in 0..100 {
-                    let count = session.propose(b"add").wait().expect("it is answered in the end");
+                    let count = session.propose(b"add").wait().unwrap();
                     assert!(last < count, "each command is applied after the one before");
                     last = count;
                 }
-                session.close().wait().expect("it is closed");
+                session.close().wait().unwrap();
                 last
             })
         })
@@ -597,10 +606,8 @@ fn commands_beyond_the_session_window_wait() {
     std::thread::scope(|scope| {
         let waiting: Vec<_> =
             (0..100).map(|_| scope.spawn(move || session.propose(b"add").wait())).collect();
-        let mut counts: Vec<_> = waiting
-            .into_iter()
-            .map(|thread| thread.join().expect("it ends").expect("it is answered"))
-            .collect();
+        let mut counts: Vec<_> =
+            waiting.into_iter().map(|thread| thread.join().unwrap().unwrap()).collect();
         counts.sort_unstable();
         assert!(counts.into_iter().eq(1..=100));
     });
@@ -615,12 +622,12 @@ fn an_abandoned_command_blocks_no_other() {
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         let _ = std::pin::Pin::new(&mut abandoned).poll(&mut context);
     }
-    let count = session.propose(b"add").wait().expect("it is answered");
+    let count = session.propose(b"add").wait().unwrap();
     assert!((1..=101).contains(&count), "each was applied at most once");
 }
 
 #[test]
-fn a_session_that_has_ended_says_so() {
+fn an_ended_session_fails_as_expired() {
     let cluster = cluster(Options::default());
     let handles = cluster.handles().to_vec();
     let session = Session::open(handles.clone()).wait().expect("a healthy cluster");

@@ -31,7 +31,7 @@ fn a_new_leader_resumes_the_snapshot_transfer_after_the_last_chunk() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
     cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| *n >= 20));
-    let leader = cluster.leader().expect("it sends");
+    let leader = cluster.leader().unwrap();
     cluster.kill(leader);
     cluster.until("the others have a leader", |cluster| cluster.leader().is_some());
     cluster
@@ -48,7 +48,7 @@ fn a_broken_snapshot_transfer_resumes_from_a_newer_view() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
     cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| *n >= 20));
-    let leader = cluster.leader().expect("it sends");
+    let leader = cluster.leader().unwrap();
     cluster.no_snapshots.insert((leader, 3));
     cluster.propose(10);
     cluster.pass(1_000_000);
@@ -77,22 +77,22 @@ fn a_lost_snapshot_response_is_repeated_before_the_leader_gives_up() {
 fn a_rejected_snapshot_is_resent_with_backoff() {
     const MANY: usize = 1_000;
     let mut cluster = without_purged_entries::<Streamed>();
-    cluster.disks[&3].machine.lock().turns_down = MANY;
+    cluster.disks[&3].machine.lock().snapshots_to_reject = MANY;
     let turned_down =
-        |cluster: &Cluster<Streamed>| MANY - cluster.disks[&3].machine.lock().turns_down;
+        |cluster: &Cluster<Streamed>| MANY - cluster.disks[&3].machine.lock().snapshots_to_reject;
     cluster.start(3).expect("its disk is sound");
     cluster.until("two were turned down", |cluster| turned_down(cluster) == 2);
     assert!(cluster.chunks[&3] >= 2 * 63, "the second began at the first chunk");
     cluster.pass(60_000_000);
     assert!((5..9).contains(&turned_down(&cluster)), "{} in a minute", turned_down(&cluster));
-    cluster.disks[&3].machine.lock().turns_down = 0;
+    cluster.disks[&3].machine.lock().snapshots_to_reject = 0;
     cluster.pass(60_000_000);
     cluster.settle();
     assert_eq!(cluster.member(3).status().snapshots_installed, 1);
 }
 
 #[test]
-fn two_snapshots_in_quick_succession() {
+fn two_snapshots_in_quick_succession_are_installed() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
     cluster.until("the first is there", |c| c.member(3).status().snapshots_installed > 0);
@@ -150,7 +150,7 @@ fn a_member_whose_machine_is_lost_is_sent_a_snapshot_and_does_not_lead_before() 
 }
 
 #[test]
-fn a_machine_that_keeps_nothing_durable_starts_again_from_its_file() {
+fn an_in_memory_state_machine_restarts_from_its_saved_state() {
     let mut cluster = Cluster::<Whole>::new(3);
     cluster.propose(60);
     cluster.settle();
@@ -179,7 +179,7 @@ fn a_snapshot_that_takes_longer_than_the_silence_timeout_arrives_at_the_first_at
 }
 
 #[test]
-fn a_slow_receiver_costs_a_window_and_no_more() {
+fn the_window_bounds_the_chunks_sent_to_a_slow_receiver() {
     let options = Options { snapshot_bytes_per_second: 2_000, ..options() };
     let mut cluster = Cluster::<Streamed>::with(3, options);
     cluster.propose(3);
@@ -199,7 +199,7 @@ fn a_slow_receiver_costs_a_window_and_no_more() {
 fn a_member_with_a_slower_disk_than_the_quorum_saves_its_state_under_load() {
     let mut cluster = Cluster::<Whole>::new(3);
     cluster.propose(1);
-    let follower = cluster.leader().expect("it has applied a command") % 3 + 1;
+    let follower = cluster.leader().unwrap() % 3 + 1;
     cluster.slow_disk = Some(follower);
     cluster.propose(1000);
     let saved = jangada::SavedState::load(&cluster.disks[&follower].states).expect("in memory");

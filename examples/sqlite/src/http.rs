@@ -22,7 +22,7 @@ pub type Machine<const RELEASE: u16> = Sessions<Durable<Database<RELEASE>>>;
 const REQUESTS_MAX: usize = 32;
 
 /// The threads that run queries, each on its own connection.
-const READERS: NonZeroUsize = NonZeroUsize::new(4).expect("it is not zero");
+const READERS: NonZeroUsize = NonZeroUsize::new(4).expect("4 is not zero");
 
 /// Limits a request's body, which may become one entry of the log.
 const SQL_BYTES_MAX: u64 = 1 << 20;

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_directories_arrive_as_they_were() -> Result<(), Box<dyn std::error::Error>> {
+    fn a_checkpoint_round_trips_through_chunks() -> Result<(), Box<dyn std::error::Error>> {
         let folder = tempfile::tempdir()?;
         let source = scratch(&folder, "source");
         fs::create_dir_all(source.path().join("a/empty"))?;

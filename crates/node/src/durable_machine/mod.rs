@@ -143,7 +143,7 @@ impl<D: DurableStateMachine> Durable<D> {
         open: impl Fn(&Path) -> Result<D, StorageError> + Send + Sync + 'static,
     ) -> Result<Durable<D>, StorageError> {
         let directory = FileDisk::open(directory)?;
-        let generation = keep_newest(directory.path())?;
+        let generation = remove_leftovers(directory.path())?;
         let state = state_path(directory.path(), generation);
         std::fs::create_dir_all(&state)?;
         directory.sync_directory()?;
@@ -298,7 +298,7 @@ fn state_path(directory: &Path, generation: u64) -> PathBuf {
 }
 
 /// Removes what a crash has left over, and returns the newest generation of the state.
-fn keep_newest(directory: &Path) -> std::io::Result<u64> {
+fn remove_leftovers(directory: &Path) -> std::io::Result<u64> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         names.push(entry?.file_name().to_string_lossy().into_owned());

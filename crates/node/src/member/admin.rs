@@ -16,115 +16,86 @@ use crate::machine::StateMachine;
 pub(super) const ADMIN_REQUESTS_MAX: usize = 64;
 
 /// Why a membership change failed. Nothing was changed, unless the variant says otherwise.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
     /// No leader was found in time.
+    #[error("no leader was found in time; membership unchanged")]
     NoLeader,
     /// An earlier change is not complete.
+    #[error("an earlier membership change is in progress; retry once it is complete")]
     InProgress,
     /// A leadership transfer is in progress.
+    #[error("a leadership transfer is in progress; retry once there is a leader")]
     TransferInProgress,
     /// The change lists no voter, a member twice, or too many members or addresses.
+    #[error(
+        "invalid membership: it needs at least one voter, must list no member twice, and may have \
+         at most 32 voters and 64 members, with short addresses"
+    )]
     InvalidMembership,
     /// A requested member was removed before, and IDs are never reused.
+    #[error(
+        "a requested member was removed before; add it under a new ID, with an empty data \
+         directory"
+    )]
     RemovedBefore,
     /// The membership has changed since the request was prepared.
+    #[error("membership changed concurrently; reload the member list and retry")]
     Conflict,
     /// Too many of the requested voters are recovering lost parts of their logs.
+    #[error(
+        "too many of the requested voters have lost a part of their logs and are recovering, and \
+         without them there is no majority; wait until they have recovered, or request voters \
+         with an intact log"
+    )]
     Recovering,
     /// Too many requests are in flight.
+    #[error("too many membership changes in flight; retry with backoff")]
     Busy,
     /// The leader changed or did not respond. The change may or may not happen.
+    #[error(
+        "the leader changed or did not respond during the membership change, which may or may not \
+         take effect; check the member list before you retry"
+    )]
     InDoubt,
     /// The member is stopping. The change may or may not happen.
+    #[error("the member is stopping; the membership change may or may not take effect")]
     Stopped,
 }
 
-impl std::fmt::Display for ChangeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            ChangeError::NoLeader => "no leader was found in time; membership unchanged",
-            ChangeError::InProgress => {
-                "an earlier membership change is in progress; retry once it is complete"
-            }
-            ChangeError::TransferInProgress => {
-                "a leadership transfer is in progress; retry once there is a leader"
-            }
-            ChangeError::InvalidMembership => {
-                "invalid membership: it needs at least one voter, must list no member twice, and may \
-                 have at most 32 voters and 64 members, with short addresses"
-            }
-            ChangeError::RemovedBefore => {
-                "a requested member was removed before; add it under a new ID, with an empty data \
-                 directory"
-            }
-            ChangeError::Conflict => {
-                "membership changed concurrently; reload the member list and retry"
-            }
-            ChangeError::Recovering => {
-                "too many of the requested voters have lost a part of their logs and are recovering, \
-                 and without them there is no majority; wait until they have recovered, or request \
-                 voters with an intact log"
-            }
-            ChangeError::Busy => "too many membership changes in flight; retry with backoff",
-            ChangeError::InDoubt => {
-                "the leader changed or did not respond during the membership change, which may or \
-                 may not take effect; check the member list before you retry"
-            }
-            ChangeError::Stopped => {
-                "the member is stopping; the membership change may or may not take effect"
-            }
-        })
-    }
-}
-
-impl std::error::Error for ChangeError {}
-
 /// Why leadership was not transferred.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
     /// No leader was found in time.
+    #[error("no leader was found in time; try again")]
     NoLeader,
     /// The requested member is no voter, or there is no other voter.
+    #[error(
+        "leadership can be transferred to another voter only; name one, or promote the member \
+         first"
+    )]
     BadTransferee,
     /// The requested member did not take over within an election timeout.
+    #[error(
+        "the requested member did not take over in time, and the leader keeps its role; check \
+         that the member runs and has caught up"
+    )]
     TimedOut,
     /// A later transfer replaced this one.
+    #[error("a later leadership transfer replaced this one")]
     Replaced,
     /// Too many requests are in flight.
+    #[error("too many leadership transfers in flight; retry with backoff")]
     Busy,
     /// The leader changed or did not respond. The outcome is unknown.
+    #[error("the leader changed or did not respond during the transfer; check which member leads")]
     InDoubt,
     /// The member is stopping.
+    #[error("the member is stopping")]
     Stopped,
 }
-
-impl std::fmt::Display for TransferError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            TransferError::NoLeader => "no leader was found in time; try again",
-            TransferError::BadTransferee => {
-                "leadership can be transferred to another voter only; name one, or promote the \
-                 member first"
-            }
-            TransferError::TimedOut => {
-                "the requested member did not take over in time, and the leader keeps its role; \
-                 check that the member runs and has caught up"
-            }
-            TransferError::Replaced => "a later leadership transfer replaced this one",
-            TransferError::Busy => "too many leadership transfers in flight; retry with backoff",
-            TransferError::InDoubt => {
-                "the leader changed or did not respond during the transfer; check which member \
-                 leads"
-            }
-            TransferError::Stopped => "the member is stopping",
-        })
-    }
-}
-
-impl std::error::Error for TransferError {}
 
 impl From<AdminError> for ChangeError {
     fn from(reason: AdminError) -> ChangeError {
@@ -197,7 +168,7 @@ impl<M: StateMachine> Member<M> {
         if let AdminRequest::ChangeMembers { change, .. } = &request
             && !jangada_net::wire::fits(change)
         {
-            self.tell(
+            self.respond_to_admin(
                 AdminCaller::Own(request_id),
                 &request,
                 AdminResponse::Refused(AdminError::InvalidMembership),
@@ -210,7 +181,7 @@ impl<M: StateMachine> Member<M> {
     /// Queues a request of either origin, or rejects it as busy.
     pub(super) fn admin_request_arrived(&mut self, caller: AdminCaller, request: AdminRequest) {
         if self.admin_requests.len() + self.transfers.len() >= ADMIN_REQUESTS_MAX {
-            self.tell(caller, &request, AdminResponse::Refused(AdminError::Busy));
+            self.respond_to_admin(caller, &request, AdminResponse::Refused(AdminError::Busy));
             return;
         }
         let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
@@ -221,7 +192,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn send_admin_requests(&mut self) {
         for (arrived, _) in self.admin_requests.waiting.take_all() {
             let Some(leader) = self.leader() else {
-                self.keep_or_refuse(arrived, AdminError::NotLeader);
+                self.requeue_or_reject(arrived, AdminError::NotLeader);
                 continue;
             };
             match arrived.caller {
@@ -233,7 +204,7 @@ impl<M: StateMachine> Member<M> {
                     self.await_admin_response(request_id, arrived.request, leader);
                 }
                 // Forwarded once already (requests invariant 1).
-                AdminCaller::Peer { .. } => self.keep_or_refuse(arrived, AdminError::NotLeader),
+                AdminCaller::Peer { .. } => self.requeue_or_reject(arrived, AdminError::NotLeader),
             }
         }
     }
@@ -257,20 +228,20 @@ impl<M: StateMachine> Member<M> {
                 self.await_admin_response(request_id, arrived.request, self.id)
             }
             (Ok(()), AdminCaller::Peer { .. }) => {}
-            (Err(reason), _) => self.keep_or_refuse(arrived, reason),
+            (Err(reason), _) => self.requeue_or_reject(arrived, reason),
         }
         self.settle_admin_requests();
     }
 
     /// Queues a request again if waiting can help, and otherwise rejects it. Waiting helps while a
     /// new leader has not committed its no-op, and while this member's own request has no leader.
-    fn keep_or_refuse(&mut self, arrived: Arrived, reason: AdminError) {
+    fn requeue_or_reject(&mut self, arrived: Arrived, reason: AdminError) {
         let is_own = matches!(arrived.caller, AdminCaller::Own(_));
         if reason == AdminError::NoOpNotCommitted || reason == AdminError::NotLeader && is_own {
             let expires_us = arrived.expires_us;
             return self.admin_requests.waiting.push(arrived, expires_us);
         }
-        self.tell(arrived.caller, &arrived.request, AdminResponse::Refused(reason));
+        self.respond_to_admin(arrived.caller, &arrived.request, AdminResponse::Refused(reason));
     }
 
     fn await_admin_response(
@@ -297,7 +268,7 @@ impl<M: StateMachine> Member<M> {
                 self.settle_admin_requests();
             }
         } else if let Some(sent) = self.admin_requests.sent.remove(request_id) {
-            self.tell(AdminCaller::Own(request_id), &sent.request, response);
+            self.respond_to_admin(AdminCaller::Own(request_id), &sent.request, response);
         }
     }
 
@@ -311,8 +282,8 @@ impl<M: StateMachine> Member<M> {
             .sent
             .take(|sent| sent.request.done.as_ref().is_some_and(is_applied));
         for Sent { request_id, request: SentAdminRequest { request, done }, .. } in settled {
-            let (index, configuration) = done.expect("it was just seen");
-            self.tell(
+            let (index, configuration) = done.expect("a settled request has a response");
+            self.respond_to_admin(
                 AdminCaller::Own(request_id),
                 &request,
                 AdminResponse::Changed { index, configuration },
@@ -322,7 +293,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Sends the response to the caller. The request must already be out of the table, so that it
     /// is answered only once (requests invariant 2).
-    pub(super) fn tell(
+    pub(super) fn respond_to_admin(
         &mut self,
         caller: AdminCaller,
         request: &AdminRequest,
@@ -364,14 +335,18 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Completes the transfer requests that this new leader fulfils.
-    pub(super) fn leader_seen_by_admin_requests(&mut self, leader: NodeId) {
+    pub(super) fn complete_transfer_requests(&mut self, leader: NodeId) {
         let done = self.admin_requests.sent.take(|sent| match sent.request.request {
             AdminRequest::TransferLeadership(Some(to)) => to == leader,
             AdminRequest::TransferLeadership(None) => leader != sent.leader,
             AdminRequest::ChangeMembers { .. } => false,
         });
         for Sent { request_id, request: SentAdminRequest { request, .. }, .. } in done {
-            self.tell(AdminCaller::Own(request_id), &request, AdminResponse::Transferred(leader));
+            self.respond_to_admin(
+                AdminCaller::Own(request_id),
+                &request,
+                AdminResponse::Transferred(leader),
+            );
         }
     }
 
@@ -379,12 +354,12 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn expire_admin_requests(&mut self) {
         let now_us = self.now.monotonic_us;
         for Arrived { caller, request, .. } in self.admin_requests.waiting.take_expired(now_us) {
-            self.tell(caller, &request, AdminResponse::Refused(AdminError::NotLeader));
+            self.respond_to_admin(caller, &request, AdminResponse::Refused(AdminError::NotLeader));
         }
         for Sent { request_id, request: sent, .. } in self.admin_requests.sent.take_expired(now_us)
         {
             let response = AdminResponse::Refused(AdminError::InDoubt);
-            self.tell(AdminCaller::Own(request_id), &sent.request, response);
+            self.respond_to_admin(AdminCaller::Own(request_id), &sent.request, response);
         }
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct Applier<M: StateMachine> {
     results: Vec<ApplyResult<M::Reply>>,
     /// The last entry that is committed and durable in this member's log. The state machine may
     /// persist its state up to there (invariant 2).
-    log_safe: Index,
+    persistable: Index,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -46,7 +46,7 @@ impl<M: StateMachine> Applier<M> {
         let applied = state.applied.index;
         machine.log_durable(applied);
         let hashes = RecentHashes::new(applied, state.hash);
-        Applier { machine, state, hashes, results: Vec::new(), log_safe: applied }
+        Applier { machine, state, hashes, results: Vec::new(), persistable: applied }
     }
 
     pub(super) fn machine(&self) -> &M {
@@ -170,15 +170,15 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Tells the state machine that the entries up to `index` are committed, and durable here.
-    pub(super) fn log_is_safe(&mut self, index: Index) {
-        if self.log_safe < index {
-            self.log_safe = index;
+    pub(super) fn allow_persisting(&mut self, index: Index) {
+        if index > self.persistable {
+            self.persistable = index;
             self.machine.log_durable(index);
         }
     }
 
-    pub(super) fn log_safe(&self) -> Index {
-        self.log_safe
+    pub(super) fn persistable(&self) -> Index {
+        self.persistable
     }
 
     pub(super) fn durable_index(&self) -> Index {
@@ -230,8 +230,8 @@ impl<M: StateMachine> Applier<M> {
         assert!(self.state.applied.index <= last, "what is applied is never taken back");
         self.hashes = RecentHashes::new(last, state.hash);
         self.state = state;
-        self.log_safe = self.log_safe.max(last);
-        self.machine.log_durable(self.log_safe);
+        self.persistable = self.persistable.max(last);
+        self.machine.log_durable(self.persistable);
     }
 }
 
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_hashes_are_known_and_no_others() {
+    fn only_the_newest_running_hashes_are_kept() {
         let mut hashes = RecentHashes::new(Index(10), 1);
         for index in 11..=20 {
             hashes.push(index);

@@ -72,7 +72,7 @@ impl Applying {
             let ready = rest.split_off(..count).filter(|ready| !ready.is_empty());
             let ready = ready.expect("poll_prefetch returns from 1 to the number of entries");
             self.write_stall = None;
-            changes.append(&mut apply_for(boot_id, applier, ready, effects));
+            changes.append(&mut apply_and_reply(boot_id, applier, ready, effects));
         }
         (entries.len() - rest.len(), changes)
     }
@@ -207,7 +207,7 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.saver.applied(bytes_of(&entries));
         let task = move |applier: &mut Applier<M>| {
             let mut replies = Vec::new();
-            let changes = apply_for(boot_id, applier, &entries, &mut replies);
+            let changes = apply_and_reply(boot_id, applier, &entries, &mut replies);
             (replies, changes)
         };
         self.with_machine("apply", task, |member, (mut replies, changes)| {
@@ -215,7 +215,7 @@ impl<M: StateMachine> Member<M> {
             if !member.is_quarantined() {
                 member.effects.append(&mut replies);
             }
-            member.follow_changes(changes);
+            member.act_on_changes(changes);
         });
     }
 
@@ -234,14 +234,14 @@ impl<M: StateMachine> Member<M> {
 
     fn applied_inline(&mut self, bytes: u64, changes: Vec<Change>) {
         self.snapshots.saver.applied(bytes);
-        self.follow_changes(changes);
+        self.act_on_changes(changes);
         if !self.applying.prefetching.is_empty() {
             self.wait_for_machine();
         }
     }
 
     /// Acts on the membership and version changes of an applied batch.
-    fn follow_changes(&mut self, changes: Vec<Change>) {
+    fn act_on_changes(&mut self, changes: Vec<Change>) {
         if changes.is_empty() {
             return;
         }
@@ -266,7 +266,7 @@ impl<M: StateMachine> Member<M> {
 }
 
 /// Applies a batch, and replies to the clients of the process with this boot ID.
-fn apply_for<M: StateMachine>(
+fn apply_and_reply<M: StateMachine>(
     boot_id: u64,
     applier: &mut Applier<M>,
     entries: &[Entry],

@@ -36,7 +36,7 @@ pub(super) fn is_checksum_due<M: StateMachine>(entry: &Entry) -> bool {
 
 /// How many of these entries form the next batch (invariants 2 and 3).
 pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
-    const { assert!(0 < M::CHECKSUM_INTERVAL, "CHECKSUM_INTERVAL must be at least 1") };
+    const { assert!(M::CHECKSUM_INTERVAL > 0, "CHECKSUM_INTERVAL must be at least 1") };
     let Some(first) = entries.first() else { return 0 };
     let until_checksum = M::CHECKSUM_INTERVAL - first.log_id().index.0 % M::CHECKSUM_INTERVAL;
     let len = entries.len().min(usize::try_from(until_checksum).unwrap_or(usize::MAX));

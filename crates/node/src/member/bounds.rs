@@ -3,7 +3,7 @@
 use super::Member;
 use super::log::GATED_MESSAGES_MAX;
 use super::proposals::{DEADLINE_STEP_US, UNSETTLED_BYTES_MAX};
-use super::received::UNMET_MESSAGES_MAX;
+use super::received::DEFERRED_MESSAGES_MAX;
 use crate::machine::StateMachine;
 
 /// The fill level of a queue, window or buffer.
@@ -35,8 +35,8 @@ impl<M: StateMachine> Member<M> {
     #[must_use]
     pub fn bounds(&self) -> [Bound; 9] {
         let limits = &self.options.limits;
-        let window = self.raft.inflight_max();
-        let unmet = self.identities.unmet.values().map(Vec::len).max().unwrap_or(0);
+        let (window_messages, window_bytes) = self.raft.inflight_max();
+        let deferred = self.identities.deferred.values().map(Vec::len).max().unwrap_or(0);
         let bound = |name, held, max, overshoot| Bound { name, held, max, overshoot };
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
         // One for each interval in which a command can wait, plus the current one.
@@ -50,11 +50,16 @@ impl<M: StateMachine> Member<M> {
             ),
             bound(
                 "window to a peer, messages",
-                window.0 as u64,
+                window_messages as u64,
                 limits.inflight_messages_max as u64,
                 Overshoot::Strict,
             ),
-            bound("window to a peer, bytes", window.1, limits.inflight_bytes_max, Overshoot::Entry),
+            bound(
+                "window to a peer, bytes",
+                window_bytes,
+                limits.inflight_bytes_max,
+                Overshoot::Entry,
+            ),
             bound(
                 "held bytes",
                 self.proposals.held_bytes,
@@ -75,8 +80,8 @@ impl<M: StateMachine> Member<M> {
             ),
             bound(
                 "messages of a peer just met",
-                unmet as u64,
-                UNMET_MESSAGES_MAX as u64,
+                deferred as u64,
+                DEFERRED_MESSAGES_MAX as u64,
                 Overshoot::Strict,
             ),
             bound(

@@ -36,7 +36,7 @@ use crate::machine::StateMachine;
 const STEP_US_MAX: u64 = PURGE_INTERVAL_US;
 
 /// How many times longer a leader waits for its disk if the other voters have not proved faster.
-const UNPROVEN: u64 = 4;
+const SLOW_CLUSTER_FACTOR: u64 = 4;
 
 /// How many election timeouts in a row a member with a full disk leaves to the others. A voter that
 /// has space campaigns within two of them, and a split vote may need a third.
@@ -49,7 +49,7 @@ const FULL_LEADER_TIMEOUTS: u64 = 4;
 
 /// The strongest reaction to the present stall so far.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-enum Done {
+enum StallReaction {
     #[default]
     Nothing,
     Transferred,
@@ -61,10 +61,10 @@ enum Done {
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     /// When `stalled_us` was last updated.
-    looked_us: u64,
+    checked_us: u64,
     /// The age of the oldest incomplete write, without suspensions of the process.
     stalled_us: u64,
-    done: Done,
+    reaction: StallReaction,
     /// Whether the log is short of space.
     is_full: bool,
     /// When the log became full under this leader, until it transfers leadership for that reason.
@@ -79,13 +79,13 @@ pub(super) struct StallDetector {
 
 impl StallDetector {
     pub(super) fn new(now_us: u64) -> StallDetector {
-        StallDetector { looked_us: now_us, ..StallDetector::default() }
+        StallDetector { checked_us: now_us, ..StallDetector::default() }
     }
 
     /// Ends the stall, if there is one.
     pub(super) fn progressed(&mut self) {
         self.stalled_us = 0;
-        self.done = Done::Nothing;
+        self.reaction = StallReaction::Nothing;
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -100,13 +100,13 @@ impl StallDetector {
     pub(super) fn next_us(&self, is_writing: bool, options: &Options) -> Option<u64> {
         let timeout_us = options.election_timeout_us;
         let full = self.full_leader_us.map(|since_us| since_us + timeout_us);
-        let unproven_us = UNPROVEN * timeout_us;
+        let unproven_us = SLOW_CLUSTER_FACTOR * timeout_us;
         let leaving = [timeout_us, 2 * timeout_us, unproven_us, 2 * unproven_us];
         let limits = leaving.into_iter().chain([options.stall_abort_us]);
         let stalled_us = self.stalled_us;
         let next = limits.filter(|limit| stalled_us < *limit).min();
         let stall = next.filter(|_| is_writing && !self.is_full);
-        let stall = stall.map(|limit| self.looked_us + (limit - stalled_us).min(STEP_US_MAX));
+        let stall = stall.map(|limit| self.checked_us + (limit - stalled_us).min(STEP_US_MAX));
         full.into_iter().chain(stall).min()
     }
 }
@@ -114,7 +114,7 @@ impl StallDetector {
 impl<M: StateMachine> Member<M> {
     /// Whether the disk has stalled for so long that this member should not lead.
     pub(super) fn is_stalled(&self) -> bool {
-        self.options.election_timeout_us <= self.disk.stalled_us
+        self.disk.stalled_us >= self.options.election_timeout_us
     }
 
     fn is_only_voter(&self) -> bool {
@@ -178,7 +178,7 @@ impl<M: StateMachine> Member<M> {
     /// the module's rules say so.
     pub(super) fn tick_disk(&mut self) {
         let now_us = self.now.monotonic_us;
-        let since_us = now_us - std::mem::replace(&mut self.disk.looked_us, now_us);
+        let since_us = now_us - std::mem::replace(&mut self.disk.checked_us, now_us);
         if !self.log.writer.is_writing() || self.disk.is_full {
             self.disk.progressed();
         } else {
@@ -194,20 +194,24 @@ impl<M: StateMachine> Member<M> {
         let others_are_faster =
             last.is_some_and(|last| last.index <= commit) && self.raft.durable_index() < commit;
         let gives_up = leads && !self.is_only_voter();
-        let patience_us = if others_are_faster { timeout_us } else { UNPROVEN * timeout_us };
-        if patience_us <= self.disk.stalled_us && self.disk.done < Done::Transferred && gives_up {
-            self.disk.done = Done::Transferred;
-            self.input(Input::TransferLeadership { to: None });
-        } else if 2 * patience_us <= self.disk.stalled_us
-            && self.disk.done < Done::SteppedDown
+        let patience_us =
+            if others_are_faster { timeout_us } else { SLOW_CLUSTER_FACTOR * timeout_us };
+        if self.disk.stalled_us >= patience_us
+            && self.disk.reaction < StallReaction::Transferred
             && gives_up
         {
-            self.disk.done = Done::SteppedDown;
+            self.disk.reaction = StallReaction::Transferred;
+            self.input(Input::TransferLeadership { to: None });
+        } else if self.disk.stalled_us >= 2 * patience_us
+            && self.disk.reaction < StallReaction::SteppedDown
+            && gives_up
+        {
+            self.disk.reaction = StallReaction::SteppedDown;
             self.input(Input::StepDown);
         }
         let abort_us = self.options.stall_abort_us;
-        if abort_us <= self.disk.stalled_us && self.disk.done < Done::Aborted {
-            self.disk.done = Done::Aborted;
+        if self.disk.stalled_us >= abort_us && self.disk.reaction < StallReaction::Aborted {
+            self.disk.reaction = StallReaction::Aborted;
             self.effects.push(Effect::Abort { stalled_us: self.disk.stalled_us });
         }
         let is_due = |since_us: &mut u64| *since_us + timeout_us <= now_us;

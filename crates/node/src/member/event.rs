@@ -329,12 +329,26 @@ pub struct Peers {
 }
 
 /// Why a member stops by itself.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
     /// It was removed from the cluster.
+    #[error(
+        "member {0} was removed from the cluster and has stopped; if another member was forced \
+         into a new cluster, KEEP this data directory until you have chosen one history, since it \
+         may hold writes that the forced member lacks; otherwise, to bring this host back, empty \
+         its data directory, add it as a new member (jangada member add) and start it with the \
+         initial cluster state \"existing\""
+    )]
     Removed(NodeId),
     /// Its data directory has been replaced.
+    #[error(
+        "member {id} lost its data directory: member {witness} knows it by another incarnation \
+         ID, and what it voted and acknowledged then is gone, so it must not come back as the \
+         same member; remove it (jangada member remove {id}), add it as a new member (jangada \
+         member add) and start it with an empty data directory and the initial cluster state \
+         \"existing\""
+    )]
     Wiped {
         /// This member.
         id: NodeId,
@@ -342,6 +356,13 @@ pub enum StopReason {
         witness: NodeId,
     },
     /// Its data directory is a clone, and the original runs too.
+    #[error(
+        "member {id} runs on a clone of its data directory and has stopped: member {witness} has \
+         met another process of it that runs at the same time; keep this directory until the \
+         cluster is healthy without it, and check that the member list has the addresses of the \
+         other process; if that is gone too, replace the member (jangada member remove {id}), or, \
+         without a majority, start one member with --force-new-cluster"
+    )]
     ClonedDirectory {
         /// This member.
         id: NodeId,
@@ -350,6 +371,12 @@ pub enum StopReason {
     },
     /// A leader lacks committed entries, so a majority has lost data. This member is one of the two
     /// named.
+    #[error(
+        "member {holder} holds committed entries that its leader {leader} lacks, so this member \
+         has stopped: disks of the others were rolled back or restored without it; to keep these \
+         entries and lose what the others have written since, stop all members and force a new \
+         cluster on member {holder}; to give them up, stop member {holder} and replace it"
+    )]
     EntriesLost {
         /// The member that holds the entries.
         holder: NodeId,
@@ -357,6 +384,12 @@ pub enum StopReason {
         leader: NodeId,
     },
     /// The cluster version has risen above what this program supports.
+    #[error(
+        "the cluster version is {}, but this program supports only versions up to {}, so it has \
+         stopped; start the program that the other members run",
+        Versions::decode(*cluster),
+        Versions::decode(*own)
+    )]
     Version {
         /// The cluster version.
         cluster: u16,
@@ -365,107 +398,45 @@ pub enum StopReason {
     },
 }
 
-impl std::fmt::Display for StopReason {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            StopReason::Removed(id) => write!(
-                f,
-                "member {id} was removed from the cluster and has stopped; if another member was \
-                 forced into a new cluster, KEEP this data directory until you have chosen one \
-                 history, since it may hold writes that the forced member lacks; otherwise, to \
-                 bring this host back, empty its data directory, add it as a new member (jangada \
-                 member add) and start it with the initial cluster state \"existing\""
-            ),
-            StopReason::Wiped { id, witness } => write!(
-                f,
-                "member {id} lost its data directory: member {witness} knows it by another incarnation ID, \
-                 and what it voted and acknowledged then is gone, so it must not come back as the \
-                 same member; remove it (jangada member remove {id}), add it as a new member \
-                 (jangada member add) and start it with an empty data directory and the initial \
-                 cluster state \"existing\""
-            ),
-            StopReason::ClonedDirectory { id, witness } => write!(
-                f,
-                "member {id} runs on a clone of its data directory and has stopped: member \
-                 {witness} has met another process of it that runs at the same time; keep this \
-                 directory until the cluster is healthy without it, and check that the member list \
-                 has the addresses of the other process; if that is gone too, replace the member \
-                 (jangada member remove {id}), or, without a majority, start one member with \
-                 --force-new-cluster"
-            ),
-            StopReason::EntriesLost { holder, leader } => write!(
-                f,
-                "member {holder} holds committed entries that its leader {leader} lacks, so this \
-                 member has stopped: disks of the others were rolled back or restored without it; \
-                 to keep these entries and lose what the others have written since, stop all \
-                 members and force a new cluster on member {holder}; to give them up, stop member \
-                 {holder} and replace it"
-            ),
-            StopReason::Version { cluster, own } => write!(
-                f,
-                "the cluster version is {}, but this program supports only versions up to {}, so \
-                 it has stopped; start the program that the other members run",
-                Versions::decode(*cluster),
-                Versions::decode(*own)
-            ),
-        }
-    }
-}
-
-impl std::error::Error for StopReason {}
-
 /// Why a proposal failed. The command was not applied, unless the variant says otherwise.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
     /// No leader was found in time.
+    #[error("no leader was found in time; the command was not applied")]
     NoLeader,
     /// Too many requests are in flight. Retry with backoff.
+    #[error("too many requests are in flight; the command was not applied, retry with backoff")]
     Busy,
     /// The leader changed or did not respond. The command may or may not be applied.
+    #[error(
+        "the leader changed or did not respond while the command was in flight; it may or may not \
+         be applied"
+    )]
     InDoubt,
     /// The command is larger than an entry may be.
+    #[error("the command is larger than an entry may be; it was not applied")]
     TooLarge,
     /// Not every member supports the command's version.
+    #[error(
+        "not all members support the version of the command; it was not applied, upgrade them \
+         first"
+    )]
     UnsupportedVersion,
     /// The leader's disk is nearly full, and the command is not
     /// [essential](crate::StateMachine::is_essential).
+    #[error(
+        "the disk of the leader's log is nearly full; the command was not applied, free some \
+         space"
+    )]
     NoSpace,
     /// This member's state differs from the majority's. Ask another member.
+    #[error(
+        "this member is quarantined because its state differs from that of a majority; the \
+         command was not applied, ask another member"
+    )]
     Quarantined,
     /// The member is stopping. The command may or may not be applied.
+    #[error("the member is stopping; the command may or may not be applied")]
     Stopped,
 }
-
-impl std::fmt::Display for ProposeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            ProposeError::NoLeader => "no leader was found in time; the command was not applied",
-            ProposeError::Busy => {
-                "too many requests are in flight; the command was not applied, retry with backoff"
-            }
-            ProposeError::InDoubt => {
-                "the leader changed or did not respond while the command was in flight; it may or \
-                 may not be applied"
-            }
-            ProposeError::TooLarge => {
-                "the command is larger than an entry may be; it was not applied"
-            }
-            ProposeError::UnsupportedVersion => {
-                "not all members support the version of the command; it was not applied, upgrade \
-                 them first"
-            }
-            ProposeError::NoSpace => {
-                "the disk of the leader's log is nearly full; the command was not applied, free some \
-                 space"
-            }
-            ProposeError::Quarantined => {
-                "this member is quarantined because its state differs from that of a majority; the \
-                 command was not applied, ask another member"
-            }
-            ProposeError::Stopped => "the member is stopping; the command may or may not be applied",
-        })
-    }
-}
-
-impl std::error::Error for ProposeError {}

@@ -26,7 +26,7 @@ use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
 /// How often the leader requests hashes. A request costs a few bytes for each member.
-const ASK_INTERVAL_US: u64 = 1_000_000;
+const REQUEST_INTERVAL_US: u64 = 1_000_000;
 
 /// Limits the requests that wait until this member has applied their index. A member that lags by
 /// more is asked again when it has caught up.
@@ -55,10 +55,7 @@ enum Verdict {
     /// All members have reported the same hash.
     Equal,
     /// A majority has the hash `right`, and the members in `diverged` do not.
-    Diverged {
-        right: u64,
-        diverged: Vec<NodeId>,
-    },
+    Diverged { right: u64, diverged: Vec<NodeId> },
     /// The hashes differ, and the missing responses cannot give any of them a majority.
     Split,
 }
@@ -104,7 +101,7 @@ fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId
     let majority = voters.len() / 2 + 1;
     let most = counts.iter().max_by_key(|(_, count)| **count).map(|(hash, count)| (*hash, *count));
     let Some((right, count)) = most else { return Verdict::Open };
-    if majority <= count {
+    if count >= majority {
         let diverged: Vec<_> =
             answers.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect();
         if !diverged.is_empty() {
@@ -132,7 +129,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Responds with this member's hash at `index`, at once or when it has applied that entry.
-    pub(super) fn hash_asked(&mut self, from: NodeId, index: Index) {
+    pub(super) fn hash_requested(&mut self, from: NodeId, index: Index) {
         if let Some(hash) = self.applier.hash_at(index) {
             self.send(from, PeerMessage::HashResponse { index, hash });
             return;
@@ -158,7 +155,7 @@ impl<M: StateMachine> Member<M> {
         }
         let waiting = std::mem::take(&mut self.hashes.requests);
         for (index, from) in waiting {
-            self.hash_asked(from, index);
+            self.hash_requested(from, index);
         }
     }
 
@@ -206,7 +203,7 @@ impl<M: StateMachine> Member<M> {
     /// Resumes a quarantine after a restart, because the persisted state may be wrong. The
     /// exception is a state that is rebuilt from the beginning of the log: its hashes are compared
     /// again as it grows.
-    pub(super) fn stay_quarantined(&mut self, quarantine: Quarantine) {
+    pub(super) fn resume_quarantine(&mut self, quarantine: Quarantine) {
         if self.applier.offers() == SnapshotSupport::None && self.applier.applied() == Index(0) {
             self.queue_metadata();
             return;
@@ -244,11 +241,11 @@ impl<M: StateMachine> Member<M> {
             && round.asked_us + ROUND_US <= now_us
         {
             let index = round.index;
-            self.compare_late(index);
+            self.close_overdue_round(index);
             self.hashes.rounds.retain(|round| round.index != index);
         }
         if self.hashes.ask_us <= now_us {
-            self.hashes.ask_us = now_us + ASK_INTERVAL_US;
+            self.hashes.ask_us = now_us + REQUEST_INTERVAL_US;
             self.ask_for_hashes();
         }
     }
@@ -258,7 +255,7 @@ impl<M: StateMachine> Member<M> {
         let index = self.applier.applied();
         let own = self.applier.hash_at(index).expect("the hash of the last entry applied is known");
         let now_us = self.now.monotonic_us;
-        let members = self.compared();
+        let members = self.compared_members();
         match self.hashes.rounds.iter_mut().find(|round| round.index == index) {
             // Nothing was applied since. Members that have not responded are asked again.
             Some(_) => {}
@@ -279,7 +276,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// All members whose states must be equal.
-    fn compared(&self) -> Vec<NodeId> {
+    fn compared_members(&self) -> Vec<NodeId> {
         let configuration = self.raft.configuration();
         configuration.voters.iter().chain(&configuration.learners).copied().collect()
     }
@@ -287,7 +284,7 @@ impl<M: StateMachine> Member<M> {
     fn verdict(&self, index: Index) -> Verdict {
         let round = self.hashes.rounds.iter().find(|round| round.index == index);
         let Some(round) = round else { return Verdict::Open };
-        compare(&round.answers, &self.raft.configuration().voters, &self.compared())
+        compare(&round.answers, &self.raft.configuration().voters, &self.compared_members())
     }
 
     /// Acts on the comparison at `index`: notifies diverged members, or alerts the operator.
@@ -310,7 +307,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Decides a comparison although some members have not responded, and perhaps never will.
-    fn compare_late(&mut self, index: Index) {
+    fn close_overdue_round(&mut self, index: Index) {
         let round = self.hashes.rounds.iter().find(|round| round.index == index);
         let Some(round) = round else { return };
         let mut hashes = round.answers.values();
@@ -338,7 +335,7 @@ impl<M: StateMachine> Member<M> {
         match self.hashes.transfer_since_us {
             None => {
                 self.hashes.transfer_since_us = Some(now_us);
-                let to = self.right_voter(quarantine);
+                let to = self.voter_with_majority_hash(quarantine);
                 self.input(Input::TransferLeadership { to });
             }
             Some(since_us) if since_us + 2 * self.options.election_timeout_us <= now_us => {
@@ -349,7 +346,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// A voter that has reported the majority's hash.
-    fn right_voter(&self, quarantine: Quarantine) -> Option<NodeId> {
+    fn voter_with_majority_hash(&self, quarantine: Quarantine) -> Option<NodeId> {
         let round = self.hashes.rounds.iter().find(|round| round.index == quarantine.index)?;
         let voters = &self.raft.configuration().voters;
         let is_right = |voter: &&NodeId| round.answers.get(voter) == Some(&quarantine.others);
@@ -375,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_the_voters_makes_another_odd() {
+    fn only_a_majority_of_voters_marks_a_member_as_diverged() {
         check(3, &[(1, 7)], &Verdict::Open);
         check(3, &[(1, 7), (2, 7)], &Verdict::Open);
         check(3, &[(1, 7), (2, 7), (3, 7)], &Verdict::Equal);
@@ -391,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_can_differ_but_has_no_say_in_the_majority() {
+    fn a_learner_can_diverge_but_does_not_count_towards_the_majority() {
         let answers = [(1, 7), (2, 7), (3, 8), (4, 8), (5, 8)];
         let answers = answers.into_iter().map(|(id, hash)| (NodeId(id), hash)).collect();
         let verdict = compare(&answers, &ids(1..=2), &ids(1..=5));

@@ -20,38 +20,25 @@ use crate::machine::StateMachine;
 pub(super) const LEADER_CALLS_MAX: usize = 1024;
 
 /// Why a leader call has no response.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaderCallError {
     /// No leader was found in time. The call was not sent.
+    #[error("no leader was found in time, and the call was not sent; try again")]
     NoLeader,
     /// Too many calls are in flight. This one was not delivered.
+    #[error("too many leader calls in flight; retry with backoff")]
     Busy,
     /// The call or its response exceeds the size limit.
+    #[error("the leader call is too large")]
     TooLarge,
     /// The leader changed or did not respond. Its application may have received the call.
+    #[error("the leader changed or did not respond in time; repeat the call")]
     InDoubt,
     /// The member is stopping.
+    #[error("the member is stopping")]
     Stopped,
 }
-
-impl std::fmt::Display for LeaderCallError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            LeaderCallError::NoLeader => {
-                "no leader was found in time, and the call was not sent; try again"
-            }
-            LeaderCallError::Busy => "too many leader calls in flight; retry with backoff",
-            LeaderCallError::TooLarge => "the leader call is too large",
-            LeaderCallError::InDoubt => {
-                "the leader changed or did not respond in time; repeat the call"
-            }
-            LeaderCallError::Stopped => "the member is stopping",
-        })
-    }
-}
-
-impl std::error::Error for LeaderCallError {}
 
 impl From<LeaderCallRejection> for LeaderCallError {
     fn from(reason: LeaderCallRejection) -> LeaderCallError {

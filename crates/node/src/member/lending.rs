@@ -33,9 +33,9 @@ type Completion<M> = Box<dyn FnOnce(&mut Member<M>) + Send>;
 pub struct MachineWork<M: StateMachine> {
     applier: Box<Applier<M>>,
     /// Up to where the state machine may persist its state. It learns this before the task runs.
-    log_safe: Index,
+    persistable: Index,
     name: &'static str,
-    /// `None` once it has run, or if the state machine is lent only for queries or `log_safe`.
+    /// `None` once it has run, or if the state machine is lent only for queries or `persistable`.
     task: Option<Task<M>>,
     completion: Option<Completion<M>>,
     admits_queries: bool,
@@ -63,7 +63,7 @@ impl<M: StateMachine> MachineWork<M> {
 
     /// Does the work, which may take any time.
     pub fn run(&mut self) {
-        self.applier.log_is_safe(self.log_safe);
+        self.applier.allow_persisting(self.persistable);
         if let Some(task) = self.task.take() {
             self.completion = Some(task(&mut self.applier));
         }
@@ -77,7 +77,7 @@ pub(super) struct ApplierSlot<M: StateMachine> {
     has_worker: bool,
     /// The last entry that is committed and durable here. The state machine learns it with its next
     /// work at the latest.
-    log_safe: Index,
+    persistable: Index,
     /// The tasks that wait for the worker: at most one batch, one save, and one task for each
     /// snapshot transfer or backup.
     tasks: VecDeque<(&'static str, Task<M>)>,
@@ -102,7 +102,7 @@ impl<M: StateMachine> ApplierSlot<M> {
     pub(super) fn new(applier: Applier<M>) -> ApplierSlot<M> {
         ApplierSlot {
             offers: applier.offers(),
-            log_safe: applier.log_safe(),
+            persistable: applier.persistable(),
             location: Location::Here(Box::new(applier)),
             has_worker: false,
             tasks: VecDeque::new(),
@@ -191,18 +191,18 @@ impl<M: StateMachine> ApplierSlot<M> {
             || machine().is_essential(builder.version(), builder.payload())
     }
 
-    pub(super) fn log_is_safe(&mut self, index: Index) {
-        if self.log_safe < index {
-            self.log_safe = index;
+    pub(super) fn allow_persisting(&mut self, index: Index) {
+        if index > self.persistable {
+            self.persistable = index;
             if let Some(applier) = self.inline() {
-                applier.log_is_safe(index);
+                applier.allow_persisting(index);
             }
         }
     }
 
     /// Whether a task that is requested now finds only a state that may be persisted.
     pub(super) fn may_persist(&self) -> bool {
-        let is_safe = |it: &Applier<M>| it.applied() <= self.log_safe.max(it.log_safe());
+        let is_safe = |it: &Applier<M>| it.applied() <= self.persistable.max(it.persistable());
         !self.is_busy() && self.here().is_some_and(is_safe)
     }
 }
@@ -224,7 +224,7 @@ impl<M: StateMachine> Member<M> {
         let admits_queries = !self.is_installing() && !self.is_quarantined();
         let slot = &mut self.applier;
         let Location::Here(applier) = &mut slot.location else { return None };
-        let has_work = !slot.tasks.is_empty() || applier.log_safe() < slot.log_safe;
+        let has_work = !slot.tasks.is_empty() || applier.persistable() < slot.persistable;
         if !slot.has_worker || !(has_work || admits_queries && queries > 0) {
             return None;
         }
@@ -238,8 +238,8 @@ impl<M: StateMachine> Member<M> {
             unreachable!("the applier was just seen here")
         };
         let (name, task) = slot.tasks.pop_front().unzip();
-        let (name, log_safe) = (name.unwrap_or("log_durable"), slot.log_safe);
-        Some(MachineWork { applier, log_safe, name, task, completion: None, admits_queries })
+        let (name, persistable) = (name.unwrap_or("log_durable"), slot.persistable);
+        Some(MachineWork { applier, persistable, name, task, completion: None, admits_queries })
     }
 
     /// Takes the state machine back. The member acts on that with the

@@ -21,7 +21,7 @@ use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 
 /// How often the next peer is asked for missing entries.
-const ASK_US: u64 = 200_000;
+const REQUEST_INTERVAL_US: u64 = 200_000;
 
 /// After this time without progress, entries that no responding peer has are given up, because the
 /// other peers may not come back soon.
@@ -32,7 +32,7 @@ const GIVE_UP_US: u64 = 30_000_000;
 const PURGED_REQUESTS_MAX: usize = 2;
 
 /// Limits the entries in one response to a peer under repair. A single entry may exceed this.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// A command to repair a corrupted log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,7 +67,7 @@ pub(super) struct LogRepair {
     /// this log's configuration may have been replaced by now.
     leaders: BTreeSet<NodeId>,
     /// The peers that do not hold the first missing entry.
-    without: BTreeSet<NodeId>,
+    peers_without: BTreeSet<NodeId>,
     /// Whether one of those peers has purged that entry. A snapshot then contains its effects.
     purged: bool,
     /// How many requests were sent for that entry.
@@ -90,7 +90,7 @@ impl LogRepair {
             start: start.clone(),
             missing,
             leaders: BTreeSet::new(),
-            without: BTreeSet::new(),
+            peers_without: BTreeSet::new(),
             purged: false,
             asks: 0,
             asked_last: None,
@@ -118,7 +118,7 @@ impl<M: StateMachine> Member<M> {
         self.repair.is_some()
     }
 
-    pub(super) fn hears_leader(&mut self, peer: NodeId) {
+    pub(super) fn note_leader_for_repair(&mut self, peer: NodeId) {
         if let Some(repair) = &mut self.repair {
             repair.leaders.insert(peer);
         }
@@ -136,10 +136,10 @@ impl<M: StateMachine> Member<M> {
         let listed = members.voters.iter().chain(&members.outgoing).chain(&members.learners);
         let mut peers: BTreeSet<NodeId> = BTreeSet::new();
         peers.extend(listed.chain(&repair.leaders).copied().filter(|peer| *peer != self.id));
-        let anonymous = peers.iter().all(|peer| repair.without.contains(peer));
-        let late = repair.progress_us + GIVE_UP_US <= now_us && !repair.without.is_empty();
+        let no_peer_has_it = peers.iter().all(|peer| repair.peers_without.contains(peer));
+        let late = repair.progress_us + GIVE_UP_US <= now_us && !repair.peers_without.is_empty();
         let is_purged = repair.purged && repair.asks >= PURGED_REQUESTS_MAX * peers.len();
-        if anonymous || late || (is_purged && repair.ask_us <= now_us) {
+        if no_peer_has_it || late || (is_purged && repair.ask_us <= now_us) {
             repair.working = true;
             self.effects.push(Effect::Repair(RepairCommand::GiveUp));
             return;
@@ -147,7 +147,7 @@ impl<M: StateMachine> Member<M> {
         if now_us < repair.ask_us {
             return;
         }
-        repair.ask_us = now_us + ASK_US;
+        repair.ask_us = now_us + REQUEST_INTERVAL_US;
         let next = peers.iter().find(|peer| repair.asked_last.is_none_or(|last| last < **peer));
         let Some(peer) = next.or(peers.first()).copied() else { return };
         repair.asked_last = Some(peer);
@@ -157,13 +157,13 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Whether a repair command is changing the log at this moment.
-    pub(super) fn is_being_repaired(&self) -> bool {
+    pub(super) fn is_repair_command_in_flight(&self) -> bool {
         self.repair.as_ref().is_some_and(|repair| repair.working)
     }
 
     /// Handles a peer's response for the entries from `first` on. Its log holds the entries after
     /// `begins`.
-    pub(super) fn entries_arrived(
+    pub(super) fn repair_entries_received(
         &mut self,
         from: NodeId,
         first: LogId,
@@ -175,13 +175,13 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if entries.is_empty() {
-            repair.without.insert(from);
+            repair.peers_without.insert(from);
             repair.purged |= first.index <= begins;
             return;
         }
         repair.working = true;
         for entry in &entries {
-            self.time.saw(entry.header().time_ms, self.now);
+            self.time.observe(entry.header().time_ms, self.now);
         }
         self.effects.push(Effect::Repair(RepairCommand::Repair(entries)));
     }
@@ -202,12 +202,12 @@ impl<M: StateMachine> Member<M> {
             RepairResult::Missing(missing) if missing < repair.missing.len() => {
                 let gone = repair.missing.len() - missing;
                 repair.missing.drain(..gone);
-                repair.without.clear();
+                repair.peers_without.clear();
                 (repair.purged, repair.asks) = (false, 0);
                 repair.ask_us = now_us;
                 repair.progress_us = now_us;
             }
-            RepairResult::Missing(_) => repair.without.extend(repair.asked_last),
+            RepairResult::Missing(_) => repair.peers_without.extend(repair.asked_last),
             RepairResult::GaveUp(last) => self.start_recovering(last),
             RepairResult::Recovered => unreachable!("a member does not recover during a repair"),
         }
@@ -215,7 +215,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Restarts the consensus module as a recovering member, on a log that now ends at `last`.
     fn start_recovering(&mut self, last: LogId) {
-        let repair = self.repair.take().expect("it was given up");
+        let repair = self.repair.take().expect("a repair is in progress");
         let mut start = repair.start;
         start.log = start.log.prefix(last.index);
         start.configurations.retain(|(index, _)| *index <= last.index);
@@ -228,7 +228,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Serves a peer that repairs its log. An empty response says that this log lacks `first`.
-    pub(super) fn entries_wanted(&mut self, from: NodeId, first: LogId, last: Index) {
+    pub(super) fn repair_entries_requested(&mut self, from: NodeId, first: LogId, last: Index) {
         if self.repair.as_ref().is_some_and(|repair| repair.working) {
             // The log may soon end before them. The peer repeats its request.
             return;
@@ -241,20 +241,20 @@ impl<M: StateMachine> Member<M> {
         }
         let last = last.min(self.raft.last_index());
         if self.log.entry_cache.holds(first.index) {
-            let entries = self.log.entry_cache.read(first.index, last, ANSWER_BYTES_MAX);
+            let entries = self.log.entry_cache.read(first.index, last, RESPONSE_BYTES_MAX);
             return self.send_entries(from, first, entries);
         }
-        if self.replication.entries_for.insert(from, first).is_none() {
+        if self.replication.repair_reads.insert(from, first).is_none() {
             let (reader, from) = (LogReader::Repair(from), first.index);
             let last = last.min(self.log.entry_cache.before().index);
-            let bytes_max = ANSWER_BYTES_MAX;
+            let bytes_max = RESPONSE_BYTES_MAX;
             self.effects.push(Effect::Read(LogRead { reader, from, last, bytes_max }));
         }
     }
 
     /// Sends entries that were read for a repairing peer, unless the log has changed meanwhile.
-    pub(super) fn entries_read(&mut self, peer: NodeId, entries: Vec<Entry>) {
-        let Some(first) = self.replication.entries_for.remove(&peer) else { return };
+    pub(super) fn repair_entries_read(&mut self, peer: NodeId, entries: Vec<Entry>) {
+        let Some(first) = self.replication.repair_reads.remove(&peer) else { return };
         let same = entries.first().is_some_and(|entry| entry.log_id() == first);
         self.send_entries(peer, first, if same { entries } else { Vec::new() });
     }

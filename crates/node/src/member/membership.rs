@@ -54,7 +54,7 @@ pub(super) struct Members {
     /// The configuration in force. Shared with each status.
     pub(super) configuration: Arc<Configuration>,
     /// The peers that the driver received last.
-    peers_told: Peers,
+    peers_reported: Peers,
     /// The last applied entry that may have changed the membership.
     pub(super) index: Index,
     departing: BTreeMap<NodeId, DepartingPeer>,
@@ -65,7 +65,7 @@ pub(super) struct Members {
     /// The peers according to which this member has lost its data directory.
     rejected_by: BTreeSet<NodeId>,
     /// When this member stops after its removal, in monotonic microseconds.
-    ends_us: Option<u64>,
+    stops_us: Option<u64>,
     pub(super) stop_reason: Option<StopReason>,
 }
 
@@ -79,7 +79,7 @@ impl Members {
         let late_us = |us: u64| {
             if us <= now_us { us + options.election_timeout_us } else { us }
         };
-        let ends = self.ends_us.filter(|_| self.stop_reason.is_none()).map(late_us);
+        let ends = self.stops_us.filter(|_| self.stop_reason.is_none()).map(late_us);
         [departed, ends].into_iter().flatten().min()
     }
 }
@@ -167,7 +167,11 @@ impl<M: StateMachine> Member<M> {
             AdminCaller::Own(request_id) => self.admin_response_arrived(request_id, response),
             caller @ AdminCaller::Peer { .. } => {
                 let (change, tag) = (change.wanted.clone(), ConfigurationTag::ANY);
-                self.tell(caller, &AdminRequest::ChangeMembers { change, tag }, response);
+                self.respond_to_admin(
+                    caller,
+                    &AdminRequest::ChangeMembers { change, tag },
+                    response,
+                );
             }
         }
     }
@@ -194,21 +198,21 @@ impl<M: StateMachine> Member<M> {
 
     /// Tells the driver about the peers, if they have changed.
     pub(super) fn members_changed(&mut self) {
-        self.know_configuration();
+        self.refresh_configuration();
         let peers = self.peers();
-        if self.members.peers_told != peers {
-            self.members.peers_told.clone_from(&peers);
+        if self.members.peers_reported != peers {
+            self.members.peers_reported.clone_from(&peers);
             self.effects.push(Effect::Peers(peers));
         }
     }
 
     /// Records the first peers. No effect is needed, because a driver asks for them at the start.
     pub(super) fn start_with_members(&mut self) {
-        self.know_configuration();
-        self.members.peers_told = self.peers();
+        self.refresh_configuration();
+        self.members.peers_reported = self.peers();
     }
 
-    fn know_configuration(&mut self) {
+    fn refresh_configuration(&mut self) {
         if *self.members.configuration != *self.raft.configuration() {
             self.members.configuration = Arc::new(self.raft.configuration().clone());
         }
@@ -218,7 +222,7 @@ impl<M: StateMachine> Member<M> {
     /// one, and members that were removed a moment ago.
     #[must_use]
     pub fn peers(&self) -> Peers {
-        let (force, applied) =
+        let (in_force, applied) =
             (self.raft.configuration(), self.applier.state().membership.configuration());
         let mut peers = Peers {
             membership: self.applier.state().membership.clone(),
@@ -229,7 +233,7 @@ impl<M: StateMachine> Member<M> {
         let departing =
             self.members.departing.iter().map(|(id, departing)| (*id, &departing.addresses));
         peers.addresses.extend(departing.map(|(id, addresses)| (id, addresses.clone())));
-        for configuration in [applied, force] {
+        for configuration in [applied, in_force] {
             for id in members_of(configuration) {
                 let addresses = configuration.addresses.get(&id).cloned().unwrap_or_default();
                 peers.addresses.insert(id, addresses);
@@ -256,7 +260,7 @@ impl<M: StateMachine> Member<M> {
                 let witnesses =
                     voters.iter().filter(|id| self.members.rejected_by.contains(id)).count();
                 // The witness may be mistaken, so one is not enough against a member with a log.
-                let certain = self.raft.commit_index() == Index(0) || voters.len() / 2 < witnesses;
+                let certain = self.raft.commit_index() == Index(0) || witnesses > voters.len() / 2;
                 if !certain {
                     return;
                 }
@@ -274,7 +278,7 @@ impl<M: StateMachine> Member<M> {
                 StopReason::ClonedDirectory { id: self.id, witness: by }
             }
         };
-        self.end(stop_reason);
+        self.stop_with(stop_reason);
     }
 
     /// Whether the witness has no vote, and a voter other than this member has accepted this
@@ -287,20 +291,20 @@ impl<M: StateMachine> Member<M> {
 
     /// Stops this member if it was removed. It first waits an election timeout, so that a leader
     /// can transfer leadership and the others receive what they still need.
-    pub(super) fn end_if_removed(&mut self) {
+    pub(super) fn stop_if_removed(&mut self) {
         if !self.applier.state().membership.removed().contains(&self.id) {
             return;
         }
         let at = self.now.monotonic_us + self.options.election_timeout_us;
-        let ends_us = *self.members.ends_us.get_or_insert(at);
-        let late_us = ends_us + self.options.election_timeout_us;
+        let stops_us = *self.members.stops_us.get_or_insert(at);
+        let late_us = stops_us + self.options.election_timeout_us;
         let now_us = self.now.monotonic_us;
-        if late_us <= now_us || (ends_us <= now_us && !self.leads()) {
-            self.end(StopReason::Removed(self.id));
+        if late_us <= now_us || (stops_us <= now_us && !self.leads()) {
+            self.stop_with(StopReason::Removed(self.id));
         }
     }
 
-    pub(super) fn end(&mut self, stop_reason: StopReason) {
+    pub(super) fn stop_with(&mut self, stop_reason: StopReason) {
         if self.members.stop_reason.is_none() {
             self.members.stop_reason = Some(stop_reason);
             self.effects.push(Effect::Stop(stop_reason));
@@ -322,7 +326,7 @@ impl<M: StateMachine> Member<M> {
             self.queue_metadata();
             self.members_changed();
         }
-        self.end_if_removed();
+        self.stop_if_removed();
     }
 }
 

@@ -174,7 +174,7 @@ impl<M: StateMachine> Member<M> {
         self.send_admin_requests();
         self.send_leader_calls();
         self.ask_for_reads();
-        self.send_granted();
+        self.send_granted_appends();
         if !self.log.writes_at_once {
             self.write_log();
         }
@@ -184,7 +184,7 @@ impl<M: StateMachine> Member<M> {
     /// The second half of a step: applies committed entries, and responds to clients.
     pub(crate) fn apply_committed(&mut self, effects: &mut Vec<Effect<M::Reply>>) {
         std::mem::swap(&mut self.effects, effects);
-        self.tell_log_durable();
+        self.report_log_durable();
         self.apply();
         self.tick_hashes();
         self.settle_admin_requests();
@@ -199,7 +199,7 @@ impl<M: StateMachine> Member<M> {
         self.expire_admin_requests();
         self.expire_leader_calls();
         self.expire_membership();
-        self.shrink_tail();
+        self.shrink_entry_cache();
         std::mem::swap(&mut self.effects, effects);
     }
 
@@ -300,8 +300,8 @@ impl<M: StateMachine> Member<M> {
         match event {
             Event::Received { from, message } => self.received(from, message),
             Event::HandshakeCompleted { peer, incarnation, level } => {
-                self.hello(peer, incarnation);
-                self.level_shown(peer, level);
+                self.check_incarnation(peer, incarnation);
+                self.peer_level_reported(peer, level);
             }
             Event::PeerStarted { peer, boot } => self.peer_started(peer, boot),
             Event::Rejected { by, reason } => self.rejected(by, reason),
@@ -328,7 +328,7 @@ impl<M: StateMachine> Member<M> {
             Event::StateSaved(saved) => self.state_saved(saved),
             Event::Repaired(result) => self.log_repaired(result),
             Event::LogRead { reader: LogReader::Repair(peer), entries } => {
-                self.entries_read(peer, entries);
+                self.repair_entries_read(peer, entries);
             }
             Event::LogWritten(written) => self.log_written(written),
             Event::LogRead { reader: LogReader::Peer(peer), entries } => {
@@ -431,12 +431,12 @@ impl<M: StateMachine> Member<M> {
             Output::MembersChanged => self.members_changed(),
             Output::TransferAborted(aborted) => self.transfers.aborted.push(aborted),
             Output::Recovered => self.recovered(),
-            Output::SendSnapshot { peer, at_least } => self.snapshot_asked_for(peer, at_least),
+            Output::SendSnapshot { peer, at_least } => self.snapshot_required(peer, at_least),
             Output::ProposalRejected(refused) => self.forward_hold_or_reject(refused),
             Output::ReadQueued(_) | Output::ReadRejected(_) => self.reads.outcome = Some(output),
             Output::ReadsReady { round, index } => {
                 for (peer, number) in self.reads.confirmed(round, index) {
-                    self.replication.piggyback.is_awaited(index);
+                    self.replication.piggyback.mark_awaited(index);
                     let index = Some(index);
                     self.send(peer, PeerMessage::ReadIndexResponse { number, index });
                 }
@@ -471,7 +471,7 @@ impl<M: StateMachine> Member<M> {
         if let Some(leader) = soft_state.leader {
             self.connections.leader_contact_us = Some(self.now.monotonic_us);
             self.elections_settled();
-            self.leader_seen_by_admin_requests(leader);
+            self.complete_transfer_requests(leader);
         }
         self.stop_sending();
         let leader = soft_state.leader.map(|leader| (soft_state.term, leader));

@@ -27,7 +27,7 @@ pub(super) struct OwnLog {
     /// The entry before the first entry that the log retains.
     pub(super) last_purged: LogId,
     /// When the next purge is due, in monotonic microseconds.
-    purged_at_us: u64,
+    purge_due_us: u64,
 }
 
 impl OwnLog {
@@ -38,14 +38,14 @@ impl OwnLog {
             writes_at_once: false,
             incoming: Vec::new(),
             last_purged,
-            purged_at_us: now.monotonic_us + PURGE_INTERVAL_US,
+            purge_due_us: now.monotonic_us + PURGE_INTERVAL_US,
         }
     }
 
     pub(super) fn next_us(&self, now: Now) -> u64 {
         match self.writes_at_once && self.writer.is_busy() {
             true => now.monotonic_us,
-            false => self.purged_at_us,
+            false => self.purge_due_us,
         }
     }
 }
@@ -71,7 +71,7 @@ impl<M: StateMachine> Member<M> {
                     range.term_at(log_id.index) == Some(log_id.term),
                     "member invariant 1: an entry enters under its assigned log ID"
                 );
-                self.time.saw(entry.header().time_ms, self.now);
+                self.time.observe(entry.header().time_ms, self.now);
                 self.log.entry_cache.push(entry);
             }
             self.log.incoming = entries;
@@ -86,7 +86,7 @@ impl<M: StateMachine> Member<M> {
     /// Passes the next batch to the driver, unless one is in flight.
     pub(super) fn write_log(&mut self) {
         // The repair may truncate the log, and the batch would begin after its end.
-        if self.is_being_repaired() {
+        if self.is_repair_command_in_flight() {
             return;
         }
         let (entry_cache, last) = (&self.log.entry_cache, self.log.entry_cache.last());
@@ -114,8 +114,8 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Persisted { write: written.number, last: written.last });
         // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
-            self.show_boot_count();
-            for (peer, messages) in std::mem::take(&mut self.identities.unmet) {
+            self.advertise_boot_count();
+            for (peer, messages) in std::mem::take(&mut self.identities.deferred) {
                 for message in messages {
                     self.received(peer, message);
                 }
@@ -157,7 +157,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    pub(super) fn shrink_tail(&mut self) {
+    pub(super) fn shrink_entry_cache(&mut self) {
         let releasable = self.releasable();
         self.log.entry_cache.shrink(self.options.entry_cache_bytes_max, releasable);
     }
@@ -173,8 +173,8 @@ impl<M: StateMachine> Member<M> {
     ///
     /// If it persisted 9' because "9 is durable", a crash could leave it with an entry that its log
     /// does not hold.
-    pub(super) fn tell_log_durable(&mut self) {
-        self.applier.log_is_safe(self.raft.durable_index().min(self.raft.commit_index()));
+    pub(super) fn report_log_durable(&mut self) {
+        self.applier.allow_persisting(self.raft.durable_index().min(self.raft.commit_index()));
     }
 
     /// Whether an inline state machine has applied entries that it may persist only after a write
@@ -187,7 +187,7 @@ impl<M: StateMachine> Member<M> {
     /// The step of a stopped member, which sends and applies nothing. Returns the next batch.
     pub(crate) fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch> {
         self.log_written(written);
-        self.tell_log_durable();
+        self.report_log_durable();
         self.write_log();
         self.effects.drain(..).find_map(|effect| match effect {
             Effect::Write(batch) => Some(batch),
@@ -198,10 +198,10 @@ impl<M: StateMachine> Member<M> {
     /// Purges up to the last index that the state machine has persisted, once per interval. Without
     /// snapshots nothing is purged, since only the log can rebuild the state.
     pub(super) fn purge_log(&mut self) {
-        if self.now.monotonic_us < self.log.purged_at_us {
+        if self.now.monotonic_us < self.log.purge_due_us {
             return;
         }
-        self.log.purged_at_us = self.now.monotonic_us + PURGE_INTERVAL_US;
+        self.log.purge_due_us = self.now.monotonic_us + PURGE_INTERVAL_US;
         if self.applier.offers() == SnapshotSupport::None {
             return;
         }

@@ -240,8 +240,8 @@ impl<M: StateMachine> Member<M> {
 
     /// Passes all commands of this step to the consensus module as one proposal.
     fn submit(&mut self) {
-        self.turn_away();
-        self.drop_out_of_term();
+        self.reject_if_unavailable();
+        self.reject_out_of_term();
         if self.proposals.submissions.is_empty() {
             return;
         }
@@ -257,7 +257,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Rejects commands because of a quarantine or a full disk, before the consensus module sees
     /// them.
-    fn turn_away(&mut self) {
+    fn reject_if_unavailable(&mut self) {
         let leads = self.raft.role() == RoleKind::Leader;
         let (reason, refusal) = if self.is_quarantined() {
             (ProposeError::Quarantined, ForwardRefusal::NotLeader)
@@ -276,7 +276,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Rejects commands that are bound to a term in which this member does not lead.
-    fn drop_out_of_term(&mut self) {
+    fn reject_out_of_term(&mut self) {
         let soft_state = self.raft.soft_state();
         let leads = |term: Term| soft_state.role == RoleKind::Leader && soft_state.term == term;
         let effects = &mut self.effects;
@@ -299,7 +299,7 @@ impl<M: StateMachine> Member<M> {
             index = index.next();
             self.note_in_flight(&builder);
             if builder.proposal_id().boot_id != self.boot_id {
-                self.replication.piggyback.is_awaited(index);
+                self.replication.piggyback.mark_awaited(index);
             }
             let term = range.term_at(index).expect("a log ID for every command");
             self.log.incoming.push(builder.stamp(LogId { index, term }, time_ms));

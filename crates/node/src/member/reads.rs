@@ -121,32 +121,32 @@ impl Reads {
     /// Records that the rounds up to `round` are confirmed at `index`. Returns the followers'
     /// requests to respond to.
     pub(super) fn confirmed(&mut self, round: ReadRound, index: Index) -> Vec<(NodeId, u64)> {
-        let mut tell = Vec::new();
+        let mut peer_requests = Vec::new();
         while self.rounds.front().is_some_and(|(waits, _)| *waits <= round) {
-            let (_, caller) = self.rounds.pop_front().expect("there is a front");
+            let (_, caller) = self.rounds.pop_front().expect("the queue is not empty");
             match caller {
                 ReadIndexCaller::Local { batch, deadline_us } => {
                     self.ready.push((index, batch), deadline_us)
                 }
-                ReadIndexCaller::Peer { peer, number } => tell.push((peer, number)),
+                ReadIndexCaller::Peer { peer, number } => peer_requests.push((peer, number)),
             }
         }
-        tell
+        peer_requests
     }
 
     /// Requests all batches again. Returns the followers' requests that get no index.
     pub(super) fn start_over(&mut self) -> Vec<(NodeId, u64)> {
-        let mut tell = Vec::new();
+        let mut peer_requests = Vec::new();
         for (_, caller) in self.rounds.drain(..) {
             match caller {
                 ReadIndexCaller::Local { batch, deadline_us } => {
                     self.requests.waiting.push(batch, deadline_us)
                 }
-                ReadIndexCaller::Peer { peer, number } => tell.push((peer, number)),
+                ReadIndexCaller::Peer { peer, number } => peer_requests.push((peer, number)),
             }
         }
         self.ask_again();
-        tell
+        peer_requests
     }
 
     /// Gives up the request in flight, which may be lost. Its batches wait for another one.

@@ -20,7 +20,7 @@ use crate::machine::StateMachine;
 
 /// Limits the messages kept for a peer while its incarnation ID is being persisted. Only a handful
 /// arrive in that time, and the protocol repeats any that are dropped.
-pub(super) const UNMET_MESSAGES_MAX: usize = 256;
+pub(super) const DEFERRED_MESSAGES_MAX: usize = 256;
 
 /// Limits the remembered peers, except for those in the configuration. It allows for the members
 /// that a cluster replaces while this one lags.
@@ -32,9 +32,9 @@ pub(super) struct Identities {
     /// The incarnation ID that each peer first reported.
     pub(super) known: PeerIncarnations,
     /// Peers whose incarnation ID is being persisted, with their messages since then.
-    pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
+    pub(super) deferred: BTreeMap<NodeId, Vec<PeerMessage>>,
     /// Peers that now report another incarnation ID. Their messages are ignored.
-    strangers: BTreeSet<NodeId>,
+    mismatched: BTreeSet<NodeId>,
     /// The sender, term and commit index of the last heartbeat, for detecting a rolled-back disk.
     pub(super) last_heartbeat: Option<(NodeId, Term, Index)>,
 }
@@ -48,13 +48,13 @@ impl Identities {
 impl<M: StateMachine> Member<M> {
     /// Checks the incarnation ID of a handshake against the first one, or persists it for a new
     /// peer.
-    pub(super) fn hello(&mut self, peer: NodeId, incarnation: u64) {
+    pub(super) fn check_incarnation(&mut self, peer: NodeId, incarnation: u64) {
         match self.identities.known.of(peer) {
             Some(met) if met == incarnation => {
-                self.identities.strangers.remove(&peer);
+                self.identities.mismatched.remove(&peer);
             }
             Some(met) => {
-                if self.identities.strangers.insert(peer) {
+                if self.identities.mismatched.insert(peer) {
                     self.effects.push(Effect::IncarnationMismatch {
                         peer,
                         met,
@@ -66,7 +66,7 @@ impl<M: StateMachine> Member<M> {
                 && !members_of(self.raft.configuration()).any(|member| member == peer) => {}
             None => {
                 self.identities.known.insert(peer, incarnation);
-                self.identities.unmet.insert(peer, Vec::new());
+                self.identities.deferred.insert(peer, Vec::new());
                 self.queue_metadata();
             }
         }
@@ -87,12 +87,12 @@ impl<M: StateMachine> Member<M> {
 
     /// Checks a peer's message and passes it to the part that it concerns.
     pub(super) fn received(&mut self, from: NodeId, message: PeerMessage) {
-        if self.identities.strangers.contains(&from) || self.identities.known.of(from).is_none() {
+        if self.identities.mismatched.contains(&from) || self.identities.known.of(from).is_none() {
             return;
         }
         self.connections.heard(from, self.now.monotonic_us);
-        if let Some(kept) = self.identities.unmet.get_mut(&from) {
-            if kept.len() < UNMET_MESSAGES_MAX {
+        if let Some(kept) = self.identities.deferred.get_mut(&from) {
+            if kept.len() < DEFERRED_MESSAGES_MAX {
                 kept.push(message);
             }
             return;
@@ -101,7 +101,7 @@ impl<M: StateMachine> Member<M> {
             self.rolled_back(from);
         }
         if let Some(stop_reason) = self.entries_lost_by_leader(from, &message) {
-            self.end(stop_reason);
+            self.stop_with(stop_reason);
         }
         if let Some(StopReason::ClonedDirectory { .. } | StopReason::EntriesLost { .. }) =
             self.members.stop_reason
@@ -114,13 +114,13 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if let PeerMessage::Raft(Message::Heartbeat(_)) | PeerMessage::Append { .. } = message {
-            self.hears_leader(from);
+            self.note_leader_for_repair(from);
             if self.leader() == Some(from) {
                 self.connections.leader_contact_us = Some(self.now.monotonic_us);
             }
         }
         match message {
-            PeerMessage::HashRequest { index } => self.hash_asked(from, index),
+            PeerMessage::HashRequest { index } => self.hash_requested(from, index),
             PeerMessage::HashResponse { index, hash } => self.hash_answered(from, index, hash),
             PeerMessage::HashDiffers { index, hash } => self.hash_differs(from, index, hash),
             PeerMessage::Raft(message) => self.input(Input::Receive { from, message }),
@@ -149,9 +149,11 @@ impl<M: StateMachine> Member<M> {
                 self.reads.answered(number, index);
             }
             PeerMessage::Snapshot(message) => self.snapshot_message(from, message),
-            PeerMessage::EntriesRequest { first, last } => self.entries_wanted(from, first, last),
+            PeerMessage::EntriesRequest { first, last } => {
+                self.repair_entries_requested(from, first, last)
+            }
             PeerMessage::EntriesResponse { first, begins, entries } => {
-                self.entries_arrived(from, first, begins, entries);
+                self.repair_entries_received(from, first, begins, entries);
             }
             PeerMessage::AdminRequest { boot_id, number, request } => {
                 self.admin_request_arrived(

@@ -83,7 +83,7 @@ pub(super) struct Recovery {
     /// The boot count that peers have made this member reach; 0 if none has.
     pub(super) boots_min: u32,
     /// The value of `boots_min` that the driver knows.
-    boots_min_told: u32,
+    boots_min_reported: u32,
     /// The newest start of each peer.
     pub(super) peer_boots: BTreeMap<NodeId, Boot>,
     /// The recoveries that this process began after its start.
@@ -98,7 +98,7 @@ impl Recovery {
             is_rolled_back: metadata.is_rolled_back,
             is_corrupted,
             boots_min: metadata.boots_min,
-            boots_min_told: metadata.boots_min,
+            boots_min_reported: metadata.boots_min,
             peer_boots: metadata.peer_boots.clone(),
             begun: 0,
             report_us: 0,
@@ -156,9 +156,9 @@ impl<M: StateMachine> Member<M> {
 
     /// Tells the driver to show the raised boot count. Call it only when all metadata is durable
     /// (invariant 1).
-    pub(super) fn show_boot_count(&mut self) {
-        let Recovery { boots_min, boots_min_told, .. } = &mut self.recovery;
-        if std::mem::replace(boots_min_told, *boots_min) != *boots_min {
+    pub(super) fn advertise_boot_count(&mut self) {
+        let Recovery { boots_min, boots_min_reported, .. } = &mut self.recovery;
+        if std::mem::replace(boots_min_reported, *boots_min) != *boots_min {
             self.effects.push(Effect::RaiseBootCount(*boots_min));
         }
     }

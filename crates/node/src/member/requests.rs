@@ -118,7 +118,7 @@ impl<R> Pending<R> {
         mut take: impl FnMut(R),
     ) {
         for _ in 0..self.queue.len() {
-            match self.queue.pop_front().expect("it was counted") {
+            match self.queue.pop_front().expect("the queue holds the counted items") {
                 (request, deadline_us) if is_taken(&request, deadline_us) => take(request),
                 kept => self.queue.push_back(kept),
             }
@@ -136,7 +136,7 @@ impl<R> Pending<R> {
             return self.take_each(|_, deadline_us| deadline_us <= now_us, take);
         }
         while self.queue.front().is_some_and(|(_, deadline_us)| *deadline_us <= now_us) {
-            take(self.queue.pop_front().expect("there is a front").0);
+            take(self.queue.pop_front().expect("the queue is not empty").0);
         }
     }
 

@@ -22,7 +22,7 @@ pub(super) struct CommitPiggyback {
     /// When entries were last sent.
     entries_us: u64,
     /// Whether other entries were sent shortly before them.
-    in_a_row: bool,
+    is_steady: bool,
     /// When a commit index that is held back must be sent at the latest.
     due_us: Option<u64>,
     /// The commit index that was last sent to the followers.
@@ -34,20 +34,20 @@ pub(super) struct CommitPiggyback {
 impl CommitPiggyback {
     /// A client of a follower waits for this entry, so the follower must learn at once that it is
     /// committed.
-    pub(super) fn is_awaited(&mut self, index: Index) {
+    pub(super) fn mark_awaited(&mut self, index: Index) {
         self.awaited = self.awaited.max(index);
     }
 
     fn entries_sent(&mut self, now_us: u64) {
         if self.entries_us < now_us {
-            self.in_a_row = now_us < self.entries_us + PIGGYBACK_WAIT_US;
+            self.is_steady = now_us < self.entries_us + PIGGYBACK_WAIT_US;
             self.entries_us = now_us;
         }
     }
 
     /// Holds back an append without entries, if it can wait for the next ones.
     fn hold(&mut self, now_us: u64) -> bool {
-        if !self.in_a_row || self.sent_commit < self.awaited {
+        if !self.is_steady || self.sent_commit < self.awaited {
             return false;
         }
         now_us < *self.due_us.get_or_insert(now_us + PIGGYBACK_WAIT_US)
@@ -66,7 +66,7 @@ pub(super) struct Replication {
     /// valid.
     reads_in_flight: BTreeSet<NodeId>,
     /// The first entry being read for each peer that repairs its log.
-    pub(super) entries_for: BTreeMap<NodeId, LogId>,
+    pub(super) repair_reads: BTreeMap<NodeId, LogId>,
 }
 
 impl Replication {
@@ -87,7 +87,7 @@ impl Replication {
 
 impl<M: StateMachine> Member<M> {
     /// Sends appends until the consensus module grants no more.
-    pub(super) fn send_granted(&mut self) {
+    pub(super) fn send_granted_appends(&mut self) {
         loop {
             self.input(Input::Flush);
             let (mut sent_entries, mut held) = (false, false);
@@ -106,8 +106,8 @@ impl<M: StateMachine> Member<M> {
                 continue;
             }
             if !held {
-                (self.replication.piggyback.sent_commit, self.replication.piggyback.due_us) =
-                    (self.raft.commit_index(), None);
+                self.replication.piggyback.sent_commit = self.raft.commit_index();
+                self.replication.piggyback.due_us = None;
             }
             return;
         }
@@ -145,11 +145,11 @@ impl<M: StateMachine> Member<M> {
     /// Sends an append, if the entries still have the log IDs that the credit names.
     pub(super) fn send_append(&mut self, credit: &SendCredit, entries: Vec<Entry>) {
         let last = entries.last().map_or(credit.range.prev.index, |entry| entry.log_id().index);
-        let named_alike = entries.iter().all(|entry| {
+        let log_ids_match = entries.iter().all(|entry| {
             let log_id = entry.log_id();
             credit.range.term_at(log_id.index) == Some(log_id.term)
         });
-        if !named_alike {
+        if !log_ids_match {
             // The log was overwritten while the entries were read. The module probes the peer
             // again.
             self.input(Input::Unreachable(credit.peer));

@@ -71,10 +71,21 @@ pub struct MemberStart {
 }
 
 /// Why a member cannot start.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The log ends before, or begins after, what the state machine has applied.
+    #[error(
+        "the state machine has applied entry {} of term {}, but the log holds the entries after \
+         {} of term {} up to {} of term {}: the two do not match; restore both from one backup, \
+         or remove the member and add it again",
+        applied.index,
+        applied.term,
+        begins.index,
+        begins.term,
+        ends.index,
+        ends.term
+    )]
     Gap {
         /// The last applied entry.
         applied: LogId,
@@ -84,13 +95,26 @@ pub enum StartError {
         ends: LogId,
     },
     /// The state machine has applied entries, but there is no log.
+    #[error(
+        "the state machine has applied entry {}, but its log is gone, and with it the last \
+         writes; check whether the log's disk is mounted; if it is lost, remove the member and \
+         add it again, or restore a backup if there is no other member",
+        applied.index
+    )]
     NoLog {
         /// The last applied entry.
         applied: LogId,
     },
     /// Stored metadata cannot be decoded.
-    Metadata(MetadataError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
     /// The cluster version is above what this program supports.
+    #[error(
+        "the cluster version is {}, but this program supports only versions up to {}; start the \
+         program that the other members run (a cluster version is never lowered)",
+        Versions::decode(*cluster),
+        Versions::decode(*own)
+    )]
     Version {
         /// The cluster version.
         cluster: u16,
@@ -98,73 +122,24 @@ pub enum StartError {
         own: u16,
     },
     /// This member was removed from the cluster.
+    #[error("{}", StopReason::Removed(*.0))]
     Removed(NodeId),
     /// The log has lost entries, and there is no peer to restore them.
+    #[error(
+        "the log, which ends with entry {}, has lost or corrupted entries that the state machine \
+         does not hold, and no other member has them: restore a backup, and check the disk",
+        ends.index
+    )]
     Alone {
         /// The log's last entry.
         ends: LogId,
     },
     /// The state machine rejects its saved state.
-    Saved(SnapshotError),
+    #[error("the state machine rejects the state that was saved for it: {0}")]
+    Saved(#[source] SnapshotError),
     /// The [`Options`] are invalid.
+    #[error("the member's options: {0}")]
     Options(String),
-}
-
-impl std::fmt::Display for StartError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            StartError::Gap { applied, begins, ends } => write!(
-                f,
-                "the state machine has applied entry {} of term {}, but the log holds the entries \
-                 after {} of term {} up to {} of term {}: the two do not match; restore both from \
-                 one backup, or remove the member and add it again",
-                applied.index, applied.term, begins.index, begins.term, ends.index, ends.term
-            ),
-            StartError::NoLog { applied } => write!(
-                f,
-                "the state machine has applied entry {}, but its log is gone, and with it the last \
-                 writes; check whether the log's disk is mounted; if it is lost, remove the member \
-                 and add it again, or restore a backup if there is no other member",
-                applied.index
-            ),
-            StartError::Metadata(error) => error.fmt(f),
-            StartError::Version { cluster, own } => write!(
-                f,
-                "the cluster version is {}, but this program supports only versions up to {}; \
-                 start the program that the other members run (a cluster version is never lowered)",
-                Versions::decode(*cluster),
-                Versions::decode(*own)
-            ),
-            StartError::Removed(id) => StopReason::Removed(*id).fmt(f),
-            StartError::Alone { ends } => write!(
-                f,
-                "the log, which ends with entry {}, has lost or corrupted entries that the state \
-                 machine does not hold, and no other member has them: restore a backup, and check \
-                 the disk",
-                ends.index
-            ),
-            StartError::Options(sentence) => write!(f, "the member's options: {sentence}"),
-            StartError::Saved(error) => {
-                write!(f, "the state machine rejects the state that was saved for it: {error}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for StartError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            StartError::Metadata(error) => std::error::Error::source(error), // its text is this one's
-            StartError::Saved(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<MetadataError> for StartError {
-    fn from(error: MetadataError) -> StartError {
-        StartError::Metadata(error)
-    }
 }
 
 impl<M: StateMachine> Member<M> {
@@ -178,7 +153,7 @@ impl<M: StateMachine> Member<M> {
         let applied = applied_state.applied.index;
         let needed = check(&start, &applied_state, machine.snapshots())?;
         let metadata = MemberMetadata::decode(&start.metadata)?;
-        know_members(&mut applied_state, &start);
+        fill_in_membership(&mut applied_state, &start);
         let (begins, last) = (start.log.prev, start.log.last_log_id());
         let recovering =
             (start.recovering || metadata.is_rolled_back).then_some(RecoveryNonce(start.boot_id));
@@ -231,7 +206,7 @@ impl<M: StateMachine> Member<M> {
         };
         member.start_with_members();
         if let Some(quarantine) = metadata.quarantine {
-            member.stay_quarantined(quarantine);
+            member.resume_quarantine(quarantine);
         }
         Ok(member)
     }
@@ -301,7 +276,7 @@ fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
 }
 
 /// Adds to the applied state what only the log says about the members.
-fn know_members(applied_state: &mut AppliedState, start: &MemberStart) {
+fn fill_in_membership(applied_state: &mut AppliedState, start: &MemberStart) {
     let applied = applied_state.applied.index;
     if applied_state.membership.configuration() == &Configuration::default() {
         // The state machine starts empty, or its applied state is of version 1.

@@ -101,12 +101,12 @@ impl<M: StateMachine> Member<M> {
         if self.applier.offers() != SnapshotSupport::None {
             return None;
         }
-        if Index(0) < self.log.last_purged.index {
+        if self.log.last_purged.index > Index(0) {
             return Some(StartupWarning::NewMembersCannotCatchUp {
                 begins: self.log.last_purged.index,
             });
         }
-        (Index(0) < self.applier.durable_index()).then_some(StartupWarning::NoSnapshots)
+        (self.applier.durable_index() > Index(0)).then_some(StartupWarning::NoSnapshots)
     }
 
     /// The current status.

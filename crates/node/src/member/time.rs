@@ -17,7 +17,7 @@ pub(super) struct ClusterTime {
 }
 
 /// How long an anchor is used: long compared with what rounding to milliseconds loses.
-const ANCHORED_US: u64 = 1_000_000;
+const ANCHOR_LIFETIME_US: u64 = 1_000_000;
 
 impl ClusterTime {
     pub(super) fn new(latest_ms: u64) -> ClusterTime {
@@ -25,10 +25,10 @@ impl ClusterTime {
     }
 
     /// Records an entry's time. Sets a new anchor if the old one has expired or lags that time.
-    pub(super) fn saw(&mut self, time_ms: u64, now: Now) {
+    pub(super) fn observe(&mut self, time_ms: u64, now: Now) {
         self.latest_ms = self.latest_ms.max(time_ms);
         let is_over = |(then_ms, at_us): (u64, u64)| {
-            at_us + ANCHORED_US <= now.monotonic_us
+            at_us + ANCHOR_LIFETIME_US <= now.monotonic_us
                 || then_ms + 9 * eighth_ms(at_us, now) < self.latest_ms
         };
         if self.anchor.is_none_or(is_over) {
@@ -45,7 +45,7 @@ impl ClusterTime {
                 now.wall_ms.clamp(then_ms + 7 * eighth_ms, then_ms + 9 * eighth_ms)
             }
         };
-        self.saw(time_ms, now);
+        self.observe(time_ms, now);
         self.latest_ms
     }
 }
@@ -83,7 +83,7 @@ mod tests {
             assert!((1_100..=1_260).contains(&pass(&mut time, &mut now, off_ms)), "ahead");
         }
         assert!((600..=880).contains(&pass(&mut time, &mut now, -(HOUR_MS as i64))), "behind");
-        time.saw(2_000 * HOUR_MS, now);
+        time.observe(2_000 * HOUR_MS, now);
         assert!((860..=1_005).contains(&(pass(&mut time, &mut now, 0))), "it does not stand still");
     }
 }

@@ -54,7 +54,7 @@ impl Timers {
         Timers { heartbeat_interval_us, election_timeout_us, first: true, deadlines, random }
     }
 
-    fn place(&mut self, timer: Timer) -> &mut Option<u64> {
+    fn deadline_mut(&mut self, timer: Timer) -> &mut Option<u64> {
         &mut self.deadlines[ALL.iter().position(|t| *t == timer).expect("every timer has a place")]
     }
 
@@ -69,7 +69,7 @@ impl Timers {
             Timer::Election => self.random.u64(timeout..2 * timeout),
             Timer::FastElectionTimeout => self.random.u64(FAST_ELECTION_US),
         };
-        *self.place(timer) = Some(now.monotonic_us + after);
+        *self.deadline_mut(timer) = Some(now.monotonic_us + after);
     }
 
     /// Stops and returns the expired timer with the earliest deadline.
@@ -90,6 +90,6 @@ impl<M: StateMachine> Member<M> {
     /// A timer's deadline in monotonic microseconds, if it runs. A debugger may change it between
     /// steps.
     pub fn timer_deadline_mut(&mut self, timer: Timer) -> &mut Option<u64> {
-        self.timers.place(timer)
+        self.timers.deadline_mut(timer)
     }
 }

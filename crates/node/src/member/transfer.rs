@@ -117,7 +117,7 @@ impl<M: StateMachine> Member<M> {
         match caller {
             AdminCaller::Own(request_id) => self.admin_response_arrived(request_id, response),
             AdminCaller::Peer { .. } => {
-                self.tell(caller, &AdminRequest::TransferLeadership(to), response)
+                self.respond_to_admin(caller, &AdminRequest::TransferLeadership(to), response)
             }
         }
     }

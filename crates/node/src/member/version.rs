@@ -40,7 +40,7 @@ impl Levels {
 }
 
 impl<M: StateMachine> Member<M> {
-    pub(super) fn level_shown(&mut self, peer: NodeId, level: u16) {
+    pub(super) fn peer_level_reported(&mut self, peer: NodeId, level: u16) {
         // Only known peers, to bound the map.
         if self.identities.known.of(peer).is_some() {
             self.levels.peers.insert(peer, level);
@@ -54,12 +54,12 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         let configuration = self.raft.configuration();
-        let spoken = |id: NodeId| match id == self.id {
+        let supported = |id: NodeId| match id == self.id {
             true => self.levels.own,
             false => self.levels.peers.get(&id).copied().unwrap_or(0),
         };
-        let spoken = members_of(configuration).map(spoken).map(Versions::decode);
-        let common = spoken.reduce(Versions::common).map_or(0, Versions::encode);
+        let supported = members_of(configuration).map(supported).map(Versions::decode);
+        let common = supported.reduce(Versions::common).map_or(0, Versions::encode);
         let wanted = (self.raft.term(), common);
         if supports(cluster, common) || self.levels.proposed == wanted {
             return;
@@ -79,7 +79,7 @@ impl<M: StateMachine> Member<M> {
     /// Stops this member if it does not support the new cluster version.
     pub(super) fn version_applied(&mut self, version: u16) {
         if !supports(self.levels.own, version) {
-            self.end(StopReason::Version { cluster: version, own: self.levels.own });
+            self.stop_with(StopReason::Version { cluster: version, own: self.levels.own });
         }
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 /// Reports a failure and aborts the process. After a failed write or sync, the file's state is
 /// unknown, so nothing is retried; the next start decides by what it finds on the disk.
-pub(super) fn broken(error: &impl Display) -> ! {
+pub(super) fn abort_with(error: &impl Display) -> ! {
     tracing::error!(target: "jangada::fatal", "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }
 
 /// Aborts the process because a write to the log has not finished.
-pub(super) fn stuck(stalled: Duration) -> ! {
-    broken(&format!(
+pub(super) fn abort_stalled(stalled: Duration) -> ! {
+    abort_with(&format!(
         "the log's disk has not finished a write for {} seconds, so the process stops instead of \
          waiting for ever: check the disk, then start it again",
         stalled.as_secs()

@@ -122,7 +122,8 @@ impl OwnAddresses {
     /// Compares the flags of a new start with the list (rule 1). Forgets what was overruled if the
     /// member starts with other addresses, or with the listed ones.
     pub(super) fn started(mut self, advertised: &[String], listed: &[String]) -> OwnAddresses {
-        [self.advertised, self.listed] = [advertised, listed].map(sorted);
+        self.advertised = sorted(advertised);
+        self.listed = sorted(listed);
         self.logged.clone_from(&self.listed);
         if self.advertised.is_empty() {
             return self;
@@ -222,7 +223,7 @@ impl OwnAddresses {
             return false;
         }
         // A snapshot may skip the entry that the log held at the start.
-        if [before, logged].contains(&self.listed) {
+        if self.listed == before || self.listed == logged {
             return false;
         }
         let is_listed = is_same(&self.listed, &self.advertised);
@@ -484,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_that_moves_before_its_log_lists_it_is_listed_where_it_is() {
+    fn a_new_member_that_moves_before_its_addition_is_applied_gets_its_new_address_listed() {
         let disk = MemoryDisk::new();
         OwnAddresses::open(&at("b"), &[], &disk).expect("a sound disk");
         let mut own = OwnAddresses::open(&at("c"), &[], &disk).expect("a sound disk");

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn each_start_adds_one() {
+    fn each_start_increments_the_boot_count() {
         let disk = MemoryDisk::new();
         let counts = (1..4).map(|boot_id| count(&disk, boot_id, 1000));
         assert_eq!(counts.map(|boots| boots.count).collect::<Vec<_>>(), [1001, 1002, 1003]);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_stays_one_until_a_start_is_forced() {
+    fn the_clone_mark_persists_until_a_forced_start() {
         let disk = MemoryDisk::new();
         let boots = count(&disk, 1, 1000);
         boots.mark_copy(&disk, NodeId(5)).expect("a sound disk");

@@ -11,19 +11,34 @@ use crate::member::{StartError, StopReason};
 use crate::saved::SavedError;
 
 /// Why a member cannot run.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
     /// The log cannot be opened.
+    #[error("the log in {} cannot be opened: {error}", directory.display())]
     Log {
         /// The log's directory.
         directory: PathBuf,
         /// Why.
+        #[source]
         error: OpenError,
     },
     /// The [`LogStore`](crate::LogStore) fails, or does not hold what was written to it.
-    LogStore(std::io::Error),
+    #[error("the log store cannot be opened: {0}")]
+    LogStore(#[source] std::io::Error),
     /// The log belongs to another member or cluster.
+    #[error(
+        "the log in {} belongs to member {:x} of cluster {:x}, group {}, but this is member {:x} \
+         of cluster {:x}, group {}; start it with the flags it was created with, or give this \
+         member an empty data directory",
+        directory.display(),
+        found.member,
+        found.cluster,
+        found.group,
+        wanted.member,
+        wanted.cluster,
+        wanted.group
+    )]
     Foreign {
         /// The log's directory.
         directory: PathBuf,
@@ -33,98 +48,49 @@ pub enum NodeError {
         wanted: Identity,
     },
     /// The state machine holds the state of another cluster than the log's.
+    #[error(
+        "the state machine belongs to another cluster than the log in {}: the two have no member \
+         in common; check both directories, and put this member's own state back, or move the \
+         foreign state away if other members have the right one",
+        directory.display()
+    )]
     ForeignState {
         /// The log's directory.
         directory: PathBuf,
     },
     /// Reading the log's last entry failed.
+    #[error(transparent)]
     Read(WalError),
     /// The saved state cannot be read.
+    #[error(transparent)]
     Saved(SavedError),
     /// The member cannot force a new cluster.
-    Force(ForceError),
+    #[error("no cluster of this member alone: {0}")]
+    Force(#[source] ForceError),
     /// The log and the state machine do not match.
-    Start(StartError),
+    #[error(transparent)]
+    Start(#[from] StartError),
     /// A listener cannot be bound or used.
+    #[error("cannot listen for peers on {address}: {error}")]
     Listen {
         /// The address.
         address: String,
         /// Why.
+        #[source]
         error: std::io::Error,
     },
     /// The configuration does not list this member.
+    #[error("member {0} is not among the members; add it to the list")]
     NotAMember(NodeId),
     /// The configuration exceeds a limit.
+    #[error("invalid configuration: {0}")]
     Config(String),
     /// The member has stopped by itself.
+    #[error(transparent)]
     Ended(StopReason),
     /// Randomness, a thread or the transport is unavailable.
-    System(std::io::Error),
-}
-
-impl std::fmt::Display for NodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            NodeError::Log { directory, error } => {
-                write!(f, "the log in {} cannot be opened: {error}", directory.display())
-            }
-            NodeError::Foreign { directory, found, wanted } => write!(
-                f,
-                "the log in {} belongs to member {:x} of cluster {:x}, group {}, but this is \
-                 member {:x} of cluster {:x}, group {}; start it with the flags it was created \
-                 with, or give this member an empty data directory",
-                directory.display(),
-                found.member,
-                found.cluster,
-                found.group,
-                wanted.member,
-                wanted.cluster,
-                wanted.group
-            ),
-            NodeError::ForeignState { directory } => write!(
-                f,
-                "the state machine belongs to another cluster than the log in {}: the two have no \
-                 member in common; check both directories, and put this member's own state back, \
-                 or move the foreign state away if other members have the right one",
-                directory.display()
-            ),
-            NodeError::LogStore(error) => write!(f, "the log store cannot be opened: {error}"),
-            NodeError::Read(error) => error.fmt(f),
-            NodeError::Saved(error) => error.fmt(f),
-            NodeError::Force(error) => write!(f, "no cluster of this member alone: {error}"),
-            NodeError::Start(error) => error.fmt(f),
-            NodeError::Listen { address, error } => {
-                write!(f, "cannot listen for peers on {address}: {error}")
-            }
-            NodeError::NotAMember(id) => {
-                write!(f, "member {id} is not among the members; add it to the list")
-            }
-            NodeError::Config(sentence) => write!(f, "invalid configuration: {sentence}"),
-            NodeError::Ended(stop_reason) => stop_reason.fmt(f),
-            NodeError::System(error) => write!(f, "the system does not let it run: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for NodeError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            NodeError::Log { error, .. } => Some(error),
-            NodeError::Listen { error, .. } | NodeError::System(error) => Some(error),
-            NodeError::Read(error) => std::error::Error::source(error),
-            NodeError::Saved(error) => std::error::Error::source(error),
-            NodeError::Start(error) => std::error::Error::source(error),
-            NodeError::Force(error) => Some(error),
-            NodeError::LogStore(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<StartError> for NodeError {
-    fn from(error: StartError) -> NodeError {
-        NodeError::Start(error)
-    }
+    #[error("the system does not let it run: {0}")]
+    System(#[source] std::io::Error),
 }
 
 impl From<MetadataError> for NodeError {

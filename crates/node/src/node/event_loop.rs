@@ -18,7 +18,7 @@ use jangada_net::{
 };
 use jangada_raft::{Index, NodeId, SoftState};
 
-use super::abort::stuck;
+use super::abort::abort_stalled;
 use super::addresses::{Move, Moves, correct_list};
 use super::error::NodeError;
 use super::keys;
@@ -90,13 +90,17 @@ impl<M: StateMachine> Opened<M> {
         let patience = Duration::from_micros(stall_abort_us);
         if let Some(member) = driver.close() {
             let flushed = flush_log(member, &shared, &jobs, &metrics);
-            tokio::time::timeout(patience, flushed).await.unwrap_or_else(|_| stuck(patience));
+            tokio::time::timeout(patience, flushed)
+                .await
+                .unwrap_or_else(|_| abort_stalled(patience));
         }
         drop(jobs);
         // Their last jobs may take long, and other tasks share this thread.
         let saved = tokio::task::spawn_blocking(|| snapshot_thread.join()).await;
         let logged = tokio::task::spawn_blocking(|| log_thread.join());
-        let Ok(logged) = tokio::time::timeout(patience, logged).await else { stuck(patience) };
+        let Ok(logged) = tokio::time::timeout(patience, logged).await else {
+            abort_stalled(patience)
+        };
         // The state machine's files must be closed before the caller opens them again.
         if let Some(thread) = worker_thread
             && let Ok(Err(panic)) = tokio::task::spawn_blocking(|| thread.join()).await
@@ -155,7 +159,7 @@ async fn run_loop<M: StateMachine>(
         }
         let now = clock.now();
         if driver.step(now, &mut io) {
-            others_first().await;
+            yield_to_ready_tasks().await;
         }
         io.transport.flush();
         if let Some(keys) = io.transport.changed_keys() {
@@ -170,7 +174,7 @@ async fn run_loop<M: StateMachine>(
             if let StopReason::ClonedDirectory { .. } = stop_reason {
                 // Only one peer may have recognised the clone, and the others should log it too.
                 io.transport.end(stop_reason.to_string());
-                tokio::time::sleep(FAREWELL).await;
+                tokio::time::sleep(STOP_LINGER).await;
             }
             return Some(stop_reason);
         }
@@ -208,7 +212,7 @@ fn knows_members(Status { soft_state, applied_state, .. }: &Status) -> bool {
 }
 
 /// Lets the other ready tasks run. Unlike `tokio::task::yield_now`, this does not look for new I/O.
-async fn others_first() {
+async fn yield_to_ready_tasks() {
     let mut waits = true;
     poll_fn(|context| match std::mem::take(&mut waits) {
         true => {
@@ -222,7 +226,7 @@ async fn others_first() {
 
 /// How long a stopping member stays to tell its peers the reason. They redial at once, so a few
 /// round trips suffice.
-const FAREWELL: Duration = Duration::from_millis(500);
+const STOP_LINGER: Duration = Duration::from_millis(500);
 
 /// How often the transport's counters are copied into the metrics.
 const METRICS_INTERVAL_US: u64 = 1_000_000;
@@ -377,7 +381,7 @@ impl Io for Network {
     }
 
     fn abort(&mut self, stalled_us: u64) {
-        stuck(Duration::from_micros(stalled_us))
+        abort_stalled(Duration::from_micros(stalled_us))
     }
 
     fn raise_boot_count(&mut self, boots: u32) {
@@ -395,7 +399,7 @@ impl Io for Network {
     }
 
     fn quarantined(&mut self, quarantine: Quarantine) {
-        tell_quarantine(quarantine);
+        log_quarantine(quarantine);
     }
 
     fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>) {
@@ -409,7 +413,7 @@ impl Io for Network {
     }
 }
 
-pub(super) fn tell_quarantine(Quarantine { index, own, others }: Quarantine) {
+pub(super) fn log_quarantine(Quarantine { index, own, others }: Quarantine) {
     tracing::error!(
         index = index.0,
         own = format!("{own:x}"),

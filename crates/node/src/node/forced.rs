@@ -30,18 +30,34 @@ use crate::applied_state::{AppliedState, MetadataError, members_of};
 use crate::log::last_time_ms;
 use crate::metadata::MemberMetadata;
 
+/// The advice for a member on which no cluster can be forced.
+const OTHER_WAYS: &str = "continue from another remaining member, or restore a backup";
+
 /// Why a new cluster cannot be forced.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ForceError {
     /// There is no log to continue from.
+    #[error(
+        "no log to recover from; use the data directory of a member of the cluster that has lost \
+         its majority, or start without forcing a new cluster"
+    )]
     NoLog,
     /// The log has lost or corrupted entries that the state machine does not hold.
+    #[error(
+        "the log, which ends with entry {ends}, has lost or corrupted entries that the state \
+         machine may not hold: {OTHER_WAYS}; after a clean stop, this member can still save a new \
+         backup if it is started without forcing"
+    )]
     Corrupted {
         /// The log's last entry.
         ends: Index,
     },
     /// The state machine needs entries that the log no longer holds.
+    #[error(
+        "the state machine has applied up to entry {applied}, and the log begins after entry \
+         {begins}: {OTHER_WAYS}"
+    )]
     MachineBehind {
         /// The last applied entry.
         applied: Index,
@@ -49,83 +65,41 @@ pub enum ForceError {
         begins: Index,
     },
     /// Another member is running.
+    #[error(
+        "another member answers at {address}: if a majority of the members runs, nothing is lost, \
+         and this member joins them when it is started without forcing a new cluster; if not, \
+         stop them all, keep their data, and continue from the member with the newest log"
+    )]
     OthersRun {
         /// Its address.
         address: String,
     },
     /// Another member's peer port is open but silent. It may be forcing a new cluster, too.
+    #[error(
+        "a process listens at {address}, the address of another member, and does not answer: if \
+         it is starting, force a new cluster on one member only; if it hangs, stop it, or block \
+         that port"
+    )]
     OtherIsSilent {
         /// The address of that port.
         address: String,
     },
     /// This member is quarantined.
+    #[error("this member's state differed from what a majority of the members had: {OTHER_WAYS}")]
     Quarantined,
     /// This member was removed from its cluster.
+    #[error("this member was removed from the cluster: {OTHER_WAYS}")]
     Removed,
     /// The member's metadata cannot be decoded.
+    #[error(transparent)]
     Metadata(MetadataError),
     /// The log cannot be read or written.
+    #[error(transparent)]
     Log(WalError),
 }
 
-impl std::fmt::Display for ForceError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        const ELSE: &str = "continue from another remaining member, or restore a backup";
-        match self {
-            ForceError::NoLog => write!(
-                f,
-                "no log to recover from; use the data directory of a member of the cluster \
-                 that has lost its majority, or start without forcing a new cluster"
-            ),
-            ForceError::Corrupted { ends } => write!(
-                f,
-                "the log, which ends with entry {ends}, has lost or corrupted entries that the \
-                 state machine may not hold: {ELSE}; after a clean stop, this member can still save a \
-                 new backup if it is started without forcing"
-            ),
-            ForceError::MachineBehind { applied, begins } => write!(
-                f,
-                "the state machine has applied up to entry {applied}, and the log begins after \
-                 entry {begins}: {ELSE}"
-            ),
-            ForceError::OthersRun { address } => write!(
-                f,
-                "another member answers at {address}: if a majority of the members runs, \
-                 nothing is lost, and this member joins them when it is started without forcing a new \
-                 cluster; if not, stop them all, keep their data, and continue from the member with \
-                 the newest log"
-            ),
-            ForceError::OtherIsSilent { address } => write!(
-                f,
-                "a process listens at {address}, the address of another member, and does not \
-                 answer: if it is starting, force a new cluster on one member only; if it hangs, \
-                 stop it, or block that port"
-            ),
-            ForceError::Quarantined => {
-                write!(
-                    f,
-                    "this member's state differed from what a majority of the members had: {ELSE}"
-                )
-            }
-            ForceError::Removed => write!(f, "this member was removed from the cluster: {ELSE}"),
-            ForceError::Metadata(error) => error.fmt(f),
-            ForceError::Log(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ForceError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            ForceError::Metadata(error) => std::error::Error::source(error),
-            ForceError::Log(error) => std::error::Error::source(error),
-            _ => None,
-        }
-    }
-}
-
 /// How long a probe waits for another member's response. A running member responds at once.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to look for other members that still run.
 pub(super) struct Others<'a> {
@@ -151,7 +125,7 @@ impl Others<'_> {
         all.sort_unstable();
         all.dedup();
         for address in all.into_iter().filter(|it| !ours.contains(&host_port(it))) {
-            match presence(&address, self.security, PATIENCE) {
+            match presence(&address, self.security, PROBE_TIMEOUT) {
                 Presence::Member(cluster) if cluster == identity.cluster => {
                     return Err(ForceError::OthersRun { address });
                 }
@@ -215,8 +189,14 @@ pub fn force_single_member<D: Disk + Clone>(
         if let Some(command) = command
             && !ends_with(wal, recovered, &command).map_err(ForceError::Log)?
         {
-            decide_alone(BatchPriority::Essential, wal, recovered, applied_state, vec![command])
-                .map_err(ForceError::Log)?;
+            append_without_election(
+                BatchPriority::Essential,
+                wal,
+                recovered,
+                applied_state,
+                vec![command],
+            )
+            .map_err(ForceError::Log)?;
         }
         end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
         return Ok(others);
@@ -230,7 +210,7 @@ pub fn force_single_member<D: Disk + Clone>(
     };
     let decisions =
         std::iter::once(Decision::Configuration(configuration)).chain(command).collect();
-    decide_alone(BatchPriority::Essential, wal, recovered, applied_state, decisions)
+    append_without_election(BatchPriority::Essential, wal, recovered, applied_state, decisions)
         .map_err(ForceError::Log)?;
     end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
     Ok(others)
@@ -323,7 +303,8 @@ pub(super) fn move_alone<D: Disk>(
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
     let decisions = vec![Decision::Configuration(configuration)];
-    decide_alone(BatchPriority::Ordinary, wal, recovered, applied_state, decisions).map(|()| true)
+    append_without_election(BatchPriority::Ordinary, wal, recovered, applied_state, decisions)
+        .map(|()| true)
 }
 
 /// An entry that a single member appends without an election.
@@ -347,8 +328,8 @@ impl Decision {
 
 /// Appends entries in a new term, before the member runs. They form one batch, so that a crash
 /// leaves all of them or none.
-fn decide_alone<D: Disk>(
-    weight: BatchPriority,
+fn append_without_election<D: Disk>(
+    priority: BatchPriority,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
@@ -369,7 +350,7 @@ fn decide_alone<D: Disk>(
     let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
     let hard_state = HardState { term, vote: Some(own) };
     let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
-    wal.append_as(weight, &batch)?;
+    wal.append_as(priority, &batch)?;
     recovered.hard_state = hard_state;
     for decision in decisions {
         recovered.range.push(term);
@@ -427,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_its_log_and_gives_the_others_up_once() {
+    fn forcing_keeps_the_log_and_removes_the_other_members_once() {
         let (disk, mut wal, mut recovered) = log(4);
         let applied_state = AppliedState::default();
         let at = ["http://new:1".to_owned()];
@@ -471,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_that_no_elections_explain_is_taken_back() {
+    fn forcing_resets_an_inflated_term() {
         let (disk, mut wal, _) = log(4);
         let hard_state = HardState { term: Term(u64::MAX >> 1), vote: None };
         let batch = Batch { hard_state, metadata: None, after: Index(4), entries: &[] };
@@ -516,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_lost_something_does_not_go_on_alone() {
+    fn forcing_is_refused_after_data_loss() {
         let check = |change: fn(&mut Recovered), expect: &str| {
             let (_, mut wal, mut recovered) = log(4);
             change(&mut recovered);

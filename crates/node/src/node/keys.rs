@@ -38,7 +38,7 @@ pub(super) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
         file => file?,
     };
     let length = file.length()?.min(OWN_BYTES_MAX);
-    let mut bytes = vec![0; usize::try_from(length).expect("bounded")];
+    let mut bytes = vec![0; usize::try_from(length).expect("the length is within its limit")];
     file.read_at(0, &mut bytes)?;
     PeerKey::from_pkcs8(&bytes).ok_or_else(|| {
         let sentence = format!(
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_peers_come_back() {
+    fn peer_keys_round_trip() {
         let disk = MemoryDisk::new();
         assert_eq!(load(&disk), BTreeMap::new());
         for count in [2, 1, 0] {

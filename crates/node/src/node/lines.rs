@@ -13,7 +13,7 @@ pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     let read = || -> io::Result<String> {
         let file = disk.open(name)?;
         let length = file.length()?.min(BYTES_MAX);
-        let mut bytes = vec![0; usize::try_from(length).expect("bounded")];
+        let mut bytes = vec![0; usize::try_from(length).expect("the length is within its limit")];
         file.read_at(0, &mut bytes)?;
         String::from_utf8(bytes).map_err(|_| ErrorKind::InvalidData.into())
     };

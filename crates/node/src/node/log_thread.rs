@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use jangada_wal::{FileDisk, Preallocation, Prepared, Space, Wal, WalError};
 
-use super::abort::{StopOnPanic, broken};
+use super::abort::{StopOnPanic, abort_with};
 use super::config::SyncObserver;
 use super::error::NodeError;
 use super::metrics::NodeMetrics;
@@ -109,7 +109,7 @@ fn start_background_thread(disk: FileDisk) -> Result<Background, NodeError> {
     let thread = std::thread::Builder::new()
         .name("jangada-prepare".into())
         .spawn(move || {
-            let _whole = StopOnPanic;
+            let _stop_on_panic = StopOnPanic;
             for preallocation in to_run {
                 if done.send(preallocation.run(&disk)).is_err() {
                     return;
@@ -137,7 +137,7 @@ struct LogThread<M: StateMachine> {
 
 impl<M: StateMachine> LogThread<M> {
     fn run(mut self) {
-        let _whole = StopOnPanic;
+        let _stop_on_panic = StopOnPanic;
         self.prepare();
         loop {
             // While space is short, the thread checks for new space even if it has no jobs.
@@ -159,12 +159,12 @@ impl<M: StateMachine> LogThread<M> {
                 None | Some(Job::Read(_)) => {}
                 Some(Job::Write(batch)) => self.write(&batch),
                 Some(Job::Purge(purge)) => {
-                    if let Some(begins) = self.until_there_is_space(|log| log.purge(&purge)) {
+                    if let Some(begins) = self.retry_while_full(|log| log.purge(&purge)) {
                         self.shared.push(Event::LogPurged(begins));
                     }
                 }
                 Some(Job::Repair(command)) => {
-                    if let Some(result) = self.until_there_is_space(|log| log.repair(&command)) {
+                    if let Some(result) = self.retry_while_full(|log| log.repair(&command)) {
                         if matches!(result, RepairResult::Missing(0) | RepairResult::Recovered) {
                             tracing::info!("recovered from corruption in the log");
                         }
@@ -185,7 +185,7 @@ impl<M: StateMachine> LogThread<M> {
     fn run_unless_it_needs_space(&mut self, job: Job) -> Option<Job> {
         match job {
             Job::Read(read) => {
-                let entries = self.log.as_log().read(&read).unwrap_or_else(|e| broken(&e));
+                let entries = self.log.as_log().read(&read).unwrap_or_else(|e| abort_with(&e));
                 self.shared.push(Event::LogRead { reader: read.reader, entries });
                 None
             }
@@ -195,7 +195,7 @@ impl<M: StateMachine> LogThread<M> {
                     None
                 }
                 Err(WalError::Full) => Some(Job::Purge(purge)),
-                Err(error) => broken(&error),
+                Err(error) => abort_with(&error),
             },
             job => Some(job),
         }
@@ -214,7 +214,7 @@ impl<M: StateMachine> LogThread<M> {
             took = began.elapsed();
             appended
         };
-        if self.until_there_is_space(append).is_none() {
+        if self.retry_while_full(append).is_none() {
             return;
         }
         let bytes = batch.entries.iter().map(|entry| entry.bytes().len() as u64).sum();
@@ -226,7 +226,7 @@ impl<M: StateMachine> LogThread<M> {
 
     /// Repeats `act` while the disk is full. Returns `None` if the member stops first. Jobs that
     /// need no space continue meanwhile, since a purge may free some.
-    fn until_there_is_space<T>(
+    fn retry_while_full<T>(
         &mut self,
         mut act: impl FnMut(&mut dyn Log) -> Result<T, WalError>,
     ) -> Option<T> {
@@ -235,9 +235,9 @@ impl<M: StateMachine> LogThread<M> {
             let error = match act(self.log.as_log()) {
                 Ok(done) => break done,
                 Err(WalError::Full) => WalError::Full,
-                Err(error) => broken(&error),
+                Err(error) => abort_with(&error),
             };
-            self.tell_space(Space::Reserve);
+            self.report_space(Space::Reserve);
             self.metrics.log_blocked.store(true, Ordering::Relaxed);
             if report_at <= Instant::now() {
                 report_at += FULL_REPORT_INTERVAL;
@@ -263,7 +263,7 @@ impl<M: StateMachine> LogThread<M> {
         self.metrics.log_blocked.store(false, Ordering::Relaxed);
         // A store shows only by a write that it has space again.
         if let OpenLog::Store(_) = self.log {
-            self.tell_space(Space::Plenty);
+            self.report_space(Space::Plenty);
         }
         Some(done)
     }
@@ -275,7 +275,7 @@ impl<M: StateMachine> LogThread<M> {
         while let Ok(prepared) = self.background.prepared.try_recv() {
             self.preparing = false;
             if let Err(error) = wal.prepared(prepared) {
-                let WalError::Full = error else { broken(&error) };
+                let WalError::Full = error else { abort_with(&error) };
             }
         }
         if !self.preparing
@@ -284,11 +284,11 @@ impl<M: StateMachine> LogThread<M> {
             self.preparing = self.background.preallocations.send(preallocation).is_ok();
         }
         let space = wal.space();
-        self.tell_space(space);
+        self.report_space(space);
     }
 
     /// Tells the member and the operator when the log becomes full, or has space again.
-    fn tell_space(&mut self, space: Space) {
+    fn report_space(&mut self, space: Space) {
         let is_full = space == Space::Reserve;
         if std::mem::replace(&mut self.is_full, is_full) == is_full {
             return;

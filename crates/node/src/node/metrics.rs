@@ -27,22 +27,22 @@ pub struct NodeMetrics {
     peers: Mutex<Vec<PeerStats>>,
 }
 
-const ONLY_COPIED: &str = "metrics are only copied under the lock";
+const NOT_POISONED: &str = "metrics are only copied under the lock";
 
 impl NodeMetrics {
     /// The age of the write in progress, or zero.
     #[must_use]
     pub fn log_write_lasts(&self) -> Duration {
-        let began = *self.log_write.lock().expect(ONLY_COPIED);
+        let began = *self.log_write.lock().expect(NOT_POISONED);
         began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 
     pub(super) fn set_log_write(&self, began: Option<Instant>) {
-        *self.log_write.lock().expect(ONLY_COPIED) = began;
+        *self.log_write.lock().expect(NOT_POISONED) = began;
     }
 
     pub(super) fn count_log_write(&self, took: Duration, bytes: u64) {
-        let mut writes = self.log_writes.lock().expect(ONLY_COPIED);
+        let mut writes = self.log_writes.lock().expect(NOT_POISONED);
         writes.count += 1;
         writes.time += took;
         writes.bytes += bytes;
@@ -54,11 +54,11 @@ impl NodeMetrics {
     /// Each peer's counters, about a second old.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStats> {
-        self.peers.lock().expect(ONLY_COPIED).clone()
+        self.peers.lock().expect(NOT_POISONED).clone()
     }
 
     pub(super) fn set_peers(&self, peers: Vec<PeerStats>) {
-        *self.peers.lock().expect(ONLY_COPIED) = peers;
+        *self.peers.lock().expect(NOT_POISONED) = peers;
     }
 }
 
@@ -151,7 +151,7 @@ impl Metrics {
             log_bytes: counters.log_bytes.load(Ordering::Relaxed),
             log_full: status.log_full,
             log_write_in_progress: counters.log_write_lasts(),
-            log_writes: *counters.log_writes.lock().expect(ONLY_COPIED),
+            log_writes: *counters.log_writes.lock().expect(NOT_POISONED),
             snapshots_sent: status.snapshots_sent,
             snapshots_installed: status.snapshots_installed,
             quarantined: status.quarantine.is_some(),

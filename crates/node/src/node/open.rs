@@ -15,7 +15,7 @@ use super::addresses::OwnAddresses;
 use super::boots::Boots;
 use super::config::{Config, SyncObserver};
 use super::error::NodeError;
-use super::event_loop::tell_quarantine;
+use super::event_loop::log_quarantine;
 use super::forced::{Force, ForceError, Others, force_single_member, move_alone, write_metadata};
 use super::keys;
 use super::log_thread::OpenLog;
@@ -115,7 +115,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
     let member = Member::new(clock.now(), start, machine)?;
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
-        tell_quarantine(quarantine);
+        log_quarantine(quarantine);
     }
     if let Some(warning) = member.startup_warning() {
         tracing::warn!("{warning}");

@@ -27,16 +27,23 @@ const INDEX_STEP: u64 = 1_000_000_000_000;
 const TERM_STEP: u64 = 1_000_000;
 
 /// Why a backup was not restored.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
     /// The configuration cannot start a new cluster.
+    #[error("invalid configuration: {0}")]
     Config(String),
     /// The member has a log or a state already. Nothing was changed.
+    #[error("the member has a log or a state already; restore into empty directories")]
     NotEmpty,
     /// The backup is unreadable, truncated or corrupted. Nothing was restored.
-    Backup(io::Error),
+    #[error("cannot read the backup: {0}")]
+    Backup(#[source] io::Error),
     /// The backup needs a newer program.
+    #[error(
+        "the backup has cluster version {backup}, but this program supports only versions up to \
+         {own}; restore it with the program that wrote it"
+    )]
     Version {
         /// The backup's versions.
         backup: Versions,
@@ -44,41 +51,11 @@ pub enum RestoreError {
         own: Versions,
     },
     /// The state machine rejects the backup.
-    StateMachine(SnapshotError),
+    #[error("cannot restore the backup: {0}")]
+    StateMachine(#[source] SnapshotError),
     /// The log cannot be written.
-    Log(Box<dyn std::error::Error + Send + Sync>),
-}
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RestoreError::Config(sentence) => write!(f, "invalid configuration: {sentence}"),
-            RestoreError::NotEmpty => f.write_str(
-                "the member has a log or a state already; restore into empty directories",
-            ),
-            RestoreError::Backup(error) => write!(f, "cannot read the backup: {error}"),
-            RestoreError::Version { backup, own } => write!(
-                f,
-                "the backup has cluster version {backup}, but this program supports only versions \
-                 up to {own}; restore it with the program that wrote it"
-            ),
-            RestoreError::StateMachine(error) => write!(f, "cannot restore the backup: {error}"),
-            RestoreError::Log(error) => {
-                write!(f, "cannot write the log; empty the directories before you retry: {error}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            RestoreError::Backup(error) => Some(error),
-            RestoreError::StateMachine(error) => Some(error),
-            RestoreError::Log(error) => Some(&**error),
-            _ => None,
-        }
-    }
+    #[error("cannot write the log; empty the directories before you retry: {0}")]
+    Log(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreError {

@@ -14,7 +14,7 @@ use jangada_net::handshake::PublicKey;
 use jangada_raft::NodeId;
 use jangada_wal::Disk;
 
-use super::abort::{StopOnPanic, broken};
+use super::abort::{StopOnPanic, abort_with};
 use super::addresses::OwnAddresses;
 use super::keys;
 use crate::handle::Shared;
@@ -58,7 +58,7 @@ struct SnapshotThread<M: StateMachine, D: Disk> {
 
 impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
     fn run(mut self, jobs: &mpsc::Receiver<SnapshotJob>) {
-        let _whole = StopOnPanic;
+        let _stop_on_panic = StopOnPanic;
         loop {
             let next = self.works.iter().map(|(at, _)| *at).min();
             let next = next.into_iter().chain(self.unsaved.as_ref().map(|(at, _)| *at)).min();
@@ -100,7 +100,7 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
     /// Advances each piece of work that is due by one step, and saves the state if that is due.
     fn step(&mut self) {
         for _ in 0..self.works.len() {
-            let (at, mut work) = self.works.pop_front().expect("as many as there were");
+            let (at, mut work) = self.works.pop_front().expect("the queue holds the counted items");
             if Instant::now() < at {
                 self.works.push_back((at, work));
                 continue;
@@ -109,7 +109,7 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
             let span = tracing::debug_span!(
                 target: "jangada::snapshot", "transfer_snapshot", %peer, transfer, step
             );
-            match span.in_scope(|| work.step()).unwrap_or_else(|sentence| broken(&sentence)) {
+            match span.in_scope(|| work.step()).unwrap_or_else(|sentence| abort_with(&sentence)) {
                 StepResult::Done => self.shared.push(Event::SnapshotWorked(work)),
                 StepResult::More => self.works.push_back((Instant::now(), work)),
                 StepResult::Wait(microseconds) => {
@@ -129,7 +129,7 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                 tracing::error!("there is no space to save the state; free some on the disk");
                 self.unsaved = Some((Instant::now() + FULL_RETRY, state));
             }
-            Err(error) => broken(&format!("the state cannot be saved: {error}")),
+            Err(error) => abort_with(&format!("the state cannot be saved: {error}")),
         }
     }
 }

@@ -192,7 +192,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         let handles: Vec<_> = handles.into_iter().collect();
         SessionAnswer(Box::pin(async move {
             let at = AtomicUsize::new(0);
-            let opened = ask(&handles, &at, 1, || SessionCommand::Open).await;
+            let opened = propose_with_retries(&handles, &at, 1, || SessionCommand::Open).await;
             match opened.reply? {
                 SessionReply::Opened(id) => {
                     Ok(Session { handles, at, id, window: Mutex::default(), is_resumed: false })
@@ -265,7 +265,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         version: u16,
     ) -> SessionAnswer<'a, M::Reply> {
         SessionAnswer(Box::pin(async move {
-            let place = self.place().await;
+            let place = self.acquire_serial().await;
             let make = || SessionCommand::Propose {
                 session: self.id,
                 serial: place.serial,
@@ -273,7 +273,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
                 command,
             };
             let Repeated { mut reply, in_doubt } =
-                ask(&self.handles, &self.at, version, make).await;
+                propose_with_retries(&self.handles, &self.at, version, make).await;
             if let Err(
                 SessionError::Stopped { in_doubt }
                 | SessionError::NoSpace { in_doubt }
@@ -298,7 +298,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     pub fn keep_alive(&self) -> SessionAnswer<'_, ()> {
         SessionAnswer(Box::pin(async move {
             let make = || SessionCommand::KeepAlive(self.id);
-            match ask(&self.handles, &self.at, 1, make).await.reply? {
+            match propose_with_retries(&self.handles, &self.at, 1, make).await.reply? {
                 SessionReply::KeptAlive => Ok(()),
                 _ => Err(SessionError::Expired { in_doubt: self.is_resumed }),
             }
@@ -312,15 +312,15 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     {
         SessionAnswer(Box::pin(async move {
             let make = || SessionCommand::Close(self.id);
-            ask(&self.handles, &self.at, 1, make).await.reply.map(|_| ())
+            propose_with_retries(&self.handles, &self.at, 1, make).await.reply.map(|_| ())
         }))
     }
 
     /// Takes the next serial number once there is room in the window.
-    async fn place(&self) -> Serial<'_> {
+    async fn acquire_serial(&self) -> Serial<'_> {
         let serial = poll_fn(|context| {
             let mut window = lock(&self.window);
-            if window.answered_up_to + WINDOW <= window.serial_last {
+            if window.serial_last >= window.answered_up_to + WINDOW {
                 window.wakers.push(context.waker().clone());
                 return Poll::Pending;
             }
@@ -334,37 +334,37 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
 
 /// Proposes a command to the members in turn, until it has a reply or an error that a retry cannot
 /// mend. `make` builds the command anew for each attempt, with the newest acknowledgement.
-async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
+async fn propose_with_retries<'a, M: StateMachine<Reply: StoredReply>>(
     handles: &[Handle<Sessions<M>>],
     at: &AtomicUsize,
     version: u16,
     make: impl Fn() -> SessionCommand<'a> + Send,
 ) -> Repeated<M::Reply> {
     let mut in_doubt = false;
-    let mut turned_away = 0;
+    let mut quarantined_in_a_row = 0;
     // A private position, so that concurrent commands cannot make this one skip a member.
-    let mut next = running(handles, at.load(Ordering::Relaxed));
+    let mut next = next_running(handles, at.load(Ordering::Relaxed));
     while let Some(place) = next {
         let handle = &handles[place];
         let reply = match handle.propose_buffer(make().encode(), version).await {
             Ok(SessionReply::Refused(SessionRefusal::TooMany))
             | Err(ProposeError::Busy | ProposeError::NoLeader) => {
-                turned_away = 0;
+                quarantined_in_a_row = 0;
                 None
             }
             Ok(reply) => Some(Ok(reply)),
             Err(ProposeError::TooLarge) => Some(Err(SessionError::TooLarge)),
             Err(ProposeError::NoSpace) => Some(Err(SessionError::NoSpace { in_doubt })),
             Err(ProposeError::Quarantined) => {
-                turned_away += 1;
-                let all = handles.len() <= turned_away;
+                quarantined_in_a_row += 1;
+                let all = quarantined_in_a_row >= handles.len();
                 all.then_some(Err(SessionError::Quarantined { in_doubt }))
             }
             // A member that has just started learns the cluster's version from its log.
             Err(ProposeError::UnsupportedVersion) if in_doubt => None,
             Err(ProposeError::UnsupportedVersion) => Some(Err(SessionError::UnsupportedVersion)),
             Err(ProposeError::InDoubt | ProposeError::Stopped) => {
-                (in_doubt, turned_away) = (true, 0);
+                (in_doubt, quarantined_in_a_row) = (true, 0);
                 None
             }
         };
@@ -373,16 +373,16 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
         }
         // The read paces the attempts: it completes once there is a leader.
         at.store(place + 1, Ordering::Relaxed);
-        if let Some(place) = running(handles, place + 1) {
+        if let Some(place) = next_running(handles, place + 1) {
             let _ = handles[place].read_barrier().await;
         }
-        next = running(handles, place + 1);
+        next = next_running(handles, place + 1);
     }
     Repeated { reply: Err(SessionError::Stopped { in_doubt }), in_doubt }
 }
 
 /// The position of the first handle from `first` on whose member has not stopped.
-fn running<M: StateMachine>(handles: &[Handle<M>], first: usize) -> Option<usize> {
+fn next_running<M: StateMachine>(handles: &[Handle<M>], first: usize) -> Option<usize> {
     let mut in_turn = (0..handles.len()).map(|step| (first + step) % handles.len());
     in_turn.find(|place| !handles[*place].is_stopped())
 }

@@ -96,7 +96,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     /// # Errors
     /// If the recovered record has no readable sessions, or the limits leave no room for a session.
     pub fn with_limits(machine: M, limits: SessionLimits) -> Result<Sessions<M>, SessionsError> {
-        if !limits.fit_one_session() {
+        if !limits.has_room_for_one_session() {
             return Err(SessionsError::InvalidLimits);
         }
         let table = match machine.recovered() {
@@ -140,7 +140,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         };
         match command {
             SessionCommand::Plain(command) => {
-                let ApplyResult { reply, digest } = self.apply_within(entry, command);
+                let ApplyResult { reply, digest } = self.apply_inner(entry, command);
                 let digest = if expired == 0 { digest } else { mix(digest, expired) };
                 ApplyResult { reply: SessionReply::Applied(reply), digest }
             }
@@ -182,7 +182,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     ) -> ApplyResult<SessionReply<M::Reply>> {
         match verdict {
             Verdict::Apply => {
-                let ApplyResult { reply, digest } = self.apply_within(entry, command);
+                let ApplyResult { reply, digest } = self.apply_inner(entry, command);
                 let mut stored = BytesMut::new();
                 reply.store(&mut stored);
                 let ended = self.table.store(session, serial, stored.freeze());
@@ -207,7 +207,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
 
     /// Applies one command to the inner state machine. Commands go one at a time, because whether
     /// the next is applied may depend on this reply, and must not depend on batching.
-    fn apply_within(&mut self, entry: &Entry, command: &[u8]) -> ApplyResult<M::Reply> {
+    fn apply_inner(&mut self, entry: &Entry, command: &[u8]) -> ApplyResult<M::Reply> {
         let header = entry.header();
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command);
@@ -218,7 +218,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         self.machine.apply(&self.inner, &mut results);
         self.inner.clear();
         assert!(results.len() == 1, "one outcome for each command");
-        results.pop().expect("there is one")
+        results.pop().expect("the command has a result")
     }
 }
 
@@ -238,12 +238,12 @@ fn extend(metadata: &[u8], table: &Table) -> Bytes {
 
 /// Splits a stored record into the node's record and the table.
 fn split(record: &Bytes) -> Result<(Bytes, Bytes), SessionsError> {
-    let (metadata, table) = divide(record)?;
+    let (metadata, table) = split_marked(record)?;
     Ok((record.slice_ref(metadata), record.slice_ref(table)))
 }
 
 /// Splits marked bytes into the part whose length they state, and the rest.
-fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
+fn split_marked(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
     let (mark, rest) = marked.split_first_chunk::<4>().ok_or(SessionsError::Without)?;
     if u32::from_le_bytes(*mark) != MARK {
         return Err(SessionsError::Without);
@@ -291,7 +291,7 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
 
     fn recovered(&self) -> Option<Bytes> {
         let record = self.machine.recovered()?;
-        Some(split(&record).expect("it was read when the sessions were made").0)
+        Some(split(&record).expect("the record was checked at the start").0)
     }
 
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
@@ -347,9 +347,9 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let unfit = |error: SessionsError| SnapshotError::Invalid(error.to_string());
-        let (table, machine) = divide(state).map_err(unfit)?;
-        let table = Table::decode(*self.table.limits(), table).map_err(unfit)?;
+        let invalid = |error: SessionsError| SnapshotError::Invalid(error.to_string());
+        let (table, machine) = split_marked(state).map_err(invalid)?;
+        let table = Table::decode(*self.table.limits(), table).map_err(invalid)?;
         self.machine.load(machine)?;
         self.table = table;
         Ok(())
@@ -359,7 +359,7 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
         &mut self,
         resume: Option<&[u8]>,
     ) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
-        let machine = self.machine.snapshot(snapshot::within(resume))?;
+        let machine = self.machine.snapshot(snapshot::inner_token(resume))?;
         Ok(Box::new(Reader::new(machine, resume)?))
     }
 

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_come_back_as_they_were() {
+    fn stored_replies_round_trip() {
         check(());
         check(true);
         check(u64::MAX);

@@ -20,7 +20,7 @@ const TABLE: u8 = 0;
 const MACHINE: u8 = 1;
 
 /// The inner state machine's token within a token of [`Reader`].
-pub(super) fn within(resume: Option<&[u8]>) -> Option<&[u8]> {
+pub(super) fn inner_token(resume: Option<&[u8]>) -> Option<&[u8]> {
     match resume?.split_first()? {
         (&MACHINE, token) => Some(token),
         _ => None,
@@ -50,7 +50,7 @@ impl Reader {
     ) -> Result<Reader, SnapshotError> {
         let broken = |error| SnapshotError::Broken(format!("{error}"));
         let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
-        let continues = within(resume).is_some() && machine.resumes();
+        let continues = inner_token(resume).is_some() && machine.resumes();
         // After the table alone, nothing of the inner state is staged, so any view continues it.
         let resumes = continues || resume == Some(&[TABLE]);
         let resume = match resume {
@@ -111,7 +111,7 @@ impl Stage {
         Stage { machine, limits, staged, last_command: LastCommand::Own(Ok(())) }
     }
 
-    fn unfit(sentence: String) -> LastCommand {
+    fn invalid(sentence: String) -> LastCommand {
         LastCommand::Own(Err(SnapshotError::Invalid(sentence)))
     }
 }
@@ -124,13 +124,13 @@ impl SnapshotStage for Stage {
                     *lock(&self.staged) = Some(table);
                     LastCommand::Own(Ok(()))
                 }
-                Err(error) => Stage::unfit(error.to_string()),
+                Err(error) => Stage::invalid(error.to_string()),
             },
             Some(&MACHINE) => {
                 self.machine.push(chunk.slice(1..));
                 LastCommand::StateMachine
             }
-            _ => Stage::unfit("the chunk was made without sessions".to_owned()),
+            _ => Stage::invalid("the chunk was made without sessions".to_owned()),
         };
     }
 
@@ -141,7 +141,7 @@ impl SnapshotStage for Stage {
                 self.machine.finish(applied, extend(&record, table));
                 LastCommand::StateMachine
             }
-            None => Stage::unfit("there are no sessions in it".to_owned()),
+            None => Stage::invalid("there are no sessions in it".to_owned()),
         };
     }
 

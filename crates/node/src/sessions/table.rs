@@ -52,7 +52,7 @@ impl Default for SessionLimits {
 
 impl SessionLimits {
     /// Whether the table can hold one session of the largest size.
-    pub(super) fn fit_one_session(&self) -> bool {
+    pub(super) fn has_room_for_one_session(&self) -> bool {
         let replies =
             self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
         let largest = (TABLE_BYTES + SESSION_BYTES) as u128 + replies;
@@ -190,7 +190,7 @@ impl Table {
     pub(super) fn open(&mut self, session: SessionId, now_ms: u64) -> u64 {
         let mut digest = 0;
         if self.sessions.len() == self.limits.sessions_max {
-            digest = self.close_oldest();
+            digest = self.evict_oldest();
         }
         let used_at = Index(session.0);
         let open = Open {
@@ -204,7 +204,7 @@ impl Table {
         self.by_use.insert((used_at, session));
         let before = self.sessions.insert(session, open);
         assert!(before.is_none(), "an entry opens one session");
-        self.fit(digest)
+        self.evict_to_fit(digest)
     }
 
     /// Ends a session. Returns false if it does not exist.
@@ -255,26 +255,27 @@ impl Table {
 
     /// Stores a reply. Returns a digest of the sessions that were evicted to make room.
     pub(super) fn store(&mut self, session: SessionId, serial: u64, reply: Bytes) -> u64 {
-        let open = self.sessions.get_mut(&session).expect("its command was just judged");
+        let open =
+            self.sessions.get_mut(&session).expect("the session of an applied command is open");
         let fits = open.reply_bytes + reply.len() <= self.limits.session_bytes_max;
         let stored = if fits { Stored::Kept(reply) } else { Stored::NotKept };
         open.reply_bytes += stored.bytes();
         self.bytes += REPLY_BYTES + stored.bytes();
         let before = open.replies.insert(serial, stored);
         assert!(before.is_none(), "a command is applied once");
-        self.fit(0)
+        self.evict_to_fit(0)
     }
 
     /// Evicts sessions until the table is within its limit. The most recently used one always
     /// remains, since it fits alone.
-    fn fit(&mut self, mut digest: u64) -> u64 {
+    fn evict_to_fit(&mut self, mut digest: u64) -> u64 {
         while self.bytes > self.limits.table_bytes_max {
-            digest = mix(digest, self.close_oldest());
+            digest = mix(digest, self.evict_oldest());
         }
         digest
     }
 
-    fn close_oldest(&mut self) -> u64 {
+    fn evict_oldest(&mut self) -> u64 {
         let (_, session) = *self.by_use.first().expect("a full table has a session");
         self.close(session);
         session.0
@@ -316,7 +317,7 @@ impl Table {
             return Err(SessionsError::Limits);
         }
         let mut table = Table::new(limits);
-        for _ in 0..half(&mut rest).ok_or(corrupted)? {
+        for _ in 0..take_u32(&mut rest).ok_or(corrupted)? {
             let (session, open) = decode_session(&mut rest).ok_or(corrupted)?;
             table.bytes += open.bytes();
             let listed = table.by_use.insert((open.used_at, session));
@@ -334,7 +335,7 @@ impl Table {
     }
 }
 
-fn half(rest: &mut &[u8]) -> Option<u32> {
+fn take_u32(rest: &mut &[u8]) -> Option<u32> {
     let (half, after) = rest.split_first_chunk::<4>()?;
     *rest = after;
     Some(u32::from_le_bytes(*half))
@@ -345,9 +346,9 @@ fn decode_session(rest: &mut &[u8]) -> Option<(SessionId, Open)> {
     let (used_at, used_ms, answered_up_to) = (Index(word(rest)?), word(rest)?, word(rest)?);
     let mut replies = BTreeMap::new();
     let mut reply_bytes = 0;
-    for _ in 0..half(rest)? {
+    for _ in 0..take_u32(rest)? {
         let serial = word(rest)?;
-        let stored = match half(rest)? {
+        let stored = match take_u32(rest)? {
             NOT_KEPT => Stored::NotKept,
             length => {
                 let (reply, after) = rest.split_at_checked(length as usize)?;
@@ -365,50 +366,38 @@ fn decode_session(rest: &mut &[u8]) -> Option<(SessionId, Open)> {
 }
 
 /// Why sessions cannot be set up or decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionsError {
     /// Their version is not supported.
+    #[error(
+        "the stored sessions have version {0}, which this program does not support; start a \
+         program that is at least as new as the program that wrote them"
+    )]
     Version(u16),
     /// They were stored with other limits.
+    #[error(
+        "the stored sessions have other limits; the limits cannot change during the life of a \
+         cluster, so start with those that it was created with"
+    )]
     Limits,
     /// The limits leave no room for a single session.
+    #[error(
+        "the limits leave no room for a session; make sessions_max and replies_max at least 1, \
+         and table_bytes_max at least session_bytes_max + {REPLY_BYTES} * replies_max + {}",
+        TABLE_BYTES + SESSION_BYTES
+    )]
     InvalidLimits,
     /// The state machine ran without sessions before.
+    #[error(
+        "this state machine ran without sessions before, so its log holds commands that would be \
+         misread; run it without them, or start an empty cluster"
+    )]
     Without,
     /// They are truncated, too long or inconsistent.
+    #[error(
+        "the stored sessions are truncated or inconsistent; restore the member from a backup, or \
+         remove it and add it again"
+    )]
     Corrupted,
 }
-
-impl std::fmt::Display for SessionsError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SessionsError::Version(version) => write!(
-                f,
-                "the stored sessions have version {version}, which this program does not support; \
-                 start a program that is at least as new as the program that wrote them"
-            ),
-            SessionsError::Limits => f.write_str(
-                "the stored sessions have other limits; the limits cannot change during the life \
-                 of a cluster, so start with those that it was created with",
-            ),
-            SessionsError::InvalidLimits => write!(
-                f,
-                "the limits leave no room for a session; make sessions_max and replies_max at \
-                 least 1, and table_bytes_max at least session_bytes_max + {REPLY_BYTES} * \
-                 replies_max + {}",
-                TABLE_BYTES + SESSION_BYTES
-            ),
-            SessionsError::Without => f.write_str(
-                "this state machine ran without sessions before, so its log holds commands that \
-                 would be misread; run it without them, or start an empty cluster",
-            ),
-            SessionsError::Corrupted => f.write_str(
-                "the stored sessions are truncated or inconsistent; restore the member from a \
-                 backup, or remove it and add it again",
-            ),
-        }
-    }
-}
-
-impl std::error::Error for SessionsError {}

@@ -67,7 +67,7 @@ fn check_restore<M: Summing>() {
     let again = Cluster::new();
     for id in 1..=3 {
         let mut config = jangada::Config { earlier_restores: 1, ..again.config(id) };
-        restore(&bytes[..], &mut config, again.machine::<M>(id)).expect("it is empty");
+        restore(&bytes[..], &mut config, again.machine::<M>(id)).unwrap();
     }
     let nodes = again.start_all::<M>();
     assert!(first_restore.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
@@ -84,6 +84,7 @@ fn a_durable_state_is_restored_with_its_sessions() {
     check_restore::<OnDisk>();
 }
 
+/// A log in memory: the record at index 0, and the entries.
 #[derive(Default)]
 struct Map(BTreeMap<u64, Bytes>);
 
@@ -126,7 +127,7 @@ fn a_backup_of_version_1_is_restored() {
     let applied = LogId { index: Index(7), term: Term(3) };
     let record = AppliedState { applied, ..AppliedState::default() }.encode();
     let mut state = Vec::new();
-    Sessions::new(Sum::<1> { sum: 42, error: 0 }).expect("it is new").save(&mut state);
+    Sessions::new(Sum::<1> { sum: 42, error: 0 }).unwrap().save(&mut state);
     let mut bytes = b"jngbckup\x01\x00\x01".to_vec();
     let mut crc = crc32c::crc32c(&bytes);
     for (is_last, content) in [(0, &record[..]), (1, &state)] {
@@ -177,6 +178,7 @@ fn a_member_without_a_quorum_writes_a_local_backup_only() {
     assert!(matches!(stopped, Err(BackupError::Read(ReadError::Stopped))));
 }
 
+/// Blocks until its sender is dropped, and then fails.
 struct Blocked(mpsc::Receiver<()>);
 
 impl Write for Blocked {

@@ -8,7 +8,7 @@ use crate::machines::{Cluster, Sum, session, sum, until};
 fn a_state_that_differs_outside_the_digests_is_replaced() {
     let cluster = Cluster::new();
     let sound = [1, 2].map(|id| cluster.start::<Sum<1>>(id));
-    let machine = Sessions::new(Sum::<1> { sum: 0, error: 1_000 }).expect("it is empty");
+    let machine = Sessions::new(Sum::<1> { sum: 0, error: 1_000 }).unwrap();
     let wrong = Node::start(cluster.config(3), machine).expect("the member starts");
     let session = session(&sound[0]);
     assert_eq!(session.propose(b"1").wait(), Ok(1));
@@ -20,6 +20,7 @@ fn a_state_that_differs_outside_the_digests_is_replaced() {
     assert_eq!(sum(&wrong), 9);
 }
 
+/// A restarted member applies its whole log at once, and the others have applied it one by one.
 #[test]
 fn checksums_do_not_depend_on_batches() {
     let cluster = Cluster::new();

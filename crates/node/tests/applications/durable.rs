@@ -6,6 +6,7 @@ use jangada::{Durable, Node, NodeId, SessionCommand};
 
 use crate::machines::{Cluster, OnDisk, Running, session, sum, until};
 
+/// Proposes until the logs of `nodes` no longer hold their present entries.
 fn purge(nodes: &[Running<OnDisk>]) {
     let session = session(&nodes[0]);
     let last = nodes[0].handle().status().last;

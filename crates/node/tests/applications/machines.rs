@@ -102,6 +102,7 @@ impl DurableStateMachine for FileSum {
     }
 
     fn checkpoint(&mut self, into: &Path) -> Result<(), StorageError> {
+        // More than a window of chunks.
         fs::write(into.join("ballast"), vec![7; 3 << 20])?;
         self.write(into)
     }
@@ -111,6 +112,7 @@ impl DurableStateMachine for FileSum {
     }
 }
 
+/// A state machine of these tests.
 pub(crate) trait Summing: StateMachine<Reply = u64> + Sized {
     fn open(directory: &Path) -> Self;
     fn sum(&self) -> u64;
@@ -140,6 +142,7 @@ impl Summing for OnDisk {
 
 pub(crate) type Running<M> = Node<Sessions<M>>;
 
+/// The addresses and directories of three members, which are numbered from 1.
 pub(crate) struct Cluster {
     folder: tempfile::TempDir,
     members: Vec<(NodeId, String)>,
@@ -167,7 +170,7 @@ impl Cluster {
     }
 
     pub(crate) fn machine<M: Summing>(&self, id: u64) -> Sessions<M> {
-        Sessions::new(M::open(&self.state_directory(id))).expect("it always had sessions")
+        Sessions::new(M::open(&self.state_directory(id))).unwrap()
     }
 
     pub(crate) fn try_start<M: Summing>(&self, id: u64) -> Result<Running<M>, NodeError> {
@@ -187,6 +190,7 @@ pub(crate) fn session<M: Summing>(node: &Running<M>) -> Session<M> {
     Session::open([node.handle().clone()]).wait().expect("the member runs")
 }
 
+/// Reads linearizably.
 pub(crate) fn sum<M: Summing>(node: &Running<M>) -> u64 {
     until("a read", || node.handle().read(|it| it.machine().sum()).wait().ok())
 }

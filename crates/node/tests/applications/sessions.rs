@@ -11,6 +11,7 @@ fn a_resumed_session_gets_the_stored_reply_and_continues() {
     let first = session(&nodes[0]);
     assert_eq!(first.propose(b"a").wait(), Ok(1));
     let (id, serial) = (first.id(), first.next_serial());
+    // Large enough to be synced, so that the session comes back with the mark.
     let command = [1; 100_000];
     assert_eq!(first.propose(&command).wait(), Ok(100_001));
     drop((first, nodes));

@@ -13,6 +13,7 @@ fn new_commands_are_rejected_until_every_member_is_upgraded() {
     for id in [3, 2] {
         drop(old.pop());
         let node = cluster.start::<Sum<2>>(id);
+        // Only an upgraded leader could raise the version.
         until("leadership", || {
             node.handle().transfer_leadership(Some(jangada::NodeId(id))).wait().ok()
         });

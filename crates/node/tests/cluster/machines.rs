@@ -9,6 +9,7 @@ use jangada::{
     SnapshotSupport, StateMachine, StateView, StepResult,
 };
 
+/// The persisted state, which survives a crash.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Kept(Arc<Mutex<Durable>>);
 
@@ -18,8 +19,10 @@ pub(crate) struct Durable {
     record: Option<Bytes>,
     rows: Vec<Bytes>,
     staged: Vec<Bytes>,
-    pub(crate) lies: bool,
-    pub(crate) turns_down: usize,
+    /// Whether the state machine computes wrong digests.
+    pub(crate) has_wrong_digests: bool,
+    /// How many more complete snapshots the state machine rejects.
+    pub(crate) snapshots_to_reject: usize,
 }
 
 impl Kept {
@@ -40,6 +43,7 @@ pub(crate) trait Remembers: StateMachine<Reply = usize> {
 pub(crate) struct Streamed {
     kept: Kept,
     rows: Vec<Bytes>,
+    /// The batches that may not be durable yet: index, record, number of rows.
     batches: VecDeque<(u64, Bytes, usize)>,
     log_durable: u64,
 }
@@ -85,7 +89,7 @@ impl StateMachine for Streamed {
 
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<usize>>) {
         remember(&mut self.rows, commands, results);
-        if self.kept.lock().lies {
+        if self.kept.lock().has_wrong_digests {
             results.iter_mut().for_each(|result| result.digest ^= 1);
         }
     }
@@ -177,6 +181,7 @@ impl SnapshotStage for Stage {
         self.finish = Some((applied.0, record));
     }
 
+    /// Needs several calls for each order.
     fn step(&mut self) -> Result<StepResult, SnapshotError> {
         self.turns += 1;
         match self.turns % 3 {
@@ -185,9 +190,10 @@ impl SnapshotStage for Stage {
             _ => {}
         }
         let mut durable = self.kept.lock();
+        // An empty chunk ends a state whose rows were all staged before.
         durable.staged.extend(self.chunk.take().filter(|chunk| !chunk.is_empty()));
-        if self.finish.is_some() && durable.turns_down > 0 {
-            durable.turns_down -= 1;
+        if self.finish.is_some() && durable.snapshots_to_reject > 0 {
+            durable.snapshots_to_reject -= 1;
             return Err(SnapshotError::Invalid("the test wants it so".to_owned()));
         }
         if let Some((applied, record)) = self.finish.take() {

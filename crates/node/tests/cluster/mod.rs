@@ -17,6 +17,7 @@ use jangada::{
 
 use machines::{Kept, Remembers};
 
+/// What survives a crash.
 #[derive(Clone, Default)]
 pub(crate) struct Disks {
     pub(crate) log: MemoryDisk,
@@ -29,7 +30,9 @@ pub(crate) struct Process<M: Remembers> {
     wal: Wal<MemoryDisk>,
     events: Vec<Event>,
     works: VecDeque<(u64, SnapshotWork)>,
+    /// States that must be written and saved, and when.
     unsaved: VecDeque<(u64, UnsavedState)>,
+    /// The end of a slow sync, and when it comes.
     syncing: Option<(u64, Event)>,
 }
 
@@ -47,14 +50,17 @@ pub(crate) struct Cluster<M: Remembers> {
     sent: VecDeque<(u64, u64, PeerMessage)>,
     /// Pairs (from, to) that lose snapshot messages.
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
-    pub(crate) dies: Option<(u64, usize)>,
+    /// A process that crashes after this many more effects.
+    pub(crate) crash_after: Option<(u64, usize)>,
     pub(crate) chunks: BTreeMap<u64, usize>,
     pub(crate) read_us: u64,
+    /// The member whose log takes [`SLOW_SYNC_US`] for each batch.
     pub(crate) slow_disk: Option<u64>,
     proposed: u64,
     pub(crate) doubtful: BTreeMap<u64, u64>,
 }
 
+/// Small limits, so that a few entries reach them.
 pub(crate) fn options() -> Options {
     Options { trailing_bytes_max: 400, save_after_bytes: 300, ..Options::default() }
 }
@@ -75,7 +81,7 @@ impl<M: Remembers> Cluster<M> {
             lives: 0,
             sent: VecDeque::new(),
             no_snapshots: BTreeSet::new(),
-            dies: None,
+            crash_after: None,
             chunks: BTreeMap::new(),
             read_us: 0,
             slow_disk: None,
@@ -150,6 +156,7 @@ impl<M: Remembers> Cluster<M> {
         Ok(())
     }
 
+    /// Crashes a process. The messages from it and to it are lost.
     pub(crate) fn kill(&mut self, id: u64) {
         self.running.remove(&id);
         self.sent.retain(|(from, to, _)| *from != id && *to != id);
@@ -172,6 +179,7 @@ impl<M: Remembers> Cluster<M> {
         self.running.iter().filter(leads).max_by_key(term).map(|(id, _)| *id)
     }
 
+    /// Waits until the leader has applied each command.
     pub(crate) fn propose(&mut self, count: u64) {
         for _ in 0..count {
             self.until("there is a leader", |cluster| cluster.leader().is_some());
@@ -188,7 +196,8 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
-    pub(crate) fn propose_unheard(&mut self, leader: u64) {
+    /// Puts a command into the log of an isolated leader.
+    pub(crate) fn propose_isolated(&mut self, leader: u64) {
         let last = self.member(leader).status().last;
         self.propose_on(leader);
         self.until("it is in the log", |cluster| {
@@ -205,10 +214,11 @@ impl<M: Remembers> Cluster<M> {
         buffer.extend_from_slice(command.as_bytes());
         let proposal_id = ProposalId { boot_id: 1_000_000, sequence: self.proposed };
         let builder = EntryBuilder::new(buffer, EntryType::Command, 1, GROUP, proposal_id);
-        let process = self.running.get_mut(&leader).expect("it runs");
+        let process = self.running.get_mut(&leader).unwrap();
         process.events.push(Event::Propose(builder));
     }
 
+    /// Waits until all running members have applied the same entries.
     pub(crate) fn settle(&mut self) {
         self.until("all have applied the same", |cluster| {
             let commit = cluster.running.values().map(|p| p.member.status().commit).max();
@@ -238,6 +248,7 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
+    /// Does everything that is due, and then advances the clock.
     pub(crate) fn round(&mut self) {
         let mut idle = true;
         for id in self.running.keys().copied().collect::<Vec<_>>() {
@@ -283,10 +294,10 @@ impl<M: Remembers> Cluster<M> {
     fn step(&mut self, id: u64) -> bool {
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let mut worked = false;
-        let works = std::mem::take(&mut self.running.get_mut(&id).expect("it runs").works);
+        let works = std::mem::take(&mut self.running.get_mut(&id).unwrap().works);
         for (at, mut work) in works {
             let now_us = self.now_us;
-            let process = self.running.get_mut(&id).expect("it runs");
+            let process = self.running.get_mut(&id).unwrap();
             if now_us < at {
                 process.works.push_back((at, work));
                 continue;
@@ -299,11 +310,11 @@ impl<M: Remembers> Cluster<M> {
                     process.works.push_back((now_us + microseconds, work))
                 }
             }
-            if self.dies_now(id) {
+            if self.crashes_now(id) {
                 return true;
             }
         }
-        let process = self.running.get_mut(&id).expect("it runs");
+        let process = self.running.get_mut(&id).unwrap();
         let due = |(at, _): &(u64, UnsavedState)| *at <= self.now_us;
         if process.unsaved.front().is_some_and(due) {
             let (_, state) = process.unsaved.pop_front().expect("just seen");
@@ -320,7 +331,7 @@ impl<M: Remembers> Cluster<M> {
         let mut effects = Vec::new();
         process.member.step(now, &mut events, &mut effects);
         for effect in effects {
-            if self.dies_now(id) {
+            if self.crashes_now(id) {
                 return true;
             }
             self.carry_out(id, effect);
@@ -328,8 +339,8 @@ impl<M: Remembers> Cluster<M> {
         true
     }
 
-    fn dies_now(&mut self, id: u64) -> bool {
-        let Some((who, left)) = &mut self.dies else { return false };
+    fn crashes_now(&mut self, id: u64) -> bool {
+        let Some((who, left)) = &mut self.crash_after else { return false };
         if *who != id {
             return false;
         }
@@ -337,13 +348,13 @@ impl<M: Remembers> Cluster<M> {
             *left -= 1;
             return false;
         }
-        self.dies = None;
+        self.crash_after = None;
         self.kill(id);
         true
     }
 
     fn carry_out(&mut self, id: u64, effect: Effect<usize>) {
-        let process = self.running.get_mut(&id).expect("it runs");
+        let process = self.running.get_mut(&id).unwrap();
         let event = match effect {
             Effect::Write(batch) => {
                 Log::append(&mut process.wal, &batch).expect("in memory");

@@ -39,7 +39,7 @@ pub(crate) fn a_response_to_an_earlier_process_completes_no_read() {
 }
 
 /// During the read, the peer reports that it lacks earlier entries, too (LogCabin #160).
-pub(crate) fn entries_read_for_one_place_are_not_sent_for_another() {
+pub(crate) fn entries_read_for_an_earlier_send_credit_are_not_sent() {
     let entries: Vec<Entry> = (1..=10)
         .map(|index| {
             let builder = EntryBuilder::new(

@@ -60,6 +60,7 @@ pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     harness.sleep_until(Options::default().election_timeout_us + 100_000, THREE, 2);
     assert_eq!(harness.observed, [Observed::Changed(1, Some(ChangeError::InDoubt))]);
     assert_eq!((put_to(&harness, TWO), put_to(&harness, THREE)), (vec![1], vec![]));
+    // A late response changes nothing.
     harness.step([answer(PROCESS, 1, AdminResponse::Refused(AdminError::InProgress))]);
     assert_eq!(harness.observed.len(), 1);
 }
@@ -76,6 +77,7 @@ pub(crate) fn a_membership_change_completes_once_it_is_applied_locally() {
     assert_eq!(harness.configurations, [Configuration::of_voters([SELF, TWO])]);
 }
 
+/// Removed members are disconnected only after a while.
 pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_removed_members() {
     let mut harness = Harness::leader();
     let request =
@@ -117,6 +119,7 @@ pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_remov
     assert_eq!(harness.peers.last().map(named), Some((false, vec![THREE])));
 }
 
+/// Two operators have seen the same members, and request different ones.
 pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     let mut harness = Harness::leader();
     let tag =
@@ -133,6 +136,7 @@ pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     assert_eq!(harness.observed, [Observed::Changed(1, None)]);
     harness.observed.clear();
 
+    // It would bring back a member that the first change removed, or remove a member that it added.
     harness.step([of(2, &[SELF, TWO, NodeId(7)])]);
     assert_eq!(harness.observed, [Observed::Changed(2, Some(ChangeError::Conflict))]);
     harness.observed.clear();

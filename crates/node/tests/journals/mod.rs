@@ -45,6 +45,7 @@ pub(crate) fn start_all(members: &[(NodeId, String)], directory: &Path) -> Vec<N
     members.iter().map(one).collect::<Result<_, _>>().expect("all members start")
 }
 
+/// Proposes until the outcome is certain. A command in doubt may then occur twice.
 pub(crate) fn propose<M: StateMachine>(node: &Node<M>, command: &[u8]) {
     while let Err(error) = node.handle().propose(command).wait() {
         assert_ne!(error, ProposeError::Stopped);

@@ -49,6 +49,7 @@ impl LogStore for Store {
     }
 }
 
+/// A message arrives, or arrives again, after this many others that were held back.
 const HELD_MAX: usize = 8;
 
 #[derive(Clone, Default)]
@@ -111,6 +112,7 @@ impl PeerTransport for Port {
 
     fn send(&mut self, to: &Peer, _: ConnectionClass, message: Bytes) -> Result<(), QueueFull> {
         let (mut wires, address) = (self.network.lock(), &to.addresses[0]);
+        // Repetitions cost no time, so they are frequent.
         let fault = match wires.is_faulty.then(|| fastrand::usize(..100)) {
             Some(fault @ 0..3) => fault,
             Some(3..20) => 3,

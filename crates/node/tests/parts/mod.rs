@@ -19,6 +19,7 @@ use jangada_tls::{Authorities, PeerSecurity};
 use crate::journals::{self, Journal, propose};
 use doubles::{Network, Store};
 
+/// The numbers of all applied commands, with snapshots.
 #[derive(Default)]
 struct Numbers(Vec<u64>);
 
@@ -86,7 +87,7 @@ impl Cluster {
     }
 
     fn start(&self, id: u64) -> Node<Numbers> {
-        Node::start(self.config(id), Numbers::default()).expect("it starts")
+        Node::start(self.config(id), Numbers::default()).unwrap()
     }
 
     fn start_all(&self) -> Vec<Node<Numbers>> {
@@ -109,6 +110,7 @@ fn numbers(node: &Node<Numbers>) -> Vec<u64> {
     eventually("a read", || node.handle().read(|numbers| numbers.0.clone()).wait().ok())
 }
 
+/// Proposes each number once, and remembers the acknowledged ones.
 #[derive(Default)]
 struct Load {
     last: u64,
@@ -160,6 +162,7 @@ fn no_command_is_lost_or_applied_twice_over_a_transport_that_loses_repeats_and_r
     load.until("a snapshot arrives", &nodes[..2], |_| nodes[2].metrics().snapshots_installed > 0);
     load.check(&nodes);
 
+    // The network still holds messages for the earlier processes.
     drop(nodes);
     let (nodes, before) = (cluster.start_all(), load.acknowledged.len());
     load.until("restarted members commit", &nodes, |load| before < load.acknowledged.len());
@@ -172,6 +175,7 @@ fn members_join_and_leave_over_a_custom_transport() {
     let (cluster, mut load) = (Cluster::of(3), Load::default());
     let mut nodes = cluster.start_all();
     load.until("three members commit", &nodes, |load| !load.acknowledged.is_empty());
+    // The first member misses its own removal.
     nodes.remove(0).stop().expect("an orderly end");
     nodes.push(cluster.start(4));
     let change = || MemberChange {
@@ -199,7 +203,7 @@ fn a_member_whose_store_has_lost_everything_is_rejected() {
     });
     nodes.pop().expect("member 3").stop().expect("an orderly end");
     *cluster.stores[2].lock() = Default::default();
-    std::fs::remove_dir_all(cluster.folder.path().join("3")).expect("it can be removed");
+    std::fs::remove_dir_all(cluster.folder.path().join("3")).unwrap();
     let wiped = cluster.start(3);
     eventually("the wiped member stops", || wiped.handle().is_stopped().then_some(()));
     assert!(matches!(wiped.wait(), Err(NodeError::Ended(StopReason::Wiped { .. }))));
@@ -301,7 +305,7 @@ fn members_with_certificates_of_one_authority_replicate_and_reject_another() {
         let security = PeerSecurity::mutual(own, &ours.0.files.certificate).expect("valid files");
         let mut config = journals::config(NodeId(id), &members, folder.path());
         config.security = Some(Arc::new(security));
-        Node::start(config, Journal::default()).expect("it starts")
+        Node::start(config, Journal::default()).unwrap()
     });
     propose(&nodes[0], b"secret");
     assert_eq!(journals::journal(&nodes[1]), [b"secret"]);

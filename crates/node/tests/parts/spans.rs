@@ -13,6 +13,7 @@ use tracing_subscriber::registry::{Registry, SpanRef};
 use super::{Cluster, Load, eventually};
 use crate::journals::propose;
 
+/// The spans below one named `client` with their fields, and the names of all others.
 static SEEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 struct Recorder;
@@ -57,7 +58,7 @@ fn proposals_reads_and_snapshots_have_spans() {
     let _client = tracing::info_span!("client").entered();
     let handle = nodes[0].handle().clone();
     propose(&nodes[0], &[0; 9]);
-    handle.read_at(ReadLevel::AtLeast(Index(1)), |_, _| ()).wait().expect("it is applied");
+    handle.read_at(ReadLevel::AtLeast(Index(1)), |_, _| ()).wait().unwrap();
     drop(nodes);
     assert!(handle.propose(&[0; 8]).wait().is_err() && handle.read_barrier().wait().is_err());
     for line in [

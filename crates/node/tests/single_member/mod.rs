@@ -21,12 +21,14 @@ pub(crate) const SELF: NodeId = NodeId(1);
 pub(crate) const TWO: NodeId = NodeId(2);
 pub(crate) const THREE: NodeId = NodeId(3);
 
+/// The boot ID of the process under test.
 pub(crate) const PROCESS: u64 = 77;
 
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) commands: Vec<Vec<u8>>,
     pub(crate) durable: Arc<AtomicU64>,
+    /// Whether the log may be purged up to `durable`. No test requests a snapshot afterwards.
     pub(crate) has_snapshots: bool,
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
@@ -86,6 +88,7 @@ impl StateMachine for Journal {
     }
 }
 
+/// Whether the log completes its work at once, or only when the test says so.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disk {
     Prompt,
@@ -103,12 +106,15 @@ pub(crate) struct Harness {
     pub(crate) sent: Vec<(NodeId, PeerMessage)>,
     pub(crate) observed: Vec<Observed>,
     pub(crate) purges: Vec<LogPurge>,
+    /// The configurations of completed changes.
     pub(crate) configurations: Vec<Configuration>,
     pub(crate) peers: Vec<Peers>,
+    /// The calls to its application, and the responses of the leader's.
     pub(crate) leader_calls: Vec<LeaderCall>,
     pub(crate) leader_responses: Vec<(u64, Result<Bytes, LeaderCallError>)>,
 }
 
+/// What clients and operators learn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Observed {
     Reply(u64, usize),
@@ -153,6 +159,7 @@ pub(crate) fn heartbeat(from: NodeId, term: u64, commit: u64) -> Event {
     raft(from, Message::Heartbeat(Heartbeat { term, commit, round, recover_to: None }))
 }
 
+/// Commands of `term` after `prev`, as their leader sends them.
 pub(crate) fn append(from: NodeId, term: u64, prev: LogId, last: u64, commit: u64) -> Event {
     let range = if last == prev.index.0 {
         LogIdRange::empty(prev)
@@ -188,6 +195,7 @@ pub(crate) fn matched(from: NodeId, term: u64, index: u64) -> Event {
 }
 
 impl Harness {
+    /// A member of three that starts on `log`, with an empty state machine.
     pub(crate) fn start(log: MemoryLog, range: LogIdRange) -> Harness {
         Harness::start_as(PROCESS, log, range)
     }
@@ -219,7 +227,7 @@ impl Harness {
             recovering: false,
             saved: None,
         };
-        let member = Member::new(Now::default(), start, machine).expect("it starts");
+        let member = Member::new(Now::default(), start, machine).unwrap();
         Harness {
             member,
             log,
@@ -238,6 +246,7 @@ impl Harness {
         }
     }
 
+    /// As `start`, with an empty log, and connected to both peers.
     pub(crate) fn new() -> Harness {
         let mut harness = Harness::start(MemoryLog::default(), LogIdRange::empty(LogId::default()));
         harness.connect();
@@ -253,6 +262,7 @@ impl Harness {
         }
     }
 
+    /// A follower of `TWO` in term 1.
     pub(crate) fn follower() -> Harness {
         let mut harness = Harness::new();
         harness.step([heartbeat(TWO, 1, 0)]);
@@ -261,6 +271,7 @@ impl Harness {
         harness
     }
 
+    /// Campaigns, with the vote of `TWO`.
     pub(crate) fn win(&mut self) {
         while self.member.status().soft_state.role == RoleKind::Follower {
             self.sleep();
@@ -272,6 +283,7 @@ impl Harness {
         self.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
     }
 
+    /// The leader of term 1, whose no-op is committed.
     pub(crate) fn leader() -> Harness {
         let mut harness = Harness::new();
         harness.win();
@@ -282,6 +294,7 @@ impl Harness {
         harness
     }
 
+    /// Steps until the member has nothing more to do at this moment.
     pub(crate) fn step(&mut self, events: impl IntoIterator<Item = Event>) {
         let mut events: Vec<Event> = events.into_iter().collect();
         let mut effects = Vec::new();
@@ -385,11 +398,13 @@ impl Harness {
         Event::LogRead { reader: read.reader, entries }
     }
 
+    /// Advances the clock until the member must be stepped.
     pub(crate) fn sleep(&mut self) {
         self.now_us = self.now_us.max(self.member.next_step_us());
         self.step([]);
     }
 
+    /// Advances the clock to `until_us`, with heartbeats of the leader all the time.
     pub(crate) fn sleep_until(&mut self, until_us: u64, leader: NodeId, term: u64) {
         while self.now_us < until_us {
             let next = self.member.next_step_us().min(self.now_us + 50_000);

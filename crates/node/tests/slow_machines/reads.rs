@@ -19,7 +19,7 @@ fn count(handle: &Handle<Counter>, level: ReadLevel) -> Result<(u64, ReadContext
 }
 
 fn alone() -> LocalCluster<Counter> {
-    LocalCluster::start(1, options(), |_| Counter::default()).expect("it starts")
+    LocalCluster::start(1, options(), |_| Counter::default()).unwrap()
 }
 
 #[test]
@@ -31,11 +31,11 @@ fn only_linearizable_reads_need_a_quorum_and_the_context_shows_its_loss() {
         let contact_us = || handle.status().leader_contact_us;
         let before_us = contact_us();
         until("contact is renewed", || before_us < contact_us());
-        let (held, applied) = (count(&handle, Local).expect("it runs").0, handle.applied_index());
+        let (held, applied) = (count(&handle, Local).unwrap().0, handle.applied_index());
         (0..3).filter(|at| *at != survivor).for_each(|at| cluster.stop(at));
         assert_eq!(count(&handle, Linearizable), Err(ReadError::NoLeader));
         for level in [Local, AtLeast(applied)] {
-            let (seen, context) = count(&handle, level).expect("it needs no quorum");
+            let (seen, context) = count(&handle, level).unwrap();
             assert!(0 < held && held <= seen && applied <= context.applied);
         }
         until("the age grows", || Some(Duration::from_secs(1)) < age());
@@ -45,7 +45,7 @@ fn only_linearizable_reads_need_a_quorum_and_the_context_shows_its_loss() {
 #[test]
 fn a_read_at_an_index_waits_for_it_or_expires() {
     let options = Options { leader_wait_us: 2_000_000, ..options() };
-    let cluster = LocalCluster::start(3, options, |_| Counter::default()).expect("it starts");
+    let cluster = LocalCluster::start(3, options, |_| Counter::default()).unwrap();
     let [one, two, _] = cluster.handles() else { panic!("three members") };
     until("there is a leader", || one.read_barrier().wait().is_ok());
     let index = Index(one.applied_index().0 + 10);
@@ -60,7 +60,7 @@ fn a_read_at_an_index_waits_for_it_or_expires() {
 #[test]
 fn a_restarted_member_serves_local_reads_only_after_it_has_caught_up() {
     let mut cluster = Cluster::start(options());
-    let served = count(&cluster.handle(0), Local).expect("it runs").0;
+    let served = count(&cluster.handle(0), Local).unwrap().0;
     (0..3).for_each(|at| cluster.stop(at));
     cluster.options.leader_wait_us = 500_000;
     cluster.start_member(0);
@@ -77,12 +77,12 @@ fn a_restarted_member_serves_local_reads_only_after_it_has_caught_up() {
         until("a heartbeat passes", || contact_us < handle.status().leader_contact_us);
     }
     cluster.stop(1);
-    assert!(served <= count(&handle, Local).expect("it has caught up").0);
+    assert!(served <= count(&handle, Local).unwrap().0);
 }
 
 #[test]
 fn the_leadership_watch_reports_a_higher_fencing_token_for_each_leader() {
-    let cluster = LocalCluster::start(3, options(), |_| Counter::default()).expect("it starts");
+    let cluster = LocalCluster::start(3, options(), |_| Counter::default()).unwrap();
     let handles = cluster.handles();
     let mut watches: Vec<_> = handles.iter().map(Handle::leadership).collect();
     let mut token_last = None;
@@ -127,7 +127,7 @@ fn writes_continue_while_a_query_runs_on_a_point_in_time_reader() {
     drop(readers.read_at(Local, move |_, _| runs.store(true, Ordering::SeqCst)));
     // It waits in the queue, so the thread still holds the old reader when it takes this query.
     let next = readers.read_at(Local, |count, context| (*count, context.applied));
-    handle.read_barrier().wait().expect("it leads");
+    handle.read_barrier().wait().unwrap();
     gate.open();
     assert_eq!(long.wait(), Ok(1));
     assert_eq!(next.wait(), Ok((2, handle.applied_index())));
@@ -170,7 +170,7 @@ fn a_live_reader_is_replaced_when_a_snapshot_replaces_the_state() {
 
 #[test]
 fn the_queries_of_a_member_are_limited() {
-    let members = LocalMembers::open(1, options(), |_| Counter::default()).expect("it opens");
+    let members = LocalMembers::open(1, options(), |_| Counter::default()).unwrap();
     let handle = members.handles()[0].clone();
     let mut admitted: Vec<_> = (0..1 << 16).map(|_| handle.read(Counter::count)).collect();
     assert_eq!(handle.read(Counter::count).wait(), Err(ReadError::Busy));
@@ -178,6 +178,7 @@ fn the_queries_of_a_member_are_limited() {
     assert_eq!(admitted.pop().expect("there are many").wait(), Err(ReadError::Stopped));
 }
 
+/// The state machine and the reader are not `Sync`.
 #[test]
 fn all_futures_can_move_to_another_thread() {
     struct Unshared(std::cell::Cell<u64>);
@@ -187,7 +188,7 @@ fn all_futures_can_move_to_another_thread() {
     }
     fn is_send(_: impl Future + Send) {}
 
-    let members = LocalMembers::open(1, options(), |_| Unshared(0.into())).expect("it opens");
+    let members = LocalMembers::open(1, options(), |_| Unshared(0.into())).unwrap();
     let handle = members.handles()[0].clone();
     let readers = handle.readers(ReaderKind::PointInTime, NonZeroUsize::MIN, |it| it.0.clone());
     let readers = readers.expect("a thread");

@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use crate::journals::{config, places, propose};
 
+/// Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -23,6 +24,7 @@ pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// Blocks threads at one named place, and counts them.
 #[derive(Clone, Default)]
 pub(crate) struct Gate(Arc<(Mutex<(&'static str, usize)>, Condvar)>);
 
@@ -49,6 +51,7 @@ impl Gate {
 
 #[derive(Default)]
 pub(crate) struct Counter {
+    /// Shared with live readers. A snapshot replaces it, as it would replace a database file.
     pub(crate) count: Arc<AtomicU64>,
     pub(crate) gate: Gate,
 }
@@ -141,7 +144,7 @@ impl Cluster {
     }
 
     pub(crate) fn take(&mut self, at: usize) -> Node<Counter> {
-        self.nodes[at].take().expect("it runs")
+        self.nodes[at].take().unwrap()
     }
 
     pub(crate) fn stop(&mut self, at: usize) {
@@ -149,13 +152,14 @@ impl Cluster {
     }
 
     pub(crate) fn handle(&self, at: usize) -> Handle<Counter> {
-        self.nodes[at].as_ref().expect("it runs").handle().clone()
+        self.nodes[at].as_ref().unwrap().handle().clone()
     }
 
     pub(crate) fn write(&self, at: usize, command: &[u8]) {
-        propose(self.nodes[at].as_ref().expect("it runs"), command);
+        propose(self.nodes[at].as_ref().unwrap(), command);
     }
 
+    /// Stops the member at 2, and writes until it needs a snapshot.
     pub(crate) fn leave_behind(&mut self) {
         let last = self.handle(0).status().last;
         self.stop(2);
@@ -168,6 +172,7 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
+    /// A member stops only when its state machine has returned.
     fn drop(&mut self) {
         self.gates.iter().for_each(Gate::open);
     }

@@ -14,6 +14,7 @@ use jangada::{
 
 use crate::support::{Cluster, Counter, options, until};
 
+/// Waits until the follower has heard from member 1 fifty times, in the same term.
 fn heartbeats_arrive(follower: &Handle<Counter>) {
     let term = follower.status().soft_state.term;
     for _ in 0..50 {
@@ -28,6 +29,7 @@ fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
+/// Blocks the member's state machine in a query, until its gate opens.
 fn block_in_query(handle: &Handle<Counter>) -> jangada::Read<Counter, ()> {
     let gate = handle.read(|counter| counter.gate.clone()).wait().expect("there is a leader");
     gate.close("query");
@@ -55,7 +57,7 @@ fn a_leader_whose_state_machine_blocks_sends_heartbeats_and_commits_for_its_foll
         assert!(is_pending(&mut own), "its own clients wait for {place}");
         gate.open();
         assert!(own.wait().is_ok());
-        assert!(count <= leader.read(Counter::count).wait().expect("it leads"));
+        assert!(count <= leader.read(Counter::count).wait().unwrap());
     }
 }
 
@@ -69,7 +71,7 @@ fn a_snapshot_transfer_blocks_neither_its_sender_nor_its_receiver() {
     (0..2).for_each(|at| cluster.start_member(at));
     let leader = cluster.handle(0);
     until("member 1 leads", || leader.transfer_leadership(Some(NodeId(1))).wait().is_ok());
-    let expected = leader.read(Counter::count).wait().expect("it leads");
+    let expected = leader.read(Counter::count).wait().unwrap();
 
     cluster.gates[0].close("save");
     cluster.gates[2].close("load");
@@ -94,7 +96,7 @@ fn a_live_reader_serves_reads_that_do_not_need_the_batch_in_progress() {
     let readers = leader.readers(ReaderKind::Live, NonZeroUsize::MIN, |it| it.count.clone());
     let readers = readers.expect("a thread");
     let read = |level| readers.read_at(level, |count, _| count.load(Ordering::SeqCst));
-    let before = read(Linearizable).wait().expect("it leads");
+    let before = read(Linearizable).wait().unwrap();
     gate.close("apply");
     cluster.write(1, b"slow");
     gate.until_blocked(1);
@@ -142,6 +144,7 @@ fn a_panic_on_the_worker_stops_the_member_and_resumes_in_the_caller_of_wait() {
     assert_eq!(handle.read(Counter::count).wait(), Err(ReadError::Stopped));
     let panic = catch_unwind(AssertUnwindSafe(|| node.wait())).expect_err("it resumes");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"the counter is broken"));
+    // The others stop too, or by the same panic.
     for at in 1..3 {
         let node = cluster.take(at);
         let _ = catch_unwind(AssertUnwindSafe(|| node.stop()));
@@ -153,7 +156,7 @@ fn a_stop_fails_waiting_queries_and_returns_once_the_state_machine_is_dropped() 
     let mut cluster = Cluster::start(options());
     let node = cluster.take(0);
     let handle = node.handle().clone();
-    let count = handle.read(|counter| Arc::downgrade(&counter.count)).wait().expect("it leads");
+    let count = handle.read(|counter| Arc::downgrade(&counter.count)).wait().unwrap();
     let running = block_in_query(&handle);
     let waiting = handle.read(Counter::count);
     let stopping = std::thread::spawn(move || (node.stop().is_ok(), count.strong_count()));
@@ -165,7 +168,7 @@ fn a_stop_fails_waiting_queries_and_returns_once_the_state_machine_is_dropped() 
 
 #[test]
 fn in_one_process_a_long_query_delays_no_other_member_and_a_dropped_query_never_runs() {
-    let cluster = LocalCluster::start(3, options(), |_| Counter::default()).expect("it starts");
+    let cluster = LocalCluster::start(3, options(), |_| Counter::default()).unwrap();
     let [one, two, _] = cluster.handles() else { panic!("three members") };
     let gate = one.read(|counter| counter.gate.clone()).wait().expect("a leader is found");
     let running = block_in_query(one);

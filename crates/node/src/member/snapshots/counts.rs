@@ -56,7 +56,7 @@ impl SnapshotTransfers {
         counts.installed += 1;
     }
 
-    pub(super) fn receive_is_needless(&mut self, peer: NodeId) {
+    pub(super) fn receive_skipped(&mut self, peer: NodeId) {
         if let Some(counts) = Arc::make_mut(&mut self.by_peer).get_mut(&peer) {
             counts.receiving = false;
         }

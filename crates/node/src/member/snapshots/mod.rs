@@ -22,7 +22,7 @@ use super::Member;
 use crate::machine::StateMachine;
 
 pub use counts::PeerSnapshots;
-use receiver::{Kept, Responded, SnapshotReceiver, Stage};
+use receiver::{Kept, LastResponse, SnapshotReceiver, Stage};
 use sender::{SnapshotSender, Wanted};
 pub use view::ViewRequest;
 pub(super) use whole::{SnapshotSaver, WholeReader};
@@ -42,10 +42,10 @@ const TRANSFERS_MAX: usize = 2;
 const QUEUED_CHUNKS_MAX: usize = 1024;
 
 /// A transfer is given up if the other side is silent for this long: ten keepalives.
-const SILENCE_US: u64 = 10 * ALIVE_US;
+const TRANSFER_TIMEOUT_US: u64 = 10 * KEEPALIVE_INTERVAL_US;
 
 /// How often either side sends a keepalive while the other waits for its work.
-const ALIVE_US: u64 = 1_000_000;
+const KEEPALIVE_INTERVAL_US: u64 = 1_000_000;
 
 /// The pause before a snapshot is offered or requested again.
 const RETRY_US: u64 = 500_000;
@@ -54,11 +54,13 @@ const RETRY_US: u64 = 500_000;
 /// another transfer within seconds.
 const STAGE_KEPT_US: u64 = 120_000_000;
 
-/// The first and the longest backoff after the state machine has rejected two snapshots in a row.
-/// One may just have come from a diverged member, but a second rejection will recur, and each
-/// attempt costs the whole state. The backoff doubles only up to about a minute, so that an
-/// operator's fix soon takes effect.
-const REST_US: (u64, u64) = (1_000_000, 64_000_000);
+/// The first backoff after the state machine has rejected two snapshots in a row. One may just have
+/// come from a diverged member, but a second rejection will recur, and each attempt costs the whole
+/// state.
+const BACKOFF_MIN_US: u64 = 1_000_000;
+
+/// The backoff doubles only up to about a minute, so that an operator's fix soon takes effect.
+const BACKOFF_MAX_US: u64 = 64_000_000;
 
 /// The snapshots that this member sends and receives. Times are monotonic microseconds.
 pub(super) struct SnapshotTransfers {
@@ -73,7 +75,7 @@ pub(super) struct SnapshotTransfers {
     /// The number of the last offered transfer.
     transfer_last: u64,
     /// When the next chunk may be sent, to respect the rate limit.
-    free_us: u64,
+    next_chunk_us: u64,
     /// The last index of the snapshot that each peer has received, and until when the log keeps the
     /// entries after it.
     delivered: BTreeMap<NodeId, (Index, u64)>,
@@ -85,15 +87,15 @@ pub(super) struct SnapshotTransfers {
     /// A transfer that was given up while work on its stage was in progress.
     returning: Option<(NodeId, u64)>,
     /// How many snapshots in a row the state machine has rejected.
-    unfit: u32,
+    rejected_in_a_row: u32,
     /// No snapshot is accepted before this time.
-    rests_until_us: u64,
+    backoff_until_us: u64,
     pub(super) installed: u64,
     /// The index that a snapshot must cover at least before this member can apply anything.
     pub(super) needed: Option<Index>,
     /// When the needed snapshot may be requested again.
     ask_us: u64,
-    responded: Option<Responded>,
+    responded: Option<LastResponse>,
 
     pub(super) saver: SnapshotSaver,
 
@@ -108,14 +110,14 @@ impl SnapshotTransfers {
             reading: BTreeSet::new(),
             failed_us: BTreeMap::new(),
             transfer_last: 0,
-            free_us: 0,
+            next_chunk_us: 0,
             delivered: BTreeMap::new(),
             sent: 0,
             receiver: None,
             kept: None,
             returning: None,
-            unfit: 0,
-            rests_until_us: 0,
+            rejected_in_a_row: 0,
+            backoff_until_us: 0,
             installed: 0,
             needed,
             ask_us: 0,
@@ -144,12 +146,12 @@ impl<M: StateMachine> Member<M> {
         match message {
             SnapshotMessage::Wanted { at_least } => self.snapshot_wanted(from, at_least),
             SnapshotMessage::Offer { .. } | SnapshotMessage::Chunk(_) => {
-                self.heard_from_sender(from, message);
+                self.sender_message_arrived(from, message);
             }
             SnapshotMessage::Accept { .. }
             | SnapshotMessage::Staged { .. }
             | SnapshotMessage::Installed { .. }
-            | SnapshotMessage::Refused { .. } => self.sending_acknowledged(from, message),
+            | SnapshotMessage::Refused { .. } => self.receiver_responded(from, message),
         }
     }
 

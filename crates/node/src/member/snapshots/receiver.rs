@@ -21,7 +21,10 @@ use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term, Timer};
 use super::super::{Effect, Member};
 use super::whole::WHOLE_BYTES_MAX;
 use super::work::{SnapshotWork, StageCommand, Task};
-use super::{ALIVE_US, QUEUED_CHUNKS_MAX, REST_US, RETRY_US, SILENCE_US, STAGE_KEPT_US};
+use super::{
+    BACKOFF_MAX_US, BACKOFF_MIN_US, KEEPALIVE_INTERVAL_US, QUEUED_CHUNKS_MAX, RETRY_US,
+    STAGE_KEPT_US, TRANSFER_TIMEOUT_US,
+};
 use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::saved::UnsavedState;
@@ -56,7 +59,7 @@ pub(super) struct SnapshotReceiver {
     phase: Phase,
     /// When the leader's last message arrived, and when this member last sent it a sign of life.
     heard_us: u64,
-    told_us: u64,
+    keepalive_us: u64,
 }
 
 /// The description of the snapshot in its first chunk.
@@ -78,13 +81,13 @@ enum Phase {
 
 /// The last response to a sender. The sender waits for it, so it is repeated if the connection
 /// breaks.
-pub(super) struct Responded {
+pub(super) struct LastResponse {
     to: NodeId,
     response: SnapshotMessage,
     /// When the sender no longer waits.
     until_us: u64,
     /// When the response is repeated, if it may be lost.
-    again_us: Option<u64>,
+    repeat_us: Option<u64>,
 }
 
 /// What is left of a broken transfer, so that the next one can resume.
@@ -97,20 +100,19 @@ pub(super) struct Kept {
 impl super::SnapshotTransfers {
     /// Backs off after the state machine has rejected a snapshot. Returns for how many microseconds
     /// no other is accepted.
-    fn rest(&mut self, now_us: u64) -> u64 {
-        let (first_us, longest_us) = REST_US;
-        let rest_us = match self.unfit {
+    fn back_off(&mut self, now_us: u64) -> u64 {
+        let backoff_us = match self.rejected_in_a_row {
             0 => 0,
-            before => first_us.saturating_mul(1 << (before - 1).min(32)).min(longest_us),
+            before => BACKOFF_MIN_US.saturating_mul(1 << (before - 1).min(32)).min(BACKOFF_MAX_US),
         };
-        self.unfit = self.unfit.saturating_add(1);
-        self.rests_until_us = now_us + rest_us;
-        self.ask_us = self.ask_us.max(self.rests_until_us);
-        rest_us
+        self.rejected_in_a_row = self.rejected_in_a_row.saturating_add(1);
+        self.backoff_until_us = now_us + backoff_us;
+        self.ask_us = self.ask_us.max(self.backoff_until_us);
+        backoff_us
     }
 
     pub(super) fn receiving_next_us(&self) -> Option<u64> {
-        let responds_us = self.responded.as_ref().and_then(|it| it.again_us);
+        let responds_us = self.responded.as_ref().and_then(|it| it.repeat_us);
         self.transfer_next_us().into_iter().chain(responds_us).min()
     }
 
@@ -122,9 +124,9 @@ impl super::SnapshotTransfers {
         };
         let works = receiver.stage.is_none() && receiver.head.is_some();
         if works || receiver.phase == Phase::Complete {
-            return Some(receiver.told_us + ALIVE_US);
+            return Some(receiver.keepalive_us + KEEPALIVE_INTERVAL_US);
         }
-        Some(receiver.heard_us + SILENCE_US)
+        Some(receiver.heard_us + TRANSFER_TIMEOUT_US)
     }
 }
 
@@ -150,7 +152,7 @@ impl<M: StateMachine> Member<M> {
         *needed = at_least.max(*needed);
     }
 
-    pub(super) fn heard_from_sender(&mut self, from: NodeId, message: SnapshotMessage) {
+    pub(super) fn sender_message_arrived(&mut self, from: NodeId, message: SnapshotMessage) {
         match message {
             SnapshotMessage::Offer { transfer, term } => self.offered(from, transfer, term),
             SnapshotMessage::Chunk(chunk) => self.chunk_arrived(from, chunk),
@@ -159,9 +161,9 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn respond(&mut self, to: NodeId, response: SnapshotMessage) {
-        let until_us = self.now.monotonic_us + SILENCE_US;
+        let until_us = self.now.monotonic_us + TRANSFER_TIMEOUT_US;
         self.snapshots.responded =
-            Some(Responded { to, response: response.clone(), until_us, again_us: None });
+            Some(LastResponse { to, response: response.clone(), until_us, repeat_us: None });
         self.send(to, PeerMessage::Snapshot(response));
     }
 
@@ -169,7 +171,7 @@ impl<M: StateMachine> Member<M> {
         if let Some(responded) = &mut self.snapshots.responded
             && responded.to == peer
         {
-            responded.again_us.get_or_insert(self.now.monotonic_us + RETRY_US);
+            responded.repeat_us.get_or_insert(self.now.monotonic_us + RETRY_US);
         }
     }
 
@@ -177,14 +179,14 @@ impl<M: StateMachine> Member<M> {
         let now_us = self.now.monotonic_us;
         self.snapshots.responded.take_if(|responded| responded.until_us <= now_us);
         if let Some(responded) = &mut self.snapshots.responded
-            && responded.again_us.take_if(|at_us| *at_us <= now_us).is_some()
+            && responded.repeat_us.take_if(|at_us| *at_us <= now_us).is_some()
         {
             let (to, response) = (responded.to, responded.response.clone());
             self.send(to, PeerMessage::Snapshot(response));
         }
     }
 
-    fn turn_down(&mut self, to: NodeId, transfer: u64, reason: SnapshotRefusal) {
+    fn refuse_transfer(&mut self, to: NodeId, transfer: u64, reason: SnapshotRefusal) {
         self.respond(to, SnapshotMessage::Refused { transfer, reason });
     }
 
@@ -194,20 +196,20 @@ impl<M: StateMachine> Member<M> {
             |t: &&mut SnapshotReceiver| (t.from, t.transfer, t.term) == (from, transfer, term);
         if let Some(receiver) = self.snapshots.receiver.as_mut().filter(is_it) {
             let now_us = self.now.monotonic_us;
-            (receiver.heard_us, receiver.told_us) = (now_us, now_us);
+            (receiver.heard_us, receiver.keepalive_us) = (now_us, now_us);
             let number = receiver.staged;
             return self.respond(from, SnapshotMessage::Staged { transfer, number });
         }
         if self.applier.offers() == SnapshotSupport::None {
-            return self.turn_down(from, transfer, SnapshotRefusal::Invalid);
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Invalid);
         }
         let of_a_later_term = self.snapshots.receiver.as_ref().is_some_and(|t| term < t.term);
         if term < self.raft.term() || of_a_later_term || self.raft.role() == RoleKind::Leader {
-            return self.turn_down(from, transfer, SnapshotRefusal::Stale);
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Stale);
         }
         if self.is_repairing() {
             // The consensus module receives nothing now, so it could not learn of the snapshot.
-            return self.turn_down(from, transfer, SnapshotRefusal::Busy);
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
         }
         self.give_up_receiving();
         if self.snapshots.receiver.is_some()
@@ -215,11 +217,11 @@ impl<M: StateMachine> Member<M> {
             || self.is_saving()
         {
             // The work in progress cannot be stopped, or not at once.
-            return self.turn_down(from, transfer, SnapshotRefusal::Busy);
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
         }
         let now_us = self.now.monotonic_us;
-        if now_us < self.snapshots.rests_until_us {
-            return self.turn_down(from, transfer, SnapshotRefusal::Busy);
+        if now_us < self.snapshots.backoff_until_us {
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
         }
         let resume = self.snapshots.kept.as_ref().map(|kept| kept.resume.clone());
         self.snapshots.receiver = Some(SnapshotReceiver {
@@ -234,7 +236,7 @@ impl<M: StateMachine> Member<M> {
             resume: None,
             phase: Phase::Staging,
             heard_us: now_us,
-            told_us: now_us,
+            keepalive_us: now_us,
         });
         self.respond(from, SnapshotMessage::Accept { transfer, resume });
     }
@@ -266,7 +268,7 @@ impl<M: StateMachine> Member<M> {
     fn refuse_snapshot(&mut self, reason: SnapshotRefusal) {
         if let Some(SnapshotReceiver { from, transfer, .. }) = &self.snapshots.receiver {
             let (from, transfer) = (*from, *transfer);
-            self.turn_down(from, transfer, reason);
+            self.refuse_transfer(from, transfer, reason);
         }
         self.drop_receiver();
     }
@@ -277,7 +279,7 @@ impl<M: StateMachine> Member<M> {
         let known = self.snapshots.receiver.as_mut();
         let fits = |t: &&mut SnapshotReceiver| t.from == from && t.transfer == chunk.transfer;
         let Some(receiver) = known.filter(fits) else {
-            return self.turn_down(from, chunk.transfer, SnapshotRefusal::Stale);
+            return self.refuse_transfer(from, chunk.transfer, SnapshotRefusal::Stale);
         };
         if receiver.phase != Phase::Staging || chunk.term != receiver.term {
             return;
@@ -312,7 +314,7 @@ impl<M: StateMachine> Member<M> {
             }
             _ => return self.refuse_snapshot(SnapshotRefusal::Invalid),
         };
-        if !self.is_news(last) {
+        if !self.is_snapshot_needed(last) {
             return self.skip_redundant_snapshot(last.index);
         }
         let kept = self.snapshots.kept.take().filter(|_| resumes);
@@ -320,7 +322,7 @@ impl<M: StateMachine> Member<M> {
             // The chunks that it continues are gone.
             return self.refuse_snapshot(SnapshotRefusal::Stale);
         }
-        let receiver = self.snapshots.receiver.as_mut().expect("a chunk of it has just come");
+        let receiver = self.snapshots.receiver.as_mut().expect("a chunk belongs to a transfer");
         (receiver.stage, receiver.resume) = match (kept, self.applier.offers()) {
             (Some(kept), _) => (Some(kept.stage), Some(kept.resume)),
             (None, SnapshotSupport::Whole) => (Some(Stage::Whole(Vec::new())), None),
@@ -348,7 +350,7 @@ impl<M: StateMachine> Member<M> {
         if self.snapshots.returning.take_if(|returning| *returning == (from, transfer)).is_some() {
             return;
         }
-        let receiver = self.snapshots.receiver.as_mut().expect("its stage was being opened");
+        let receiver = self.snapshots.receiver.as_mut().expect("a stage is opened for a transfer");
         match stage {
             Ok(stage) => {
                 receiver.stage = Some(Stage::Streamed(stage));
@@ -363,7 +365,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Whether this member needs a snapshot that ends at `last`.
-    fn is_news(&self, last: LogId) -> bool {
+    fn is_snapshot_needed(&self, last: LogId) -> bool {
         match self.snapshots.needed {
             Some(needed) => needed <= last.index && self.applier.applied() <= last.index,
             None => self.raft.commit_index() < last.index,
@@ -374,7 +376,7 @@ impl<M: StateMachine> Member<M> {
     fn skip_redundant_snapshot(&mut self, last: Index) {
         if let Some(SnapshotReceiver { from, transfer, .. }) = &self.snapshots.receiver {
             let (from, transfer) = (*from, *transfer);
-            self.snapshots.receive_is_needless(from);
+            self.snapshots.receive_skipped(from);
             self.respond(from, SnapshotMessage::Installed { transfer, last });
         }
         self.drop_receiver();
@@ -434,14 +436,15 @@ impl<M: StateMachine> Member<M> {
             }
             return;
         }
-        let receiver = self.snapshots.receiver.as_mut().expect("its stage was being worked on");
+        let receiver =
+            self.snapshots.receiver.as_mut().expect("work on a stage belongs to a transfer");
         assert!((receiver.from, receiver.transfer) == (from, transfer), "one stage at a time");
         match (outcome, command) {
             (Ok(()), StageCommand::Push { number, resume, is_last }) => {
                 receiver.stage = Some(stage);
                 receiver.staged = number;
                 receiver.resume = Some(resume);
-                receiver.told_us = self.now.monotonic_us;
+                receiver.keepalive_us = self.now.monotonic_us;
                 if is_last {
                     receiver.phase = Phase::Complete;
                 }
@@ -455,7 +458,8 @@ impl<M: StateMachine> Member<M> {
 
     /// Discards all staged chunks. The old state remains, and applying continues.
     fn not_installed(&mut self, error: &SnapshotError) {
-        let receiver = self.snapshots.receiver.as_mut().expect("its stage was being worked on");
+        let receiver =
+            self.snapshots.receiver.as_mut().expect("work on a stage belongs to a transfer");
         receiver.phase = Phase::Staging;
         receiver.head = None;
         let from = receiver.from;
@@ -463,12 +467,12 @@ impl<M: StateMachine> Member<M> {
             tracing::warn!(from = %from, "cannot install the snapshot: {error}");
             return self.refuse_snapshot(SnapshotRefusal::Busy);
         };
-        let rest_us = self.snapshots.rest(self.now.monotonic_us);
+        let backoff_us = self.snapshots.back_off(self.now.monotonic_us);
         tracing::warn!(
             from = %from,
             "the state machine rejected the snapshot; another transfer begins with the first chunk \
              in {} s at the earliest: {error}",
-            rest_us / 1_000_000
+            backoff_us / 1_000_000
         );
         self.refuse_snapshot(SnapshotRefusal::Invalid);
     }
@@ -483,12 +487,12 @@ impl<M: StateMachine> Member<M> {
         let Some(receiver) = &mut self.snapshots.receiver else { return };
         let works = receiver.stage.is_none() && receiver.head.is_some();
         let waits = receiver.phase == Phase::Complete;
-        if (works || waits) && receiver.told_us + ALIVE_US <= now_us {
-            receiver.told_us = now_us;
+        if (works || waits) && receiver.keepalive_us + KEEPALIVE_INTERVAL_US <= now_us {
+            receiver.keepalive_us = now_us;
             let (from, transfer, number) = (receiver.from, receiver.transfer, receiver.staged);
             return self.respond(from, SnapshotMessage::Staged { transfer, number });
         }
-        if !works && !waits && receiver.heard_us + SILENCE_US <= now_us {
+        if !works && !waits && receiver.heard_us + TRANSFER_TIMEOUT_US <= now_us {
             self.give_up_receiving();
         }
     }
@@ -509,7 +513,7 @@ impl<M: StateMachine> Member<M> {
         let Some(receiver) = &self.snapshots.receiver else { return };
         let Some(head) = &receiver.head else { return };
         let (last, term, phase) = (head.last, receiver.term, receiver.phase);
-        if phase != Phase::Finishing && !self.is_news(last) {
+        if phase != Phase::Finishing && !self.is_snapshot_needed(last) {
             return self.skip_redundant_snapshot(last.index);
         }
         let term_is_durable = term <= self.raft.term() && self.raft.is_hard_state_durable();
@@ -517,12 +521,12 @@ impl<M: StateMachine> Member<M> {
         if phase != Phase::Complete || !term_is_durable || is_applying {
             return;
         }
-        let receiver = self.snapshots.receiver.as_mut().expect("there is one");
-        let head = receiver.head.as_ref().expect("it has one");
+        let receiver = self.snapshots.receiver.as_mut().expect("a transfer is in progress");
+        let head = receiver.head.as_ref().expect("a complete transfer has a head");
         let record_bytes = head.record_bytes.clone();
         let (peer, transfer) = (receiver.from, receiver.transfer);
         receiver.phase = Phase::Finishing;
-        match receiver.stage.take().expect("nothing works on it") {
+        match receiver.stage.take().expect("a complete transfer holds its stage") {
             Stage::Streamed(mut stage) => {
                 stage.finish(last.index, record_bytes);
                 let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
@@ -562,7 +566,7 @@ impl<M: StateMachine> Member<M> {
     /// module (invariant 1).
     fn finished(&mut self) {
         let head = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.head.as_ref());
-        let state = head.expect("what is finished has a head").applied_state.clone();
+        let state = head.expect("a finished transfer has a head").applied_state.clone();
         self.with_machine(
             "installed",
             |applier| applier.installed(state),
@@ -572,17 +576,18 @@ impl<M: StateMachine> Member<M> {
 
     /// Tells the consensus module and the sender that the snapshot is installed.
     fn installed(&mut self) {
-        let receiver = self.snapshots.receiver.take().expect("it was being finished");
+        let receiver =
+            self.snapshots.receiver.take().expect("an installed snapshot has a transfer");
         let SnapshotReceiver { from, transfer, head, .. } = receiver;
-        let Head { last, applied_state, .. } = head.expect("what is finished has a head");
+        let Head { last, applied_state, .. } = head.expect("a finished transfer has a head");
         let configuration = applied_state.membership.configuration().clone();
-        self.time.saw(applied_state.time_ms, self.now);
+        self.time.observe(applied_state.time_ms, self.now);
         self.snapshots.saver.saved = self.snapshots.saver.saved.max(last.index);
         self.members.index = last.index;
         self.snapshots.installed += 1;
         self.snapshots.receive_succeeded(from);
         self.snapshots.kept = None;
-        self.snapshots.unfit = 0;
+        self.snapshots.rejected_in_a_row = 0;
         if self.snapshots.needed.take().is_some() {
             // Without its state, the member was not allowed to campaign.
             self.timers.restart(Timer::Election, self.now);

@@ -16,7 +16,7 @@ use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 
 use super::super::Member;
 use super::work::{SnapshotWork, Task};
-use super::{ALIVE_US, RETRY_US, SILENCE_US, TRANSFERS_MAX, WINDOW_CHUNKS};
+use super::{KEEPALIVE_INTERVAL_US, RETRY_US, TRANSFER_TIMEOUT_US, TRANSFERS_MAX, WINDOW_CHUNKS};
 use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::member::Effect;
@@ -49,7 +49,7 @@ pub(super) struct SnapshotSender {
     at_least: Index,
     /// The last sign of life from the peer, and the last one sent to it.
     heard_us: u64,
-    told_us: u64,
+    keepalive_us: u64,
     /// Whether the peer has accepted, so that the state machine was asked for a view.
     is_accepted: bool,
     /// Set once there is a view.
@@ -103,9 +103,9 @@ impl super::SnapshotTransfers {
                 .is_some_and(|chunk| s.has_room_for(chunk.bytes.len() as u64, chunk_bytes))
         };
         let sender = self.sender.values().map(|sender| match &sender.stream {
-            Some(stream) if waits(stream) => self.free_us,
-            _ if sender.is_reading() => sender.told_us + ALIVE_US,
-            _ => sender.heard_us + SILENCE_US,
+            Some(stream) if waits(stream) => self.next_chunk_us,
+            _ if sender.is_reading() => sender.keepalive_us + KEEPALIVE_INTERVAL_US,
+            _ => sender.heard_us + TRANSFER_TIMEOUT_US,
         });
         let wanted = self.wanted.values().filter(|_| may_offer);
         sender.chain(wanted.map(|wanted| wanted.not_before_us)).min()
@@ -113,18 +113,18 @@ impl super::SnapshotTransfers {
 }
 
 impl<M: StateMachine> Member<M> {
-    pub(in crate::member) fn snapshot_asked_for(&mut self, peer: NodeId, at_least: Index) {
-        self.want_to_send(peer, RequestedBy::Raft, at_least);
+    pub(in crate::member) fn snapshot_required(&mut self, peer: NodeId, at_least: Index) {
+        self.queue_transfer(peer, RequestedBy::Raft, at_least);
     }
 
     pub(super) fn snapshot_wanted(&mut self, peer: NodeId, at_least: Index) {
         if self.raft.role() == RoleKind::Leader && self.applier.offers() != SnapshotSupport::None {
-            self.want_to_send(peer, RequestedBy::Peer, at_least);
+            self.queue_transfer(peer, RequestedBy::Peer, at_least);
         }
     }
 
     /// Records a request for a snapshot, merged with any earlier one for the same peer.
-    fn want_to_send(&mut self, peer: NodeId, by: RequestedBy, at_least: Index) {
+    fn queue_transfer(&mut self, peer: NodeId, by: RequestedBy, at_least: Index) {
         if let Some(sender) = self.snapshots.sender.get_mut(&peer) {
             if by == RequestedBy::Raft {
                 sender.by = by;
@@ -161,7 +161,7 @@ impl<M: StateMachine> Member<M> {
             return self.offer();
         }
         let now_us = self.now.monotonic_us;
-        let is_silent = |sender: &SnapshotSender| sender.heard_us + SILENCE_US <= now_us;
+        let is_silent = |sender: &SnapshotSender| sender.heard_us + TRANSFER_TIMEOUT_US <= now_us;
         let silent = self.snapshots.sender.iter().filter(|(_, sender)| is_silent(sender));
         let silent: Vec<NodeId> = silent.map(|(peer, _)| *peer).collect();
         silent.into_iter().for_each(|peer| self.sending_failed(peer));
@@ -176,8 +176,8 @@ impl<M: StateMachine> Member<M> {
         let now_us = self.now.monotonic_us;
         let mut offers = Vec::new();
         for (peer, sender) in &mut self.snapshots.sender {
-            if sender.is_reading() && sender.told_us + ALIVE_US <= now_us {
-                sender.told_us = now_us;
+            if sender.is_reading() && sender.keepalive_us + KEEPALIVE_INTERVAL_US <= now_us {
+                sender.keepalive_us = now_us;
                 let SnapshotSender { transfer, term, .. } = *sender;
                 offers.push((*peer, SnapshotMessage::Offer { transfer, term }));
             }
@@ -208,14 +208,14 @@ impl<M: StateMachine> Member<M> {
             self.snapshots.wanted.remove(&peer);
             self.snapshots.transfer_last += 1;
             let (transfer, term) = (self.snapshots.transfer_last, self.raft.term());
-            let (heard_us, told_us) = (now_us, now_us);
+            let (heard_us, keepalive_us) = (now_us, now_us);
             let sender = SnapshotSender {
                 transfer,
                 term,
                 by,
                 at_least,
                 heard_us,
-                told_us,
+                keepalive_us,
                 is_accepted: false,
                 stream: None,
             };
@@ -226,7 +226,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Handles a receiver's response. Responses about earlier transfers are ignored.
-    pub(super) fn sending_acknowledged(&mut self, peer: NodeId, message: SnapshotMessage) {
+    pub(super) fn receiver_responded(&mut self, peer: NodeId, message: SnapshotMessage) {
         let now_us = self.now.monotonic_us;
         let (SnapshotMessage::Accept { transfer, .. }
         | SnapshotMessage::Staged { transfer, .. }
@@ -325,13 +325,13 @@ impl<M: StateMachine> Member<M> {
         let may_go = size.is_some_and(|bytes| stream.has_room_for(bytes, bytes_max));
         let mut message = None;
         if may_go
-            && self.snapshots.free_us <= now_us
+            && self.snapshots.next_chunk_us <= now_us
             && let Some(Chunk { bytes, resume, is_last }) = stream.chunk.take()
         {
             let length = bytes.len() as u64;
             stream.number += 1;
             stream.outstanding.push_back(length);
-            self.snapshots.free_us = now_us + length * 1_000_000 / rate.max(1);
+            self.snapshots.next_chunk_us = now_us + length * 1_000_000 / rate.max(1);
             message = Some(SnapshotMessage::Chunk(SnapshotChunk {
                 transfer: sender.transfer,
                 term: sender.term,
@@ -390,7 +390,7 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.send_succeeded(peer);
         // A view covers only committed entries.
         let last = sender.stream.map_or(last, |s| s.last.index).min(self.raft.commit_index());
-        let until_us = self.now.monotonic_us + SILENCE_US;
+        let until_us = self.now.monotonic_us + TRANSFER_TIMEOUT_US;
         self.snapshots.delivered.insert(peer, (last, until_us));
         if sender.by == RequestedBy::Raft {
             self.input(Input::SnapshotDelivered { peer, last });

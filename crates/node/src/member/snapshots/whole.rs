@@ -51,7 +51,7 @@ impl<M: StateMachine> Member<M> {
         let saver = &self.snapshots.saver;
         self.applier.offers() == SnapshotSupport::Whole
             && !saver.saving
-            && self.options.save_after_bytes.max(saver.state_bytes) <= saver.since_bytes
+            && saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
     }
 
     pub(super) fn save_when_due(&mut self) {
@@ -107,7 +107,7 @@ struct WrittenState {
 
 impl WrittenState {
     /// The position to resume at, if the token belongs to this state.
-    fn behind(&self, token: &[u8]) -> Option<usize> {
+    fn resume_position(&self, token: &[u8]) -> Option<usize> {
         let (length, at) = token.split_first_chunk::<8>()?;
         let (at, named) = at.split_first_chunk::<8>()?;
         let same = u64::from_le_bytes(*length) == self.state.len() as u64
@@ -152,7 +152,7 @@ impl SnapshotReader for WholeReader {
             Reading::Unwritten(state, resume) => {
                 let state = state.into_bytes();
                 let written = WrittenState { name: crc32c::crc32c(&state), state };
-                let behind = resume.and_then(|token| written.behind(&token));
+                let behind = resume.and_then(|token| written.resume_position(&token));
                 self.resumes = behind.is_some();
                 (written, behind.unwrap_or(0))
             }
