@@ -186,14 +186,14 @@ proptest! {
     }
 
     #[test]
-    fn foreign_bytes_are_refused_or_read(payload in vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_never_panics(payload in vec(any::<u8>(), 0..300)) {
         if let Ok(found) = decode(&payload) {
             prop_assert_eq!(encode(&found), payload);
         }
     }
 
     #[test]
-    fn the_short_way_writes_the_same(put in put()) {
+    fn encode_put_equals_the_encoding_of_a_put_command(put in put()) {
         let mut buffer = BytesMut::new();
         encode_put(&mut buffer, &put.key, &put.value, put.lease, PutFlags::of(&put));
         prop_assert!(buffer.len() <= put_bytes_max(&put.key, &put.value));

@@ -63,7 +63,7 @@ fn a_row_that_only_names_a_revision_raises_it() {
 }
 
 #[test]
-fn a_key_whose_lease_is_missing_keeps_one() {
+fn import_recreates_a_missing_lease() {
     let file = Disk::default();
     let mut import = Import::begin(file.storage()).expect("memory can be written");
     import.row(&row_key(2, 0, false), &message(b'a', 2, 7)).expect("it is one");
@@ -85,7 +85,7 @@ fn a_key_whose_lease_is_missing_keeps_one() {
 }
 
 #[test]
-fn a_store_that_is_there_is_left_alone() {
+fn import_rejects_an_existing_store() {
     let file = Disk::default();
     let import = Import::begin(file.storage()).expect("memory can be written");
     import.finish(rest()).expect("memory can be written");

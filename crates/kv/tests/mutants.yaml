@@ -71,10 +71,10 @@ mutants:
   - file: crates/kv/src/index/key_index.rs
     before: |
       let kept = self.kept(revision);
-      let goes = |version_id: VersionId| version_id.revision.main < revision && Some(version_id) != kept;
+      let is_removed = |version_id: VersionId| version_id.revision.main < revision && Some(version_id) != kept;
     after: |
       let kept = self.kept(revision - 1);
-      let goes = |version_id: VersionId| version_id.revision.main <= revision && Some(version_id) != kept;
+      let is_removed = |version_id: VersionId| version_id.revision.main <= revision && Some(version_id) != kept;
 
 - name: refused_transaction_leaves_something_behind
   bug: A rejected transaction changes the store

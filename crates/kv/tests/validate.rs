@@ -40,7 +40,7 @@ fn check(ops: Vec<RequestOp>, expected: Result<(), KvError>, rule: &str) {
 }
 
 #[test]
-fn a_key_is_written_once() {
+fn a_transaction_rejects_duplicate_keys() {
     let duplicate = Err(KvError::DuplicateKey);
     check(vec![put("a"), put("b")], Ok(()), "different keys");
     check(vec![put("a"), put("a")], duplicate, "two puts of a key");
@@ -62,7 +62,7 @@ fn a_key_is_written_once() {
 }
 
 #[test]
-fn a_key_is_written_once_within_nested_transactions() {
+fn nested_transactions_reject_duplicate_keys() {
     let duplicate = Err(KvError::DuplicateKey);
     let exclusive = within(vec![put("a")], vec![put("a")]);
     check(vec![exclusive.clone()], Ok(()), "branches of one transaction within");
@@ -116,7 +116,7 @@ fn nesting_is_bounded_for_any_number_of_operations() {
 }
 
 #[test]
-fn fields_exclude_each_other() {
+fn conflicting_put_fields_are_rejected() {
     let key = Bytes::from_static(b"k");
     let request = PutRequest { key: key.clone(), ..Default::default() };
     assert_eq!(check_put(&request), Ok(()));
@@ -142,7 +142,7 @@ fn only_ranges_at_the_top_are_read_only() {
 }
 
 #[test]
-fn the_costlier_branch_counts() {
+fn a_transaction_costs_its_more_expensive_branch() {
     let put_cost = |key: &str| 256 + key.len() as u64;
     let txn = |success, failure| cost(&Command::Txn(branches(success, failure)));
     assert_eq!(txn(vec![put("a"), put("b")], vec![put("cc")]), 2 * put_cost("a"));
@@ -167,7 +167,7 @@ fn duplicates(ops: &[RequestOp]) -> bool {
 
 proptest! {
     #[test]
-    fn the_union_of_intervals_forgets_none(
+    fn a_put_inside_any_deleted_interval_is_rejected(
         ops in prop::collection::vec(
             prop_oneof![
                 "[a-d]{1,2}".prop_map(|key| put(&key)),

@@ -14,12 +14,14 @@ type AuthRows = Result<Vec<AuthRow>, KvError>;
 
 impl Auth {
     /// Checks a command, and returns the rows that it changes without applying them.
-    pub(crate) fn notes_of(&self, command: AuthCommand) -> AuthRows {
+    pub(crate) fn rows_changed_by(&self, command: AuthCommand) -> AuthRows {
         let settings = self.settings;
         match command {
             AuthCommand::Enable { key } => self.enable(key),
             AuthCommand::Disable if !settings.enabled => Ok(Vec::new()),
-            AuthCommand::Disable => Ok(vec![raised(Settings { enabled: false, ..settings })]),
+            AuthCommand::Disable => {
+                Ok(vec![at_next_revision(Settings { enabled: false, ..settings })])
+            }
             AuthCommand::UserAdd { name, password, no_password } => {
                 self.user_add(name, password, no_password)
             }
@@ -130,15 +132,15 @@ impl Auth {
             return Err(KvError::InvalidAuthManagement);
         }
         self.role(&role)?;
-        let mut notes = Vec::new();
+        let mut rows = Vec::new();
         for (name, user) in self.users.iter().filter(|(_, user)| user.roles.contains(&role)) {
             let mut user = user.clone();
             user.roles.remove(&role);
-            notes.push(AuthRow::User(name.clone(), user));
+            rows.push(AuthRow::User(name.clone(), user));
         }
-        notes.push(AuthRow::RoleGone(role));
-        notes.push(raised(self.settings));
-        Ok(notes)
+        rows.push(AuthRow::RoleGone(role));
+        rows.push(at_next_revision(self.settings));
+        Ok(rows)
     }
 
     /// Grants a permission, replacing the role's permission for the same range. etcd compares only
@@ -186,11 +188,11 @@ impl Auth {
     }
 
     fn with_next_revision(&self, auth_row: AuthRow) -> AuthRows {
-        Ok(vec![auth_row, raised(self.settings)])
+        Ok(vec![auth_row, at_next_revision(self.settings)])
     }
 }
 
 /// The settings at the next auth revision (auth invariant 1).
-fn raised(settings: Settings) -> AuthRow {
+fn at_next_revision(settings: Settings) -> AuthRow {
     AuthRow::Settings(Settings { revision: settings.revision + 1, ..settings })
 }

@@ -120,7 +120,7 @@ impl Auth {
     }
 
     /// Applies a changed row, and recomputes the ranges of the users that it affects (invariant 2).
-    pub(crate) fn take(&mut self, auth_row: &AuthRow) {
+    pub(crate) fn apply_row(&mut self, auth_row: &AuthRow) {
         match auth_row {
             AuthRow::Settings(settings) => {
                 assert!(self.settings.revision <= settings.revision, "auth invariant 1");
@@ -128,7 +128,7 @@ impl Auth {
             }
             AuthRow::User(name, user) => {
                 self.users.insert(name.clone(), user.clone());
-                self.grant(name);
+                self.merge_ranges(name);
             }
             AuthRow::UserGone(name) => {
                 self.users.remove(name);
@@ -136,24 +136,24 @@ impl Auth {
             }
             AuthRow::Role(name, role) => {
                 self.roles.insert(name.clone(), role.clone());
-                self.grant_all_with(name);
+                self.merge_ranges_of_holders(name);
             }
             AuthRow::RoleGone(name) => {
                 self.roles.remove(name);
-                self.grant_all_with(name);
+                self.merge_ranges_of_holders(name);
             }
         }
     }
 
     /// Recomputes the ranges of all users who have this role.
-    fn grant_all_with(&mut self, role: &str) {
+    fn merge_ranges_of_holders(&mut self, role: &str) {
         let with = self.users.iter().filter(|(_, user)| user.roles.contains(role));
         let names: Vec<String> = with.map(|(name, _)| name.clone()).collect();
-        names.iter().for_each(|name| self.grant(name));
+        names.iter().for_each(|name| self.merge_ranges(name));
     }
 
     /// Recomputes a user's ranges from the user's roles.
-    fn grant(&mut self, name: &str) {
+    fn merge_ranges(&mut self, name: &str) {
         let Some(user) = self.users.get(name).filter(|user| !user.roles.is_empty()) else {
             self.permissions.remove(name);
             return;

@@ -39,12 +39,12 @@ impl Auth {
         }
         let mut auth = Auth::default();
         let revision = revision.max(auth.revision());
-        auth.take(&AuthRow::Settings(Settings { enabled, revision, key }));
+        auth.apply_row(&AuthRow::Settings(Settings { enabled, revision, key }));
         for (name, role) in roles {
-            auth.take(&AuthRow::Role(name, role));
+            auth.apply_row(&AuthRow::Role(name, role));
         }
         for (name, user) in users {
-            auth.take(&AuthRow::User(name, user));
+            auth.apply_row(&AuthRow::User(name, user));
         }
         Ok(auth)
     }
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_in_use_need_root() {
+    fn enabled_authentication_requires_root() {
         let key = Some(TokenKey([1; super::super::TOKEN_KEY_BYTES]));
         let root = User { roles: ["root".to_owned()].into(), ..User::default() };
         let users = BTreeMap::from([("root".to_owned(), root)]);

@@ -148,7 +148,7 @@ impl Auth {
             {
                 return Err(DecodeError::Number);
             }
-            auth.take(&auth_row);
+            auth.apply_row(&auth_row);
         }
         Ok(auth)
     }
@@ -160,22 +160,22 @@ mod tests {
     use crate::data::auth::{PermissionKind, TOKEN_KEY_BYTES};
 
     #[test]
-    fn rows_make_the_state_that_they_were_made_of() {
+    fn auth_state_round_trips_through_its_rows() {
         let mut auth = Auth::default();
         let key = Some(TokenKey([7; TOKEN_KEY_BYTES]));
-        auth.take(&AuthRow::Settings(Settings { enabled: true, revision: 9, key }));
+        auth.apply_row(&AuthRow::Settings(Settings { enabled: true, revision: 9, key }));
         let permission = Permission {
             kind: PermissionKind::ReadWrite,
             key: Bytes::from_static(b"a"),
             range_end: Bytes::from_static(b"\0"),
         };
-        auth.take(&AuthRow::Role("r".to_owned(), Role { permissions: vec![permission] }));
-        auth.take(&AuthRow::Role("gone".to_owned(), Role::default()));
-        auth.take(&AuthRow::RoleGone("gone".to_owned()));
+        auth.apply_row(&AuthRow::Role("r".to_owned(), Role { permissions: vec![permission] }));
+        auth.apply_row(&AuthRow::Role("gone".to_owned(), Role::default()));
+        auth.apply_row(&AuthRow::RoleGone("gone".to_owned()));
         let password = PasswordHash(Bytes::from_static(b"hash"));
         let roles = ["r".to_owned(), "root".to_owned()].into();
         let user = User { password, no_password: false, generation: 4, roles };
-        auth.take(&AuthRow::User("u".to_owned(), user));
+        auth.apply_row(&AuthRow::User("u".to_owned(), user));
         let rows: Vec<_> = auth
             .rows()
             .map(|auth_row| {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_rows_are_refused() {
+    fn malformed_auth_rows_are_rejected() {
         let decode = AuthRow::decode;
         assert_eq!(decode(b"", b""), Err(DecodeError::Short));
         assert_eq!(decode(b"x", b""), Err(DecodeError::Tag(b'x')));

@@ -42,8 +42,8 @@ impl Spans {
     /// Whether the spans contain every key of a range. An empty range counts as its first key, as
     /// in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let behind = self.0.partition_point(|span| span.start[..] <= *key);
-        let Some(Span { end, .. }) = behind.checked_sub(1).and_then(|at| self.0.get(at)) else {
+        let after = self.0.partition_point(|span| span.start[..] <= *key);
+        let Some(Span { end, .. }) = after.checked_sub(1).and_then(|at| self.0.get(at)) else {
             return false;
         };
         let Some(end) = end else { return true };
@@ -60,8 +60,8 @@ impl Spans {
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
-            let behind = self.0.partition_point(|span| span.start <= *key);
-            match behind.checked_sub(1).map(|at| &self.0[at].end) {
+            let after = self.0.partition_point(|span| span.start <= *key);
+            match after.checked_sub(1).map(|at| &self.0[at].end) {
                 None => return false,
                 Some(None) => return true,
                 Some(Some(end)) if end <= key => return false,
@@ -82,7 +82,7 @@ impl Span {
             return None;
         }
         let end = match Interval::new(key, range_end) {
-            Interval::One(_) => Some(behind(key)),
+            Interval::One(_) => Some(successor(key)),
             Interval::Span(_, end) => end.map(|_| range_end.clone()),
             Interval::Empty => return None,
         };
@@ -105,7 +105,7 @@ impl Span {
 }
 
 /// The next key in byte order.
-fn behind(key: &[u8]) -> Bytes {
+fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);

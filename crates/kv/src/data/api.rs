@@ -220,96 +220,87 @@ pub struct TxnResponse {
 }
 
 /// Why a request was rejected. For a command in the log, every member returns the same error.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 pub enum KvError {
     /// A required key is empty.
+    #[error("the key is empty")]
     EmptyKey,
     /// `ignore_value` or `ignore_lease` on a missing key, or an unset operation.
+    #[error("the key does not exist, or an operation is unset")]
     KeyNotFound,
     /// `ignore_value` together with a value.
+    #[error("a put with ignore_value must have no value")]
     ValueProvided,
     /// `ignore_lease` together with a lease.
+    #[error("a put with ignore_lease must have no lease")]
     LeaseProvided,
     /// There are too many operations.
+    #[error("the transaction has too many operations; split it")]
     TooManyOps,
     /// One transaction writes a key twice.
+    #[error("the transaction writes a key twice")]
     DuplicateKey,
     /// The revision is compacted.
+    #[error("the revision is compacted; ask for a later one")]
     Compacted,
     /// The revision does not exist yet.
+    #[error("the revision does not exist yet")]
     FutureRevision,
     /// The lease does not exist.
+    #[error("the lease does not exist")]
     LeaseNotFound,
     /// The NOSPACE alarm is raised.
+    #[error("the store has no space; free some, and disarm the alarm")]
     NoSpace,
     /// The CORRUPT alarm is raised, or the engine cannot be read.
+    #[error("the store is corrupted, or cannot be read")]
     Corrupt,
     /// The lease ID is in use.
+    #[error("the lease ID is in use; choose another")]
     LeaseExists,
     /// The TTL is too long, or not positive.
+    #[error("the lease's TTL is too long, or not positive")]
     LeaseTtlTooLarge,
     /// Authentication cannot be enabled, because there is no user `root`.
+    #[error("authentication needs the user root; add it")]
     RootUserNotExist,
     /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
+    #[error("the user root lacks the role root; grant it")]
     RootRoleNotExist,
     /// The user exists.
+    #[error("the user exists already")]
     UserAlreadyExists,
     /// No user is named, or the caller is anonymous.
+    #[error("the request names no user")]
     UserEmpty,
     /// The user does not exist.
+    #[error("the user does not exist")]
     UserNotFound,
     /// The role exists.
+    #[error("the role exists already")]
     RoleAlreadyExists,
     /// The role does not exist.
+    #[error("the role does not exist")]
     RoleNotFound,
     /// The request names no role.
+    #[error("the request names no role")]
     RoleEmpty,
     /// The user may not do this.
+    #[error("the user lacks the permission")]
     PermissionDenied,
     /// The user lacks the role.
+    #[error("the user does not have the role")]
     RoleNotGranted,
     /// The role lacks the permission.
+    #[error("the role does not have the permission")]
     PermissionNotGranted,
     /// The change is not allowed, or the permission's range is empty.
+    #[error("this change of users or roles is not allowed")]
     InvalidAuthManagement,
     /// Permissions changed after the token was issued.
+    #[error("permissions have changed; authenticate again")]
     AuthOldRevision,
     /// The store is a standby, whose keys and leases clients cannot change.
+    #[error("the store is a standby; finish the migration first")]
     Standby,
 }
-
-impl std::fmt::Display for KvError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            KvError::Standby => "the store is a standby; finish the migration first",
-            KvError::EmptyKey => "the key is empty",
-            KvError::KeyNotFound => "the key does not exist, or an operation is unset",
-            KvError::ValueProvided => "a put with ignore_value must have no value",
-            KvError::LeaseProvided => "a put with ignore_lease must have no lease",
-            KvError::TooManyOps => "the transaction has too many operations; split it",
-            KvError::DuplicateKey => "the transaction writes a key twice",
-            KvError::Compacted => "the revision is compacted; ask for a later one",
-            KvError::FutureRevision => "the revision does not exist yet",
-            KvError::LeaseNotFound => "the lease does not exist",
-            KvError::NoSpace => "the store has no space; free some, and disarm the alarm",
-            KvError::Corrupt => "the store is corrupted, or cannot be read",
-            KvError::LeaseExists => "the lease ID is in use; choose another",
-            KvError::LeaseTtlTooLarge => "the lease's TTL is too long, or not positive",
-            KvError::RootUserNotExist => "authentication needs the user root; add it",
-            KvError::RootRoleNotExist => "the user root lacks the role root; grant it",
-            KvError::UserAlreadyExists => "the user exists already",
-            KvError::UserEmpty => "the request names no user",
-            KvError::UserNotFound => "the user does not exist",
-            KvError::RoleAlreadyExists => "the role exists already",
-            KvError::RoleNotFound => "the role does not exist",
-            KvError::RoleEmpty => "the request names no role",
-            KvError::PermissionDenied => "the user lacks the permission",
-            KvError::RoleNotGranted => "the user does not have the role",
-            KvError::PermissionNotGranted => "the role does not have the permission",
-            KvError::InvalidAuthManagement => "this change of users or roles is not allowed",
-            KvError::AuthOldRevision => "permissions have changed; authenticate again",
-        })
-    }
-}
-
-impl std::error::Error for KvError {}

@@ -137,50 +137,34 @@ pub struct MemberAttributes {
 }
 
 /// Why bytes are not a command. The caller must stop, never skip the entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
     /// An unknown version.
+    #[error(
+        "the command has version {0}, this build knows {COMMAND_VERSION}; run a build that knows \
+         both"
+    )]
     Version(u16),
     /// An unknown command, operation or enum number.
+    #[error("the command contains number {0}, which this build does not know; run a newer build")]
     Tag(u8),
     /// The bytes end inside a field.
+    #[error("the command is cut short")]
     Short,
     /// A number is malformed.
+    #[error("the command contains a malformed number")]
     Number,
     /// A text is not UTF-8.
+    #[error("the command contains text that is not UTF-8")]
     Text,
     /// Transactions are nested deeper than [`TXN_DEPTH_MAX`].
+    #[error("the command nests transactions deeper than {TXN_DEPTH_MAX}")]
     Depth,
     /// Bytes follow the command.
+    #[error("the command is followed by stray bytes")]
     Trailing,
 }
-
-impl std::fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            DecodeError::Version(version) => write!(
-                f,
-                "the command has version {version}, this build knows {COMMAND_VERSION}; \
-                 run a build that knows both"
-            ),
-            DecodeError::Tag(tag) => write!(
-                f,
-                "the command contains number {tag}, which this build does not know; \
-                 run a newer build"
-            ),
-            DecodeError::Short => write!(f, "the command is cut short"),
-            DecodeError::Number => write!(f, "the command contains a malformed number"),
-            DecodeError::Text => write!(f, "the command contains text that is not UTF-8"),
-            DecodeError::Depth => {
-                write!(f, "the command nests transactions deeper than {TXN_DEPTH_MAX}")
-            }
-            DecodeError::Trailing => write!(f, "the command is followed by stray bytes"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// A put's options, as one byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

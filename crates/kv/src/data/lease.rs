@@ -96,21 +96,21 @@ pub(crate) fn encode_lease(buffer: &mut BytesMut, command: &LeaseCommand) {
             buffer.put_u8(TAG_EXPIRE);
             unsigned(buffer, *term);
             unsigned(buffer, leases.len() as u64);
-            leases.iter().for_each(|uid| put_name(buffer, *uid));
+            leases.iter().for_each(|uid| put_uid(buffer, *uid));
         }
         LeaseCommand::Checkpoint { term, leases } => {
             buffer.put_u8(TAG_CHECKPOINT);
             unsigned(buffer, *term);
             unsigned(buffer, leases.len() as u64);
             for (uid, remaining) in leases {
-                put_name(buffer, *uid);
+                put_uid(buffer, *uid);
                 signed(buffer, *remaining);
             }
         }
     }
 }
 
-fn put_name(buffer: &mut BytesMut, uid: LeaseUid) {
+fn put_uid(buffer: &mut BytesMut, uid: LeaseUid) {
     signed(buffer, uid.id);
     unsigned(buffer, uid.granted);
 }
@@ -126,7 +126,7 @@ pub(crate) fn decode_lease<'a, F: Fn(&'a [u8]) -> Bytes>(
             let (term, count) = (reader.unsigned()?, reader.count()?);
             let mut leases = Vec::new();
             for _ in 0..count {
-                leases.push(name(reader)?);
+                leases.push(read_uid(reader)?);
             }
             LeaseCommand::Expire { term, leases }
         }
@@ -134,7 +134,7 @@ pub(crate) fn decode_lease<'a, F: Fn(&'a [u8]) -> Bytes>(
             let (term, count) = (reader.unsigned()?, reader.count()?);
             let mut leases = Vec::new();
             for _ in 0..count {
-                leases.push((name(reader)?, reader.signed()?));
+                leases.push((read_uid(reader)?, reader.signed()?));
             }
             LeaseCommand::Checkpoint { term, leases }
         }
@@ -142,6 +142,8 @@ pub(crate) fn decode_lease<'a, F: Fn(&'a [u8]) -> Bytes>(
     })
 }
 
-fn name<'a, F: Fn(&'a [u8]) -> Bytes>(reader: &mut Reader<'a, F>) -> Result<LeaseUid, DecodeError> {
+fn read_uid<'a, F: Fn(&'a [u8]) -> Bytes>(
+    reader: &mut Reader<'a, F>,
+) -> Result<LeaseUid, DecodeError> {
     Ok(LeaseUid { id: reader.signed()?, granted: reader.unsigned()? })
 }

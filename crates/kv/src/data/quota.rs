@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_alarm_comes_at_the_quota_and_ends_well_below_it() {
+    fn writes_stop_at_the_quota_and_the_alarm_clears_below_the_watermark() {
         let quota = Quota { bytes: Some(1_000) };
         assert!(quota.admits(700, 299));
         assert!(!quota.admits(700, 300), "as etcd: the size with the cost stays below");

@@ -56,21 +56,14 @@ pub struct RowView<'a> {
 }
 
 /// Why bytes are not a row.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RowError {
+    #[error("its key is malformed")]
     Key,
+    #[error("its checksum does not match")]
     Checksum,
+    #[error("its message is malformed")]
     Message,
-}
-
-impl std::fmt::Display for RowError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RowError::Key => write!(f, "its key is malformed"),
-            RowError::Checksum => write!(f, "its checksum does not match"),
-            RowError::Message => write!(f, "its message is malformed"),
-        }
-    }
 }
 
 impl RowKey {

@@ -63,7 +63,7 @@ pub fn check_delete(delete: &DeleteRangeRequest) -> Result<(), KvError> {
 /// [`KvError::TooManyOps`], the errors of the operations, [`KvError::DuplicateKey`].
 pub fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), KvError> {
     check_ops(txn, max_ops, 1)?;
-    if max_ops.saturating_mul(TXN_OPS_FACTOR) < count_ops(txn) {
+    if count_ops(txn) > max_ops.saturating_mul(TXN_OPS_FACTOR) {
         return Err(KvError::TooManyOps);
     }
     for branch in [&txn.success, &txn.failure] {

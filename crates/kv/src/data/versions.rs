@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_version_of_commands_has_its_line_and_none_is_proposed_too_early() {
+    fn each_command_version_is_allowed_from_its_cluster_version_on() {
         assert_eq!(COMMAND_VERSIONS.last().map(|(version, _)| *version), Some(COMMAND_VERSION));
         assert!(COMMAND_VERSIONS.is_sorted_by(|a, b| a.0 + 1 == b.0 && a.1 <= b.1));
         assert_eq!(command_version_max(0), None);

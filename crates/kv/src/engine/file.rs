@@ -114,7 +114,7 @@ impl Folder for OpenFolder {
 
     fn has_room_for(&self, bytes: u64) -> bool {
         let free = rustix::fs::fstatvfs(&self.0).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
-        free.is_ok_and(|free| bytes + RESERVE_BYTES <= free)
+        free.is_ok_and(|free| free >= bytes + RESERVE_BYTES)
     }
 
     #[cfg(target_os = "linux")]
@@ -162,7 +162,7 @@ pub fn open_file(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     if !path.exists() {
         let new = path.with_extension("new");
         remove_if_present(&new)?;
-        let made = RedbEngine::initialise(Arc::from(open_as_it_is(&new)?));
+        let made = RedbEngine::initialise(Arc::from(open_backend(&new)?));
         made.map_err(|error| match error {
             EngineError::NoSpace(_) => io::ErrorKind::StorageFull.into(),
             other => io::Error::other(other.to_string()),
@@ -172,7 +172,7 @@ pub fn open_file(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     // The last process may have crashed between a rename and its sync. A power failure would then
     // restore the replaced file.
     sync_folder(path)?;
-    open_as_it_is(path)
+    open_backend(path)
 }
 
 /// The file that a defragmentation fills and then renames over the engine's.
@@ -226,7 +226,7 @@ impl Replacement for ReplacementFile {
             let text = format!("a defragmentation needs {needed} bytes, and {free} are free");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        open_as_it_is(&self.path)
+        open_backend(&self.path)
     }
 
     fn install(&mut self) -> io::Result<()> {
@@ -245,7 +245,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
     }
 }
 
-fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
+fn open_backend(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     let mut options = std::fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     #[cfg(unix)]

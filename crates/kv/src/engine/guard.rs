@@ -38,7 +38,7 @@ impl<T> Guarded<T> {
     }
 
     pub(crate) fn into_inner(mut self) -> T {
-        self.part.take().expect("it is there until it is taken")
+        self.part.take().expect("guard: the part exists until it is taken")
     }
 }
 
@@ -46,13 +46,13 @@ impl<T> Deref for Guarded<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.part.as_ref().expect("it is there until it is taken")
+        self.part.as_ref().expect("guard: the part exists until it is taken")
     }
 }
 
 impl<T> DerefMut for Guarded<T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.part.as_mut().expect("it is there until it is taken")
+        self.part.as_mut().expect("guard: the part exists until it is taken")
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_an_error_with_its_text_and_a_drop_says_nothing() {
+    fn a_panic_becomes_an_error_and_a_panic_in_drop_is_ignored() {
         let result: Result<(), EngineError> = guarded(|| panic!("page {} is odd", 7));
         assert_eq!(result, Err(EngineError::Corrupted("page 7 is odd".to_owned())));
         assert_eq!(guarded(|| Ok(3)), Ok(3));

@@ -30,49 +30,23 @@ const COMMIT_BYTES: usize = 32 << 20;
 const FIRST_REVISION: i64 = 1;
 
 /// Why an import failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
     /// The file cannot be written.
-    Engine(EngineError),
+    #[error("{0}")]
+    Engine(#[from] EngineError),
     /// The file already contains a state.
+    #[error("the store already contains data; name an empty data directory")]
     Exists,
     /// A row is invalid.
+    #[error("the row after revision {after} is invalid: {reason}")]
     Row {
         /// The previous row's revision.
         after: i64,
         /// The problem.
         reason: String,
     },
-}
-
-impl std::fmt::Display for ImportError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ImportError::Engine(error) => error.fmt(f),
-            ImportError::Exists => {
-                write!(f, "the store already contains data; name an empty data directory")
-            }
-            ImportError::Row { after, reason } => {
-                write!(f, "the row after revision {after} is invalid: {reason}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for ImportError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            ImportError::Engine(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<EngineError> for ImportError {
-    fn from(error: EngineError) -> ImportError {
-        ImportError::Engine(error)
-    }
 }
 
 /// An engine that is being filled.
@@ -183,7 +157,7 @@ impl Import {
         seal(row_key, message, &mut self.sealed);
         self.stats.add(&self.sealed[start..]);
         self.gathered.push((RowKey::new(revision, tombstone), self.sealed.len()));
-        if self.sealed.len() >= SLICE_BYTES { self.bring_in() } else { Ok(()) }
+        if self.sealed.len() >= SLICE_BYTES { self.write_collected() } else { Ok(()) }
     }
 
     /// The newest revision so far.
@@ -208,7 +182,7 @@ impl Import {
     /// If `rest` has no applied index.
     pub fn finish(mut self, rest: ImportMetadata) -> Result<Imported, ImportError> {
         assert!(rest.applied > 0, "a state is as of an entry");
-        self.bring_in()?;
+        self.write_collected()?;
         let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
         let mut add = |id: i64, ttl: i64, remaining: i64| {
             let ttl = ttl.clamp(1, LEASE_TTL_MAX);
@@ -262,7 +236,7 @@ impl Import {
     }
 
     /// Writes the collected rows to the staged table, and commits if the transaction is full.
-    fn bring_in(&mut self) -> Result<(), ImportError> {
+    fn write_collected(&mut self) -> Result<(), ImportError> {
         let mut transaction = self.open()?;
         let mut start = 0;
         let sealed = &self.sealed;

@@ -229,18 +229,31 @@ pub(crate) struct Removed {
 }
 
 /// Why the engine failed. The member must stop, except after [`EngineError::NoSpace`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
     /// The disk is full. Uncommitted changes are still in memory.
+    #[error("the store's disk is full ({0}); free some space")]
     NoSpace(String),
     /// Reading or writing failed.
-    Io(IoCause),
+    #[error(
+        "the store's file cannot be read or written ({cause}); check the disk, and the owner of \
+         db and values in the data directory",
+        cause = .0.to_string()
+    )]
+    Io(#[source] IoCause),
     /// The engine has not reopened since a failure.
+    #[error("the store's file failed before and is not open; see the first failure")]
     Unavailable,
     /// The engine's file is corrupt.
+    #[error("the store's file is corrupt ({0}); {REMEDY}")]
     Corrupted(String),
     /// A row is corrupt.
+    #[error(
+        "the store's row {main}.{sub} is corrupt ({reason}); {REMEDY}",
+        main = .revision.main,
+        sub = .revision.sub
+    )]
     CorruptedRow {
         /// The row.
         revision: Revision,
@@ -248,10 +261,16 @@ pub enum EngineError {
         reason: String,
     },
     /// A required row is missing.
+    #[error("the store's row {main}.{sub} is missing; {REMEDY}", main = .0.main, sub = .0.sub)]
     Missing(Revision),
     /// The metadata contradict the rows.
+    #[error("the store's metadata contradict its rows ({0}); {REMEDY}")]
     Meta(String),
     /// The file's format is unknown.
+    #[error(
+        "the store's file has format {0}, this build knows {known}; run a build that knows it",
+        known = redb_engine::FORMAT_VERSION
+    )]
     Format(u64),
 }
 
@@ -298,53 +317,6 @@ pub(crate) fn io_error(error: io::Error) -> EngineError {
 const REMEDY: &str =
     "a member with peers repairs this when it starts, and a single member needs a backup";
 
-impl std::fmt::Display for EngineError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            EngineError::NoSpace(error) => {
-                write!(f, "the store's disk is full ({error}); free some space")
-            }
-            EngineError::Io(IoCause(error)) => {
-                write!(
-                    f,
-                    "the store's file cannot be read or written ({error}); check the disk, and the \
-                     owner of db and values in the data directory"
-                )
-            }
-            EngineError::Unavailable => {
-                write!(f, "the store's file failed before and is not open; see the first failure")
-            }
-            EngineError::Corrupted(error) => {
-                write!(f, "the store's file is corrupt ({error}); {REMEDY}")
-            }
-            EngineError::CorruptedRow { revision: Revision { main, sub }, reason } => {
-                write!(f, "the store's row {main}.{sub} is corrupt ({reason}); {REMEDY}")
-            }
-            EngineError::Missing(Revision { main, sub }) => {
-                write!(f, "the store's row {main}.{sub} is missing; {REMEDY}")
-            }
-            EngineError::Meta(what) => {
-                write!(f, "the store's metadata contradict its rows ({what}); {REMEDY}")
-            }
-            EngineError::Format(version) => write!(
-                f,
-                "the store's file has format {version}, this build knows {}; run a build that \
-                 knows it",
-                redb_engine::FORMAT_VERSION
-            ),
-        }
-    }
-}
-
-impl std::error::Error for EngineError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            EngineError::Io(IoCause(error)) => Some(&**error),
-            _ => None,
-        }
-    }
-}
-
 /// A shared [`io::Error`], compared by its text.
 #[derive(Clone, Debug)]
 pub struct IoCause(Arc<io::Error>);
@@ -352,6 +324,15 @@ pub struct IoCause(Arc<io::Error>);
 impl From<io::Error> for IoCause {
     fn from(error: io::Error) -> IoCause {
         IoCause(Arc::new(error))
+    }
+}
+
+/// Makes the [`io::Error`] itself the source of an [`EngineError::Io`].
+impl std::ops::Deref for IoCause {
+    type Target = io::Error;
+
+    fn deref(&self) -> &io::Error {
+        &self.0
     }
 }
 

@@ -89,7 +89,10 @@ impl<'a> Pointer<'a> {
         let (mut head, message) = bytes.split_at_checked(HEAD_BYTES).ok_or(RowError::Message)?;
         head.advance(size_of_val(&TAG));
         let segment = head.get_u64_le();
-        let [offset, bytes, value_bytes, checksum] = [(); 4].map(|()| head.get_u32_le());
+        let offset = head.get_u32_le();
+        let bytes = head.get_u32_le();
+        let value_bytes = head.get_u32_le();
+        let checksum = head.get_u32_le();
         let location = Location { segment, offset, bytes };
         Ok(Pointer { location, checksum, value_bytes, row: decode_message(message)? })
     }

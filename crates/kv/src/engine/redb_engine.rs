@@ -121,7 +121,7 @@ enum Access {
 }
 
 /// The backend that redb gets. It keeps the [`FileState`] up to date, and verifies pages.
-struct Sized {
+struct TrackedBackend {
     backend: Arc<dyn StorageBackend>,
     state: Arc<FileState>,
 }
@@ -185,7 +185,7 @@ impl RedbEngine {
     pub(crate) fn initialise(file: Arc<dyn StorageBackend>) -> Result<(), EngineError> {
         verified(|| {
             let state = FileState::of(file.as_ref())?;
-            prepare(&*database(Sized { backend: file, state })?, FORMAT_VERSION).map(drop)
+            prepare(&*database(TrackedBackend { backend: file, state })?, FORMAT_VERSION).map(drop)
         })
     }
 
@@ -198,7 +198,7 @@ impl RedbEngine {
     ) -> Result<RedbEngine, EngineError> {
         verified(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
-            let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
+            let backend = TrackedBackend { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
             let checked = guarded(|| {
                 check(&mut database, &state.checksums)?;
@@ -227,7 +227,7 @@ impl RedbEngine {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let overlay = Arc::new(Overlay::new(Arc::clone(&file)).map_err(io_error)?);
             // A page may still be unverified. The overlay's writes must not change `state`.
-            let backend = Sized { backend: overlay, state: FileState::of(file.as_ref())? };
+            let backend = TrackedBackend { backend: overlay, state: FileState::of(file.as_ref())? };
             Ok(RedbEngine {
                 database: database(backend)?,
                 file,
@@ -611,7 +611,7 @@ impl Transaction for RedbTransaction {
                 let Some(row) = row else {
                     let (revision, _) = RowKey::decode(row_key.as_bytes())
                         .expect("row: a key is what it was made as");
-                    if Some(revision.main) < compacted {
+                    if compacted.is_some_and(|compacted| revision.main < compacted) {
                         continue;
                     }
                     return Err(EngineError::Missing(revision));
@@ -919,13 +919,13 @@ fn database_error(error: DatabaseError) -> EngineError {
     }
 }
 
-impl fmt::Debug for Sized {
+impl fmt::Debug for TrackedBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.backend.fmt(f)
     }
 }
 
-impl StorageBackend for Sized {
+impl StorageBackend for TrackedBackend {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }

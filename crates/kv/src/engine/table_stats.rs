@@ -24,14 +24,14 @@ impl TableStats {
         self.sum = self.sum.wrapping_add(spread(checksum));
     }
 
-    /// Fails unless these totals, which were counted, equal those `noted` in the metadata.
-    pub(crate) fn check(self, noted: TableStats) -> Result<(), EngineError> {
-        if self == noted {
+    /// Fails unless these totals, which were counted, equal those `expected` in the metadata.
+    pub(crate) fn check(self, expected: TableStats) -> Result<(), EngineError> {
+        if self == expected {
             return Ok(());
         }
         Err(EngineError::Meta(format!(
             "they count {} rows with the sum {:x}, the file holds {} with {:x}",
-            noted.rows, noted.sum, self.rows, self.sum
+            expected.rows, expected.sum, self.rows, self.sum
         )))
     }
 

@@ -65,7 +65,10 @@ impl Usage {
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Usage> {
         let mut usage = Usage::default();
         while bytes.len() >= SEGMENT_BYTES {
-            let [segment, row_bytes, pointer_bytes, end] = [(); 4].map(|()| bytes.get_u64_le());
+            let segment = bytes.get_u64_le();
+            let row_bytes = bytes.get_u64_le();
+            let pointer_bytes = bytes.get_u64_le();
+            let end = bytes.get_u64_le();
             usage.0.insert(segment, SegmentUsage { row_bytes, pointer_bytes, end });
         }
         bytes.is_empty().then_some(usage)

@@ -87,9 +87,12 @@ impl Block {
     /// Takes the first block of `bytes`.
     pub(crate) fn split(bytes: &mut Bytes, evicted_bytes_min: usize) -> Result<Block, DecodeError> {
         let mut reader = Reader::new(bytes, COMMAND_VERSION, |field| bytes.slice_ref(field))?;
-        let [keys, live, leased, changed] = [(); 4].map(|()| reader.unsigned());
-        let summary =
-            Summary { keys: keys?, live: live?, leased: leased?, changed: changed? as i64 };
+        let summary = Summary {
+            keys: reader.unsigned()?,
+            live: reader.unsigned()?,
+            leased: reader.unsigned()?,
+            changed: reader.unsigned()? as i64,
+        };
         let (first_key, records) = (reader.field()?, reader.field()?);
         let taken = bytes.len() - reader.remaining();
         bytes.advance(taken);

@@ -12,11 +12,11 @@ use crate::data::row::RowView;
 
 /// Rows are collected up to at least this many bytes before a merge. That keeps the number of
 /// merges low, and is little memory for a store with so many rows.
-const GATHERED_BYTES_MIN: usize = 32 << 20;
+const MERGE_BYTES_MIN: usize = 32 << 20;
 
 /// Rows are merged once they amount to the merged bytes divided by this number. Each merge moves
 /// all keys, so the size of merges must grow with the index.
-const GATHERED_PART: usize = 4;
+const MERGE_PART: usize = 4;
 
 /// Runs of up to this many rows are sorted by their whole keys.
 const SHORT_RUN: usize = 16;
@@ -52,7 +52,7 @@ impl Bulk {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes >= GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART)
+        self.bytes >= MERGE_BYTES_MIN.max(self.merged_bytes / MERGE_PART)
     }
 
     /// Moves the collected rows into the index. They must be newer than all versions in it.
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_is_putting_one_by_one(
+        fn bulk_merge_equals_single_inserts(
             keys in vec(key(), 0..400),
             rows in vec((any::<prop::sample::Index>(), any::<bool>()), 0..800),
             merge_at in vec(0usize..800, 0..4),

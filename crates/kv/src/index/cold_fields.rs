@@ -187,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn holds_what_a_list_and_a_number_hold(
+        fn cold_fields_match_a_plain_list_and_lease(
             first in prop_oneof![0i64..1 << 40, (1i64 << 32) - 40..1 << 32],
             steps in vec(step(), 0..60),
         ) {

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn words_tell_keys_apart_that_came_one_after_the_other() {
+    fn sequentially_inserted_keys_get_distinct_words() {
         let keys: Vec<String> =
             (0..256).map(|number| format!("a/long/prefix/{number:08}")).collect();
         let mut hints = Hints::default();

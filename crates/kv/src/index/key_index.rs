@@ -336,20 +336,23 @@ impl KeyIndex {
             return Remainder::Some;
         }
         let kept = self.kept(revision);
-        let goes =
+        let is_removed =
             |version_id: VersionId| version_id.revision.main < revision && Some(version_id) != kept;
         let before = removed.len();
         removed.extend(
-            self.cold.version_ids().take_while(|version_id| goes(*version_id)).take(versions_max),
+            self.cold
+                .version_ids()
+                .take_while(|version_id| is_removed(*version_id))
+                .take(versions_max),
         );
         let forgotten = removed.len() - before;
         if forgotten == versions_max
-            && goes(self.cold.version_ids().nth(forgotten).unwrap_or(self.newest()))
+            && is_removed(self.cold.version_ids().nth(forgotten).unwrap_or(self.newest()))
         {
             self.cold.forget(forgotten);
             return Remainder::More;
         }
-        if goes(self.newest()) {
+        if is_removed(self.newest()) {
             removed.push(self.newest());
             return Remainder::Nothing;
         }

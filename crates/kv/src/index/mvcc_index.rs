@@ -81,7 +81,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             && chunk.keys.len_max() < MAX
             && row.lease() == 0
         {
-            chunk.note(row.version() != 1, row.is_live(), row.newest().revision.main);
+            chunk.record_change(row.version() != 1, row.is_live(), row.newest().revision.main);
             chunk.evicted_at = Some(chunk.changed);
             return chunk.keys.defer(row);
         }
@@ -118,7 +118,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let was_live = record.is_live();
         let result = change(record);
         let (is_live, main) = (record.is_live(), record.newest().revision.main);
-        chunk.note(was_live, is_live, main);
+        chunk.record_change(was_live, is_live, main);
         result
     }
 
@@ -169,21 +169,21 @@ impl<const MAX: usize> MvccIndex<MAX> {
         if chunk.keys.records.len() == chunk.keys.records.capacity() {
             chunk.keys.records.reserve_exact((MAX / GROWTH).max(1));
         }
-        chunk.note(false, record.is_live(), record.newest().revision.main);
+        chunk.record_change(false, record.is_live(), record.newest().revision.main);
         let hinted = chunk.keys.hints.insert(cursor.record, record.key());
         chunk.keys.records.insert(cursor.record, record);
         if !hinted {
-            chunk.hint();
+            chunk.rebuild_hints();
         }
     }
 
     /// Merges records into the index in one walk. Their keys must ascend, and their versions must
     /// be newer than the existing ones.
     pub(crate) fn merge(&mut self, records: Vec<KeyIndex>) {
-        let mut coming = records.into_iter();
+        let mut incoming = records.into_iter();
         let mut chunks = std::mem::take(&mut self.chunks);
         let mut separators = std::mem::take(&mut self.separators);
-        if chunks.is_empty() && !coming.as_slice().is_empty() {
+        if chunks.is_empty() && !incoming.as_slice().is_empty() {
             chunks.push(Chunk::of(Vec::new()));
             separators.push(Box::default());
         }
@@ -191,7 +191,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         for (mut chunk, separator) in chunks.into_iter().zip(&separators) {
             let end = ends.next();
             let belongs = |record: &&KeyIndex| end.is_none_or(|end| *record.key() < **end);
-            let ours = coming.as_slice().iter().take_while(belongs);
+            let ours = incoming.as_slice().iter().take_while(belongs);
             let places: Vec<_> = ours.map(|record| chunk.find(record.key())).collect();
             if places.is_empty() {
                 self.chunks.push(chunk);
@@ -201,7 +201,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let mut merged = Vec::with_capacity(chunk.keys.records.len() + places.len());
             let mut here = std::mem::take(&mut chunk.keys.records).into_iter();
             let length = here.len();
-            for (place, record) in places.into_iter().zip(coming.by_ref()) {
+            for (place, record) in places.into_iter().zip(incoming.by_ref()) {
                 let (Ok(at) | Err(at)) = place;
                 let done = length - here.len();
                 merged.extend(here.by_ref().take(at - done));
@@ -215,8 +215,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
             merged.extend(here);
             self.push_merged(merged, separator);
         }
-        let looked_at = self.separators.iter().skip(1);
-        self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
+        let hinted = self.separators.iter().skip(1);
+        self.separator_hints = Hints::of(hinted.map(|separator| &**separator));
     }
 
     /// Appends records after all others: as one chunk or, if there are too many, as several that
@@ -276,7 +276,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         for (at, chunk) in (start.chunk..).zip(chunks) {
             let length = chunk.keys.len_max();
             let is_unchanged = Revision::end_of(chunk.changed) <= revision;
-            count += if cut(length, at, start, end) == (0, length) && is_unchanged {
+            count += if bounds_in_chunk(length, at, start, end) == (0, length) && is_unchanged {
                 chunk.live
             } else {
                 let part = chunk.part(at, start, end);
@@ -291,8 +291,9 @@ impl<const MAX: usize> MvccIndex<MAX> {
     pub(crate) fn records(&self, bounds: Bounds<'_>) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
-        let parts =
-            (start.chunk..).zip(chunks).map(|(at, it)| cut(it.keys.len_max(), at, start, end));
+        let parts = (start.chunk..)
+            .zip(chunks)
+            .map(|(at, it)| bounds_in_chunk(it.keys.len_max(), at, start, end));
         parts.map(|(from, to)| (to - from) as u64).sum()
     }
 
@@ -312,7 +313,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         for (at, chunk) in chunks.iter_mut().enumerate() {
             let Chunk { keys, live, changed, .. } = chunk;
             let records = &mut keys.records;
-            let (from, to) = cut(records.len(), at + start.chunk, start, end);
+            let (from, to) = bounds_in_chunk(records.len(), at + start.chunk, start, end);
             for record in &mut records[from..to] {
                 let was_live = record.is_live();
                 change(record);
@@ -342,7 +343,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
                 remainder != Remainder::Nothing
             });
             if chunk.keys.records.len() < chunk.keys.hints.len() {
-                chunk.hint();
+                chunk.rebuild_hints();
             }
             chunk.live = chunk.keys.records.iter().filter(|record| record.is_live()).count() as u64;
             if seen >= keys || again {
@@ -375,7 +376,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             if length > 0 {
                 let into = &mut self.chunks[at - 1];
                 into.keys.records.append(&mut chunk.keys.records);
-                into.hint();
+                into.rebuild_hints();
                 into.live += chunk.live;
                 into.evicted_at = None;
                 into.changed = into.changed.max(chunk.changed);
@@ -395,7 +396,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let chunk = &mut self.chunks[at];
         let tail = chunk.keys.records.split_off(half);
         chunk.keys.records.shrink_to_fit();
-        chunk.hint();
+        chunk.rebuild_hints();
         let changed = chunk.changed;
         let live = tail.iter().filter(|record| record.is_live()).count() as u64;
         chunk.live -= live;
@@ -409,8 +410,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
     fn add_chunk(&mut self, at: usize, separator: &[u8], records: Vec<KeyIndex>) {
         self.separators.insert(at, separator.into());
         if at > 0 && !self.separator_hints.insert(at - 1, separator) {
-            let looked_at = self.separators[1..].iter();
-            self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
+            let hinted = self.separators[1..].iter();
+            self.separator_hints = Hints::of(hinted.map(|separator| &**separator));
         }
         let chunk = Chunk { keys: LazyKeys::of(records), live: 0, changed: 0, evicted_at: None };
         self.chunks.insert(at, chunk);
@@ -480,25 +481,25 @@ impl Chunk {
         keys.hints.find(key, |at| keys.records[at].key())
     }
 
-    fn hint(&mut self) {
+    fn rebuild_hints(&mut self) {
         self.keys.hints = Hints::of(self.keys.records.iter().map(KeyIndex::key));
     }
 
     /// Updates `live` and `changed` after one key has changed at the revision `main`.
-    fn note(&mut self, was_live: bool, is_live: bool, main: i64) {
+    fn record_change(&mut self, was_live: bool, is_live: bool, main: i64) {
         self.live = self.live + u64::from(is_live) - u64::from(was_live);
         self.changed = self.changed.max(main);
     }
 
     /// The records of this chunk, whose number is `at`, that lie between two positions.
     fn part(&self, at: usize, start: Cursor, end: Cursor) -> &[KeyIndex] {
-        let (from, to) = cut(self.keys.records.len(), at, start, end);
+        let (from, to) = bounds_in_chunk(self.keys.records.len(), at, start, end);
         &self.keys.records[from..to]
     }
 }
 
 /// The start and end of the records of chunk `at` that lie between two positions.
-fn cut(length: usize, at: usize, start: Cursor, end: Cursor) -> (usize, usize) {
+fn bounds_in_chunk(length: usize, at: usize, start: Cursor, end: Cursor) -> (usize, usize) {
     let from = if at == start.chunk { start.record } else { 0 };
     let to = if at == end.chunk { end.record.min(length) } else { length };
     (from, to)
@@ -555,7 +556,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_are_a_map(steps in vec(step(), 1..150), probes in vec((key(), key(), 0i64..150), 4)) {
+        fn the_index_matches_an_ordered_map(
+            steps in vec(step(), 1..150),
+            probes in vec((key(), key(), 0i64..150), 4),
+        ) {
             let (mut keys, mut lives, mut main, mut swept) = (MvccIndex::<4>::new(), Lives::new(), 0, 0);
             for step in steps {
                 main += 1;

@@ -27,7 +27,7 @@ pub(super) enum LeaseChangefeed {
 }
 
 impl LeaseChangefeed {
-    pub(super) fn note(&mut self, change: LeaseChange) {
+    pub(super) fn record(&mut self, change: LeaseChange) {
         let LeaseChangefeed::Since(changes) = self else {
             return;
         };

@@ -64,7 +64,7 @@ impl Leases {
     }
 
     /// Moves a key from one lease to another. Lease 0 stands for none.
-    pub(crate) fn moved(&mut self, key: &[u8], from: i64, to: i64) {
+    pub(crate) fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
         self.detach(key, from);
         if to != 0 {
             assert!(self.attach(Bytes::copy_from_slice(key), to), "lease invariant 1");
@@ -93,7 +93,7 @@ impl Leases {
             return false;
         }
         self.by_id.insert(lease.uid.id, Held { lease, keys: LeaseKeys::new() });
-        self.changefeed.note(LeaseChange::Updated(lease));
+        self.changefeed.record(LeaseChange::Updated(lease));
         true
     }
 
@@ -101,7 +101,7 @@ impl Leases {
     pub(crate) fn set(&mut self, lease: Lease) {
         let new = Held { lease, keys: LeaseKeys::new() };
         self.by_id.entry(lease.uid.id).or_insert(new).lease = lease;
-        self.changefeed.note(LeaseChange::Updated(lease));
+        self.changefeed.record(LeaseChange::Updated(lease));
     }
 
     /// Removes a lease and returns its keys. `None` if it has ended, even if its ID was granted
@@ -113,7 +113,7 @@ impl Leases {
             return None;
         }
         let held = self.by_id.remove(&uid.id)?;
-        self.changefeed.note(LeaseChange::Removed(held.lease));
+        self.changefeed.record(LeaseChange::Removed(held.lease));
         Some(held.keys)
     }
 
@@ -126,7 +126,7 @@ impl Leases {
         }
         held.lease.remaining = remaining;
         let lease = held.lease;
-        self.changefeed.note(LeaseChange::Updated(lease));
+        self.changefeed.record(LeaseChange::Updated(lease));
         Some(lease)
     }
 }

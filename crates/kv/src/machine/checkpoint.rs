@@ -144,7 +144,7 @@ impl EngineWriter {
             return false;
         }
         let paid_rows = self.next.checkpoint.map_or(0, |it| it.bytes / BYTES_PER_ROW);
-        self.options.checkpoint_rows.max(paid_rows).max(1) <= self.checkpointer.changed_rows
+        self.checkpointer.changed_rows >= self.options.checkpoint_rows.max(paid_rows).max(1)
             || self.is_checkpoint_overtaken()
     }
 

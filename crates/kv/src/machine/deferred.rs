@@ -135,7 +135,7 @@ impl ReadGuard<'_> {
     fn txn(&self, txn: &TxnRequest) -> Reply {
         assert!(is_read_only(txn), "a transaction that writes goes through the log");
         let result = self
-            .refuse_while_unreadable()
+            .check_no_fault()
             .and_then(|()| self.store().read_only_txn(txn).map_err(|error| self.refusal(error)));
         Reply { revision: self.revision(), result }
     }

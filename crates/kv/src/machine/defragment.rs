@@ -97,7 +97,8 @@ pub struct Defragmentation {
 
 impl ReadHandle {
     /// Requests a defragmentation, which starts once `applied` is persisted and all compacted rows
-    /// are removed. It also converts a file of the [old format](crate::WriteHandle::has_old_format).
+    /// are removed. It also converts a file of the [old
+    /// format](crate::WriteHandle::has_old_format).
     #[must_use]
     pub fn defragment(&self, applied: u64) -> Defragmentation {
         self.commit_soon(applied);
@@ -258,7 +259,7 @@ impl Defragmenter {
     }
 
     fn is_overdue(&self, now_ms: u64, delay_ms: u64) -> bool {
-        self.fragmented_since_ms.is_some_and(|since_ms| delay_ms <= now_ms.saturating_sub(since_ms))
+        self.fragmented_since_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= delay_ms)
     }
 
     /// Starts the delay before an automatic copy, and repeats it while heavy writes go on.
@@ -282,7 +283,7 @@ impl EngineWriter {
 
     /// Does the work that comes before the next transaction: begins a due copy, or copies what is
     /// owed. Returns whether it did any.
-    pub(crate) fn defragment_first(&mut self, now_ms: u64) -> Result<bool, EngineError> {
+    pub(crate) fn defragment_before_batch(&mut self, now_ms: u64) -> Result<bool, EngineError> {
         self.defragmenter.tick(now_ms, self.options.defragment_after_ms);
         // Freeing a large file takes long, so this thread drops the last reference.
         self.defragmenter
@@ -324,7 +325,7 @@ impl EngineWriter {
             assert!(meta.commits == self.durable.commits, "defragment invariant 2");
             copy.stats.check(meta.stats)?;
             written = copy.complete(&meta).and_then(|()| self.replace_file());
-        } else if COMMITS_JOINED * self.options.commit_bytes <= copy.uncommitted_bytes {
+        } else if copy.uncommitted_bytes >= COMMITS_JOINED * self.options.commit_bytes {
             written = written.and_then(|()| copy.commit());
         }
         match written {
@@ -348,7 +349,7 @@ impl EngineWriter {
         let pressure = Pressure {
             committed_bytes,
             grown_bytes: table_bytes.saturating_sub(self.defragmenter.table_bytes),
-            has_stalled: self.options.write_stall_bytes() < lag_bytes,
+            has_stalled: lag_bytes > self.options.write_stall_bytes(),
             compaction_waits: self.is_sweeping(),
             room_bytes: (used_bytes / GROWTH_PART).min(quota_left_bytes / 2),
         };
@@ -368,7 +369,7 @@ impl EngineWriter {
         // So an automatic copy writes at most as many rows as compactions have removed.
         let cost_bytes = (table_bytes + moved_bytes).max(self.options.defragment_bytes_min);
         let shrunk_bytes = this.peak_bytes - table_bytes;
-        this.is_fragmented = cost_bytes <= freed_bytes + shrunk_bytes;
+        this.is_fragmented = freed_bytes + shrunk_bytes >= cost_bytes;
         if !this.is_fragmented && !pressure.compaction_waits {
             this.removed = RemovedRows::default();
         }
@@ -509,7 +510,7 @@ impl EngineWriter {
     }
 
     fn replacement(&mut self) -> &mut dyn Replacement {
-        self.defragmenter.replacement.as_deref_mut().expect("defragment: it needs a replacement")
+        self.defragmenter.replacement.as_deref_mut().expect("defragment: a copy has a replacement")
     }
 }
 

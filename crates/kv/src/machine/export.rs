@@ -128,13 +128,13 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     for change in batches.iter().flat_map(|batch| &batch.metadata_changes) {
         match change {
             MetadataChange::Member(member) => _ = members.insert(member.id, member.clone()),
-            MetadataChange::Retracted(id) => _ = members.remove(id),
+            MetadataChange::MemberRemoved(id) => _ = members.remove(id),
             MetadataChange::Raised(alarm) => _ = alarms.insert(*alarm),
             MetadataChange::Cleared(alarm) => _ = alarms.remove(alarm),
             MetadataChange::Compacted(revision) => meta.compact_scheduled = Some(*revision),
             MetadataChange::Lease(lease) => _ = leases.insert(lease.uid.id, *lease),
             MetadataChange::LeaseGone(id) => _ = leases.remove(id),
-            MetadataChange::Auth(row) => meta.auth.take(row),
+            MetadataChange::Auth(row) => meta.auth.apply_row(row),
         }
     }
     meta.members.extend(members.into_values());

@@ -7,7 +7,7 @@ use crate::store::range::ReadError;
 
 /// How often a walk begins before it holds the lock until its end. Each compaction restarts it, so
 /// frequent ones could otherwise starve it.
-const BEGINNINGS_MAX: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 impl ReadHandle {
     /// etcd's HashKV at a revision (0 for the newest). Locks the state in short slices.
@@ -25,16 +25,16 @@ impl ReadHandle {
     /// Walks over the keys, `slice` at a time, to find the rows that count.
     fn plan_hash(&self, revision: i64, slice: usize) -> Result<HashPlan, ReadError> {
         let mut walk = self.read().store().begin_hash(revision)?;
-        let mut beginnings = 1;
+        let mut attempts = 1;
         loop {
             let guard = self.read();
             let store = guard.store();
-            if !walk.is_of(store) {
+            if !walk.is_valid_for(store) {
                 walk = store.begin_hash(revision)?;
-                beginnings += 1;
+                attempts += 1;
             }
-            let slice = if beginnings < BEGINNINGS_MAX { slice } else { usize::MAX };
-            if walk.go_on(store, slice) {
+            let slice = if attempts < ATTEMPTS_MAX { slice } else { usize::MAX };
+            if walk.visit_keys(store, slice) {
                 return store.end_hash(walk).map_err(ReadError::Engine);
             }
         }
@@ -84,8 +84,8 @@ mod tests {
         }
         let mut walk =
             reader.read().store().begin_hash(0).unwrap_or_else(|_| panic!("it is there"));
-        assert!(!walk.go_on(reader.read().store(), 5));
+        assert!(!walk.visit_keys(reader.read().store(), 5));
         apply(&mut machine, Command::Compact { revision: 100, physical: false });
-        assert!(!walk.is_of(reader.read().store()));
+        assert!(!walk.is_valid_for(reader.read().store()));
     }
 }

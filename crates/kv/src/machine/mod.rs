@@ -44,7 +44,7 @@ use crate::engine::{Engine, EngineError, Meta, Storage};
 use crate::store::Store;
 use crate::store::hash::hash_of_compaction;
 use crate::store::history::History;
-use crate::store::sweep::SLICE_NAMES;
+use crate::store::sweep::SLICE_VERSIONS;
 use crate::watch::EVENT_LOG_BYTES_MAX;
 use read_handle::ReadHandle;
 use recovery::{Recovered, recover};
@@ -148,24 +148,14 @@ impl Default for Options {
 }
 
 /// This build cannot decode an entry. The member must stop.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the entry {index} cannot be applied: {error}")]
 pub struct ApplyError {
     /// The entry's index.
     pub index: u64,
     /// The cause.
+    #[source]
     pub error: DecodeError,
-}
-
-impl std::fmt::Display for ApplyError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the entry {} cannot be applied: {}", self.index, self.error)
-    }
-}
-
-impl std::error::Error for ApplyError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
 }
 
 /// The state machine for its single writer.
@@ -177,7 +167,7 @@ pub struct WriteHandle {
     pub(crate) recovered: Option<Bytes>,
     /// The last log index that was applied.
     pub(crate) applied: u64,
-    pub(crate) keeping: HistoryStorage,
+    pub(crate) history_storage: HistoryStorage,
     options: Options,
     /// The engine's writer; `None` without an engine, or once it is taken.
     writer: Option<EngineWriter>,
@@ -196,7 +186,7 @@ impl std::fmt::Debug for WriteHandle {
 pub(crate) enum HistoryStorage {
     /// In memory. The [`WriteHandle`] removes them itself, and keeps the record and the index of
     /// the last batch for snapshots.
-    Memory { forgetting: CompactionProgress, record: Bytes, ended: u64 },
+    Memory { compaction: CompactionProgress, record: Bytes, ended: u64 },
     /// In the engine, whose writer removes them.
     Engine,
 }
@@ -241,9 +231,9 @@ impl WriteHandle {
         meta: Option<Meta>,
         writer: Option<EngineWriter>,
     ) -> WriteHandle {
-        let keeping = match writer {
+        let history_storage = match writer {
             None => HistoryStorage::Memory {
-                forgetting: CompactionProgress::Nothing,
+                compaction: CompactionProgress::Nothing,
                 record: Bytes::new(),
                 ended: 0,
             },
@@ -254,7 +244,7 @@ impl WriteHandle {
             reader,
             applied: meta.as_ref().map_or(0, |meta| meta.applied),
             recovered: meta.map(|meta| meta.record),
-            keeping,
+            history_storage,
             options,
             writer,
             prefetch_rounds: prefetch::Rounds::default(),
@@ -281,7 +271,7 @@ impl WriteHandle {
     /// Whether applying should pause until the engine catches up.
     #[must_use]
     pub fn is_write_stalled(&self) -> bool {
-        self.options.write_stall_bytes() < self.reader.engine_lag_bytes()
+        self.reader.engine_lag_bytes() > self.options.write_stall_bytes()
     }
 
     /// A handle for readers.
@@ -293,7 +283,7 @@ impl WriteHandle {
     /// Whether the state machine persists anything.
     #[must_use]
     pub fn has_engine(&self) -> bool {
-        matches!(self.keeping, HistoryStorage::Engine)
+        matches!(self.history_storage, HistoryStorage::Engine)
     }
 
     /// Whether the file has the format without a value log, which older builds can read. A
@@ -331,7 +321,7 @@ impl WriteHandle {
         &mut self,
         entries: impl IntoIterator<Item = CommittedCommand<'a>>,
     ) -> Result<Vec<ApplyResult>, ApplyError> {
-        self.refuse_while_finishing();
+        self.assert_not_installing();
         let entries = entries.into_iter();
         let mut outcomes = Vec::with_capacity(entries.size_hint().0);
         let mut store = self.reader.write();
@@ -348,7 +338,7 @@ impl WriteHandle {
         if taken > 0 {
             self.reader.gauges().apply_bytes_peak.fetch_max(taken, Ordering::Relaxed);
         }
-        let has_auth_changed = self.reader.gauge_auth(&store);
+        let has_auth_changed = self.reader.publish_auth_version(&store);
         drop(store);
         if has_auth_changed {
             self.reader.watch_registry().wake();
@@ -369,16 +359,16 @@ impl WriteHandle {
     /// [`WriteHandle::log_durable`] reaches that index.
     pub fn end_batch(&mut self, applied: u64, record: Bytes) {
         assert!(self.applied <= applied, "machine invariant 1");
-        self.refuse_while_finishing();
+        self.assert_not_installing();
         self.applied = applied;
         let mut store = self.reader.write();
-        match &mut self.keeping {
-            HistoryStorage::Memory { forgetting, record: last, ended } => {
+        match &mut self.history_storage {
+            HistoryStorage::Memory { compaction, record: last, ended } => {
                 (*last, *ended) = (record, applied);
-                forgetting.advance(&mut store);
+                compaction.advance(&mut store);
                 let last_closed = store.last_closed();
                 drop(store);
-                self.reader.watch_registry().moved(self.reader.store_lock(), last_closed);
+                self.reader.watch_registry().batch_closed(self.reader.store_lock(), last_closed);
             }
             HistoryStorage::Engine => {
                 let added = store.close_batch(applied, record);
@@ -386,7 +376,7 @@ impl WriteHandle {
                 store.evict();
                 let last_closed = store.last_closed();
                 drop(store);
-                self.reader.watch_registry().moved(self.reader.store_lock(), last_closed);
+                self.reader.watch_registry().batch_closed(self.reader.store_lock(), last_closed);
                 self.reader.gauges().lag_bytes.fetch_add(added, Ordering::Relaxed);
                 self.signal.wake();
             }
@@ -425,7 +415,7 @@ impl WriteHandle {
         Arc::clone(&self.signal)
     }
 
-    fn refuse_while_finishing(&self) {
+    fn assert_not_installing(&self) {
         assert!(!self.reader.staging().is_finishing(), "machine invariant 3");
     }
 }
@@ -455,8 +445,13 @@ impl CompactionProgress {
         if let CompactionProgress::From(revision, start) = self
             && !store.pins.delay_compaction()
         {
-            let next =
-                store.forget(*revision, start.as_ref(), FORGET_KEYS, SLICE_NAMES, &mut Vec::new());
+            let next = store.forget(
+                *revision,
+                start.as_ref(),
+                FORGET_KEYS,
+                SLICE_VERSIONS,
+                &mut Vec::new(),
+            );
             *self = match next {
                 Some(key) => CompactionProgress::From(*revision, Some(key)),
                 None => CompactionProgress::Nothing,

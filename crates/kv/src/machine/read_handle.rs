@@ -106,8 +106,13 @@ impl ReadHandle {
         let gauges = Gauges::default();
         gauges.auth_version.store(store.auth().version(), Ordering::Release);
         let watchable = Arc::new(WatchableStore::new(store));
-        let (staging, defragment_requests, signal) = Default::default();
-        let inner = Inner { watchable, gauges, staging, defragment_requests, signal };
+        let inner = Inner {
+            watchable,
+            gauges,
+            staging: Staging::default(),
+            defragment_requests: DefragmentRequests::default(),
+            signal: Arc::default(),
+        };
         ReadHandle { inner: Arc::new(inner) }
     }
 
@@ -142,7 +147,7 @@ impl ReadHandle {
         answer: impl FnOnce(i64, Option<RowView<'_>>) -> T,
     ) -> Option<T> {
         let guard = self.read();
-        if !is_plain(range) || guard.refuse_while_unreadable().is_err() {
+        if !is_plain(range) || guard.check_no_fault().is_err() {
             return None;
         }
         let record = guard.store.keys().get(&range.key).filter(|record| record.is_live());
@@ -238,7 +243,7 @@ impl ReadHandle {
 
     /// Publishes the auth version, under the write lock. If it returns true, the version has
     /// changed, and the caller must wake the watch streams after unlocking.
-    pub(crate) fn gauge_auth(&self, store: &Store) -> bool {
+    pub(crate) fn publish_auth_version(&self, store: &Store) -> bool {
         let version = store.auth().version();
         self.inner.gauges.auth_version.swap(version, Ordering::AcqRel) != version
     }
@@ -449,7 +454,7 @@ impl ReadGuard<'_> {
     /// Fails once a read of this member's engine has failed. The CORRUPT alarm alone does not
     /// reject reads, as in etcd: one member raises it for all, and most members have the right
     /// state.
-    pub(super) fn refuse_while_unreadable(&self) -> Result<(), KvError> {
+    pub(super) fn check_no_fault(&self) -> Result<(), KvError> {
         if self.reader.store_lock().is_unreadable() { Err(KvError::Corrupt) } else { Ok(()) }
     }
 

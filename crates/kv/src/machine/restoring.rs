@@ -13,7 +13,7 @@ use crate::engine::guard::guarded;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
 use crate::snapshot::chunk::ResumeToken;
-use crate::snapshot::restore::{Arrived, Incoming, RestoreError, RestoreState, foreign};
+use crate::snapshot::restore::{Arrived, Incoming, RestoreError, RestoreState, as_divergence};
 use crate::snapshot::staging::StageCommand;
 use crate::snapshot::stream::{SnapshotStream, stats};
 use crate::store::Store;
@@ -42,8 +42,8 @@ impl WriteHandle {
             drop(guard);
             return SnapshotStream::of_engine(engine, resume);
         }
-        let (HistoryStorage::Memory { forgetting, record, ended }, History::Memory(contents)) =
-            (&self.keeping, store.history())
+        let (HistoryStorage::Memory { compaction, record, ended }, History::Memory(contents)) =
+            (&self.history_storage, store.history())
         else {
             unreachable!("machine: without an engine all is kept in memory");
         };
@@ -59,7 +59,7 @@ impl WriteHandle {
             revision: store.revision(),
             compact_scheduled: compacted,
             compact_finished: compacted
-                .filter(|_| matches!(forgetting, CompactionProgress::Nothing)),
+                .filter(|_| matches!(compaction, CompactionProgress::Nothing)),
             stats: TableStats::default(),
             members: store.members().values().cloned().collect(),
             alarms: store.alarms().iter().copied().collect(),
@@ -79,7 +79,7 @@ impl WriteHandle {
     pub fn restore(&mut self) -> Restoration {
         let staging = self.reader.staging();
         assert!(!staging.is_finishing(), "machine invariant 3");
-        let rebuild = match self.keeping {
+        let rebuild = match self.history_storage {
             HistoryStorage::Memory { .. } => Some(Rebuild::new(History::Memory(BTreeMap::new()))),
             HistoryStorage::Engine => None,
         };
@@ -96,8 +96,8 @@ impl WriteHandle {
     pub fn installed(&mut self) {
         let meta = self.reader.staging().take_installed();
         let meta = meta.expect("machine: what is installed was put in force before");
-        if let HistoryStorage::Memory { forgetting, record, ended } = &mut self.keeping {
-            *forgetting = CompactionProgress::due(&meta);
+        if let HistoryStorage::Memory { compaction, record, ended } = &mut self.history_storage {
+            *compaction = CompactionProgress::due(&meta);
             (*record, *ended) = (meta.record.clone(), meta.applied);
         }
         self.applied = meta.applied;
@@ -173,12 +173,12 @@ impl Restoration {
             self.signal.wake();
             return Ok(());
         };
-        let (store, meta) = compared(rebuild, arrived)?;
+        let (store, meta) = finish_and_verify(rebuild, arrived)?;
         // Frees the large old store outside the lock.
         let before = {
             let mut present = self.reader.write();
             let before = self.reader.replace(&mut present, store);
-            self.reader.gauge_auth(&present);
+            self.reader.publish_auth_version(&present);
             before
         };
         self.reader.watch_registry().wake();
@@ -195,9 +195,9 @@ impl Restoration {
 }
 
 /// Completes a store without an engine, and checks that its rows are those of the sender's state.
-fn compared(rebuild: Rebuild, arrived: Arrived) -> Result<(Store, Meta), RestoreError> {
-    let mut store = guarded(|| rebuild.finish(&arrived.meta)).map_err(foreign)?;
-    let mut rows = arrived.taken;
+fn finish_and_verify(rebuild: Rebuild, arrived: Arrived) -> Result<(Store, Meta), RestoreError> {
+    let mut store = guarded(|| rebuild.finish(&arrived.meta)).map_err(as_divergence)?;
+    let mut rows = arrived.received;
     if let Some(revision) = arrived.compaction() {
         store.forget(revision, None, usize::MAX, usize::MAX, &mut Vec::new());
         if let History::Memory(contents) = store.history() {

@@ -47,7 +47,7 @@ struct Round {
     commits: u64,
     revision: i64,
     /// The totals that the metadata claim.
-    noted: TableStats,
+    expected: TableStats,
     compact_finished: Option<i64>,
     generation: u64,
     /// The last row that was checked.
@@ -119,16 +119,15 @@ impl Scrub {
             Some(round) => round,
             None => {
                 let Some(meta) = snapshot.meta()? else { return Ok(Scrubbed::Nothing) };
-                let Meta { commits, revision, stats: noted, compact_finished, .. } = meta;
-                let (after, stats) = Default::default();
+                let Meta { commits, revision, stats: expected, compact_finished, .. } = meta;
                 self.round.insert(Round {
                     commits,
                     revision,
-                    noted,
+                    expected,
                     compact_finished,
                     generation,
-                    after,
-                    stats,
+                    after: None,
+                    stats: TableStats::default(),
                 })
             }
         };
@@ -157,7 +156,7 @@ impl Scrub {
             return Ok(Scrubbed::More);
         }
         if snapshot.commits()? == round.commits {
-            round.stats.check(round.noted).inspect_err(|error| snapshot.report(error))?;
+            round.stats.check(round.expected).inspect_err(|error| snapshot.report(error))?;
         }
         Ok(Scrubbed::Round { rows: round.stats.rows })
     }

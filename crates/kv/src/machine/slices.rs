@@ -84,8 +84,17 @@ impl RangeSlices {
             let cuts_first = range.sort_order == SortOrder::None && !has_filter(&range);
             left = limit.filter(|_| cuts_first).map(|limit| limit.saturating_add(1));
         }
-        let (at, pin, planned) = (None, None, None);
-        RangeSlices { range, pass, at, pin, revision: 0, count: 0, left, more: false, planned }
+        RangeSlices {
+            range,
+            pass,
+            at: None,
+            pin: None,
+            revision: 0,
+            count: 0,
+            left,
+            more: false,
+            planned: None,
+        }
     }
 
     pub(super) fn deferred(read: &DeferredRead, pin: &Pin) -> RangeSlices {
@@ -226,7 +235,7 @@ impl RangeSlices {
         }
         let asked = if range.revision > 0 { range.revision } else { self.revision };
         let at = *self.at.get_or_insert(Revision::end_of(asked));
-        guard.refuse_while_unreadable()?;
+        guard.check_no_fault()?;
         store.check_readable(at, self.pin.as_ref())?;
         // A pass that may stop early cannot count the keys as it goes.
         if is_first && (self.left.is_some() || range.count_only) {

@@ -24,7 +24,7 @@ use crate::engine::guard::guarded;
 use crate::engine::pointer::Stored;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta, Next, Snapshot, Table};
-use crate::snapshot::restore::{Arrived, RestoreError, foreign};
+use crate::snapshot::restore::{Arrived, RestoreError, as_divergence};
 use crate::snapshot::staging::StageCommand;
 use crate::store::Store;
 use crate::store::history::History;
@@ -49,7 +49,7 @@ pub(crate) enum Stage {
         number: u64,
     },
     /// Rows are being staged.
-    ChunkBuilder {
+    Staging {
         number: u64,
         stats: TableStats,
     },
@@ -58,7 +58,7 @@ pub(crate) enum Stage {
     /// Rows that the sender has compacted since it sent them are being removed.
     Sweeping(Box<Sweeping>),
     /// The transaction that replaces the state is being committed.
-    Changing {
+    Installing {
         number: u64,
         store: Box<Store>,
         meta: Box<Meta>,
@@ -86,7 +86,7 @@ impl EngineWriter {
     /// Does one step of an installation. Returns whether it did any work.
     pub(crate) fn stage_slice(&mut self) -> Result<bool, EngineError> {
         if let Some((number, command)) = self.reader.staging().pop() {
-            self.follow(number, command)?;
+            self.run_stage_command(number, command)?;
             return Ok(true);
         }
         match std::mem::replace(&mut self.stage, Stage::Nothing) {
@@ -111,29 +111,29 @@ impl EngineWriter {
     }
 
     /// Carries out one command of the restoration `number`.
-    fn follow(&mut self, number: u64, command: StageCommand) -> Result<(), EngineError> {
+    fn run_stage_command(&mut self, number: u64, command: StageCommand) -> Result<(), EngineError> {
         // defragment invariant 1
         self.abandon_copy();
         let stage = std::mem::replace(&mut self.stage, Stage::Lost { number });
         match (command, stage) {
             (StageCommand::Begin, _) => {
                 self.drop_staged()?;
-                self.stage = Stage::ChunkBuilder { number, stats: TableStats::default() };
+                self.stage = Stage::Staging { number, stats: TableStats::default() };
             }
-            (StageCommand::Rows(rows), Stage::ChunkBuilder { number, mut stats }) => {
-                let is_large = LARGE_ROW_BYTES * rows.iter().count() < rows.bytes();
+            (StageCommand::Rows(rows), Stage::Staging { number, mut stats }) => {
+                let is_large = rows.bytes() > LARGE_ROW_BYTES * rows.iter().count();
                 let is_light = is_large && self.engine.has_value_log();
                 let open = self.open()?;
                 open.bytes += rows.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 };
                 open.live()?.append(Table::Staged, &mut rows.iter())?;
                 rows.iter().for_each(|(_, sealed)| stats.add(sealed));
-                self.stage = Stage::ChunkBuilder { number, stats };
+                self.stage = Stage::Staging { number, stats };
                 if self.is_full() {
                     self.commit()?;
                 }
             }
-            (StageCommand::Finish(arrived), Stage::ChunkBuilder { number, stats }) => {
-                assert!(stats == arrived.taken, "stage: what was taken is what was staged");
+            (StageCommand::Finish(arrived), Stage::Staging { number, stats }) => {
+                assert!(stats == arrived.received, "stage: what was taken is what was staged");
                 if self.is_open() {
                     self.commit()?;
                 }
@@ -189,9 +189,9 @@ impl EngineWriter {
             return Ok(());
         }
         // A mismatch here means that the local disk is corrupt.
-        reading.rebuild.check_stats(reading.arrived.taken)?;
+        reading.rebuild.check_stats(reading.arrived.received)?;
         let ReadingBack { number, rebuild, arrived, .. } = reading;
-        let left = arrived.taken;
+        let left = arrived.received;
         match (guarded(|| rebuild.finish(&arrived.meta)), arrived.compaction()) {
             (Ok(store), Some(revision)) => {
                 let sweep = Sweep::new(revision);
@@ -199,9 +199,9 @@ impl EngineWriter {
                 self.stage = Stage::Sweeping(Box::new(sweeping));
                 Ok(())
             }
-            (Ok(store), None) => self.compare(number, store, arrived, left),
+            (Ok(store), None) => self.verify_and_install(number, store, arrived, left),
             (Err(error), _) => {
-                self.refuse(number, foreign(error));
+                self.reject_snapshot(number, as_divergence(error));
                 Ok(())
             }
         }
@@ -214,11 +214,11 @@ impl EngineWriter {
         let Sweeping { store, sweep, left, .. } = &mut sweeping;
         if sweep.is_done() {
             let Sweeping { number, store, arrived, left, .. } = sweeping;
-            return self.compare(number, store, arrived, left);
+            return self.verify_and_install(number, store, arrived, left);
         }
         let rows = sweep.rows();
         if rows.is_empty() {
-            sweep.look(store);
+            sweep.visit_keys(store);
         } else {
             let open = self.open()?;
             let removed = open.live()?.remove(Table::Staged, &rows, None)?;
@@ -235,7 +235,7 @@ impl EngineWriter {
     }
 
     /// Replaces the state if `rows` are the totals of the sender's state.
-    fn compare(
+    fn verify_and_install(
         &mut self,
         number: u64,
         store: Store,
@@ -243,30 +243,30 @@ impl EngineWriter {
         rows: TableStats,
     ) -> Result<(), EngineError> {
         match arrived.compare(rows) {
-            Ok(meta) => self.change(number, store, meta),
+            Ok(meta) => self.install(number, store, meta),
             Err(error) => {
-                self.refuse(number, error);
+                self.reject_snapshot(number, error);
                 Ok(())
             }
         }
     }
 
-    fn refuse(&mut self, number: u64, error: RestoreError) {
+    fn reject_snapshot(&mut self, number: u64, error: RestoreError) {
         self.stage = Stage::Leftover;
         self.reader.staging().end(number, Err(error));
     }
 
     /// Replaces the state. Readers stay locked out until both engine and memory have changed.
-    fn change(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
+    fn install(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
         meta.commits = self.durable.commits + 1;
         meta.row_bytes = store.bytes();
         self.open()?.live()?.install_staged(&meta)?;
         let (store, meta) = (Box::new(store), Box::new(meta));
-        self.stage = Stage::Changing { number, store, meta };
+        self.stage = Stage::Installing { number, store, meta };
         let reader = self.reader.clone();
         let mut present = reader.write();
         self.commit_open()?;
-        let replaced = self.changed(&mut present);
+        let replaced = self.install_in_memory(&mut present);
         drop(present);
         self.reader.watch_registry().wake();
         drop(replaced);
@@ -274,9 +274,9 @@ impl EngineWriter {
     }
 
     /// Installs in memory the state that the engine has committed, and returns the previous store.
-    fn changed(&mut self, present: &mut Store) -> Option<Store> {
+    fn install_in_memory(&mut self, present: &mut Store) -> Option<Store> {
         let stage = std::mem::replace(&mut self.stage, Stage::Leftover);
-        let Stage::Changing { number, mut store, meta } = stage else {
+        let Stage::Installing { number, mut store, meta } = stage else {
             self.stage = stage;
             return None;
         };
@@ -284,7 +284,7 @@ impl EngineWriter {
             *engine = Arc::clone(&self.engine);
         }
         let replaced = self.reader.replace(present, *store);
-        self.reader.gauge_auth(present);
+        self.reader.publish_auth_version(present);
         self.begin_from(&meta, Checkpointer::without_checkpoint(meta.stats.rows));
         let gauges = self.reader.gauges();
         gauges.lag_bytes.store(0, Ordering::Relaxed);
@@ -293,19 +293,20 @@ impl EngineWriter {
         Some(replaced)
     }
 
-    /// Settles an installation after the file was reopened, which drops staged rows. `happened`
-    /// says that the interrupted transaction was committed. Returns whether it replaced the state.
-    pub(crate) fn stage_reopened(&mut self, happened: bool) -> bool {
+    /// Settles an installation after the file was reopened, which drops staged rows.
+    /// `was_committed` says that the interrupted transaction took effect. Returns whether it
+    /// replaced the state.
+    pub(crate) fn stage_reopened(&mut self, was_committed: bool) -> bool {
         match &self.stage {
-            Stage::Changing { .. } if happened => {
+            Stage::Installing { .. } if was_committed => {
                 let reader = self.reader.clone();
-                let replaced = self.changed(&mut reader.write());
+                let replaced = self.install_in_memory(&mut reader.write());
                 reader.watch_registry().wake();
                 replaced.is_some()
             }
             Stage::Lost { number }
-            | Stage::ChunkBuilder { number, .. }
-            | Stage::Changing { number, .. } => self.stage_failed(*number),
+            | Stage::Staging { number, .. }
+            | Stage::Installing { number, .. } => self.stage_failed(*number),
             Stage::ReadingBack(reading) => self.stage_failed(reading.number),
             Stage::Sweeping(sweeping) => self.stage_failed(sweeping.number),
             Stage::Nothing | Stage::Leftover => false,

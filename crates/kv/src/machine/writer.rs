@@ -82,7 +82,7 @@ pub struct EngineWriter {
     pub(crate) durable: Meta,
     /// The metadata that the open transaction will commit.
     pub(crate) next: Meta,
-    transaction: Option<Open>,
+    transaction: Option<OpenTransaction>,
     /// When the oldest uncommitted work was first seen, by the caller's clock.
     since_ms: Option<u64>,
     /// The compaction in progress.
@@ -105,7 +105,7 @@ impl std::fmt::Debug for EngineWriter {
 }
 
 /// The open transaction, with what is needed to repeat it after a failure.
-pub(crate) struct Open {
+pub(crate) struct OpenTransaction {
     /// The engine's transaction; `None` once it has failed.
     transaction: Option<Box<dyn Transaction>>,
     /// The batches in it, which are a prefix of the queue. The last may be partly written.
@@ -124,7 +124,7 @@ enum Part {
     /// The rows from this position on.
     Rows(usize),
     /// The changes of metadata.
-    Notes,
+    Metadata,
     Done,
 }
 
@@ -179,7 +179,7 @@ impl EngineWriter {
     /// first, then what is owed to a defragmentation or a compaction, then new batches and the
     /// commit. Background work takes the time that is left.
     fn work(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
-        if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
+        if self.append_slice()? || self.stage_slice()? || self.defragment_before_batch(now_ms)? {
             return Ok(StepResult::More);
         }
         self.expire_pins(now_ms);
@@ -195,7 +195,7 @@ impl EngineWriter {
         }
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
         let open_bytes = self.transaction.as_ref().map_or(0, |open| open.bytes);
-        let full = self.options.commit_bytes <= open_bytes;
+        let full = open_bytes >= self.options.commit_bytes;
         if !full && self.sweep_slices_owed > 0 {
             self.sweep_slices_owed -= 1;
             if self.sweep_slice()? {
@@ -207,8 +207,8 @@ impl EngineWriter {
         // the quota.
         let due = full
             || self.next.compact_finished != self.durable.compact_finished
-            || self.options.commit_bytes <= open_bytes + weight
-            || self.options.commit_after_ms <= waited_ms
+            || open_bytes + weight >= self.options.commit_bytes
+            || waited_ms >= self.options.commit_after_ms
             || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire)
             || self.checkpointer.awaits_commit()
             || self.defragment_awaits_commit(now_ms);
@@ -216,7 +216,7 @@ impl EngineWriter {
             && !full
             && (due || has_compaction || ready_bytes >= SLICE_BYTES)
         {
-            self.take(batch)?;
+            self.add_batch(batch)?;
             return Ok(StepResult::More);
         }
         if due && self.transaction.is_some() {
@@ -269,7 +269,7 @@ impl EngineWriter {
         loop {
             while self.append_slice()? {}
             match self.ready().first {
-                Some(batch) => self.take(batch)?,
+                Some(batch) => self.add_batch(batch)?,
                 None if self.transaction.is_some() => self.commit()?,
                 None => return Ok(()),
             }
@@ -293,7 +293,7 @@ impl EngineWriter {
         let mut store = reader.write();
         // Drop the engine before opening the file for reading.
         self.set_engine(&mut store, Arc::new(Unavailable));
-        self.read_while_full(&mut store);
+        self.reopen_read_only(&mut store);
     }
 
     /// Resumes after [`close`](EngineWriter::close), and rewrites what was not committed.
@@ -319,15 +319,15 @@ impl EngineWriter {
         ) {
             Ok(engine) => self.set_engine(&mut store, Arc::new(engine)),
             Err(error) => {
-                self.read_while_full(&mut store);
+                self.reopen_read_only(&mut store);
                 return Err(error);
             }
         }
         drop(store);
         self.is_closed = false;
         let found = self.engine.snapshot()?.commits()?;
-        let happened = self.transaction.is_some() && found == self.durable.commits + 1;
-        if !happened && found != self.durable.commits {
+        let was_committed = self.transaction.is_some() && found == self.durable.commits + 1;
+        if !was_committed && found != self.durable.commits {
             return Err(EngineError::Meta(format!(
                 "they count {found} commits where {} are expected",
                 self.durable.commits
@@ -335,22 +335,22 @@ impl EngineWriter {
         }
         // The lost transaction has ended with the old engine.
         self.engine.remove_unused_segments();
-        if self.stage_reopened(happened) {
+        if self.stage_reopened(was_committed) {
             return Ok(());
         }
         match self.transaction.take() {
-            Some(open) if happened => self.committed(open.batches, open.removed_bytes),
-            Some(open) => self.repeat(open.removed),
+            Some(open) if was_committed => self.committed(open.batches, open.removed_bytes),
+            Some(open) => self.redo_transaction(open.removed),
             None => {}
         }
         Ok(())
     }
 
     /// Gives the readers a read-only engine, if the file can be opened that way.
-    fn read_while_full(&mut self, store: &mut Store) {
+    fn reopen_read_only(&mut self, store: &mut Store) {
         let opened = RedbEngine::open_read_only(Arc::clone(&self.file), Arc::clone(&self.log));
-        if let Ok(aside) = opened.map_err(|error| self.reader.fail(error)) {
-            self.set_engine(store, Arc::new(aside));
+        if let Ok(read_only) = opened.map_err(|error| self.reader.fail(error)) {
+            self.set_engine(store, Arc::new(read_only));
         }
     }
 
@@ -364,7 +364,7 @@ impl EngineWriter {
 
     /// Prepares to redo a lost transaction. Its batches are still queued. The rows that it removed
     /// are back in the engine but not in the index, so the compaction must be given them again.
-    fn repeat(&mut self, removed: Vec<RowKey>) {
+    fn redo_transaction(&mut self, removed: Vec<RowKey>) {
         let scheduled = self.next.compact_scheduled;
         let finished = self.next.compact_finished != self.durable.compact_finished;
         self.next = self.durable.clone();
@@ -373,7 +373,7 @@ impl EngineWriter {
         {
             match &mut self.sweep {
                 Some(sweep) => sweep.put_back(removed),
-                None => self.sweep = Some(Sweep::again(revision, removed)),
+                None => self.sweep = Some(Sweep::redo(revision, removed)),
             }
         }
     }
@@ -399,15 +399,15 @@ impl EngineWriter {
     fn weight(&self, batch: &Batch) -> usize {
         let Options { commit_bytes, engine_lag_bytes_max, .. } = self.options;
         let has_room = commit_bytes as u64 <= engine_lag_bytes_max / (2 * LARGE_ROW_FACTOR as u64);
-        let is_large = (LARGE_ROW_BYTES * batch.len()) < batch.row_bytes() as usize;
+        let is_large = batch.row_bytes() as usize > LARGE_ROW_BYTES * batch.len();
         let is_light = has_room && is_large && self.engine.has_value_log();
         batch.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 }
     }
 
     /// The open transaction, which is begun if necessary.
-    pub(crate) fn open(&mut self) -> Result<&mut Open, EngineError> {
+    pub(crate) fn open(&mut self) -> Result<&mut OpenTransaction, EngineError> {
         if self.transaction.is_none() {
-            self.transaction = Some(Open {
+            self.transaction = Some(OpenTransaction {
                 transaction: Some(self.engine.begin()?),
                 batches: Vec::new(),
                 part: Part::Done,
@@ -420,7 +420,7 @@ impl EngineWriter {
     }
 
     /// Adds the next batch to the transaction. Later steps write it.
-    fn take(&mut self, batch: Arc<Batch>) -> Result<(), EngineError> {
+    fn add_batch(&mut self, batch: Arc<Batch>) -> Result<(), EngineError> {
         assert!(self.next.applied <= batch.applied, "writer invariant 2");
         let weight = self.weight(&batch);
         let open = self.open()?;
@@ -453,10 +453,10 @@ impl EngineWriter {
                     }
                     self.checkpointer.changed_rows += (end - start) as u64;
                 }
-                open.part = if end == batch.len() { Part::Notes } else { Part::Rows(end) };
+                open.part = if end == batch.len() { Part::Metadata } else { Part::Rows(end) };
             }
-            Part::Notes => {
-                self.note(&batch)?;
+            Part::Metadata => {
+                self.write_metadata(&batch)?;
                 self.open()?.part = Part::Done;
             }
             Part::Done => return Ok(false),
@@ -465,11 +465,11 @@ impl EngineWriter {
     }
 
     /// Writes what a batch changes apart from its rows, once these are written.
-    fn note(&mut self, batch: &Batch) -> Result<(), EngineError> {
-        for note in &batch.metadata_changes {
-            match note {
+    fn write_metadata(&mut self, batch: &Batch) -> Result<(), EngineError> {
+        for change in &batch.metadata_changes {
+            match change {
                 MetadataChange::Member(member) => self.open()?.live()?.set_member(member)?,
-                MetadataChange::Retracted(id) => self.open()?.live()?.remove_member(*id)?,
+                MetadataChange::MemberRemoved(id) => self.open()?.live()?.remove_member(*id)?,
                 MetadataChange::Raised(alarm) => self.open()?.live()?.set_alarm(*alarm, true)?,
                 MetadataChange::Cleared(alarm) => self.open()?.live()?.set_alarm(*alarm, false)?,
                 // Together, below.
@@ -503,7 +503,8 @@ impl EngineWriter {
         }
         // Invariant 3: after a failure, the compaction's batch must be rewritten first.
         let scheduled = self.next.compact_scheduled;
-        if self.sweep.as_ref().is_none_or(|sweep| scheduled < Some(sweep.revision())) {
+        let is_scheduled = |sweep: &Sweep| scheduled.is_some_and(|at| at >= sweep.revision());
+        if !self.sweep.as_ref().is_some_and(is_scheduled) {
             return Ok(false);
         }
         if self.hash_slice()? {
@@ -524,7 +525,7 @@ impl EngineWriter {
             let mut store = self.reader.write();
             let is_free = !store.pins.delay_compaction();
             if is_free {
-                sweep.look(&mut store);
+                sweep.visit_keys(&mut store);
             }
             Ok(is_free)
         } else {
@@ -574,7 +575,7 @@ impl EngineWriter {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.bytes)
+        self.transaction.as_ref().is_some_and(|open| open.bytes >= self.options.commit_bytes)
     }
 
     /// Continues from a recovered or installed state, and discards all work on the previous one.
@@ -658,7 +659,7 @@ fn read_slice<'a>(
     Ok(rows)
 }
 
-impl Open {
+impl OpenTransaction {
     /// The engine's transaction, unless it has failed.
     pub(crate) fn live(&mut self) -> Result<&mut dyn Transaction, EngineError> {
         match &mut self.transaction {

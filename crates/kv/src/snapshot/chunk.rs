@@ -67,9 +67,15 @@ pub(crate) struct State {
 pub(crate) enum Content {
     Rows(Rows),
     /// Leases in the order of their IDs, after `before` others. No more rows follow.
-    Leases { before: usize, leases: Vec<Lease> },
+    Leases {
+        before: usize,
+        leases: Vec<Lease>,
+    },
     /// The remaining metadata, and the number of leases that were sent. Nothing follows.
-    End { meta: Box<Meta>, leases: usize },
+    End {
+        meta: Box<Meta>,
+        leases: usize,
+    },
 }
 
 /// The rows of a chunk in revision order: each one's key, and its place in `bytes`.
@@ -80,40 +86,25 @@ pub(crate) struct Rows {
 }
 
 /// Why a chunk is invalid.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChunkError {
     /// The chunk is truncated or too long.
+    #[error("the chunk is cut short or followed by stray bytes")]
     Length,
     /// The checksum does not match.
+    #[error("the chunk's checksum does not match")]
     Checksum,
     /// An unknown format.
+    #[error("the chunk has format {0}, this build knows {FORMAT}; run a build that knows it")]
     Format(u8),
     /// A field has an invalid value.
+    #[error("the chunk contains an invalid field")]
     Field,
     /// A row is corrupt or out of order.
+    #[error("the chunk contains a row that is corrupt or out of order")]
     Row,
 }
-
-impl std::fmt::Display for ChunkError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ChunkError::Length => write!(f, "the chunk is cut short or followed by stray bytes"),
-            ChunkError::Checksum => write!(f, "the chunk's checksum does not match"),
-            ChunkError::Format(format) => write!(
-                f,
-                "the chunk has format {format}, this build knows {FORMAT}; run a build that knows \
-                 it"
-            ),
-            ChunkError::Field => write!(f, "the chunk contains an invalid field"),
-            ChunkError::Row => {
-                write!(f, "the chunk contains a row that is corrupt or out of order")
-            }
-        }
-    }
-}
-
-impl std::error::Error for ChunkError {}
 
 /// Encodes a chunk of rows.
 pub(crate) struct ChunkBuilder {
@@ -193,7 +184,8 @@ pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
         buffer.put_u64_le(alarm.member);
     }
     buffer.put_u32_le(meta.leases.len() as u32);
-    let rows = meta.auth.rows().map(|note| (note.row_key(), note.row().unwrap_or_default()));
+    let rows =
+        meta.auth.rows().map(|auth_row| (auth_row.row_key(), auth_row.row().unwrap_or_default()));
     let rows: Vec<_> = rows.collect();
     buffer.put_u32_le(rows.len() as u32);
     for bytes in rows.iter().flat_map(|(row_key, row)| [row_key, row]) {
@@ -326,7 +318,7 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
         rows.push((field(&mut rest)?, field(&mut rest)?));
     }
     meta.auth = Auth::of_rows(rows).map_err(|_| ChunkError::Field)?;
-    if revision <= 0 || Some(revision) < meta.compact_scheduled {
+    if revision <= 0 || meta.compact_scheduled.is_some_and(|compacted| compacted > revision) {
         return Err(ChunkError::Field);
     }
     if !rest.is_empty() {
@@ -421,7 +413,7 @@ impl ResumeToken {
     ///
     /// The new state's compaction must also be finished, so that the receiver knows which rows it
     /// has removed.
-    pub(crate) fn goes_on_in(&self, state: &State) -> bool {
+    pub(crate) fn can_resume_in(&self, state: &State) -> bool {
         let Some(after) = &self.after else {
             return true;
         };
@@ -430,7 +422,7 @@ impl ResumeToken {
         }
         let (read, _) =
             RowKey::decode(after.as_bytes()).expect("row: a key is what it was made as");
-        let within = state.scheduled <= Some(read.main);
+        let within = state.scheduled.is_none_or(|compacted| compacted <= read.main);
         let untouched = self.state.finished == state.scheduled;
         let known = state.finished == state.scheduled;
         self.state.applied <= state.applied && known && (within || untouched)

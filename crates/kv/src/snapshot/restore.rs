@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! 1. Each chunk follows the last accepted one, in the same state or in one in which the stream can
-//!    resume ([`ResumeToken::goes_on_in`]).
+//!    resume ([`ResumeToken::can_resume_in`]).
 //! 2. A state is installed only if its row count and checksum sum match the sender's. Rows from an
 //!    older state are compacted before the comparison.
 
@@ -15,63 +15,33 @@ use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
 
 /// Why a snapshot was rejected. The present state is unchanged.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
     /// The bytes are not a chunk.
-    Chunk(ChunkError),
+    #[error("{0}")]
+    Chunk(#[from] ChunkError),
     /// The chunk is out of order.
+    #[error("the chunk does not follow the last one; resume where that ends")]
     Gap,
     /// The chunk's state is older than the previous one, or a compaction lies between them.
+    #[error("the chunk is of a state in which the stream cannot resume; start again")]
     CannotResume,
     /// The last chunk is missing, or belongs to another state.
+    #[error("the snapshot is incomplete; start again")]
     Incomplete,
     /// The rows do not match the last chunk. A sender has diverged, so no row can be kept.
+    #[error(
+        "the received rows do not match the snapshot ({0}); a member that sent some of them has \
+         diverged; start again at the first row"
+    )]
     Diverged(String),
     /// Another restoration has started.
+    #[error("another snapshot has replaced this one")]
     Replaced,
     /// The disk is full, or staged rows cannot be read back.
-    Engine(EngineError),
-}
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RestoreError::Chunk(error) => error.fmt(f),
-            RestoreError::Gap => {
-                write!(f, "the chunk does not follow the last one; resume where that ends")
-            }
-            RestoreError::CannotResume => {
-                write!(f, "the chunk is of a state in which the stream cannot resume; start again")
-            }
-            RestoreError::Incomplete => {
-                write!(f, "the snapshot is incomplete; start again")
-            }
-            RestoreError::Diverged(reason) => write!(
-                f,
-                "the received rows do not match the snapshot ({reason}); a member that sent some of \
-                 them has diverged; start again at the first row"
-            ),
-            RestoreError::Replaced => write!(f, "another snapshot has replaced this one"),
-            RestoreError::Engine(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            RestoreError::Chunk(error) => Some(error),
-            RestoreError::Engine(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<ChunkError> for RestoreError {
-    fn from(error: ChunkError) -> RestoreError {
-        RestoreError::Chunk(error)
-    }
+    #[error("{0}")]
+    Engine(#[source] EngineError),
 }
 
 /// The progress of a restoration.
@@ -104,14 +74,14 @@ pub(crate) struct Incoming {
 pub(crate) struct Arrived {
     pub(crate) meta: Meta,
     /// The totals of the received rows. Some may come from an older state than `meta`.
-    pub(crate) taken: TableStats,
+    pub(crate) received: TableStats,
 }
 
 impl Arrived {
     /// The compaction to carry out on the received rows before they are compared; `None` if they
     /// already match.
     pub(crate) fn compaction(&self) -> Option<i64> {
-        self.meta.compact_scheduled.filter(|_| self.taken != self.meta.stats)
+        self.meta.compact_scheduled.filter(|_| self.received != self.meta.stats)
     }
 
     /// Returns the metadata if `rows` are the totals that the sender counts (invariant 2).
@@ -130,7 +100,7 @@ impl Arrived {
 
 /// Translates an error of building a store from received rows. They have passed their checksums, so
 /// if they do not form a state, a sender has diverged.
-pub(crate) fn foreign(error: EngineError) -> RestoreError {
+pub(crate) fn as_divergence(error: EngineError) -> RestoreError {
     match error {
         EngineError::Meta(reason) | EngineError::Corrupted(reason) => {
             RestoreError::Diverged(reason)
@@ -152,7 +122,7 @@ impl Incoming {
     pub(crate) fn take(&mut self, bytes: &Bytes) -> Result<Option<Rows>, RestoreError> {
         let Chunk { state, after, content } = decode(bytes)?;
         let another = state != self.token.state;
-        if another && !self.token.goes_on_in(&state) {
+        if another && !self.token.can_resume_in(&state) {
             return Err(RestoreError::CannotResume);
         }
         let follows = after == self.token.after && self.end.is_none();
@@ -199,6 +169,6 @@ impl Incoming {
             return Err(RestoreError::Incomplete);
         }
         meta.record = record;
-        Ok(Arrived { meta, taken: self.stats })
+        Ok(Arrived { meta, received: self.stats })
     }
 }

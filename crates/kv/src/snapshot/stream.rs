@@ -57,7 +57,7 @@ impl SnapshotStream {
         let Some(meta) = snapshot.meta()? else {
             return Ok(None);
         };
-        let token = from(resume, &meta);
+        let token = start_position(resume, &meta);
         let source = Source::Engine { snapshot, _engine: engine };
         Ok(Some(SnapshotStream { meta, source, token, leases: 0, ended: false }))
     }
@@ -68,7 +68,7 @@ impl SnapshotStream {
         resume: ResumeToken,
     ) -> SnapshotStream {
         meta.stats = stats(&rows);
-        let token = from(resume, &meta);
+        let token = start_position(resume, &meta);
         if let Some(after) = token.after {
             let (after, _) = RowKey::decode(after.as_bytes()).expect("a row key is one");
             rows.retain(|row| after < row.version_id.revision);
@@ -115,7 +115,7 @@ impl SnapshotStream {
         if self.ended {
             return Ok(None);
         }
-        let mut filling = ChunkBuilder::new(self.token);
+        let mut builder = ChunkBuilder::new(self.token);
         let mut last = self.token.after;
         match &mut self.source {
             Source::Engine { snapshot, .. } => {
@@ -123,11 +123,11 @@ impl SnapshotStream {
                     Table::Rows,
                     self.token.after.as_ref(),
                     &mut |key, sealed| {
-                        if !filling.has_room_for(key, sealed, bytes_max) {
+                        if !builder.has_room_for(key, sealed, bytes_max) {
                             return Ok(Next::Stop);
                         }
                         last = Some(checked(key, sealed)?);
-                        filling.push(key, sealed);
+                        builder.push(key, sealed);
                         Ok(Next::Go)
                     },
                 )?;
@@ -136,16 +136,16 @@ impl SnapshotStream {
                 let mut sealed = Vec::new();
                 while let Some(row) = rows.as_slice().first() {
                     let row_key = row.seal(&mut sealed);
-                    if !filling.has_room_for(row_key.as_bytes(), &sealed, bytes_max) {
+                    if !builder.has_room_for(row_key.as_bytes(), &sealed, bytes_max) {
                         break;
                     }
-                    filling.push(row_key.as_bytes(), &sealed);
+                    builder.push(row_key.as_bytes(), &sealed);
                     last = Some(row_key);
                     rows.next();
                 }
             }
         }
-        if filling.is_empty() {
+        if builder.is_empty() {
             let left = &self.meta.leases[self.leases..];
             if !left.is_empty() {
                 let part = &left[..left.len().min(chunk::leases_max(bytes_max))];
@@ -157,7 +157,7 @@ impl SnapshotStream {
             return Ok(Some(chunk::end(&self.meta, self.token.after)));
         }
         self.token.after = last;
-        Ok(Some(filling.finish()))
+        Ok(Some(builder.finish()))
     }
 }
 
@@ -171,9 +171,9 @@ pub(crate) fn stats(rows: &[MemoryRow]) -> TableStats {
 }
 
 /// Where to start in the state `meta`: at `resume` if that is safe, and otherwise at the beginning.
-fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
+fn start_position(resume: ResumeToken, meta: &Meta) -> ResumeToken {
     let state = State::of(meta);
-    ResumeToken { state, after: resume.after.filter(|_| resume.goes_on_in(&state)) }
+    ResumeToken { state, after: resume.after.filter(|_| resume.can_resume_in(&state)) }
 }
 
 /// The key of a row, if the row passes its checksum.

@@ -106,7 +106,7 @@ impl Store {
             command => (None, command),
         };
         if self.auth().is_enabled() {
-            self.refuse_while_raised(need_of(&command))?;
+            self.check_alarms(need_of(&command))?;
             self.access_control().permit_command(auth_info.as_ref(), &command)?;
         }
         self.execute(changes, reads, command, entry)
@@ -122,17 +122,17 @@ impl Store {
     ) -> Result<CommandResponse, KvError> {
         match command {
             Command::Put(put) => {
-                self.refuse_while_raised(Need::Space)?;
+                self.check_alarms(Need::Space)?;
                 self.check_put(&put)?;
                 Ok(CommandResponse::Put(self.put_request(changes, reads, &put)))
             }
             Command::DeleteRange(delete) => {
-                self.refuse_while_raised(Need::Integrity)?;
+                self.check_alarms(Need::Integrity)?;
                 Ok(CommandResponse::DeleteRange(self.delete_request(changes, reads, delete)))
             }
             Command::Txn(txn) => {
                 let need = if contains_put(&txn) { Need::Space } else { Need::Integrity };
-                self.refuse_while_raised(need)?;
+                self.check_alarms(need)?;
                 self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
             }
             Command::Compact { revision, .. } => self.apply_compact(changes, revision),
@@ -145,12 +145,12 @@ impl Store {
             }
             Command::Member(member) => Ok(self.apply_member(changes, member)),
             Command::RemoveMemberAttributes(id) => {
-                changes.digest.mix(u64::from(self.retract(id)));
+                changes.digest.mix(u64::from(self.remove_member(id)));
                 Ok(CommandResponse::Member)
             }
             Command::Lease(command) => {
                 let grants = matches!(command, LeaseCommand::Grant { .. });
-                self.refuse_while_raised(if grants { Need::Space } else { Need::Integrity })?;
+                self.check_alarms(if grants { Need::Space } else { Need::Integrity })?;
                 self.apply_lease(changes, command, entry)
             }
             Command::Auth(command) => self.apply_auth(changes, command),
@@ -168,7 +168,7 @@ impl Store {
         reads: &mut Reads,
         put: PutView<'_>,
     ) -> Result<PutResponse, KvError> {
-        self.refuse_while_raised(Need::Space)?;
+        self.check_alarms(Need::Space)?;
         self.check_put_fields(put.key, put.lease, put.ignore_value || put.ignore_lease)?;
         let write = Write {
             key: put.key,
@@ -252,15 +252,15 @@ impl Store {
     }
 
     /// Fails if an alarm forbids a command with this need.
-    fn refuse_while_raised(&self, need: Need) -> Result<(), KvError> {
+    fn check_alarms(&self, need: Need) -> Result<(), KvError> {
         if self.alarms().is_empty() || need == Need::Nothing {
             return Ok(());
         }
-        self.refuse_for_alarm(need)
+        self.check_raised_alarms(need)
     }
 
     #[cold]
-    fn refuse_for_alarm(&self, need: Need) -> Result<(), KvError> {
+    fn check_raised_alarms(&self, need: Need) -> Result<(), KvError> {
         if self.is_raised(AlarmKind::Standby) {
             return Err(KvError::Standby);
         }
@@ -333,7 +333,7 @@ impl Store {
     fn check_revision(&self, range: &RangeRequest) -> Result<(), KvError> {
         match range.revision {
             0 => Ok(()),
-            revision if self.revision() < revision => Err(KvError::FutureRevision),
+            revision if revision > self.revision() => Err(KvError::FutureRevision),
             revision if revision < self.compact_revision() => Err(KvError::Compacted),
             _ => Ok(()),
         }
@@ -380,7 +380,9 @@ impl Store {
             match read(self) {
                 Ok(result) => return result,
                 Err(EngineError::NoSpace(_) | EngineError::Unavailable) if !is_reopened => {
-                    self.history_mut().read_while_full().unwrap_or_else(|error| unreadable(&error));
+                    self.history_mut()
+                        .reopen_read_only()
+                        .unwrap_or_else(|error| unreadable(&error));
                     is_reopened = true;
                 }
                 Err(error) => unreadable(&error),
@@ -393,11 +395,11 @@ impl Store {
         changes: &mut Changes,
         revision: i64,
     ) -> Result<CommandResponse, KvError> {
-        self.refuse_while_raised(Need::Integrity)?;
+        self.check_alarms(Need::Integrity)?;
         if revision <= self.compact_revision() {
             return Err(KvError::Compacted);
         }
-        if self.revision() < revision {
+        if revision > self.revision() {
             return Err(KvError::FutureRevision);
         }
         self.compact_to(revision);
@@ -436,9 +438,9 @@ impl Store {
         changes: &mut Changes,
         command: AuthCommand,
     ) -> Result<CommandResponse, KvError> {
-        for note in self.auth().notes_of(command)? {
-            changes.digest.mix(note.digest());
-            self.change_auth(note);
+        for auth_row in self.auth().rows_changed_by(command)? {
+            changes.digest.mix(auth_row.digest());
+            self.change_auth(auth_row);
         }
         Ok(CommandResponse::Auth)
     }
@@ -447,7 +449,7 @@ impl Store {
         let mut row = bytes::BytesMut::new();
         member_body(&mut row, &member);
         changes.digest.mix(u64::from(crc32c::crc32c(&row)));
-        self.publish(member);
+        self.set_member(member);
         CommandResponse::Member
     }
 }

@@ -37,7 +37,7 @@ const LARGE_VALUE_BYTES: usize = 1 << 10;
 pub(crate) enum MetadataChange {
     Member(MemberAttributes),
     /// The attributes of the member with this ID were removed.
-    Retracted(u64),
+    MemberRemoved(u64),
     Raised(Alarm),
     Cleared(Alarm),
     /// A compaction up to this revision was requested.

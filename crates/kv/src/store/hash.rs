@@ -160,7 +160,7 @@ impl CompactionHash {
             Hashing::Rows(plan) => plan.step(SLICE_ROWS),
             Hashing::Keys(walk) => {
                 let store = lock.read();
-                if walk.go_on(&store, SLICE_KEYS) {
+                if walk.visit_keys(&store, SLICE_KEYS) {
                     let again = store.begin_hash_of(self.compaction);
                     let walk = std::mem::replace(walk, again);
                     self.state = Hashing::Rows(Box::new(store.end_hash(walk)?));
@@ -174,7 +174,7 @@ impl CompactionHash {
 /// Computes the next due hash at once, for a store without an engine.
 pub(crate) fn hash_of_compaction(store: &Store) -> Option<HashKv> {
     let mut walk = store.begin_hash_of(store.hashes().due()?);
-    while !walk.go_on(store, usize::MAX) {}
+    while !walk.visit_keys(store, usize::MAX) {}
     let hash = store.end_hash(walk).and_then(HashPlan::finish);
     Some(hash.expect("memory can be read"))
 }
@@ -183,13 +183,20 @@ impl HashWalk {
     fn new(answer: HashKv) -> HashWalk {
         // Before any compaction every row counts.
         let next = (answer.compact_revision > 0).then_some(Bound::Unbounded);
-        let (kept, kept_last) = Default::default();
-        HashWalk { answer, is_known: false, compaction: None, next, any: false, kept, kept_last }
+        HashWalk {
+            answer,
+            is_known: false,
+            compaction: None,
+            next,
+            any: false,
+            kept: VersionSet::default(),
+            kept_last: VersionSet::default(),
+        }
     }
 
     /// Whether the walk is still valid. A compaction or a snapshot may have changed which rows
     /// count.
-    pub(crate) fn is_of(&self, store: &Store) -> bool {
+    pub(crate) fn is_valid_for(&self, store: &Store) -> bool {
         let same = match self.compaction {
             _ if self.is_known => true,
             Some(compaction) => store.hashes().unhashed(compaction.revision) == self.compaction,
@@ -199,7 +206,7 @@ impl HashWalk {
     }
 
     /// Visits `slice` more keys. Returns whether the walk is complete.
-    pub(crate) fn go_on(&mut self, store: &Store, slice: usize) -> bool {
+    pub(crate) fn visit_keys(&mut self, store: &Store, slice: usize) -> bool {
         let Some(next) = self.next.take() else { return true };
         let HashKv { compact_revision, hash_revision, .. } = self.answer;
         let mut last = None;
@@ -235,10 +242,10 @@ impl Store {
             return Ok(self.begin_hash_of(compaction));
         }
         let compact_revision = self.compact_revision();
-        if 0 < revision && revision < compact_revision {
+        if revision > 0 && revision < compact_revision {
             return Err(ReadError::Kv(KvError::Compacted));
         }
-        if self.revision() < revision {
+        if revision > self.revision() {
             return Err(ReadError::Kv(KvError::FutureRevision));
         }
         let hash_revision = if revision == 0 { self.revision() } else { revision };
@@ -291,7 +298,7 @@ impl Store {
                 for batch in queue.iter().map(AsRef::as_ref).chain(open) {
                     for at in 0..batch.len() {
                         let (row_key, row) = batch.row(at);
-                        if answer.hash_revision < revision_of(&row_key).0.main {
+                        if revision_of(&row_key).0.main > answer.hash_revision {
                             break;
                         }
                         rows.push(summary(row_key, row));
@@ -326,7 +333,7 @@ impl HashPlan {
             let mut visit = |row_key: &[u8], stored: &[u8]| {
                 let (revision, tombstone) = RowKey::decode(row_key)
                     .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
-                if self.answer.hash_revision < revision.main {
+                if revision.main > self.answer.hash_revision {
                     return Ok(Next::Stop);
                 }
                 let stored = Stored::decode(row_key, stored)?;
@@ -370,10 +377,10 @@ impl HashPlan {
     }
 
     fn counts(&self, revision: Revision, tombstone: bool) -> bool {
-        if self.answer.hash_revision < revision.main {
+        if revision.main > self.answer.hash_revision {
             return false;
         }
-        if self.answer.compact_revision < revision.main {
+        if revision.main > self.answer.compact_revision {
             return true;
         }
         self.kept.contains(VersionId { revision, tombstone })

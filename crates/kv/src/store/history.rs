@@ -73,10 +73,10 @@ impl History {
 
     /// Replaces an engine that has failed on a full disk with a read-only one, until the writer
     /// reopens the file.
-    pub(crate) fn read_while_full(&mut self) -> Result<(), EngineError> {
+    pub(crate) fn reopen_read_only(&mut self) -> Result<(), EngineError> {
         if let History::Engine { engine, .. } = self {
-            let aside = engine.read_only()?;
-            *engine = aside;
+            let read_only = engine.read_only()?;
+            *engine = read_only;
         }
         Ok(())
     }

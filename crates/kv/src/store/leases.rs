@@ -22,12 +22,14 @@ impl Store {
             }
             LeaseCommand::Revoke { id } => self.revoke_by_id(changes, id)?,
             LeaseCommand::Expire { term, leases } => {
-                let due = if self.in_term(term, entry) { leases } else { Default::default() };
+                let due =
+                    if self.is_in_proposed_term(term, entry) { leases } else { Default::default() };
                 let ended = due.into_iter().filter(|uid| self.revoke_lease(changes, *uid)).count();
                 LeaseResponse::Affected(ended as u64)
             }
             LeaseCommand::Checkpoint { term, leases } => {
-                let due = if self.in_term(term, entry) { leases } else { Default::default() };
+                let due =
+                    if self.is_in_proposed_term(term, entry) { leases } else { Default::default() };
                 let mut counted = 0;
                 for (uid, remaining) in due {
                     if let Some(lease) = self.leases_mut().set_remaining(uid, remaining) {
@@ -45,7 +47,7 @@ impl Store {
 
     /// Whether the log has the lessor's proposal in the term in which it was made. A deposed leader
     /// has missed renewals, so it must not end leases (lease invariant 3).
-    fn in_term(&self, term: u64, entry: &CommittedCommand<'_>) -> bool {
+    fn is_in_proposed_term(&self, term: u64, entry: &CommittedCommand<'_>) -> bool {
         term == entry.term
     }
 

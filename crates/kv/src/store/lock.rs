@@ -33,7 +33,7 @@ impl StoreLock {
     }
 
     /// Like [`StoreLock::write`], but `None` instead of a panic if a writer has panicked.
-    pub(crate) fn write_if_sound(&self) -> Option<RwLockWriteGuard<'_, Store>> {
+    pub(crate) fn write_unless_poisoned(&self) -> Option<RwLockWriteGuard<'_, Store>> {
         self.store.write().ok()
     }
 

@@ -337,7 +337,7 @@ impl Store {
                 let row = RowView { key, create: main, main, version: 1, value, lease };
                 add_row(&row);
                 cache.bytes += cache.weight(value.len());
-                leases.moved(key, 0, lease);
+                leases.move_key(key, 0, lease);
                 keys.insert(cursor, KeyIndex::new(version_id, &row));
                 return;
             }
@@ -352,7 +352,7 @@ impl Store {
             let row = RowView { key, create, main, version, value, lease };
             add_row(&row);
             if held != lease {
-                leases.moved(key, held, lease);
+                leases.move_key(key, held, lease);
             }
             let weight = cache.weight(value.len());
             // A value that is only written must not displace those that are read. Watchers of
@@ -532,7 +532,7 @@ impl Store {
         raised
     }
 
-    pub(crate) fn publish(&mut self, member: MemberAttributes) {
+    pub(crate) fn set_member(&mut self, member: MemberAttributes) {
         if self.members.get(&member.id) == Some(&member) {
             return;
         }
@@ -541,16 +541,16 @@ impl Store {
     }
 
     /// Removes a member's attributes. Returns whether it had published any.
-    pub(crate) fn retract(&mut self, id: u64) -> bool {
+    pub(crate) fn remove_member(&mut self, id: u64) -> bool {
         let known = self.members.remove(&id).is_some();
         if known {
-            self.open.metadata_changes.push(MetadataChange::Retracted(id));
+            self.open.metadata_changes.push(MetadataChange::MemberRemoved(id));
         }
         known
     }
 
     pub(crate) fn change_auth(&mut self, row: AuthRow) {
-        self.auth.take(&row);
+        self.auth.apply_row(&row);
         self.open.metadata_changes.push(MetadataChange::Auth(row));
     }
 

@@ -115,8 +115,8 @@ impl Rebuild {
     }
 
     /// Fails if a row is missing or extra, compared with what the metadata say.
-    pub(crate) fn check_stats(&self, noted: TableStats) -> Result<(), EngineError> {
-        self.stats.check(noted)
+    pub(crate) fn check_stats(&self, expected: TableStats) -> Result<(), EngineError> {
+        self.stats.check(expected)
     }
 
     /// Completes the store, and checks that its rows fit the metadata.

@@ -19,7 +19,7 @@ use crate::index::key_index::{VersionId, pack_sub, unpack};
 const SLICE_KEYS: usize = 1024;
 
 /// The most versions removed from memory at a time, because a single key may have very many.
-pub(crate) const SLICE_NAMES: usize = 32 << 10;
+pub(crate) const SLICE_VERSIONS: usize = 32 << 10;
 
 /// The rows removed from the engine at a time, so that other work does not wait long.
 const SLICE_ROWS: usize = 512;
@@ -57,8 +57,13 @@ enum Walk {
 
 impl Sweep {
     pub(crate) fn new(revision: i64) -> Sweep {
-        let (forgotten, pending) = Default::default();
-        Sweep { revision, walk: Walk::Start, has_begun: false, forgotten, pending }
+        Sweep {
+            revision,
+            walk: Walk::Start,
+            has_begun: false,
+            forgotten: VersionSet::default(),
+            pending: VecDeque::new(),
+        }
     }
 
     /// The unfinished compaction of a stored state, if any.
@@ -70,7 +75,7 @@ impl Sweep {
 
     /// A compaction that has finished its walk, but must remove these rows again after a lost
     /// commit.
-    pub(crate) fn again(revision: i64, rows: Vec<RowKey>) -> Sweep {
+    pub(crate) fn redo(revision: i64, rows: Vec<RowKey>) -> Sweep {
         Sweep { walk: Walk::Done, has_begun: true, pending: rows.into(), ..Sweep::new(revision) }
     }
 
@@ -99,7 +104,7 @@ impl Sweep {
     }
 
     /// The next rows to remove, in order. If there are none, more keys must be
-    /// [visited](Sweep::look).
+    /// [visited](Sweep::visit_keys).
     pub(crate) fn rows(&self) -> Vec<RowKey> {
         let mut rows: Vec<RowKey> = self.pending.iter().take(SLICE_ROWS).copied().collect();
         rows.sort_unstable_by_key(|row_key| *row_key.order());
@@ -113,14 +118,14 @@ impl Sweep {
     }
 
     /// Visits the next keys, and removes from memory what the compaction does not keep.
-    pub(crate) fn look(&mut self, store: &mut Store) {
+    pub(crate) fn visit_keys(&mut self, store: &mut Store) {
         self.has_begun = true;
         let start = match &self.walk {
             Walk::From(key) => Some(key),
             Walk::Start | Walk::Done => None,
         };
         let mut forgotten = Vec::new();
-        let next = store.forget(self.revision, start, SLICE_KEYS, SLICE_NAMES, &mut forgotten);
+        let next = store.forget(self.revision, start, SLICE_KEYS, SLICE_VERSIONS, &mut forgotten);
         self.walk = next.map_or(Walk::Done, Walk::From);
         forgotten.into_iter().for_each(|version_id| self.forgotten.insert(version_id));
         if matches!(self.walk, Walk::Done) || self.forgotten.0.len() >= WORDS_MAX {

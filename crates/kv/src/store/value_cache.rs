@@ -229,7 +229,7 @@ impl Store {
         }
         let is_pinned = *self.cache.is_pinned.get_mut();
         for row in rows {
-            if is_pinned && self.cache.unreserved_bytes() + PINNED_EXCESS_BYTES < self.cache.bytes {
+            if is_pinned && self.cache.bytes > self.cache.unreserved_bytes() + PINNED_EXCESS_BYTES {
                 break;
             }
             let is_current = |record: &KeyIndex| record.newest().revision.main == row.main;

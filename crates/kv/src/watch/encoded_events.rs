@@ -56,7 +56,7 @@ pub struct Events {
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
     /// The same events with their previous values, encoded when a watcher first wants them.
-    full: OnceLock<Full>,
+    with_prev_kv: OnceLock<WithPrevKv>,
 }
 
 /// Where an event lies in the encoded bytes, and what watchers filter it by.
@@ -72,7 +72,7 @@ struct Entry {
 }
 
 /// Events with their previous values, and the offset at which each ends.
-struct Full {
+struct WithPrevKv {
     bytes: Bytes,
     ends: Vec<usize>,
 }
@@ -124,7 +124,7 @@ impl Builder {
     pub(super) fn row(&mut self, version_id: VersionId, message: &[u8]) -> Result<(), RowError> {
         let row = decode_message(message)?;
         let revision = version_id.revision.main;
-        assert!(self.last() <= Some(revision), "events invariant 1");
+        assert!(self.last().is_none_or(|last| last <= revision), "events invariant 1");
         if version_id.tombstone {
             // A deletion's row lacks the revision, which the event needs.
             let kv = RowView { key: row.key, main: revision, ..RowView::default() };
@@ -172,12 +172,15 @@ impl Builder {
     }
 
     pub(super) fn finish(self, first: i64, last: i64) -> Events {
-        assert!(first <= last && self.last() <= Some(last), "events invariant 1");
+        assert!(
+            first <= last && self.last().is_none_or(|newest| newest <= last),
+            "events invariant 1"
+        );
         let Builder { entries, mut bytes, mut replaced, replaced_bytes } = self;
         bytes.shrink_to_fit();
         replaced.shrink_to_fit();
-        let (bytes, full) = (Bytes::from(bytes), OnceLock::new());
-        Events { first, last, entries, bytes, replaced, replaced_bytes, full }
+        let (bytes, with_prev_kv) = (Bytes::from(bytes), OnceLock::new());
+        Events { first, last, entries, bytes, replaced, replaced_bytes, with_prev_kv }
     }
 }
 
@@ -230,11 +233,14 @@ impl Events {
         self.entries[at].kind
     }
 
-    /// The memory that it holds, which rises with [`Events::prepare_full`].
+    /// The memory that it holds, which rises with [`Events::load_prev_kvs`].
     pub(super) fn weight(&self) -> usize {
-        let full = self.full.get().map_or(0, |full| full.bytes.len() + size_of_val(&*full.ends));
+        let with_prev_kv = self
+            .with_prev_kv
+            .get()
+            .map_or(0, |events| events.bytes.len() + size_of_val(&*events.ends));
         let entries = self.entries.capacity() * size_of::<Entry>();
-        size_of::<Events>() + entries + self.bytes.len() + self.replaced_bytes + full
+        size_of::<Events>() + entries + self.bytes.len() + self.replaced_bytes + with_prev_kv
     }
 
     fn end(&self, at: usize) -> usize {
@@ -249,36 +255,36 @@ impl Events {
         self.end(at + 1) - self.end(at)
     }
 
-    /// The bytes of these events with their previous values. [`Events::prepare_full`] must have
+    /// The bytes of these events with their previous values. [`Events::load_prev_kvs`] must have
     /// succeeded.
-    pub(super) fn full_bytes(&self, places: Range<usize>) -> Bytes {
-        let full = self.full.get().expect("events: what was replaced is looked up before");
-        full.bytes.slice(full.end(places.start)..full.end(places.end))
+    pub(super) fn bytes_with_prev_kv(&self, places: Range<usize>) -> Bytes {
+        let events = self.with_prev_kv.get().expect("events: previous values are loaded first");
+        events.bytes.slice(events.end(places.start)..events.end(places.end))
     }
 
-    pub(super) fn full_byte_length(&self, at: usize) -> usize {
-        let full = self.full.get().expect("events: what was replaced is looked up before");
-        full.end(at + 1) - full.end(at)
+    pub(super) fn byte_length_with_prev_kv(&self, at: usize) -> usize {
+        let events = self.with_prev_kv.get().expect("events: previous values are loaded first");
+        events.end(at + 1) - events.end(at)
     }
 
     /// Loads the previous values. Returns false if `access` forbids a necessary engine read.
-    pub(super) fn prepare_full(
+    pub(super) fn load_prev_kvs(
         &self,
         watchable: &WatchableStore,
         access: EngineAccess,
     ) -> Result<bool, KvError> {
-        if self.full.get().is_some() {
+        if self.with_prev_kv.get().is_some() {
             return Ok(true);
         }
         let Some(replaced) = self.find_replaced(watchable, access)? else { return Ok(false) };
         // Another stream may have been faster, with the same result.
-        let _ = self.full.set(self.with_replaced(replaced));
+        let _ = self.with_prev_kv.set(self.with_replaced(replaced));
         watchable.events.recount(self.first);
         Ok(true)
     }
 
     /// Encodes the events again, with these previous values.
-    fn with_replaced(&self, replaced: VecDeque<Replaced>) -> Full {
+    fn with_replaced(&self, replaced: VecDeque<Replaced>) -> WithPrevKv {
         let (mut ends, mut replaced) = (Vec::with_capacity(self.len()), replaced);
         let added = |it: &Replaced| self.key(it.at).len() + it.content.value.len() + FRAMING_BYTES;
         let mut bytes =
@@ -305,7 +311,7 @@ impl Events {
             }
             ends.push(bytes.len());
         }
-        Full { bytes: Bytes::from(bytes), ends }
+        WithPrevKv { bytes: Bytes::from(bytes), ends }
     }
 
     /// Finds the previous values: those that were kept, then the others in the store, and without
@@ -367,7 +373,7 @@ impl Events {
     }
 }
 
-impl Full {
+impl WithPrevKv {
     fn end(&self, at: usize) -> usize {
         at.checked_sub(1).map_or(0, |before| self.ends[before])
     }

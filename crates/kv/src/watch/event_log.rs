@@ -47,31 +47,15 @@ const OLDER_BYTES_MAX: usize = 16 << 20;
 const PARTS_AHEAD: usize = OLDER_MAX - 1;
 
 /// Why events cannot be read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
     /// The engine's disk is full, or its file is corrupt.
-    Store(KvError),
+    #[error("the events cannot be read: {0}")]
+    Store(#[source] KvError),
     /// The state was replaced by one with a lower revision. The client must start again.
+    #[error("the watched state was replaced; watch again")]
     Replaced,
-}
-
-impl std::fmt::Display for WatchError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            WatchError::Store(error) => write!(f, "the events cannot be read: {error}"),
-            WatchError::Replaced => f.write_str("the watched state was replaced; watch again"),
-        }
-    }
-}
-
-impl std::error::Error for WatchError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            WatchError::Store(error) => Some(error),
-            WatchError::Replaced => None,
-        }
-    }
 }
 
 /// Why the events of a revision are not at hand.
@@ -143,7 +127,7 @@ impl HistoryRead {
     fn load(&self, from: i64) -> Result<HistoryPart, KvError> {
         let part = self.watchable.events.load(&self.watchable, from)?;
         if let Some(events) = part.events.as_ref().filter(|_| self.prev_kv) {
-            events.prepare_full(&self.watchable, EngineAccess::Read)?;
+            events.load_prev_kvs(&self.watchable, EngineAccess::Read)?;
         }
         Ok(part)
     }
@@ -222,7 +206,8 @@ impl EventLog {
                 .filter(|batch| batch.has_copies() && from >= store.compact_revision())
                 .cloned();
             if last < from && with_copies.is_none() {
-                // A snapshot was installed or the events were compacted, so the stream must look again.
+                // A snapshot was installed or the events were compacted, so the stream must look
+                // again.
                 return Ok(HistoryPart { from, generation, events: None });
             }
             // Invariant 2.
@@ -251,7 +236,7 @@ impl EventLog {
             inner.bytes += weight - std::mem::replace(counted, weight);
             inner.evict();
         }
-        while inner.older.iter().map(|part| part.weight()).sum() > OLDER_BYTES_MAX
+        while inner.older.iter().map(|part| part.weight()).sum::<usize>() > OLDER_BYTES_MAX
             && inner.older.len() > 1
         {
             inner.older.pop_front();

@@ -46,7 +46,7 @@ impl Watched {
 #[derive(Default, Debug)]
 pub(super) struct WatcherGroup {
     /// The watchers of single keys.
-    ones: BTreeMap<Bytes, Vec<usize>>,
+    keys: BTreeMap<Bytes, Vec<usize>>,
     spans: IntervalTree,
     len: usize,
     /// Identifies the group, whichever revision it waits for.
@@ -63,7 +63,7 @@ impl WatcherGroup {
     }
 
     pub(super) fn watchers(&self) -> impl Iterator<Item = usize> + '_ {
-        self.ones.values().flatten().copied().chain(self.spans.watchers())
+        self.keys.values().flatten().copied().chain(self.spans.watchers())
     }
 
     pub(super) fn len(&self) -> usize {
@@ -73,7 +73,7 @@ impl WatcherGroup {
     pub(super) fn add(&mut self, watched: &Watched, watcher: usize) {
         self.len += 1;
         match watched {
-            Watched::One(key) => self.ones.entry(key.clone()).or_default().push(watcher),
+            Watched::One(key) => self.keys.entry(key.clone()).or_default().push(watcher),
             Watched::Span(start, end) => self.spans.add(start.clone(), end.clone(), watcher),
         }
     }
@@ -81,16 +81,16 @@ impl WatcherGroup {
     /// Removes many watchers at once, so that the others are visited only once.
     pub(super) fn remove(&mut self, removed: &BTreeMap<usize, Watched>) {
         self.len -= removed.len();
-        let mut ones: BTreeSet<&Bytes> = BTreeSet::new();
-        ones.extend(removed.values().filter_map(|watched| match watched {
+        let mut keys: BTreeSet<&Bytes> = BTreeSet::new();
+        keys.extend(removed.values().filter_map(|watched| match watched {
             Watched::One(key) => Some(key),
             Watched::Span(..) => None,
         }));
-        for key in ones {
-            let watchers = self.ones.get_mut(key).expect("group: a watcher stands in its own");
+        for key in keys {
+            let watchers = self.keys.get_mut(key).expect("group: a watcher stands in its own");
             watchers.retain(|watcher| !removed.contains_key(watcher));
             if watchers.is_empty() {
-                self.ones.remove(key);
+                self.keys.remove(key);
             }
         }
         if removed.values().any(|watched| matches!(watched, Watched::Span(..))) {
@@ -101,8 +101,8 @@ impl WatcherGroup {
     /// Takes in a smaller group that has reached the same revision.
     pub(super) fn merge(&mut self, mut other: WatcherGroup) {
         self.len += other.len;
-        for (key, mut watchers) in other.ones {
-            self.ones.entry(key).or_default().append(&mut watchers);
+        for (key, mut watchers) in other.keys {
+            self.keys.entry(key).or_default().append(&mut watchers);
         }
         self.spans.append(&mut other.spans);
     }
@@ -114,7 +114,7 @@ impl WatcherGroup {
 
     /// Calls `hit` with each watcher of the key.
     pub(super) fn find(&self, key: &[u8], hit: &mut impl FnMut(usize)) {
-        if let Some(watchers) = self.ones.get(key) {
+        if let Some(watchers) = self.keys.get(key) {
             watchers.iter().copied().for_each(&mut *hit);
         }
         if !self.spans.is_empty() {

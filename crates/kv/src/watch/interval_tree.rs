@@ -81,13 +81,13 @@ impl IntervalTree {
             return;
         }
         let middle = low + (high - low) / 2;
-        if !ends_behind(&self.spans[self.furthest[middle]], key) {
+        if !ends_after(&self.spans[self.furthest[middle]], key) {
             return;
         }
         self.search(low, middle, key, hit);
         let span = &self.spans[middle];
         if span.start[..] <= *key {
-            if ends_behind(span, key) {
+            if ends_after(span, key) {
                 hit(span.watcher);
             }
             self.search(middle + 1, high, key, hit);
@@ -96,7 +96,7 @@ impl IntervalTree {
 }
 
 /// Whether the range extends beyond the key.
-fn ends_behind(span: &Span, key: &[u8]) -> bool {
+fn ends_after(span: &Span, key: &[u8]) -> bool {
     span.end.as_ref().is_none_or(|end| *key < end[..])
 }
 
@@ -121,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_finds_what_looking_at_all_finds(
+        fn a_search_matches_a_linear_scan(
             spans in proptest::collection::vec((0u8..20, proptest::option::of(0u8..20)), 0..30),
             removed in proptest::collection::vec(0usize..30, 0..5),
         ) {

@@ -33,7 +33,7 @@ impl RangeWatch {
     /// Wakes the waker at the next change in the range. Read the store after this call to see
     /// earlier changes.
     pub fn arm(&self, waker: &Waker) {
-        self.registration.sleep_anyhow(waker);
+        self.registration.sleep_unchecked(waker);
     }
 }
 

@@ -22,7 +22,7 @@ use crate::store::{Interest, Store};
 
 /// A batch is searched only if it has at most this many rows for each sleeping stream. With more,
 /// it is cheaper to wake all streams and let them search.
-const ROWS_FOR_EACH: usize = 16;
+const ROWS_PER_SLEEPER_MAX: usize = 16;
 
 /// All watch streams of a store.
 pub(crate) struct StreamRegistry {
@@ -50,9 +50,9 @@ struct Slots {
     /// The number of sleeping streams.
     asleep: usize,
     /// The revision up to which batches were searched for sleeping streams.
-    looked: i64,
+    searched_through: i64,
     /// The number of the last search.
-    looks: u64,
+    searches: u64,
 }
 
 /// What others need to know of one stream.
@@ -61,7 +61,7 @@ struct Slot {
     /// Set only while the stream sleeps.
     waker: Option<Waker>,
     /// No unseen event up to this revision concerns the stream.
-    clear: i64,
+    skip_through: i64,
     /// The lowest revision that the stream still has to read.
     next: i64,
     watchers: usize,
@@ -111,7 +111,7 @@ impl StreamRegistry {
 
     /// Reports that a batch has ended at `last_closed`, and wakes the streams that watch a key in
     /// it.
-    pub(crate) fn moved(&self, lock: &StoreLock, last_closed: i64) {
+    pub(crate) fn batch_closed(&self, lock: &StoreLock, last_closed: i64) {
         let since = self.last_closed.swap(last_closed, Ordering::SeqCst);
         if since == last_closed || !self.armed.load(Ordering::SeqCst) {
             return;
@@ -122,11 +122,11 @@ impl StreamRegistry {
             let mut slots = self.slots();
             // If a state was installed in between, its installer wakes all streams.
             if self.last_closed() == last_closed {
-                slots.look(&store, since, last_closed);
+                slots.search(&store, since, last_closed);
             }
             self.take_woken(&mut slots)
         };
-        self.wake_them(woken);
+        self.call_wakers(woken);
     }
 
     /// Records an installed snapshot, without waking any stream.
@@ -134,9 +134,9 @@ impl StreamRegistry {
         self.generation.fetch_add(1, Ordering::SeqCst);
         self.last_closed.store(last_closed, Ordering::SeqCst);
         let mut slots = self.slots();
-        let looked = std::mem::replace(&mut slots.looked, i64::MIN);
+        let searched_through = std::mem::replace(&mut slots.searched_through, i64::MIN);
         for slot in slots.slots.iter_mut().flatten().filter(|slot| slot.waker.is_some()) {
-            slot.clear = slot.clear.max(looked);
+            slot.skip_through = slot.skip_through.max(searched_through);
         }
     }
 
@@ -146,11 +146,11 @@ impl StreamRegistry {
             let woken = {
                 let mut slots = self.slots();
                 // Streams must skip what did not concern them: it may be compacted by now.
-                let looked = slots.looked;
-                slots.wake_all(looked);
+                let searched_through = slots.searched_through;
+                slots.wake_all(searched_through);
                 self.take_woken(&mut slots)
             };
-            self.wake_them(woken);
+            self.call_wakers(woken);
         }
     }
 
@@ -162,7 +162,7 @@ impl StreamRegistry {
     }
 
     /// Calls the wakers. No lock may be held, because a woken stream may unregister at once.
-    fn wake_them(&self, mut woken: Vec<Waker>) {
+    fn call_wakers(&self, mut woken: Vec<Waker>) {
         woken.drain(..).for_each(Waker::wake);
         self.slots().woken = woken;
     }
@@ -198,42 +198,42 @@ impl StreamRegistry {
 
 impl Slots {
     /// Searches the revisions after `since` for sleeping streams, and collects their wakers.
-    fn look(&mut self, store: &Store, since: i64, last_closed: i64) {
+    fn search(&mut self, store: &Store, since: i64, last_closed: i64) {
         let batches = store.closed_batches();
         let start = batches.partition_point(|batch| batch.revision <= since);
         let here = batches.get(start).is_some_and(|first| first.since <= since);
         let rows =
             batches.iter().skip(start).map(|batch| batch.len() - batch.position_after(since));
-        if !here || self.asleep.saturating_mul(ROWS_FOR_EACH) < rows.sum() {
+        if !here || rows.sum::<usize>() > self.asleep.saturating_mul(ROWS_PER_SLEEPER_MAX) {
             return self.wake_all(since);
         }
-        self.looks += 1;
-        let Slots { slots, wakeup, woken, asleep, looks, looked, .. } = self;
+        self.searches += 1;
+        let Slots { slots, wakeup, woken, asleep, searches, searched_through, .. } = self;
         for batch in batches.iter().skip(start) {
             for at in batch.position_after(since)..batch.len() {
                 if *asleep == 0 {
                     return;
                 }
                 let key = batch.row(at).1.key();
-                wakeup.find(*looks, key, &mut |slot| {
+                wakeup.find(*searches, key, &mut |slot| {
                     let slot = slots[slot].as_mut().expect("registry: a stream has its slot");
                     if let Some(waker) = slot.waker.take() {
-                        slot.clear = slot.clear.max(since);
+                        slot.skip_through = slot.skip_through.max(since);
                         woken.push(waker);
                         *asleep -= 1;
                     }
                 });
             }
         }
-        *looked = last_closed;
+        *searched_through = last_closed;
     }
 
-    /// Collects the wakers of all sleeping streams. Nothing up to the revision `clear` concerned
-    /// them.
-    fn wake_all(&mut self, clear: i64) {
+    /// Collects the wakers of all sleeping streams. Nothing up to the revision `skip_through`
+    /// concerned them.
+    fn wake_all(&mut self, skip_through: i64) {
         for slot in self.slots.iter_mut().flatten() {
             if let Some(waker) = slot.waker.take() {
-                slot.clear = slot.clear.max(clear);
+                slot.skip_through = slot.skip_through.max(skip_through);
                 self.woken.push(waker);
             }
         }
@@ -254,7 +254,7 @@ impl StreamRegistration {
             slot
         };
         if watchable.registry.streams.fetch_add(1, Ordering::SeqCst) == 0 {
-            tell_store(&watchable);
+            update_interest(&watchable);
         }
         StreamRegistration { watchable, slot, wants_prev_kv: false }
     }
@@ -264,7 +264,7 @@ impl StreamRegistration {
         if !std::mem::replace(&mut self.wants_prev_kv, true)
             && self.watchable.registry.wanting_prev_kv.fetch_add(1, Ordering::SeqCst) == 0
         {
-            tell_store(&self.watchable);
+            update_interest(&self.watchable);
         }
     }
 
@@ -297,7 +297,7 @@ impl StreamRegistration {
     }
 
     /// Like [`StreamRegistration::sleep`], for a caller that checks for earlier changes afterwards.
-    pub(crate) fn sleep_anyhow(&self, waker: &Waker) {
+    pub(crate) fn sleep_unchecked(&self, waker: &Waker) {
         self.fall_asleep(waker, None);
     }
 
@@ -317,7 +317,7 @@ impl StreamRegistration {
             absent => {
                 *absent = Some(waker.clone());
                 *asleep += 1;
-                slot.clear = last_closed;
+                slot.skip_through = last_closed;
             }
         }
         true
@@ -326,13 +326,13 @@ impl StreamRegistration {
     /// Ends the sleep, and returns the revision up to which nothing unseen concerns the stream.
     pub(crate) fn awake(&self) -> i64 {
         let mut slots = self.watchable.registry.slots();
-        let Slots { slots, asleep, looked, .. } = &mut *slots;
+        let Slots { slots, asleep, searched_through, .. } = &mut *slots;
         let slot = slots[self.slot].as_mut().expect("registry: a stream has its slot");
         if slot.waker.take().is_some() {
             *asleep -= 1;
-            slot.clear = slot.clear.max(*looked);
+            slot.skip_through = slot.skip_through.max(*searched_through);
         }
-        slot.clear
+        slot.skip_through
     }
 
     fn with_slot(&self, change: impl FnOnce(&mut Slot)) {
@@ -357,15 +357,15 @@ impl Drop for StreamRegistration {
             self.watchable.events.clear();
         }
         if last || last_wanting {
-            tell_store(&self.watchable);
+            update_interest(&self.watchable);
         }
     }
 }
 
 /// Tells the store what to keep for watchers. Concurrent calls are harmless, because each reads the
 /// present interest under the store's lock.
-fn tell_store(watchable: &WatchableStore) {
-    if let Some(mut store) = watchable.lock.write_if_sound() {
+fn update_interest(watchable: &WatchableStore) {
+    if let Some(mut store) = watchable.lock.write_unless_poisoned() {
         store.set_interest(watchable.registry.interest());
     }
 }

@@ -24,7 +24,7 @@ pub struct WatchResponses {
     fragments: bool,
     events: Arc<Events>,
     /// From this position on, events include the previous value.
-    full_from: usize,
+    prev_kv_from: usize,
     /// The positions of the watcher's remaining events, as ascending ranges that are not empty.
     positions: std::collections::VecDeque<Range<usize>>,
 }
@@ -50,7 +50,7 @@ impl WatchResponses {
         events: Arc<Events>,
         through: i64,
         fragments: bool,
-        full_from: usize,
+        prev_kv_from: usize,
         positions: Vec<Range<usize>>,
     ) -> WatchResponses {
         WatchResponses {
@@ -58,7 +58,7 @@ impl WatchResponses {
             through,
             fragments,
             events,
-            full_from,
+            prev_kv_from,
             positions: positions.into(),
         }
     }
@@ -84,10 +84,10 @@ impl WatchResponses {
             while end < positions.end {
                 let length = self.length(end);
                 let cut = if self.fragments {
-                    response.events > 0 && fragment_bytes < response.bytes + length
+                    response.events > 0 && response.bytes + length > fragment_bytes
                 } else {
                     // Invariant 1.
-                    bytes_enough <= response.bytes && revision != self.events.revision(end)
+                    response.bytes >= bytes_enough && revision != self.events.revision(end)
                 };
                 if cut {
                     full = true;
@@ -113,10 +113,10 @@ impl WatchResponses {
     }
 
     fn length(&self, at: usize) -> usize {
-        if at < self.full_from {
+        if at < self.prev_kv_from {
             self.events.byte_length(at)
         } else {
-            self.events.full_byte_length(at)
+            self.events.byte_length_with_prev_kv(at)
         }
     }
 
@@ -128,12 +128,12 @@ impl WatchResponses {
         if front.start == front.end {
             self.positions.pop_front();
         }
-        let middle = self.full_from.clamp(positions.start, positions.end);
+        let middle = self.prev_kv_from.clamp(positions.start, positions.end);
         if positions.start < middle {
             response.slices.push(self.events.bytes(positions.start..middle));
         }
         if middle < positions.end {
-            response.slices.push(self.events.full_bytes(middle..positions.end));
+            response.slices.push(self.events.bytes_with_prev_kv(middle..positions.end));
         }
     }
 }

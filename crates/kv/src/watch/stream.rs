@@ -55,30 +55,21 @@ pub struct WatchRequest {
 }
 
 /// Why a watcher was rejected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchRefusal {
     /// The start revision is negative.
+    #[error("the start revision is negative")]
     Negative,
     /// The range contains no key.
+    #[error("the watched range is empty")]
     EmptyRange,
     /// The id is in use.
+    #[error("the watcher ID is in use on this stream")]
     DuplicateId,
     /// The stream already has [`WATCHERS_MAX`], or the keys of its watchers are too long in total.
+    #[error("the stream has too many watchers; open another stream")]
     TooMany,
 }
-
-impl std::fmt::Display for WatchRefusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            WatchRefusal::Negative => "the start revision is negative",
-            WatchRefusal::EmptyRange => "the watched range is empty",
-            WatchRefusal::DuplicateId => "the watcher ID is in use on this stream",
-            WatchRefusal::TooMany => "the stream has too many watchers; open another stream",
-        })
-    }
-}
-
-impl std::error::Error for WatchRefusal {}
 
 /// The matches of events to watchers after which a step ends: some hundred microseconds of work.
 /// The events of one revision stay together.
@@ -89,7 +80,7 @@ const HITS_MAX: usize = 1 << 14;
 const REVISION_HITS_MAX: usize = 4 * WATCHERS_MAX;
 
 /// The most bytes of keys and range ends that the watchers of one stream may have together.
-const NAMED_BYTES_MAX: usize = 16 << 20;
+const KEY_BYTES_MAX: usize = 16 << 20;
 
 /// What the caller must send.
 #[derive(Debug)]
@@ -142,7 +133,7 @@ pub struct WatchStream {
     /// The groups, by the revision that they wait for.
     groups: BTreeMap<i64, WatcherGroup>,
     /// The revision that each group waits for, by the group's ID.
-    standing: BTreeMap<u64, i64>,
+    group_revisions: BTreeMap<u64, i64>,
     next_group: u64,
     /// The newest revision when the stream last looked for events.
     seen: i64,
@@ -153,14 +144,14 @@ pub struct WatchStream {
     /// What was read from the engine for the next step.
     loaded: Option<HistoryPart>,
     /// The bytes of all keys and range ends of the watchers.
-    named_bytes: usize,
+    key_bytes: usize,
     /// What the next steps return, before they look for more.
     outbox: VecDeque<WatchOutput>,
     fan_out: Option<FanOut>,
     /// The slots of the watchers that have events in the present step.
     touched: Vec<usize>,
     /// Whether the client waits for a progress report for all watchers.
-    progress_asked: bool,
+    progress_requested: bool,
     /// The IDs of the watchers whose periodic report is due.
     progress_due: VecDeque<i64>,
     /// Whether the stream waits for its waker.
@@ -180,12 +171,12 @@ struct Watcher {
     group: u64,
     start_revision: i64,
     /// The first revision whose events may include the previous value; `None` if it wants none.
-    full_from: Option<i64>,
+    prev_kv_from: Option<i64>,
     fragments: bool,
     no_put: bool,
     no_delete: bool,
     /// `None` if it wants no periodic progress reports.
-    progress: Option<Quiet>,
+    progress: Option<ProgressState>,
     /// The positions of its events in the present step.
     positions: Vec<Range<usize>>,
 }
@@ -207,13 +198,18 @@ impl Watcher {
     /// Takes the events that were added.
     fn output(&mut self, events: &Arc<Events>, through: i64) -> WatchOutput {
         if let Some(quiet) = &mut self.progress {
-            *quiet = Quiet::Events;
+            *quiet = ProgressState::Events;
         }
-        let full_from = self.full_from.map_or(usize::MAX, |from| events.position_of(from));
+        let prev_kv_from = self.prev_kv_from.map_or(usize::MAX, |from| events.position_of(from));
         let (events, positions) = (Arc::clone(events), std::mem::take(&mut self.positions));
         let Watcher { id, fragments, .. } = *self;
         WatchOutput::Events(WatchResponses::new(
-            id, events, through, fragments, full_from, positions,
+            id,
+            events,
+            through,
+            fragments,
+            prev_kv_from,
+            positions,
         ))
     }
 }
@@ -230,7 +226,7 @@ struct FanOut {
 
 /// What a watcher has received since progress was last due.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Quiet {
+enum ProgressState {
     Nothing,
     /// Nothing for a whole interval, so progress must be reported.
     Due,
@@ -250,16 +246,16 @@ impl WatchStream {
             next_id: 0,
             ending: BTreeSet::new(),
             groups: BTreeMap::new(),
-            standing: BTreeMap::new(),
+            group_revisions: BTreeMap::new(),
             next_group: 0,
             replayed_through: 0,
             newest_next: true,
             loaded: None,
-            named_bytes: 0,
+            key_bytes: 0,
             outbox: VecDeque::new(),
             fan_out: None,
             touched: Vec::new(),
-            progress_asked: false,
+            progress_requested: false,
             progress_due: VecDeque::new(),
             asleep: false,
         }
@@ -280,7 +276,7 @@ impl WatchStream {
     /// The approximate memory that the watchers take.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        (self.watchers.len() + self.ending.len()) * WATCHER_BYTES + self.named_bytes
+        (self.watchers.len() + self.ending.len()) * WATCHER_BYTES + self.key_bytes
     }
 
     /// Whether there are no watchers.
@@ -300,8 +296,8 @@ impl WatchStream {
         let watched = watched(&request)?;
         // Changes that did not concern the other watchers may concern this one.
         self.awake();
-        let named_bytes = self.named_bytes + watched.bytes();
-        if self.ids.len() + self.ending.len() >= WATCHERS_MAX || named_bytes > NAMED_BYTES_MAX {
+        let key_bytes = self.key_bytes + watched.bytes();
+        if self.ids.len() + self.ending.len() >= WATCHERS_MAX || key_bytes > KEY_BYTES_MAX {
             return Err(WatchRefusal::TooMany);
         }
         let id = self.choose_id(request.id)?;
@@ -310,7 +306,7 @@ impl WatchStream {
             (store.last_closed(), store.compact_revision())
         };
         let start_revision = request.start_revision;
-        if 0 < start_revision && start_revision < compacted {
+        if start_revision > 0 && start_revision < compacted {
             let compact_revision = compacted;
             self.end(id, compact_revision);
             return Ok(id);
@@ -328,14 +324,14 @@ impl WatchStream {
             watched,
             group,
             start_revision,
-            full_from: request.prev_kv.then_some(compacted + 1),
+            prev_kv_from: request.prev_kv.then_some(compacted + 1),
             fragments: request.fragments,
             no_put: request.no_put,
             no_delete: request.no_delete,
-            progress: request.progress.then_some(Quiet::Nothing),
+            progress: request.progress.then_some(ProgressState::Nothing),
             positions: Vec::new(),
         };
-        self.named_bytes = named_bytes;
+        self.key_bytes = key_bytes;
         self.registration.watch(&watcher.watched);
         let slot = self.free.pop().unwrap_or(self.watchers.len());
         let group = self.groups.get_mut(&next).expect("watch: the group is there");
@@ -351,10 +347,10 @@ impl WatchStream {
 
     /// The ID of the group that waits for the revision `next`, which is created if necessary.
     fn group_at(&mut self, next: i64) -> u64 {
-        let WatchStream { groups, standing, next_group, .. } = self;
+        let WatchStream { groups, group_revisions, next_group, .. } = self;
         let group = groups.entry(next).or_insert_with(|| {
             *next_group += 1;
-            standing.insert(*next_group, next);
+            group_revisions.insert(*next_group, next);
             WatcherGroup::new(*next_group)
         });
         group.id()
@@ -388,7 +384,7 @@ impl WatchStream {
             let slot = self.ids.remove(id).expect("watch: the id was found");
             let watcher = self.watchers[slot].take().expect("watch: an id names a watcher");
             self.registration.unwatch([&watcher.watched]);
-            self.named_bytes -= watcher.watched.bytes();
+            self.key_bytes -= watcher.watched.bytes();
             self.free.push(slot);
             if let Some(fan_out) = &mut self.fan_out {
                 fan_out.ids.remove(id);
@@ -396,12 +392,12 @@ impl WatchStream {
             by_group.entry(watcher.group).or_default().insert(slot, watcher.watched);
         }
         for (group_id, removed) in by_group {
-            let next = self.standing[&group_id];
+            let next = self.group_revisions[&group_id];
             let group = self.groups.get_mut(&next).expect("watch: a watcher is in its group");
             group.remove(&removed);
             if group.len() == 0 {
                 self.groups.remove(&next);
-                self.standing.remove(&group_id);
+                self.group_revisions.remove(&group_id);
             }
         }
         let stays = |id: i64| ids.binary_search(&id).is_err();
@@ -442,19 +438,19 @@ impl WatchStream {
     /// Requests a progress report, sent once all watchers have caught up. There is none without
     /// watchers, or if one starts in the future.
     pub fn ask_progress(&mut self) {
-        self.progress_asked |= !self.is_empty();
+        self.progress_requested |= !self.is_empty();
     }
 
     /// Schedules progress reports for watchers that received nothing in the last interval.
     pub fn interval_passed(&mut self) {
         for watcher in self.watchers.iter_mut().flatten() {
             match watcher.progress {
-                Some(Quiet::Nothing) => {
-                    watcher.progress = Some(Quiet::Due);
+                Some(ProgressState::Nothing) => {
+                    watcher.progress = Some(ProgressState::Due);
                     self.progress_due.push_back(watcher.id);
                 }
-                Some(Quiet::Events) => watcher.progress = Some(Quiet::Nothing),
-                Some(Quiet::Due) | None => {}
+                Some(ProgressState::Events) => watcher.progress = Some(ProgressState::Nothing),
+                Some(ProgressState::Due) | None => {}
             }
         }
     }
@@ -504,11 +500,13 @@ impl WatchStream {
         if !std::mem::take(&mut self.asleep) {
             return;
         }
-        let clear = self.registration.awake();
-        self.seen = self.seen.max(clear);
-        while let Some(first) = self.groups.first_entry().filter(|first| *first.key() <= clear) {
+        let skip_through = self.registration.awake();
+        self.seen = self.seen.max(skip_through);
+        while let Some(first) =
+            self.groups.first_entry().filter(|first| *first.key() <= skip_through)
+        {
             let group = first.remove();
-            self.put_group(clear + 1, group);
+            self.put_group(skip_through + 1, group);
         }
     }
 
@@ -537,7 +535,7 @@ impl WatchStream {
             Ok(Some(events)) => {
                 let mut through = events.last().min(bound);
                 let mut group = self.groups.remove(&chosen).expect("watch: the group was found");
-                let handed = self.hand_out(&mut group, &events, chosen, &mut through);
+                let handed = self.queue_events(&mut group, &events, chosen, &mut through);
                 let next = if handed.is_ok() { through + 1 } else { chosen };
                 self.put_group(next, group);
                 handed
@@ -571,16 +569,16 @@ impl WatchStream {
                 let watcher = self.watchers[slot].as_mut();
                 watcher.expect("watch: a group holds watchers").group = group.id();
             }
-            self.standing.remove(&other.id());
+            self.group_revisions.remove(&other.id());
             group.merge(other);
         }
-        self.standing.insert(group.id(), next);
+        self.group_revisions.insert(group.id(), next);
         self.groups.insert(next, group);
     }
 
     /// Queues a group's events of the revisions `from..=through`. Lowers `through` if they have too
     /// many matches for one step.
-    fn hand_out(
+    fn queue_events(
         &mut self,
         group: &mut WatcherGroup,
         events: &Arc<Events>,
@@ -613,9 +611,9 @@ impl WatchStream {
         }
         let at = |slot: usize| watchers[slot].as_ref().expect("watch: a group holds watchers");
         let waiting: Vec<usize> = if fans_out { group.watchers().collect() } else { Vec::new() };
-        let wants_full = |slot: &usize| at(*slot).full_from.is_some();
-        let prepared = match touched.iter().chain(&waiting).any(wants_full) {
-            true => events.prepare_full(&self.watchable, EngineAccess::None),
+        let wants_prev_kv = |slot: &usize| at(*slot).prev_kv_from.is_some();
+        let prepared = match touched.iter().chain(&waiting).any(wants_prev_kv) {
+            true => events.load_prev_kvs(&self.watchable, EngineAccess::None),
             false => Ok(true),
         };
         if fans_out && prepared == Ok(true) {
@@ -627,7 +625,8 @@ impl WatchStream {
             });
         }
         for slot in self.touched.drain(..) {
-            let watcher = self.watchers[slot].as_mut().expect("watch: it was just found");
+            let watcher =
+                self.watchers[slot].as_mut().expect("watch: a touched slot holds a watcher");
             match prepared {
                 Ok(true) if !fans_out => self.outbox.push_back(watcher.output(events, *through)),
                 _ => watcher.positions = Vec::new(),
@@ -661,11 +660,11 @@ impl WatchStream {
     /// Ends the watchers of the group at the revision `next`, which is compacted.
     fn end_compacted(&mut self, next: i64, compact_revision: i64) {
         let group = self.groups.remove(&next).expect("watch: the group was found");
-        self.standing.remove(&group.id());
+        self.group_revisions.remove(&group.id());
         for slot in group.watchers() {
             let ended = self.watchers[slot].take().expect("watch: a group holds watchers");
             self.registration.unwatch([&ended.watched]);
-            self.named_bytes -= ended.watched.bytes();
+            self.key_bytes -= ended.watched.bytes();
             self.ids.remove(&ended.id);
             self.free.push(slot);
             self.end(ended.id, compact_revision);
@@ -689,7 +688,7 @@ impl WatchStream {
     fn progress(&mut self, revision: i64) -> Option<WatchOutput> {
         // Invariant 2.
         let begun = |watcher: &Watcher| watcher.start_revision <= revision;
-        if std::mem::take(&mut self.progress_asked)
+        if std::mem::take(&mut self.progress_requested)
             && !self.is_empty()
             && self.watchers.iter().flatten().all(begun)
         {
@@ -698,10 +697,10 @@ impl WatchStream {
         while let Some(id) = self.progress_due.pop_front() {
             let Some(slot) = self.ids.get(&id) else { continue };
             let watcher = self.watchers[*slot].as_mut().expect("watch: an id names a watcher");
-            if watcher.progress != Some(Quiet::Due) {
+            if watcher.progress != Some(ProgressState::Due) {
                 continue;
             }
-            watcher.progress = Some(Quiet::Nothing);
+            watcher.progress = Some(ProgressState::Nothing);
             if begun(watcher) {
                 return Some(WatchOutput::Progress { id: Some(id), revision });
             }

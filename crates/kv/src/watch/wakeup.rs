@@ -25,7 +25,7 @@ const PREFIX_BYTES_MAX: usize = 64;
 /// The slots of streams, by the single keys and the prefixes that they watch.
 #[derive(Default)]
 pub(super) struct Wakeup {
-    ones: BTreeMap<Bytes, Sleepers>,
+    keys: BTreeMap<Bytes, Sleepers>,
     prefixes: BTreeMap<Bytes, Sleepers>,
     /// How many prefixes there are of each length.
     lengths: BTreeMap<usize, usize>,
@@ -43,14 +43,14 @@ struct Sleepers {
 impl Wakeup {
     pub(super) fn add(&mut self, watched: &Watched, slot: usize) {
         let sleepers = match watched {
-            Watched::One(key) => self.ones.entry(key.clone()).or_default(),
+            Watched::One(key) => self.keys.entry(key.clone()).or_default(),
             Watched::Span(start, end) => {
                 let prefix = &start[..prefix_bytes(start, end.as_deref())];
                 if !self.prefixes.contains_key(prefix) {
                     *self.lengths.entry(prefix.len()).or_default() += 1;
                     self.prefixes.insert(Bytes::copy_from_slice(prefix), Sleepers::default());
                 }
-                self.prefixes.get_mut(prefix).expect("wakeup: it was just added")
+                self.prefixes.get_mut(prefix).expect("wakeup: the prefix was just added")
             }
         };
         *sleepers.slots.entry(slot).or_default() += 1;
@@ -59,9 +59,9 @@ impl Wakeup {
     pub(super) fn remove(&mut self, watched: &Watched, slot: usize) {
         match watched {
             Watched::One(key) => {
-                let sleepers = self.ones.get_mut(key).expect("wakeup invariant 2");
+                let sleepers = self.keys.get_mut(key).expect("wakeup invariant 2");
                 if sleepers.remove(slot) {
-                    self.ones.remove(key);
+                    self.keys.remove(key);
                 }
             }
             Watched::Span(start, end) => {
@@ -71,7 +71,10 @@ impl Wakeup {
                     return;
                 }
                 self.prefixes.remove(prefix);
-                let count = self.lengths.get_mut(&prefix.len()).expect("wakeup: it is counted");
+                let count = self
+                    .lengths
+                    .get_mut(&prefix.len())
+                    .expect("wakeup: each prefix's length is counted");
                 *count -= 1;
                 if *count == 0 {
                     self.lengths.remove(&prefix.len());
@@ -80,15 +83,15 @@ impl Wakeup {
         }
     }
 
-    /// Calls `hit` with each stream that may watch `key`. `look` numbers the search, from 1, so
+    /// Calls `hit` with each stream that may watch `key`. `search` numbers the search, from 1, so
     /// that each key or prefix matches only once in it.
-    pub(super) fn find(&mut self, look: u64, key: &[u8], hit: &mut impl FnMut(usize)) {
-        if let Some(sleepers) = self.ones.get_mut(key) {
-            sleepers.found(look, hit);
+    pub(super) fn find(&mut self, search: u64, key: &[u8], hit: &mut impl FnMut(usize)) {
+        if let Some(sleepers) = self.keys.get_mut(key) {
+            sleepers.found(search, hit);
         }
         for length in self.lengths.range(..=key.len()).map(|(length, _)| *length) {
             if let Some(sleepers) = self.prefixes.get_mut(&key[..length]) {
-                sleepers.found(look, hit);
+                sleepers.found(search, hit);
             }
         }
     }
@@ -105,8 +108,8 @@ impl Sleepers {
         self.slots.is_empty()
     }
 
-    fn found(&mut self, look: u64, hit: &mut impl FnMut(usize)) {
-        if std::mem::replace(&mut self.found_at, look) != look {
+    fn found(&mut self, search: u64, hit: &mut impl FnMut(usize)) {
+        if std::mem::replace(&mut self.found_at, search) != search {
             self.slots.keys().copied().for_each(hit);
         }
     }
@@ -135,9 +138,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn found(wakeup: &mut Wakeup, look: u64, key: &[u8]) -> Vec<usize> {
+    fn found(wakeup: &mut Wakeup, search: u64, key: &[u8]) -> Vec<usize> {
         let mut found = Vec::new();
-        wakeup.find(look, key, &mut |slot| found.push(slot));
+        wakeup.find(search, key, &mut |slot| found.push(slot));
         found
     }
 
@@ -195,11 +198,11 @@ mod tests {
                 wakeup.add(&span, slot);
                 watched.push((span, slot));
             }
-            let mut look = 0;
+            let mut search = 0;
             for (start, other, ..) in &spans {
                 for key in [start, other, &[&start[..], &tail[..]].concat()] {
-                    look += 1;
-                    let hits = found(&mut wakeup, look, key);
+                    search += 1;
+                    let hits = found(&mut wakeup, search, key);
                     for (span, slot) in &watched {
                         let Watched::Span(start, end) = span else { unreachable!("all are spans") };
                         let within = start <= key && end.as_ref().is_none_or(|end| key < end);

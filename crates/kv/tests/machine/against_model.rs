@@ -442,7 +442,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_answer_is_the_models(steps in vec(step(), 1..60), cache in value_cache_bytes()) {
+    fn every_response_matches_the_model(steps in vec(step(), 1..60), cache in value_cache_bytes()) {
         run(steps, cache);
     }
 }

@@ -125,7 +125,7 @@ fn roles_are_checked_as_in_etcd() {
 }
 
 #[test]
-fn permissions_stand_in_the_order_of_keys() {
+fn permissions_are_sorted_by_key() {
     let auth = check(&[
         ("role-add r", Ok(1)),
         ("read r b c", Ok(1)),
@@ -144,7 +144,7 @@ fn permissions_stand_in_the_order_of_keys() {
 }
 
 #[test]
-fn root_is_needed_before_and_kept_after() {
+fn auth_enable_requires_root_and_then_protects_it() {
     use KvError as E;
     let mut subject = Subject::open(None);
     let mut run = |line: &str| {
@@ -181,7 +181,7 @@ fn root_is_needed_before_and_kept_after() {
 }
 
 #[test]
-fn each_time_of_use_has_a_key_of_its_own() {
+fn each_auth_enable_installs_a_new_token_key() {
     let mut subject = Subject::open(None);
     let as_root = |subject: &mut Subject, line: &str| {
         let revision = subject.machine.reader().read().auth().revision();
@@ -201,7 +201,7 @@ fn each_time_of_use_has_a_key_of_its_own() {
 }
 
 #[test]
-fn users_are_back_after_a_restart_and_in_a_snapshot() {
+fn users_survive_a_restart_and_a_snapshot() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     for line in [
@@ -238,7 +238,7 @@ fn users_are_back_after_a_restart_and_in_a_snapshot() {
 }
 
 #[test]
-fn users_from_elsewhere_get_a_key_once() {
+fn imported_auth_state_gets_a_token_key_once() {
     let mut subject = Subject::open(None);
     for line in ["user-add root pw", "grant-role root root"] {
         subject.apply(&Command::Auth(auth(line)));
@@ -301,7 +301,7 @@ fn commands_are_read_back_with_and_without_a_caller() {
 }
 
 #[test]
-fn a_request_header_holds_no_request_header() {
+fn request_headers_cannot_be_nested() {
     let decode = |bytes: &'static [u8]| {
         Command::decode(&Bytes::from_static(bytes), COMMAND_VERSION).expect_err("it is none")
     };

@@ -91,7 +91,7 @@ fn applied(subject: &mut Subject, user: &str, command: Command) -> Expected {
 }
 
 #[test]
-fn writes_are_judged_when_they_are_applied() {
+fn writes_are_authorised_when_they_are_applied() {
     let mut subject = subject();
     let both_sides = |op: RequestOp| {
         let nested = txn(vec![], vec![], vec![op.clone()]);
@@ -206,7 +206,7 @@ fn a_denied_transaction_changes_nothing() {
 }
 
 #[test]
-fn maintenance_and_users_are_for_root() {
+fn maintenance_and_auth_commands_require_root() {
     let mut subject = subject();
     let compact = Command::Compact { revision: 1, physical: false };
     let (action, kind) = (AlarmAction::Activate, AlarmKind::NoSpace);
@@ -221,7 +221,7 @@ fn maintenance_and_users_are_for_root() {
 }
 
 #[test]
-fn without_a_name_a_client_gets_nothing_and_the_members_go_on() {
+fn anonymous_clients_are_rejected_but_members_own_commands_are_not() {
     let mut subject = subject();
     let mut run = |command: Command| subject.reply(&command).result.map(|_| ());
     let empty = Err(KvError::UserEmpty);
@@ -237,7 +237,7 @@ fn without_a_name_a_client_gets_nothing_and_the_members_go_on() {
 }
 
 #[test]
-fn a_caller_of_an_older_auth_revision_is_refused_data_and_not_maintenance() {
+fn an_old_auth_revision_denies_keys_but_not_maintenance() {
     let mut subject = subject();
     let old = caller(&subject, "admin");
     let later = AuthInfo { revision: old.revision + 9, ..old.clone() };
@@ -270,7 +270,7 @@ fn alarms_are_checked_before_permissions() {
 }
 
 #[test]
-fn reads_are_judged_where_they_are_answered() {
+fn reads_are_authorised_by_the_serving_member() {
     let subject = subject();
     let reader = subject.machine.reader();
     let judge =

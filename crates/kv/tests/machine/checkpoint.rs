@@ -175,7 +175,7 @@ fn a_checkpoint_survives_a_defragmentation_but_not_a_snapshot_or_the_loss_of_mos
 }
 
 #[test]
-fn a_compaction_goes_on_if_its_checkpoint_does_not_fit() {
+fn a_compaction_proceeds_if_its_checkpoint_does_not_fit() {
     let (directory, mut subject) = filled(900);
     let (disk, size) = (directory.file(), subject.machine.reader().read().size_in_use());
     disk.values.lock().room = Some(0);

@@ -200,7 +200,7 @@ fn a_snapshot_interrupts_the_copy_which_then_starts_again() {
     source.work(400);
     source.settle();
     let chunks = source.chunks(&[]);
-    assert!(chunks.iter().map(|chunk| chunk.len()).sum() > CHUNK);
+    assert!(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() > CHUNK);
     let (directory, mut subject) = with_history();
     let requested = start(&mut subject);
     subject.step();

@@ -112,7 +112,7 @@ const ETCD_HASHES: [(u32, i64, i64); 19] = [
 ];
 
 #[test]
-fn hashes_are_etcds() {
+fn hash_kv_matches_etcd() {
     let disk = Disk::default();
     for disk in [None, Some(&disk)] {
         let mut subject = Subject::open(disk);
@@ -155,7 +155,7 @@ fn the_engine_never_overtakes_the_log() {
 }
 
 #[test]
-fn a_commit_waits_for_its_time() {
+fn a_commit_waits_for_commit_after_ms() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     subject.put("key", b"value");
@@ -175,7 +175,7 @@ fn a_commit_waits_for_its_time() {
 }
 
 #[test]
-fn a_commit_does_not_wait_when_much_waits() {
+fn a_commit_is_due_at_commit_bytes() {
     for (value_bytes, factor) in [(900, 1), (100_000, 4)] {
         let disk = Disk::default();
         let mut subject = Subject::open(Some(&disk));
@@ -214,7 +214,7 @@ fn durable_state_is_recovered_after_a_restart() {
 }
 
 #[test]
-fn a_compaction_goes_on_after_a_crash() {
+fn a_compaction_resumes_after_a_crash() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     let empty = subject.machine.reader().read().size_in_use();
@@ -245,7 +245,7 @@ fn a_compaction_goes_on_after_a_crash() {
 }
 
 #[test]
-fn a_full_disk_is_waited_for() {
+fn the_writer_resumes_after_a_full_disk() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     for at in 0..200 {
@@ -464,7 +464,7 @@ fn an_unknown_format_is_refused() {
 }
 
 #[test]
-fn a_file_of_something_else_is_refused() {
+fn open_rejects_a_file_that_is_not_a_store() {
     let opened = WriteHandle::open(
         Some(Disk::of(b"not a store".repeat(1000)).storage()),
         Options::default(),
@@ -480,7 +480,7 @@ fn an_io_error_is_the_source() {
 }
 
 #[test]
-fn the_thread_brings_everything_in() {
+fn the_engine_thread_persists_all_batches() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     let reopen = Box::new(|| Err(std::io::Error::other("the disk was not full")));

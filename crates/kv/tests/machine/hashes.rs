@@ -17,7 +17,7 @@ fn a_compaction_at_revision_0_is_not_taken_for_the_newest_revision() {
 }
 
 #[test]
-fn the_hash_at_a_compacted_revision_is_the_one_from_before() {
+fn hash_kv_at_a_compacted_revision_returns_the_remembered_hash() {
     let disk = Disk::default();
     for disk in [None, Some(&disk)] {
         let mut subject = Subject::open(disk);

@@ -75,7 +75,7 @@ impl Led {
 }
 
 #[test]
-fn a_deposed_lessor_ends_nothing() {
+fn lessor_commands_of_an_earlier_term_have_no_effect() {
     let mut led = Led::new();
     let uid = led.grant(7);
     led.put("a", 7).expect("the lease exists");
@@ -103,7 +103,7 @@ fn an_expiry_ends_no_later_lease_with_the_same_id() {
 }
 
 #[test]
-fn leases_that_end_together_are_a_revision_each_and_one_without_keys_is_none() {
+fn each_expired_lease_with_keys_creates_one_revision() {
     let mut led = Led::new();
     let uids = [led.grant(1), led.grant(2), led.grant(3)];
     for (key, lease) in [("b", 1), ("a", 1), ("c", 3)] {
@@ -156,7 +156,7 @@ fn invalid_lease_grants_get_specific_errors() {
 }
 
 #[test]
-fn members_that_know_other_leases_have_other_digests() {
+fn different_leases_give_different_digests() {
     let digests = [1, 2].map(|id| {
         let mut led = Led::new();
         let uid = led.grant(id);
@@ -199,7 +199,7 @@ fn the_lease_changefeed_is_complete_until_it_overflows() {
 }
 
 #[test]
-fn many_leases_come_with_a_copy_in_several_chunks() {
+fn a_snapshot_sends_many_leases_in_several_chunks() {
     let (from, to) = (Disk::default(), Disk::default());
     let mut source = Subject::open(Some(&from));
     for id in 1..=100 {

@@ -174,7 +174,7 @@ fn conditions_see_the_state_before_the_transaction() {
 }
 
 #[test]
-fn a_missing_key_has_no_value_and_zeros() {
+fn a_missing_key_compares_as_zero_and_fails_value_comparisons() {
     let mut subject = Subject::new();
     let value = || CompareTarget::Value(Bytes::new());
     for result in
@@ -254,7 +254,7 @@ fn a_put_can_keep_the_value_and_the_lease() {
 }
 
 #[test]
-fn the_count_precedes_limit_and_filters() {
+fn range_count_ignores_limit_and_filters() {
     let mut subject = Subject::new();
     for key in ["a", "b", "c", "d"] {
         subject.put(key, key);
@@ -298,7 +298,7 @@ fn a_compaction_keeps_what_is_readable() {
 }
 
 #[test]
-fn alarms_refuse_what_they_must() {
+fn each_alarm_rejects_its_kinds_of_commands() {
     let mut subject = Subject::new();
     subject.put("k", "v");
     subject.alarm(AlarmAction::Activate, AlarmKind::NoSpace);
@@ -324,7 +324,7 @@ fn alarms_refuse_what_they_must() {
 }
 
 #[test]
-fn other_effects_have_other_digests() {
+fn different_effects_give_different_digests() {
     let digest = |commands: &[(&'static str, &'static str)]| {
         let mut subject = Subject::new();
         let mut last = 0;

@@ -25,7 +25,7 @@ fn round(scrub: &mut Scrub) -> Result<(u64, u32), EngineError> {
 }
 
 #[test]
-fn a_round_ends_at_its_first_revision_while_commands_go_on() {
+fn a_scrub_round_ends_at_the_revision_at_which_it_began() {
     let mut subject = Subject::open(Some(&Disk::default()));
     let mut scrub = subject.machine.reader().scrub();
     assert_eq!(scrub.step(100), Ok(Scrubbed::Nothing), "nothing is durable");
@@ -91,7 +91,7 @@ fn reads_and_writes_continue_after_an_io_error_in_the_scrub() {
 }
 
 #[test]
-fn a_row_that_is_gone_is_noticed_at_a_restart() {
+fn a_missing_row_is_detected_at_a_restart() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     for at in 0..20 {

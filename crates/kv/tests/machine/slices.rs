@@ -160,7 +160,7 @@ fn a_sorted_range_over_many_slices_equals_the_sorted_list() {
 }
 
 #[test]
-fn the_reach_of_a_transaction_is_what_it_looks_at() {
+fn keys_examined_counts_the_keys_that_a_transaction_visits() {
     let reader = Subject::new(None).machine.reader();
     let guard = reader.read();
     let keys = KEYS as u64; // deleted ones are looked at, too
@@ -192,7 +192,7 @@ fn the_reach_of_a_transaction_is_what_it_looks_at() {
 }
 
 #[test]
-fn large_values_count_for_the_reach_of_a_transaction_and_more_if_they_are_sorted() {
+fn keys_examined_weighs_large_values_and_sorted_ones_more() {
     let mut subject = Subject::new(None);
     (1..=4).for_each(|at| subject.put(at, 1 << 20));
     let reader = subject.machine.reader();

@@ -15,7 +15,7 @@ fn disks() -> [(Option<Disk>, Option<Disk>); 4] {
 }
 
 #[test]
-fn a_restored_machine_is_its_source_and_goes_on_like_it() {
+fn a_restored_store_equals_its_source_after_further_commands() {
     for (from, to) in disks() {
         let mut source = Subject::open(from.as_ref());
         let mut target = Subject::open(to.as_ref());
@@ -58,7 +58,7 @@ fn a_restored_machine_is_its_source_and_goes_on_like_it() {
 }
 
 #[test]
-fn a_state_without_a_row_is_taken_in_place_of_one_with_rows() {
+fn an_empty_snapshot_replaces_a_store_with_rows() {
     for (from, to) in disks() {
         let mut source = Subject::open(from.as_ref());
         source.apply(&Command::RemoveMemberAttributes(7));
@@ -73,7 +73,7 @@ fn a_state_without_a_row_is_taken_in_place_of_one_with_rows() {
 }
 
 #[test]
-fn a_stream_that_broke_goes_on_in_a_newer_state() {
+fn an_interrupted_snapshot_resumes_in_a_newer_state() {
     let (mut resumed, mut restarted) = (0, 0);
     for seed in 1..20 {
         let (from, to) = (Disk::default(), Disk::default());
@@ -160,7 +160,7 @@ fn a_deletion_compacted_away_between_two_parts_is_not_undone() {
 }
 
 #[test]
-fn a_snapshot_is_of_one_state_while_commands_go_on() {
+fn a_snapshot_is_consistent_while_commands_are_applied() {
     let mut source = Subject::open(Some(&Disk::default()));
     source.work(100);
     source.settle();
@@ -214,7 +214,7 @@ fn a_crash_at_any_point_leaves_the_old_state_or_the_new_one() {
 }
 
 #[test]
-fn the_old_state_serves_and_changes_until_the_new_one_is_in_force() {
+fn the_old_state_serves_and_changes_until_the_snapshot_is_installed() {
     let mut source = Subject::open(Some(&Disk::default()));
     source.work(80);
     source.settle();
@@ -291,7 +291,7 @@ fn a_snapshot_from_a_lagging_source_starts_from_the_first_row() {
 }
 
 #[test]
-fn a_restoration_that_finds_no_space_fails_and_the_member_goes_on() {
+fn a_restoration_fails_on_a_full_disk_and_the_store_continues() {
     let mut source = Subject::open(Some(&Disk::default()));
     for at in 0..200 {
         source.put(&format!("key {at}"), &[at; 9_000]);
@@ -348,7 +348,7 @@ fn a_restoration_that_finds_no_space_fails_and_the_member_goes_on() {
 }
 
 #[test]
-fn nothing_durable_is_no_snapshot() {
+fn there_is_no_snapshot_before_the_first_commit() {
     for disk in [None, Some(Disk::default())] {
         let mut subject = Subject::open(disk.as_ref());
         assert!(subject.machine.snapshot(&[]).expect("well").is_none());
@@ -385,12 +385,12 @@ fn an_abandoned_restoration_frees_its_space() {
 }
 
 #[test]
-fn histories_with_restarts_and_snapshots_keep_what_was_done() {
+fn random_restarts_and_snapshots_lose_no_write() {
     (1..=40).for_each(histories::run);
 }
 
 #[test]
-fn a_stream_goes_on_while_the_rows_of_one_compaction_are_removed_in_parts() {
+fn a_snapshot_resumes_while_a_compaction_removes_its_rows() {
     let mut source = Subject::open(Some(&Disk::default()));
     for at in 0..2_000 {
         source.put(&format!("key {}", at % 50), b"a value of some length");
@@ -425,7 +425,7 @@ fn a_stream_goes_on_while_the_rows_of_one_compaction_are_removed_in_parts() {
 }
 
 #[test]
-fn rows_of_a_sender_that_has_erred_are_not_put_in_force() {
+fn rows_of_a_diverged_sender_are_not_installed() {
     for (from, to) in disks() {
         let mut sound = Subject::open(from.as_ref());
         let mut erring = Subject::open(from.as_ref().map(|_| Disk::default()).as_ref());
@@ -509,7 +509,7 @@ fn leases_and_metadata_of_a_snapshot_come_from_one_sender() {
 }
 
 #[test]
-fn a_stream_does_not_go_on_in_a_state_that_is_being_compacted() {
+fn a_snapshot_does_not_resume_in_a_state_that_is_being_compacted() {
     let mut source = Subject::open(Some(&Disk::default()));
     for at in 0..2_000 {
         source.put(&format!("key {}", at % 50), b"a value of some length");

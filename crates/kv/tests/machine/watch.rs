@@ -17,14 +17,14 @@ use crate::harness::disk::Disk;
 use crate::harness::watching::{self, Event};
 
 #[test]
-fn watchers_see_what_was_done() {
+fn watchers_receive_every_event_of_random_histories() {
     for seed in 1..=24 {
         watching::run(seed, true);
     }
 }
 
 #[test]
-fn watchers_of_a_store_in_memory_see_what_was_done() {
+fn watchers_receive_every_event_without_an_engine() {
     for seed in 1..=24 {
         watching::run(seed, false);
     }
@@ -79,7 +79,7 @@ fn all(start_revision: i64) -> WatchRequest {
 }
 
 #[test]
-fn ids_are_chosen_upwards_and_never_twice() {
+fn watch_ids_ascend_and_are_unique() {
     let subject = Subject::open(None);
     let mut stream = WatchStream::new(&subject.machine.reader());
     let with_id = |id| WatchRequest { id, ..all(0) };
@@ -205,7 +205,7 @@ fn a_compaction_cancels_idle_lagging_watchers_but_not_active_ones() {
 }
 
 #[test]
-fn memory_for_events_is_bounded_and_what_left_it_comes_from_the_engine() {
+fn the_event_log_is_bounded_and_evicted_events_come_from_the_engine() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
     let mut ahead = WatchStream::new(&subject.machine.reader());
@@ -260,7 +260,7 @@ fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
 }
 
 #[test]
-fn progress_is_said_when_all_is_sent_and_not_of_the_future() {
+fn progress_follows_all_events_and_skips_future_watchers() {
     let mut subject = Subject::open(None);
     let mut stream = WatchStream::new(&subject.machine.reader());
     stream.ask_progress();
