@@ -24,7 +24,8 @@ pub fn status_text(error: ApiError) -> String {
 }
 
 /// Every error that etcd's clients recognise by its text, and Jangada's own.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[error("{}", self.text())]
 #[repr(usize)]
 #[non_exhaustive]
 pub enum ApiError {
@@ -383,14 +384,6 @@ pub(crate) fn unknown_downgrade_action() -> Status {
     Status::unknown("etcdserver: unknown method")
 }
 
-impl std::fmt::Display for ApiError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.text())
-    }
-}
-
-impl std::error::Error for ApiError {}
-
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         Status::new(error.code(), error.text())
@@ -455,7 +448,8 @@ impl From<RequestError> for ApiError {
 
 /// Why the member could not complete a request. A proposal is in doubt unless the variant's
 /// documentation says that nothing was proposed.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[error("{}", ApiError::from(*self).text())]
 #[non_exhaustive]
 pub enum RequestError {
     /// The member knows no leader.
@@ -490,20 +484,12 @@ pub enum RequestError {
     Corrupt,
 }
 
-impl std::fmt::Display for RequestError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(ApiError::from(*self).text())
-    }
-}
-
-impl std::error::Error for RequestError {}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_row_stands_at_its_own_place() {
+    fn every_row_is_at_the_index_of_its_error() {
         for (place, row) in TABLE.iter().enumerate() {
             assert_eq!(row.0 as usize, place, "{}", row.2);
         }
@@ -511,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_distinct_and_lead_back() {
+    fn every_error_is_found_by_its_text() {
         for error in ApiError::all() {
             assert_eq!(ApiError::of_text(error.text()), Some(error));
         }
@@ -519,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn three_errors_reach_the_wire_without_a_code_of_their_own() {
+    fn three_errors_have_the_code_unknown() {
         let unknown: Vec<_> = ApiError::all().filter(|e| e.code() == Code::Unknown).collect();
         let expected = [
             ApiError::MemberNotEnoughStarted,

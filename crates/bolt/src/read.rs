@@ -52,14 +52,20 @@ pub fn has_magic(source: &impl Source) -> bool {
 }
 
 /// Why a file cannot be read.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// Reading failed.
-    Io(io::Error),
+    #[error("the file cannot be read: {0}")]
+    Io(#[from] io::Error),
     /// Neither meta page is valid.
+    #[error(
+        "the file is no database of etcd's: neither of its first two pages is sound; give a file \
+         that 'snapshot save' has written"
+    )]
     NoDatabase,
     /// A page is corrupted.
+    #[error("page {id} of the file is corrupt ({what}); take another copy of the file")]
     Page {
         /// The page's ID.
         id: u64,
@@ -68,71 +74,15 @@ pub enum ReadError {
     },
 }
 
-impl std::fmt::Display for ReadError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ReadError::Io(error) => write!(f, "the file cannot be read: {error}"),
-            ReadError::NoDatabase => write!(
-                f,
-                "the file is no database of etcd's: neither of its first two pages is sound; give a \
-                 file that 'snapshot save' has written"
-            ),
-            ReadError::Page { id, what } => {
-                write!(
-                    f,
-                    "page {id} of the file is corrupt ({what}); take another copy of the file"
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for ReadError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            ReadError::Io(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<io::Error> for ReadError {
-    fn from(error: io::Error) -> ReadError {
-        ReadError::Io(error)
-    }
-}
-
 /// Why [`Reader::walk`] failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum WalkError<E> {
     /// The file cannot be read.
-    Read(ReadError),
+    #[error("{0}")]
+    Read(#[from] ReadError),
     /// The visitor failed.
-    Visit(E),
-}
-
-impl<E: std::fmt::Display> std::fmt::Display for WalkError<E> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            WalkError::Read(error) => error.fmt(f),
-            WalkError::Visit(error) => error.fmt(f),
-        }
-    }
-}
-
-impl<E: std::error::Error + 'static> std::error::Error for WalkError<E> {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            WalkError::Read(error) => Some(error),
-            WalkError::Visit(error) => Some(error),
-        }
-    }
-}
-
-impl<E> From<ReadError> for WalkError<E> {
-    fn from(error: ReadError) -> WalkError<E> {
-        WalkError::Read(error)
-    }
+    #[error("{0}")]
+    Visit(#[source] E),
 }
 
 /// What [`Reader::walk`] visits.
@@ -170,12 +120,12 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
     pub fn open(source: &'s S, length: u64) -> Result<Reader<'s, S>, ReadError> {
         let meta_at = |offset: u64| -> Result<Option<Meta>, ReadError> {
             let end = offset + (PAGE_HEADER_BYTES + META_BYTES) as u64;
-            if length < end {
+            if end > length {
                 return Ok(None);
             }
             let mut bytes = [0; PAGE_HEADER_BYTES + META_BYTES];
             source.read_at(offset, &mut bytes)?;
-            let body = bytes[PAGE_HEADER_BYTES..].try_into().expect("that many");
+            let body = bytes[PAGE_HEADER_BYTES..].try_into().expect("the array holds a meta page");
             let sizes = |meta: &Meta| {
                 meta.page_bytes.is_power_of_two() && PAGE_SIZES.contains(&meta.page_bytes)
             };
@@ -192,7 +142,7 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
         for size in sizes {
             let second = meta_at(u64::from(size))?.filter(|meta| meta.page_bytes == size);
             if let Some(second) = second
-                && newest.is_none_or(|newest| newest.transaction < second.transaction)
+                && newest.is_none_or(|newest| second.transaction > newest.transaction)
             {
                 newest = Some(second);
             }
@@ -318,7 +268,7 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
     /// Reads a page, including its overflow pages.
     fn page(&mut self, id: u64) -> Result<Vec<u8>, ReadError> {
         let bad = |what| ReadError::Page { id, what };
-        if self.pages <= id {
+        if id >= self.pages {
             return Err(bad("it is after the end of the file"));
         }
         let (word, bit) = ((id / 64) as usize, 1 << (id % 64));
@@ -335,7 +285,7 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
             return Err(bad("its ID is wrong"));
         }
         let more = u64::from(u32_at(&page, 12));
-        if self.pages - id <= more {
+        if more >= self.pages - id {
             return Err(bad("its overflow pages go beyond the end of the file")); // read invariant 1
         }
         // Cannot overflow: the file has that many bytes. `resize` is slow in the unoptimised
@@ -361,7 +311,7 @@ fn key_and_value(
     let [position, key, value] = [4, 8, 12].map(|at| u64::from(u32_at(element, at)));
     let start = at as u64 + position;
     let (middle, end) = (start + key, start + key + value);
-    if (page.len() as u64) < end {
+    if end > page.len() as u64 {
         return Err("an entry exceeds it");
     }
     let [start, middle, end] = [start, middle, end].map(|place| place as usize);

@@ -49,7 +49,8 @@ struct Codec {
 }
 
 /// Why the value of `--auth-token` is invalid.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 pub struct JwtError {
     text: String,
     source: Option<Box<dyn Error>>,
@@ -58,18 +59,6 @@ pub struct JwtError {
 impl JwtError {
     fn caused_by(self, source: impl Error + 'static) -> JwtError {
         JwtError { source: Some(Box::new(source)), ..self }
-    }
-}
-
-impl fmt::Display for JwtError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl Error for JwtError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.source.as_deref()
     }
 }
 
@@ -318,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends() {
+    fn an_expired_jwt_is_rejected() {
         let (_folder, private, public) = keys();
         let (private, public) = (private.display(), public.display());
         let options = format!("sign-method=ES256,priv-key={private},pub-key={public}");
@@ -333,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn only_valid_tokens_are_remembered_and_only_so_many() {
+    fn the_token_cache_is_bounded_and_holds_only_valid_tokens() {
         let (_folder, secret, _) = keys();
         let options = format!("sign-method=HS256,priv-key={}", secret.display());
         let jwt = Jwt::of_options(&options).expect("the options are good");
