@@ -89,7 +89,7 @@ fn erased(result: impl Any + Send) -> Erased {
 }
 
 fn typed<R: 'static>(result: Erased) -> R {
-    *result.0.downcast().expect("it is the result of the work")
+    *result.0.downcast().expect("the result has the type that the work returns")
 }
 
 /// What a read on another thread waits for before it starts.

@@ -70,13 +70,15 @@ pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeR
 
 /// The largest transaction that is decoded without counting its operations first. Decoding can
 /// expand a two-byte operation a hundredfold.
-const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
+const TXN_UNCOUNTED_BYTES_MAX: usize = 64 << 10;
 
 /// Rejects an encoded transaction with more than `max_ops` operations on one level, or too many in
 /// all. The decoder finds all other errors.
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
     let left = &mut max_ops.saturating_mul(kv::TXN_OPS_FACTOR);
-    if message.len() > TXN_UNSEEN_BYTES_MAX && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
+    if message.len() > TXN_UNCOUNTED_BYTES_MAX
+        && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left)
+    {
         return Err(ApiError::TooManyOps);
     }
     Ok(())
@@ -94,7 +96,7 @@ fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize, left: &mut usi
         *left = rest;
         let nested =
             |(field, txn)| field == NESTED_TXN && has_more_ops(txn, max_ops - 1, depth_max, left);
-        if max_ops < *count || (field != 1 && parts(content).any(nested)) {
+        if *count > max_ops || (field != 1 && parts(content).any(nested)) {
             return true;
         }
     }
@@ -185,7 +187,7 @@ fn compare(compare: pb::Compare) -> kv::Compare {
                 range_end: compare.range_end,
             };
         }
-        Err(_) => return always_of(compare.key, compare.range_end),
+        Err(_) => return always_true(compare.key, compare.range_end),
     };
     let target = match (Target::try_from(compare.target), compare.target_union) {
         (Ok(Target::Version), Some(Operand::Version(n))) => kv::CompareTarget::Version(n),
@@ -199,7 +201,7 @@ fn compare(compare: pb::Compare) -> kv::Compare {
         (Ok(Target::Lease), Some(Operand::Lease(n))) => kv::CompareTarget::Lease(n),
         (Ok(Target::Lease), _) => kv::CompareTarget::Lease(0),
         (Err(_), _) if result == kv::CompareResult::Equal => {
-            return always_of(compare.key, compare.range_end);
+            return always_true(compare.key, compare.range_end);
         }
         // Always false: no version is below zero.
         (Err(_), _) => {
@@ -215,7 +217,7 @@ fn compare(compare: pb::Compare) -> kv::Compare {
 }
 
 /// A comparison that is always true: no version is below zero.
-fn always_of(key: Bytes, range_end: Bytes) -> kv::Compare {
+fn always_true(key: Bytes, range_end: Bytes) -> kv::Compare {
     let (result, target) = (kv::CompareResult::NotEqual, kv::CompareTarget::Version(-1));
     kv::Compare { result, target, key, range_end }
 }
@@ -357,7 +359,7 @@ mod tests {
             if has_too_many {
                 assert_eq!(txn_level(request, 3).err(), Some(ApiError::TooManyOps));
                 let refused = check_encoded_txn(&message, 3).is_err();
-                assert_eq!(refused, message.len() > TXN_UNSEEN_BYTES_MAX);
+                assert_eq!(refused, message.len() > TXN_UNCOUNTED_BYTES_MAX);
             }
         }
         let put = pb::PutRequest { value: vec![0x12; 100_000].into(), ..Default::default() };

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_stands_at_its_place_and_is_found_by_its_path() {
+    fn every_method_is_at_its_index_and_is_found_by_its_path() {
         for (place, row) in METHODS.iter().enumerate() {
             assert_eq!(row.method.place(), place, "{}", row.name);
             let path = format!("/{}/{}", row.service, row.name);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_page_comes_back_and_no_byte_of_it_may_change() {
+    fn a_meta_page_round_trips_and_any_changed_byte_is_detected() {
         let meta = Meta { page_bytes: 4096, root: 5, freelist: 2, pages: 9, transaction: 7 };
         let bytes = meta.encode();
         assert_eq!(Meta::decode(&bytes), Some(meta));

@@ -62,7 +62,7 @@ fn of_numbers(numbers: std::ops::Range<u64>, value_bytes: usize) -> BTreeMap<Vec
 }
 
 #[test]
-fn trees_of_any_height_come_back() {
+fn trees_of_any_height_round_trip() {
     for entries in [0, 1, 2, 35, 36, 37, 200, 20_000, 40_000] {
         let small = of_numbers(0..3, 5);
         let buckets = Buckets::from([
@@ -76,7 +76,7 @@ fn trees_of_any_height_come_back() {
 
 /// Write invariant 4.
 #[test]
-fn no_branch_names_a_single_page() {
+fn no_branch_page_has_a_single_child() {
     const BRANCH: u16 = 1;
     for entries in (1..400).chain(16_000..16_010) {
         let buckets = Buckets::from([(b"key".to_vec(), of_numbers(0..entries, 3000))]);
@@ -93,7 +93,7 @@ fn no_branch_names_a_single_page() {
 }
 
 #[test]
-fn entries_longer_than_a_page_come_back() {
+fn entries_longer_than_a_page_round_trip() {
     let mut entries = of_numbers(0..10, 100);
     for (n, bytes) in [(3_u64, 5_000), (5, 100_000), (6, 4064), (7, 4065), (8, 3_000_000)] {
         entries.insert(n.to_be_bytes().to_vec(), vec![7; bytes]);
@@ -111,7 +111,7 @@ fn entries_of_kilobytes_leave_little_padding() {
 }
 
 #[test]
-fn a_file_without_buckets_is_one() {
+fn a_file_without_buckets_is_valid() {
     assert_eq!(read(&file_of(&Buckets::new())), Ok(Buckets::new()));
 }
 

@@ -36,7 +36,7 @@ fn generate(folder: &Path) {
 
 /// The descriptions of the messages, by which the gateway translates them.
 #[test]
-fn committed_descriptions_are_those_of_the_proto_files() {
+fn committed_descriptors_match_the_proto_files() {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
     let mut compiler = protox::Compiler::new([&sources]).expect("the proto folder can be read");
     compiler.include_imports(true);
@@ -56,7 +56,7 @@ fn committed_descriptions_are_those_of_the_proto_files() {
 }
 
 #[test]
-fn committed_code_is_what_the_generators_make() {
+fn committed_code_matches_the_generated_code() {
     let made = tempfile::tempdir().expect("a temporary folder can be made");
     generate(made.path());
     let committed = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

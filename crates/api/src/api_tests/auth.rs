@@ -189,7 +189,7 @@ pub(crate) async fn enabled() -> (Server, Client, Client, Client) {
 }
 
 #[tokio::test]
-async fn alarms_are_judged_by_the_state_that_they_are_read_from() {
+async fn alarm_list_is_authorised_against_the_state_that_it_reads() {
     let server = Server::with(settings()).await;
     let client = Client::of(&server).await;
     client.run_all(USERS).await;
@@ -200,7 +200,7 @@ async fn alarms_are_judged_by_the_state_that_they_are_read_from() {
 }
 
 #[tokio::test]
-async fn a_password_that_is_taken_away_is_nobodys() {
+async fn a_removed_password_allows_no_login() {
     let (_server, anonymous, root, _user) = enabled().await;
     root.run("passwd u").await.expect("root may");
     for password in ["", "u"] {
@@ -250,7 +250,7 @@ async fn lease_keep_alive_and_time_to_live_need_permissions_for_its_keys() {
 }
 
 #[tokio::test]
-async fn users_and_roles_are_kept_while_they_are_not_in_use() {
+async fn users_and_roles_are_kept_while_authentication_is_disabled() {
     let server = Server::with(settings()).await;
     let client = Client::of(&server).await;
     assert_refused(client.run("enable").await, E::RootUserNotExist);
@@ -288,7 +288,7 @@ async fn users_and_roles_are_kept_while_they_are_not_in_use() {
 }
 
 #[tokio::test]
-async fn a_request_is_judged_by_its_token() {
+async fn a_request_is_authorised_by_its_token() {
     let (_server, anonymous, root, user) = enabled().await;
     let refused = |answer| assert_refused::<pb::PutResponse>(answer, E::PermissionDenied);
     assert_refused(anonymous.put("a").await, E::UserEmpty);
@@ -432,7 +432,7 @@ async fn a_login_needs_the_password() {
 }
 
 #[tokio::test]
-async fn a_token_ends_when_it_is_not_used() {
+async fn an_unused_token_expires() {
     let (server, _anonymous, _root, user) = enabled().await;
     let pass = |ms| server.fake.script(|script| script.time_ms += ms);
     for _ in 0..3 {
@@ -457,7 +457,7 @@ async fn a_token_expires_by_the_leaders_time() {
 }
 
 #[tokio::test]
-async fn another_member_over_the_same_state_takes_a_token() {
+async fn another_member_with_the_same_state_accepts_a_token() {
     let (server, _anonymous, _root, user) = enabled().await;
     let service = ApiService::new(server.fake.clone(), settings(), Arc::new(Metrics::default()));
     let token = user.token.clone().expect("u has one");
@@ -527,7 +527,7 @@ async fn auth_status_needs_no_login() {
 
 /// A client may take days to send its message.
 #[tokio::test]
-async fn a_call_is_judged_by_what_holds_once_its_message_has_come() {
+async fn a_call_is_authorised_again_when_its_message_arrives() {
     let (server, anonymous, root, _user) = enabled().await;
     root.run_all(&["user-add late", "grant-role late root"]).await;
     let late = anonymous.log_in("late").await;
@@ -573,7 +573,7 @@ async fn a_cancelled_lock_request_is_removed_with_its_users_credentials() {
 }
 
 #[test]
-fn settings_hold_no_secret_in_print() {
+fn printed_settings_contain_no_secret() {
     let printed = format!("{:?}", settings().auth.tokens);
     assert_eq!(printed, format!("Simple {{ ttl: {:?} }}", Duration::from_secs(300)));
 }
@@ -612,7 +612,7 @@ async fn a_watcher_needs_the_permission_to_read_its_range() {
 }
 
 #[tokio::test]
-async fn a_range_as_a_stream_is_judged_as_a_range() {
+async fn range_stream_needs_the_permissions_of_range() {
     let (_server, anonymous, _root, user) = enabled().await;
     let ask = |client: &Client, range_end: &str| {
         let (key, range_end) = (bytes("a"), bytes(range_end));

@@ -31,7 +31,7 @@ async fn members_are_listed_under_a_header_without_revision() {
 }
 
 #[tokio::test]
-async fn only_a_linearizable_list_needs_the_cluster() {
+async fn only_a_linearizable_member_list_waits_for_a_read_index() {
     let server = Server::start().await;
     server.fake.script(|script| script.barriers = Some(RequestError::NoLeader));
     let mut cluster = ClusterClient::new(server.channel().await);

@@ -61,7 +61,7 @@ async fn http_is_answered_over_http_2_too() {
 }
 
 #[tokio::test]
-async fn an_unknown_method_is_named() {
+async fn the_error_for_an_unknown_method_names_it() {
     let server = Server::start().await;
     let mut grpc = tonic::client::Grpc::new(server.channel().await);
     let cases = [
@@ -91,7 +91,7 @@ async fn grpc_needs_http_2() {
 }
 
 #[tokio::test]
-async fn a_call_given_up_leaves_the_connection_usable() {
+async fn a_cancelled_call_leaves_the_connection_usable() {
     let server = Server::start().await;
     server.fake.open(false);
     let mut kv = server.kv().await;
@@ -123,7 +123,7 @@ async fn shutdown_completes_calls_in_flight_and_accepts_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_does_not_wait_for_ever() {
+async fn shutdown_waits_only_for_a_limited_time() {
     let mut server = Server::start().await;
     server.fake.open(false);
     let mut kv = server.kv().await;
@@ -135,7 +135,7 @@ async fn a_stop_does_not_wait_for_ever() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait_for_a_place() {
+async fn connections_beyond_the_limit_wait_for_a_slot() {
     let server = Server::with(Settings { connections_max: 1, ..Settings::default() }).await;
     let mut first = TcpStream::connect(server.address).await.expect("the kernel accepts");
     let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -154,7 +154,7 @@ async fn connections_beyond_the_limit_wait_for_a_place() {
 }
 
 #[tokio::test]
-async fn requests_in_one_piece_leave_others_their_turn() {
+async fn a_burst_of_requests_does_not_starve_other_connections() {
     const REQUESTS: u64 = 200;
     let server = Server::start().await;
     let mut stream = TcpStream::connect(server.address).await.expect("the kernel accepts");
@@ -172,7 +172,7 @@ async fn requests_in_one_piece_leave_others_their_turn() {
 }
 
 #[tokio::test]
-async fn nonsense_ends_its_own_connection_alone() {
+async fn garbage_input_closes_only_its_own_connection() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     for nonsense in [&b"\x16\x03\x01\x02\x00\x01\x00"[..], b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n123"] {

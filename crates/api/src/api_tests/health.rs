@@ -22,7 +22,7 @@ async fn the_health_service_reports_the_server_as_serving() {
 }
 
 #[tokio::test]
-async fn a_watch_begins_with_the_state_and_stays_open() {
+async fn health_watch_sends_the_status_and_stays_open() {
     let server = Server::start().await;
     let mut health = HealthClient::new(server.channel().await);
     for (service, expected) in [("", ServingStatus::Serving), ("x", ServingStatus::ServiceUnknown)]

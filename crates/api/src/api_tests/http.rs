@@ -13,7 +13,7 @@ fn raise(kind: AlarmKind) -> Command {
 }
 
 #[tokio::test]
-async fn version_is_etcds_in_etcds_order() {
+async fn version_endpoint_has_etcds_fields_in_etcds_order() {
     let version = Versions::compatible_with("3.6.5");
     let server = Server::with(Settings { version, ..Settings::default() }).await;
     let answer = server.get("/version").await;
@@ -25,7 +25,7 @@ async fn version_is_etcds_in_etcds_order() {
 }
 
 #[tokio::test]
-async fn an_address_for_metrics_serves_nothing_else() {
+async fn a_metrics_listener_serves_only_metrics_and_health() {
     let settings = Settings { host_whitelist: vec!["db".to_owned()], ..Settings::default() };
     let server = Server::of(settings, |service| service.for_metrics()).await;
     for path in ["/metrics", "/health", "/livez", "/readyz/serializable_read"] {
@@ -39,7 +39,7 @@ async fn an_address_for_metrics_serves_nothing_else() {
 }
 
 #[tokio::test]
-async fn health_names_what_is_wrong() {
+async fn health_endpoint_reports_the_reason_of_a_failure() {
     let server = Server::start().await;
     let yes = r#"{"health":"true","reason":""}"#;
     let no = |reason: &str| format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
@@ -67,7 +67,7 @@ async fn health_names_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn livez_asks_this_member_alone() {
+async fn livez_checks_only_this_member() {
     let server = Server::start().await;
     server.fake.script(|script| {
         script.leader = None;
@@ -124,7 +124,7 @@ async fn unknown_paths_and_methods_get_the_responses_of_go() {
 }
 
 #[tokio::test]
-async fn only_hosts_on_the_list_are_answered() {
+async fn only_whitelisted_hosts_are_served() {
     let host_whitelist = vec!["db.example".to_owned()];
     let server = Server::with(Settings { host_whitelist, ..Settings::default() }).await;
     let answer = server.http("GET", "/version", "Host: db.example:2379\r\n").await;

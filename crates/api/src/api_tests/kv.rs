@@ -76,7 +76,7 @@ fn keys(kvs: &[KeyValue]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn put_then_get_with_headers_and_numbers() {
+async fn range_returns_a_put_with_its_header_and_revisions() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     let empty = kv.range(get("a")).await.expect("it is served").into_inner();
@@ -106,7 +106,7 @@ async fn put_then_get_with_headers_and_numbers() {
 }
 
 #[tokio::test]
-async fn range_passes_every_option_on() {
+async fn range_honours_every_option() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("a", "3")] {
@@ -175,7 +175,7 @@ async fn a_long_range_is_complete_and_does_not_block_other_calls() {
 }
 
 #[tokio::test]
-async fn delete_range_answers_what_was_there() {
+async fn delete_range_returns_the_deleted_keys() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     for key in ["a", "b", "c"] {
@@ -189,7 +189,7 @@ async fn delete_range_answers_what_was_there() {
 }
 
 #[tokio::test]
-async fn txn_answers_carry_the_revision_of_their_moment_alone() {
+async fn nested_txn_responses_carry_only_the_revision_of_their_operation() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     kv.put(put("a", "1")).await.expect("it is served");
@@ -290,7 +290,7 @@ async fn compact_makes_old_revisions_unreadable() {
 }
 
 #[tokio::test]
-async fn wrong_requests_are_refused_in_etcds_order() {
+async fn invalid_requests_are_rejected_in_etcds_order() {
     let server = Server::with(Settings { max_txn_ops: 3, ..Settings::default() }).await;
     let mut kv = server.kv().await;
     assert_refused(kv.range(get("")).await, ApiError::EmptyKey);
@@ -363,7 +363,7 @@ async fn a_request_too_large_is_refused_by_its_size_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn only_linearizable_reads_take_a_barrier() {
+async fn only_linearizable_reads_wait_for_a_read_index() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     let serializable = pb::RangeRequest { serializable: true, ..get("a") };
@@ -422,7 +422,7 @@ async fn member_errors_are_reported_with_the_texts_of_etcd() {
 }
 
 #[tokio::test]
-async fn alarms_refuse_what_they_must() {
+async fn active_alarms_reject_the_requests_that_they_cover() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     let raise = |kind| Command::Alarm { action: AlarmAction::Activate, member: 1, kind };
@@ -445,7 +445,7 @@ async fn alarms_refuse_what_they_must() {
 }
 
 #[tokio::test]
-async fn metadata_may_demand_a_leader() {
+async fn require_leader_metadata_fails_a_call_without_a_leader() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     let demand = |value: &'static str| {
@@ -462,7 +462,7 @@ async fn metadata_may_demand_a_leader() {
 }
 
 #[tokio::test]
-async fn a_learner_serves_stale_reads_alone() {
+async fn a_learner_serves_only_serializable_reads() {
     let server = Server::start().await;
     server.fake.script(|script| script.is_learner = true);
     let mut kv = server.kv().await;
@@ -484,7 +484,7 @@ async fn a_transaction_may_return_a_large_value_many_times() {
 }
 
 #[tokio::test]
-async fn a_response_that_takes_too_much_memory_is_refused_and_a_write_says_that_it_happened() {
+async fn an_oversized_response_is_rejected_and_a_write_reports_that_it_was_applied() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
     for first in (0..2000).step_by(100) {

@@ -58,7 +58,7 @@ async fn leases_are_listed_by_their_remaining_time() {
 }
 
 #[tokio::test]
-async fn a_lease_is_granted_under_the_id_and_for_the_time_asked_for() {
+async fn lease_grant_uses_the_requested_id_and_ttl() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     let granted = grant(&mut client, 7, 60).await.expect("it is granted").into_inner();
@@ -72,7 +72,7 @@ async fn a_lease_is_granted_under_the_id_and_for_the_time_asked_for() {
 }
 
 #[tokio::test]
-async fn a_time_that_is_too_short_is_raised_and_one_too_long_refused() {
+async fn lease_grant_raises_a_short_ttl_and_rejects_a_long_one() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     for (id, ttl) in [(1, 1), (2, 0), (3, -9), (4, i64::MIN)] {
@@ -85,7 +85,7 @@ async fn a_time_that_is_too_short_is_raised_and_one_too_long_refused() {
 }
 
 #[tokio::test]
-async fn an_id_is_chosen_and_another_one_if_it_is_taken() {
+async fn lease_grant_chooses_an_id_and_retries_on_a_collision() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     // The first ID drawn is 1001, and so is the second.
@@ -96,7 +96,7 @@ async fn an_id_is_chosen_and_another_one_if_it_is_taken() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_lease_deletes_its_keys_in_one_revision() {
+async fn lease_revoke_deletes_its_keys_in_one_revision() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     grant(&mut client, 7, 60).await.expect("it is granted");
@@ -116,7 +116,7 @@ async fn the_end_of_a_lease_deletes_its_keys_in_one_revision() {
 }
 
 #[tokio::test]
-async fn the_time_to_live_tells_the_keys_if_it_is_asked_for_them() {
+async fn lease_time_to_live_lists_keys_on_request() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     grant(&mut client, 7, 60).await.expect("it is granted");
@@ -134,7 +134,7 @@ async fn the_time_to_live_tells_the_keys_if_it_is_asked_for_them() {
 }
 
 #[tokio::test]
-async fn keep_alives_are_answered_in_order_and_with_zero_for_what_is_gone() {
+async fn keep_alives_are_answered_in_order_with_ttl_zero_for_missing_leases() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     for id in 1..=300 {
@@ -176,7 +176,7 @@ async fn a_keep_alive_that_the_leader_does_not_answer_ends_the_stream_with_the_r
 }
 
 #[tokio::test]
-async fn no_lease_is_granted_while_space_is_short_but_leases_end() {
+async fn nospace_rejects_lease_grants_but_not_revocations() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     grant(&mut client, 7, 60).await.expect("it is granted");
@@ -212,7 +212,7 @@ async fn a_learner_serves_no_leases() {
 }
 
 #[tokio::test]
-async fn leases_and_calls_of_many_messages_are_counted() {
+async fn leases_and_streaming_calls_are_counted() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     grant(&mut client, 7, 60).await.expect("it is granted");
@@ -238,7 +238,7 @@ async fn leases_and_calls_of_many_messages_are_counted() {
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_off_is_a_cancelled_call() {
+async fn an_aborted_stream_counts_as_a_cancelled_call() {
     let server = Server::start().await;
     let mut client = client(&server).await;
     let (sender, requests) = tokio::sync::mpsc::channel(1);
@@ -284,7 +284,7 @@ impl<T> tonic::codegen::tokio_stream::Stream for Messages<T> {
 }
 
 #[tokio::test]
-async fn a_request_that_is_none_ends_the_stream() {
+async fn a_malformed_request_ends_the_stream() {
     let server = Server::start().await;
     let mut grpc = tonic::client::Grpc::new(server.channel().await);
     grpc.ready().await.expect("the server accepts");

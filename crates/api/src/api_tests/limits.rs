@@ -42,7 +42,7 @@ async fn a_connection_has_no_more_streams_than_the_settings_allow() {
 }
 
 #[tokio::test]
-async fn headers_beyond_the_limit_are_not_gathered() {
+async fn oversized_headers_are_not_buffered() {
     let server = Server::start().await;
     let mut raw = Raw::open(&server.address.to_string()).await;
     let token = vec![b'x'; 30 << 10];
@@ -124,7 +124,7 @@ async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_answer_pings_is_given_up() {
+async fn a_client_that_does_not_answer_pings_is_disconnected() {
     let settings = Settings {
         keepalive_interval: Duration::from_millis(20),
         keepalive_timeout: Duration::from_millis(20),

@@ -75,7 +75,7 @@ async fn a_lock_without_a_lease_is_given_one() {
 }
 
 #[tokio::test]
-async fn locks_are_held_in_the_order_in_which_they_were_asked_for() {
+async fn locks_are_granted_in_request_order() {
     let server = std::sync::Arc::new(Server::start().await);
     for id in 1..=3 {
         grant(&server, id).await;
@@ -130,7 +130,7 @@ async fn a_cancelled_lock_request_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn a_key_must_be_named_to_be_unlocked() {
+async fn unlock_rejects_an_empty_key() {
     let server = Server::start().await;
     let unlocked = LockClient::new(server.channel().await).unlock(UnlockRequest::default()).await;
     assert_unknown(unlocked, ApiError::EmptyKey);
@@ -182,7 +182,7 @@ async fn the_next_candidate_is_elected_when_the_leader_resigns() {
 }
 
 #[tokio::test]
-async fn a_leader_that_campaigns_again_says_something_else() {
+async fn a_repeated_campaign_changes_the_leaders_value() {
     let server = Server::start().await;
     grant(&server, 10).await;
     let first = elected(&server, 10, "a").await;
@@ -215,7 +215,7 @@ async fn an_observer_receives_each_leader_and_proclamation() {
 }
 
 #[tokio::test]
-async fn an_observer_that_wants_a_leader_is_ended_without_one() {
+async fn observe_that_requires_a_leader_ends_without_one() {
     let election_timeout = Duration::from_millis(20);
     let server = Server::with(Settings { election_timeout, ..Settings::default() }).await;
     let mut client = elections(&server).await;
@@ -227,7 +227,7 @@ async fn an_observer_that_wants_a_leader_is_ended_without_one() {
 }
 
 #[tokio::test]
-async fn a_leader_must_be_named() {
+async fn election_requests_without_a_leader_key_are_rejected() {
     let server = Server::start().await;
     let mut client = elections(&server).await;
     let proclaimed = client.proclaim(ProclaimRequest::default()).await;

@@ -16,7 +16,7 @@ fn raise(member: u64, kind: AlarmKind) -> Command {
 }
 
 #[tokio::test]
-async fn status_tells_where_the_member_stands() {
+async fn status_reports_the_members_state() {
     let version = Versions::compatible_with("3.6.5");
     let server = Server::with(Settings { version, ..Settings::default() }).await;
     let mut maintenance = MaintenanceClient::new(server.channel().await);
@@ -47,7 +47,7 @@ async fn status_tells_where_the_member_stands() {
 }
 
 #[tokio::test]
-async fn status_tells_what_is_wrong_even_without_a_leader() {
+async fn status_reports_errors_even_without_a_leader() {
     let server = Server::start().await;
     let mut maintenance = MaintenanceClient::new(server.channel().await);
     server.fake.script(|script| {
@@ -92,7 +92,7 @@ fn change(action: AlarmAction, member_id: u64, alarm: pb::AlarmType) -> pb::Alar
 }
 
 #[tokio::test]
-async fn alarms_are_raised_and_ended() {
+async fn alarms_are_activated_and_deactivated() {
     use AlarmAction::{Activate, Deactivate};
     use pb::AlarmType::{Corrupt, None as NoKind, Nospace};
     let server = Server::start().await;
@@ -162,7 +162,7 @@ async fn put(server: &Server, key: &str, value: &str) {
 }
 
 #[tokio::test]
-async fn hashes_tell_states_and_revisions_apart() {
+async fn hashes_differ_between_states_and_revisions() {
     let (one, two) = (Server::start().await, Server::start().await);
     let mut of_one = MaintenanceClient::new(one.channel().await);
     let mut of_two = MaintenanceClient::new(two.channel().await);
@@ -203,7 +203,7 @@ async fn a_defragmentation_needs_no_leader() {
 }
 
 #[tokio::test]
-async fn downgrades_are_judged_as_in_etcd_and_not_made() {
+async fn downgrade_is_validated_as_in_etcd_and_then_rejected() {
     use pb::downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
     let version = Versions::compatible_with("3.6.5");
     let server = Server::with(Settings { version, ..Settings::default() }).await;

@@ -32,7 +32,7 @@ async fn started() -> (Server, ClusterClient<Channel>) {
 }
 
 #[tokio::test]
-async fn a_voter_is_added_to_catch_up_first_unless_the_caller_insists() {
+async fn a_new_voter_catches_up_first_unless_the_caller_skips_that() {
     let (server, mut cluster) = started().await;
     let request = add(&["http://localhost:42380", URL], false);
     let answer = cluster.member_add(request).await.expect("it is served").into_inner();
@@ -59,7 +59,7 @@ async fn a_voter_is_added_to_catch_up_first_unless_the_caller_insists() {
 }
 
 #[tokio::test]
-async fn bad_additions_are_refused_as_in_etcd() {
+async fn invalid_member_add_requests_are_rejected_as_in_etcd() {
     let (server, mut cluster) = started().await;
     for bad in [&[][..], &["localhost:1"], &["http://localhost"], &["x"]] {
         assert_refused(cluster.member_add(add(bad, false)).await, ApiError::MemberBadUrls);
@@ -79,7 +79,7 @@ fn unstarted(id: u64) -> crate::membership::Member {
 }
 
 #[tokio::test]
-async fn the_settings_say_how_strict_the_checks_are() {
+async fn membership_checks_follow_the_settings() {
     let lax = Settings { strict_reconfig: false, learners_max: 2, ..Settings::default() };
     let server = Server::with(lax).await;
     let mut cluster = ClusterClient::new(server.channel().await);
@@ -131,7 +131,7 @@ async fn promotions_are_counted_with_the_reasons_of_those_that_failed() {
 }
 
 #[tokio::test]
-async fn only_the_leader_hands_over_and_only_to_a_voter() {
+async fn move_leader_needs_the_leader_and_a_voter_as_target() {
     let server = Server::start().await;
     server.fake.set_members(|members| members.push(unstarted(3)));
     let mut maintenance = MaintenanceClient::new(server.channel().await);

@@ -13,7 +13,7 @@ fn sample<'a>(text: &'a str, sample: &str) -> Option<&'a str> {
 }
 
 #[tokio::test]
-async fn names_and_types_are_etcds() {
+async fn metric_names_and_types_match_etcds() {
     let server = Server::start().await;
     let answer = server.get("/metrics").await;
     assert_eq!(answer.status, 200);

@@ -27,7 +27,7 @@ async fn stream(
 }
 
 #[tokio::test]
-async fn the_parts_of_a_stream_are_the_answer_of_a_range() {
+async fn range_stream_messages_add_up_to_the_range_response() {
     let server = Server::start().await;
     fill(&server, 3000);
     let all = pb::RangeRequest {

@@ -39,7 +39,7 @@ fn assert_ended<T: std::fmt::Debug>(answer: Result<T, Status>, error: E) {
 }
 
 #[tokio::test]
-async fn a_watcher_ends_with_its_permission_and_the_others_go_on() {
+async fn revoking_a_permission_cancels_only_the_affected_watcher() {
     let (server, _anonymous, root, user) = enabled().await;
     root.run_all(&["role-add more", "grant more x", "grant-role u more"]).await;
     let mut stream = watching(&server, &user).await;
@@ -64,7 +64,7 @@ async fn a_watcher_ends_with_its_permission_and_the_others_go_on() {
 }
 
 #[tokio::test]
-async fn watches_end_with_their_user_its_password_and_its_time_without_a_name() {
+async fn watches_end_on_user_deletion_password_change_and_auth_enable() {
     let (server, anonymous, root, user) = enabled().await;
     let mut first = watching(&server, &user).await;
     first.create(on("a")).await;
@@ -89,7 +89,7 @@ async fn watches_end_with_their_user_its_password_and_its_time_without_a_name() 
 }
 
 #[tokio::test]
-async fn a_watch_outlives_the_time_of_its_token() {
+async fn a_watch_outlives_the_expiry_of_its_token() {
     let (server, anonymous, _root, user) = enabled().await;
     let mut stream = watching(&server, &user).await;
     stream.create(on("a")).await;
@@ -239,7 +239,7 @@ async fn the_token_of_a_deleted_or_changed_user_is_refused_everywhere() {
 }
 
 #[tokio::test]
-async fn a_client_that_tries_passwords_leaves_the_others_their_turns() {
+async fn password_guessing_does_not_starve_other_logins() {
     const TRIES: usize = 60;
     let auth = AuthSettings { hashes_at_once: 1, ..settings().auth };
     let server = Server::with(Settings { auth, ..settings() }).await;

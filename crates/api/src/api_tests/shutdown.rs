@@ -86,7 +86,7 @@ impl Open {
 }
 
 #[tokio::test]
-async fn a_stop_ends_what_stays_open_with_a_status() {
+async fn shutdown_ends_open_streams_with_a_status() {
     let mut server = Server::start().await;
     let open = Open::of(&server).await;
     let mut health = HealthClient::new(server.channel().await);
@@ -100,7 +100,7 @@ async fn a_stop_ends_what_stays_open_with_a_status() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
+async fn a_quarantined_member_ends_its_streams_and_rejects_new_ones() {
     let server = Server::start().await;
     let open = Open::of(&server).await;
     server.fake.script(|script| script.is_quarantined = true);
@@ -142,7 +142,7 @@ fn reads_of(key: &str) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn a_killed_member_tells_nothing_of_its_state_before_a_leader_confirms_it() {
+async fn a_crashed_member_serves_no_state_until_a_leader_confirms_it() {
     let server = Server::start().await;
     server.fake.script(|script| {
         (script.startup, script.leader) = (Startup::Crashed, None);

@@ -64,7 +64,7 @@ async fn take(server: &Server) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn the_stream_carries_the_whole_file() {
+async fn snapshot_streams_the_whole_file() {
     let server = Server::start().await;
     let file = async || file_of(&server.fake.export().await.expect("it is in memory"));
     assert!(take(&server).await == file().await.expect("it is in memory"), "of an empty store");
@@ -73,7 +73,7 @@ async fn the_stream_carries_the_whole_file() {
 }
 
 #[tokio::test]
-async fn a_client_gets_one_snapshot_after_the_other() {
+async fn snapshots_of_one_client_are_sent_one_at_a_time() {
     let server = Server::start().await;
     for n in 0..8 {
         put(&server.fake, &format!("{n}"), &"x".repeat(1 << 20), 0);
@@ -89,7 +89,7 @@ async fn a_client_gets_one_snapshot_after_the_other() {
 }
 
 #[tokio::test]
-async fn everything_is_hashed_but_what_differs_among_members() {
+async fn hash_covers_everything_except_member_specific_state() {
     let (one, two) = (Server::start().await, Server::start().await);
     for server in [&one, &two] {
         fill(&server.fake);

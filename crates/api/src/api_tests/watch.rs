@@ -32,7 +32,7 @@ fn put_all(fake: &Fake, keys: &[&str], value: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn a_watcher_is_made_sees_what_happens_and_is_ended() {
+async fn a_watcher_is_created_receives_events_and_is_cancelled() {
     let server = Server::start().await;
     let mut watching = Watching::open(&server).await;
     let created = watching.create(on("a")).await;
@@ -60,7 +60,7 @@ async fn a_watcher_is_made_sees_what_happens_and_is_ended() {
 }
 
 #[tokio::test]
-async fn events_of_one_revision_come_together_and_to_each_watcher_what_it_asked_for() {
+async fn events_are_grouped_by_revision_and_filtered_per_watcher() {
     let server = Server::start().await;
     let mut watching = Watching::open(&server).await;
     put(&server.fake, "a", "old");
@@ -84,7 +84,7 @@ async fn events_of_one_revision_come_together_and_to_each_watcher_what_it_asked_
 }
 
 #[tokio::test]
-async fn a_watcher_begins_in_the_past_and_in_the_future() {
+async fn a_watcher_starts_at_a_past_or_future_revision() {
     let server = Server::start().await;
     for value in ["1", "2", "3"] {
         put(&server.fake, "a", value);
@@ -189,7 +189,7 @@ async fn progress_notifications_are_periodic_if_requested() {
 }
 
 #[tokio::test]
-async fn large_responses_come_in_fragments_where_that_is_asked_for() {
+async fn large_watch_responses_are_fragmented_on_request() {
     let settings = Settings { max_request_bytes: 1, ..Settings::default() };
     let server = Server::with(settings).await;
     let mut watching = Watching::open(&server).await;
@@ -251,7 +251,7 @@ async fn a_watch_that_requires_a_leader_is_cancelled_without_one() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_no_more_still_sees_what_happens() {
+async fn a_half_closed_watch_stream_still_receives_events() {
     let server = Server::start().await;
     let mut watching = Watching::open(&server).await;
     watching.create(on("a")).await;

@@ -76,12 +76,12 @@ impl HashQueue {
 
     /// Records a successful login.
     pub(super) fn remember(&self, remote: Option<&SocketAddr>, user: &str) {
-        let (place, hash) = self.place(address(remote), user);
-        self.lock().remembered[place] = hash;
+        let (slot, hash) = self.slot(address(remote), user);
+        self.lock().remembered[slot] = hash;
     }
 
     /// The slot in `remembered` and the hash of a user at an address.
-    fn place(&self, address: u64, user: &str) -> (usize, u64) {
+    fn slot(&self, address: u64, user: &str) -> (usize, u64) {
         let hash = self.hasher.hash_one((address, user));
         (hash as usize % REMEMBERED_MAX, hash)
     }
@@ -105,7 +105,7 @@ impl HashQueue {
             if state.waiting.len >= WAITING_MAX {
                 state.waiting.drop_closed();
             }
-            if state.waiting.len >= WAITING_MAX && !state.waiting.make_room(&path) {
+            if state.waiting.len >= WAITING_MAX && !state.waiting.evict_for(&path) {
                 return Err(Full);
             }
             let (waiter, granted) = oneshot::channel();
@@ -117,14 +117,14 @@ impl HashQueue {
 
     fn path(&self, state: &State, remote: Option<&SocketAddr>, user: &str) -> Path {
         let address = address(remote);
-        let (place, hash) = self.place(address, user);
-        let is_remembered = state.remembered[place] == hash;
+        let (slot, hash) = self.slot(address, user);
+        let is_remembered = state.remembered[slot] == hash;
         let port = remote.map_or(0, SocketAddr::port);
         [address, is_remembered.into(), hash, port.into()]
     }
 
     /// Gives a returned permit to the next waiting request, or frees it.
-    fn pass_on(self: Arc<HashQueue>) {
+    fn release_permit(self: Arc<HashQueue>) {
         let mut state = self.lock();
         while let Some(waiter) = state.waiting.pop() {
             match waiter.send(HashPermit(Some(Arc::clone(&self)))) {
@@ -154,7 +154,7 @@ fn address(remote: Option<&SocketAddr>) -> u64 {
 impl Drop for HashPermit {
     fn drop(&mut self) {
         if let Some(queue) = self.0.take() {
-            queue.pass_on();
+            queue.release_permit();
         }
     }
 }
@@ -191,14 +191,14 @@ impl Group {
 
     /// Removes the newest request of the largest group, if the group at `path` stays smaller even
     /// with a new request (invariant 3). Returns whether it did.
-    fn make_room(&mut self, path: &[u64]) -> bool {
+    fn evict_for(&mut self, path: &[u64]) -> bool {
         let Some((key, rest)) = path.split_first() else { return false };
         let own = self.groups.iter().find(|(other, _)| other == key);
         let own = own.map_or(0, |(_, group)| group.len);
         let largest = self.groups.iter_mut().max_by_key(|(other, group)| (group.len, other == key));
         let Some((other, largest)) = largest else { return false };
         let has_room = if other == key {
-            largest.make_room(rest)
+            largest.evict_for(rest)
         } else if own + 1 < largest.len {
             largest.drop_newest();
             true
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_takes_from_the_client_that_has_most() {
+    fn a_full_queue_evicts_from_the_client_with_most_requests() {
         let (queue, permit) = taken();
         let mut flood: Vec<Asked> =
             (0..WAITING_MAX).map(|_| ask(&queue, "10.0.0.1:1", "root")).collect();
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_whose_request_is_given_up_goes_to_the_next() {
+    fn the_permit_of_a_cancelled_request_goes_to_the_next() {
         let (queue, permit) = taken();
         let (first, mut second) = (ask(&queue, "10.0.0.1:1", "a"), ask(&queue, "10.0.0.1:1", "b"));
         drop(permit);

@@ -28,7 +28,7 @@ use crate::methods::Method;
 use crate::settings::{AuthSettings, TokenSettings};
 pub(crate) use open_call::{OpenCall, ended};
 use passwords::Passwords;
-pub(crate) use passwords::{Requester, without_randomness};
+pub(crate) use passwords::{Requester, random_source_failed};
 use simple::{SimpleTokens, TokenError};
 
 /// What a request offers to identify its user.
@@ -113,7 +113,7 @@ pub(crate) enum TokenIssueError {
     /// The cluster has no key for tokens yet.
     WithoutKey,
     /// This member has only the public key.
-    ForVerifyingAlone,
+    VerifyOnly,
 }
 
 /// What a method requires before its message is examined.
@@ -167,7 +167,7 @@ fn needs(method: Method) -> Needs {
 
 /// Whether a method causes a change that is not authorised again when it is applied. Such a method
 /// is authorised after a read index, because a lagging member may still know a deleted user.
-fn is_judged_once(method: Method, has_leader: bool) -> bool {
+fn needs_read_index(method: Method, has_leader: bool) -> bool {
     use Method as M;
     match method {
         M::LeaseGrant | M::LeaseRevoke => true,
@@ -267,7 +267,7 @@ impl Guard {
         }
         match credentials
             .common_name
-            .filter(|_| self.certificates && !is_of_gateway(credentials.headers))
+            .filter(|_| self.certificates && !is_from_gateway(credentials.headers))
         {
             Some(name) => {
                 let revision = api.store().read().auth().revision();
@@ -328,7 +328,7 @@ impl Guard {
                 tokens.issue(auth, api.time_ms(), user).ok_or(TokenIssueError::WithoutKey)?
             }
             Tokens::Jwt(jwt) => {
-                jwt.issue(user, auth.revision()).ok_or(TokenIssueError::ForVerifyingAlone)?
+                jwt.issue(user, auth.revision()).ok_or(TokenIssueError::VerifyOnly)?
             }
         };
         Ok((token, guard.revision()))
@@ -353,7 +353,8 @@ impl Guard {
             Needs::Known => Access::Known,
             Needs::Root => Access::Root,
         };
-        if api.store().is_auth_enabled() && is_judged_once(method, api.status().leader.is_some()) {
+        if api.store().is_auth_enabled() && needs_read_index(method, api.status().leader.is_some())
+        {
             api.read_barrier().await.map_err(ApiError::from)?;
         }
         self.authorize_without_barrier(api, credentials, access).await
@@ -410,7 +411,9 @@ impl Guard {
         if !api.store().is_auth_enabled() {
             return Ok(Authorized(0));
         }
-        Box::pin(self.authorize_caller(api, credentials, access)).await.map(|(_, judged)| judged)
+        Box::pin(self.authorize_caller(api, credentials, access))
+            .await
+            .map(|(_, authorized)| authorized)
     }
 
     /// As [`Guard::authorize`]. Also returns the user, while authentication is enabled.
@@ -468,6 +471,6 @@ impl Guard {
 
 /// Whether etcd's gateway has forwarded the call. Through etcd's gateway, the certificate is the
 /// gateway's, not the user's.
-fn is_of_gateway(headers: &HeaderMap) -> bool {
+fn is_from_gateway(headers: &HeaderMap) -> bool {
     headers.contains_key("grpcgateway-accept")
 }

@@ -48,18 +48,18 @@ impl OpenCall {
     }
 
     /// Whether users and permissions are unchanged since the last complete check.
-    pub(crate) fn is_judged(&self, store: &ReadHandle) -> bool {
+    pub(crate) fn is_current(&self, store: &ReadHandle) -> bool {
         self.version == store.auth_version()
     }
 
     /// Records a complete check against this auth version.
-    pub(crate) fn authorized_by(&mut self, version: u64) {
+    pub(crate) fn mark_checked(&mut self, version: u64) {
         self.version = version;
     }
 
     /// Authorises something new on the open call, such as a watcher. A stream cannot wait for a
     /// read index, so a client whose token is not known here yet logs in again.
-    pub(crate) fn permit_new<B: MemberApi>(
+    pub(crate) fn authorize_new<B: MemberApi>(
         &mut self,
         guard: &Guard,
         api: &B,
@@ -116,7 +116,7 @@ impl OpenCall {
         access: Access<'_>,
     ) -> Result<(), Status> {
         let store = api.store();
-        while !self.is_judged(store) {
+        while !self.is_current(store) {
             let version = store.auth_version();
             if let Some(auth_info) = self.identify(guard, api).map_err(ended)? {
                 match store.read().permit(&auth_info, access).map_err(ApiError::from) {

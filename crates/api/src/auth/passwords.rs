@@ -53,12 +53,12 @@ impl Passwords {
             return Err(Status::unknown(TOO_LONG));
         }
         let (cost, mut salt) = (self.cost, Salt::default());
-        api.draw_secret(&mut salt).map_err(without_randomness)?;
-        self.work(api, requester, move || hashed(&password, cost, salt)).await?
+        api.draw_secret(&mut salt).map_err(random_source_failed)?;
+        self.work(api, requester, move || bcrypt_hash(&password, cost, salt)).await?
     }
 
     /// Verifies a password. `hash` is `None` if the user does not exist.
-    pub(crate) async fn is_right<B: MemberApi>(
+    pub(crate) async fn verify<B: MemberApi>(
         &self,
         api: &B,
         requester: Requester<'_>,
@@ -67,11 +67,11 @@ impl Passwords {
     ) -> Result<bool, ApiError> {
         let cost = self.cost;
         let compare = move || matches(&password, hash.as_ref(), cost);
-        let is_right = self.work(api, requester, compare).await?;
-        if is_right {
+        let is_valid = self.work(api, requester, compare).await?;
+        if is_valid {
             self.queue.remember(requester.remote, requester.user);
         }
-        Ok(is_right)
+        Ok(is_valid)
     }
 
     /// Runs `work` on another thread once the requester has a permit.
@@ -95,7 +95,7 @@ impl Passwords {
 type Salt = [u8; 16];
 
 /// Computes a hash with the prefix `$2a$` that Go's implementation writes, for tools that read it.
-fn hashed(password: &str, cost: u32, salt: Salt) -> Result<PasswordHash, Status> {
+fn bcrypt_hash(password: &str, cost: u32, salt: Salt) -> Result<PasswordHash, Status> {
     let parts = bcrypt::hash_with_salt(password, cost, salt);
     let parts = parts.map_err(|error| Status::unknown(format!("bcrypt: {error}")))?;
     Ok(PasswordHash(Bytes::from(parts.format_for_version(Version::TwoA))))
@@ -107,15 +107,15 @@ fn matches(password: &str, hash: Option<&PasswordHash>, cost: u32) -> bool {
     let hash = hash.and_then(|hash| std::str::from_utf8(&hash.0).ok());
     let compared = hash.map(|hash| bcrypt::verify(password, hash));
     match compared {
-        Some(Ok(is_right)) => is_right,
+        Some(Ok(is_valid)) => is_valid,
         None | Some(Err(_)) => {
-            let _ = std::hint::black_box(hashed(password, cost, Salt::default()));
+            let _ = std::hint::black_box(bcrypt_hash(password, cost, Salt::default()));
             false
         }
     }
 }
 
-pub(crate) fn without_randomness(error: std::io::Error) -> Status {
+pub(crate) fn random_source_failed(error: std::io::Error) -> Status {
     Status::unavailable(format!("the system's random source failed: {error}"))
 }
 
@@ -127,19 +127,19 @@ mod tests {
 
     #[test]
     fn only_the_right_password_matches() {
-        let hash = hashed("secret", CHEAP, [7; 16]).expect("it is short");
+        let hash = bcrypt_hash("secret", CHEAP, [7; 16]).expect("it is short");
         assert!(hash.0.starts_with(b"$2a$04$"));
-        let is_right = |password: &str, hash: &PasswordHash| matches(password, Some(hash), CHEAP);
+        let is_valid = |password: &str, hash: &PasswordHash| matches(password, Some(hash), CHEAP);
         for (password, right) in [("secret", true), ("Secret", false), ("", false)] {
-            assert_eq!(is_right(password, &hash), right, "{password}");
+            assert_eq!(is_valid(password, &hash), right, "{password}");
         }
-        assert_ne!(hashed("secret", CHEAP, [8; 16]).expect("it is short"), hash);
+        assert_ne!(bcrypt_hash("secret", CHEAP, [8; 16]).expect("it is short"), hash);
         for password in ["", "secret"] {
-            assert!(!is_right(password, &PasswordHash::default()), "a user without a password");
+            assert!(!is_valid(password, &PasswordHash::default()), "a user without a password");
             assert!(!matches(password, None, CHEAP), "no such user");
         }
         let longest = "x".repeat(PASSWORD_BYTES_MAX);
-        let hash = hashed(&longest, CHEAP, [7; 16]).expect("it is not cut");
-        assert!(is_right(&longest, &hash));
+        let hash = bcrypt_hash(&longest, CHEAP, [7; 16]).expect("it is not cut");
+        assert!(is_valid(&longest, &hash));
     }
 }

@@ -20,7 +20,7 @@ use ring::hmac;
 use subtle::ConstantTimeEq;
 
 /// The first byte of a token: the version of its format.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The length of a token's format, creation time and user generation. The user name and the tag
 /// follow.
@@ -65,7 +65,7 @@ impl SimpleTokens {
     pub(super) fn issue(&self, auth: &Auth, now_ms: u64, user: &str) -> Option<String> {
         let generation = auth.users().get(user)?.generation;
         let mut token = Vec::with_capacity(HEAD_BYTES + user.len() + TAG_BYTES);
-        token.push(FORM);
+        token.push(FORMAT_VERSION);
         token.extend_from_slice(&now_ms.to_le_bytes());
         token.extend_from_slice(&generation.to_le_bytes());
         token.extend_from_slice(user.as_bytes());
@@ -82,18 +82,18 @@ impl SimpleTokens {
         now_ms: u64,
         token: &[u8],
     ) -> Result<AuthInfo, TokenError> {
-        let (tag, made_ms, user) = verified(auth, token).ok_or(TokenError::Invalid)?;
-        if !self.is_fresh(tag, made_ms, now_ms) {
+        let (tag, issued_ms, user) = verify(auth, token).ok_or(TokenError::Invalid)?;
+        if !self.is_fresh(tag, issued_ms, now_ms) {
             return Err(TokenError::Expired);
         }
         Ok(AuthInfo { user, revision: auth.revision() })
     }
 
     /// Whether the token was created or used within its lifetime. If so, records this use.
-    fn is_fresh(&self, tag: Tag, made_ms: u64, now_ms: u64) -> bool {
+    fn is_fresh(&self, tag: Tag, issued_ms: u64, now_ms: u64) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |at_ms: u64| now_ms <= at_ms.saturating_add(self.ttl_ms);
-        if !fresh(made_ms) && !uses.get(&tag).copied().is_some_and(fresh) {
+        if !fresh(issued_ms) && !uses.get(&tag).copied().is_some_and(fresh) {
             return false;
         }
         if uses.len() >= USES_MAX && !uses.contains_key(&tag) {
@@ -109,20 +109,20 @@ impl SimpleTokens {
 
 /// The tag, creation time and user of a token that was signed with this state's key for the user's
 /// current generation.
-fn verified(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
+fn verify(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
     if token.len() > TOKEN_CHARACTERS_MAX {
         return None;
     }
     let bytes = BASE64.decode(token).ok()?;
-    let (signed, shown) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
+    let (signed, presented) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
     let own = tag(auth, signed)?;
-    bool::from(own.ct_eq(shown)).then_some(())?;
+    bool::from(own.ct_eq(presented)).then_some(())?;
     let (head, user) = signed.split_at_checked(HEAD_BYTES)?;
     let number = |at: usize| head[at..at + 8].try_into().map(u64::from_le_bytes).ok();
-    let (made_ms, generation) = (number(1)?, number(9)?);
-    let user = std::str::from_utf8(user).ok().filter(|_| head[0] == FORM)?;
+    let (issued_ms, generation) = (number(1)?, number(9)?);
+    let user = std::str::from_utf8(user).ok().filter(|_| head[0] == FORMAT_VERSION)?;
     let is_current = auth.users().get(user)?.generation == generation;
-    is_current.then(|| (own, made_ms, user.to_owned()))
+    is_current.then(|| (own, issued_ms, user.to_owned()))
 }
 
 fn tag(auth: &Auth, signed: &[u8]) -> Option<Tag> {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_for_a_while_after_its_last_use() {
+    fn a_tokens_ttl_counts_from_its_last_use() {
         let auth = with(users(), vec![enable(1)]);
         let tokens = SimpleTokens::new(TTL);
         let token = tokens.issue(&auth, 1_000, "u").expect("u exists");

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_come_back_as_etcd_has_them() {
+    fn users_and_roles_round_trip_through_etcds_buckets() {
         let permission = |kind, key: &'static str, end: &'static str| Permission {
             kind,
             key: Bytes::from_static(key.as_bytes()),

@@ -109,7 +109,7 @@ pub(crate) fn fill<E: From<EngineError>>(
         out.put(&key, &lease)?;
     }
     out.bucket(b"members")?;
-    for (name, json) in named(members) {
+    for (name, json) in member_entries(members) {
         out.put(&name, json.as_bytes())?;
     }
     out.bucket(b"members_removed")?;
@@ -162,7 +162,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
 
 /// The entries of the bucket `members`. Their keys are IDs without leading zeros, so their order is
 /// not numeric.
-fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
+fn member_entries(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     let entry = |member: &Member| (name_of(member.id), member_json(member).to_string());
     let mut entries: Vec<_> = members.iter().map(entry).collect();
     entries.sort_unstable();
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_in_the_order_of_their_names_however_long_these_are() {
+    fn members_are_sorted_by_their_hexadecimal_key() {
         let member = |id| Member {
             id,
             name: String::new(),
@@ -255,7 +255,8 @@ mod tests {
             connection: crate::membership::Connection::default(),
         };
         let members = [0x0901_7aa3_bbec_8181, 0x1231_b920_f913_7579, 0xce91_44d0_f4b1_b8a7];
-        let names: Vec<_> = named(&members.map(member)).into_iter().map(|(name, _)| name).collect();
+        let names: Vec<_> =
+            member_entries(&members.map(member)).into_iter().map(|(name, _)| name).collect();
         let expected = ["1231b920f9137579", "9017aa3bbec8181", "ce9144d0f4b1b8a7"];
         assert_eq!(names, expected.map(|name| name.as_bytes().to_vec()));
     }

@@ -48,7 +48,7 @@ pub(crate) fn send(
 fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<(), SendError> {
     let plan = jangada_bolt::plan::<SendError>(|content| fill(exported, Pass::Plan, content))?;
     let mut remaining = plan.bytes();
-    let mut gathered = Vec::with_capacity(PIECE_BYTES);
+    let mut buffer = Vec::with_capacity(PIECE_BYTES);
     let mut sum = Context::new(&SHA256);
     let mut give = |bytes: Vec<u8>, remaining: u64| {
         if take(Piece { bytes, remaining }) { Ok(()) } else { Err(SendError::Gone) }
@@ -56,12 +56,12 @@ fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<
     let mut out = |mut bytes: &[u8]| {
         sum.update(bytes);
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(PIECE_BYTES - gathered.len()));
-            gathered.extend_from_slice(now);
+            let (now, later) = bytes.split_at(bytes.len().min(PIECE_BYTES - buffer.len()));
+            buffer.extend_from_slice(now);
             bytes = later;
-            if gathered.len() == PIECE_BYTES {
+            if buffer.len() == PIECE_BYTES {
                 remaining -= PIECE_BYTES as u64;
-                give(std::mem::replace(&mut gathered, Vec::with_capacity(PIECE_BYTES)), remaining)?;
+                give(std::mem::replace(&mut buffer, Vec::with_capacity(PIECE_BYTES)), remaining)?;
             }
         }
         Ok(())
@@ -69,8 +69,8 @@ fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<
     jangada_bolt::write::<SendError>(&plan, &mut out, |content| {
         fill(exported, Pass::Write, content)
     })?;
-    if !gathered.is_empty() {
-        give(gathered, 0)?;
+    if !buffer.is_empty() {
+        give(buffer, 0)?;
     }
     give(sum.finish().as_ref().to_vec(), 0)
 }

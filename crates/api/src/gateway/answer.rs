@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::request::Refusal;
 use super::transcoder::Transcoder;
 use super::translate::{Pending, Translator};
-use super::{Described, ErrorFormat, too_late};
+use super::{Described, ErrorFormat, deadline_exceeded};
 use crate::backlog::Backlog;
 use crate::context;
 use crate::grpc::body::{Body, BodyError};
@@ -32,7 +32,7 @@ const WHOLE_BYTES_MAX: usize = 4 << 20;
 const STEP_BYTES: usize = 1 << 20;
 
 /// The JSON of a unary call's response.
-pub(super) async fn only<B: MemberApi>(
+pub(super) async fn unary<B: MemberApi>(
     context: &context::Context<B>,
     translator: &Translator,
     mut body: Body,
@@ -237,7 +237,7 @@ impl Lines {
                 && deadline.as_mut().poll(context).is_ready()
             {
                 self.is_over = true;
-                return Poll::Ready(Some(Err(too_late())));
+                return Poll::Ready(Some(Err(deadline_exceeded())));
             }
             let failed =
                 match ready!(http_body::Body::poll_frame(Pin::new(&mut self.body), context)) {

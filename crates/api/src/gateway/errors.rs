@@ -70,7 +70,7 @@ impl ErrorFormat {
 pub(super) fn status_of(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(499).expect("it is within the range"),
+        Code::Cancelled => StatusCode::from_u16(499).expect("499 is a valid HTTP status"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
         }

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_read_in_all_the_forms_that_a_gateway_takes() {
+    fn json_is_accepted_in_all_forms_of_etcds_gateway() {
         let kind = described(Method::Range, descriptors).input();
         let check = |value: Value, expect: RangeRequest| {
             let bytes = read(&kind, value.to_string().as_bytes()).expect("it is read");
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_name_is_refused_wherever_it_is() {
+    fn an_unknown_enum_name_is_rejected_at_any_depth() {
         let refused = |method, value: Value| {
             let error = read(&described(method, descriptors).input(), value.to_string().as_bytes());
             error.expect_err("it is refused").message().to_owned()

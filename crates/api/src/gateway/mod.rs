@@ -29,7 +29,7 @@ use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};
 pub(crate) use json::descriptors;
 pub(crate) use paths::method_of;
-use request::{JsonMessages, Refused, Rest};
+use request::{JsonMessages, OnInvalid, Rest};
 use timeout::Deadline;
 use translate::Translator;
 
@@ -51,7 +51,7 @@ pub(crate) async fn answer<B: MemberApi>(
         let sentence = "the page is of an origin that --cors does not name; add the origin to it";
         return http_common::text(StatusCode::FORBIDDEN, sentence);
     }
-    if websocket::is_asked_for(request.headers()) {
+    if websocket::is_upgrade_request(request.headers()) {
         return websocket::open(context, method, request);
     }
     if request.method() != HttpMethod::POST {
@@ -90,12 +90,12 @@ async fn answer_post<B: MemberApi>(
     let errors = ErrorFormat::of(&context.settings.version);
     let described = json::described(method, context.rare.descriptors);
     // A watch continues after its last request; other streams end with theirs.
-    let refused = if method == Method::Watch { Refused::Break } else { Refused::End };
+    let on_invalid = if method == Method::Watch { OnInvalid::Cancel } else { OnInvalid::End };
     let limit = message_bytes_max(context);
     let translator = Translator::new(context);
     let budget = context.share.budget().clone();
     let kind = described.input();
-    let mut messages = JsonMessages::new(body, kind, limit, refused, translator.clone(), budget);
+    let mut messages = JsonMessages::new(body, kind, limit, on_invalid, translator.clone(), budget);
     let remote = sender.remote.as_ref().map(|remote| &remote.0);
     let credentials = Credentials::of_metadata(&sender.metadata).from(remote);
     let flow = method.description().flow;
@@ -104,7 +104,7 @@ async fn answer_post<B: MemberApi>(
         // The sender is checked before the conversion, which takes far longer.
         grpc::check_sender(context, method, credentials, is_small).await?;
         match flow {
-            Flow::Unary | Flow::ServerStream => messages.only(rest).await,
+            Flow::Unary | Flow::ServerStream => messages.read_single(rest).await,
             Flow::Bidirectional => messages.first().await.map(|()| None),
         }
     };
@@ -124,7 +124,7 @@ async fn answer_post<B: MemberApi>(
     let answering = call_grpc(context, method, credentials, messages);
     if flow == Flow::Unary {
         let answered = timeout::within(deadline, async {
-            answer::only(context, &translator, answering.await?, &described).await
+            answer::unary(context, &translator, answering.await?, &described).await
         });
         return match answered.await {
             Ok(body) => with_json(StatusCode::OK, body),
@@ -193,7 +193,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The error when the client's timeout has passed, with Go's text.
-fn too_late() -> Status {
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 

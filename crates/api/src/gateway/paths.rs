@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_former_name_of_the_api_leads_there_too() {
+    fn v3beta_is_an_alias_of_v3() {
         assert_eq!(method_of("/v3beta/kv/put"), Some(Method::Put));
         assert_eq!(method_of("/v3/kv/put"), Some(Method::Put));
         assert_eq!(method_of("/v3alpha/kv/put"), None);

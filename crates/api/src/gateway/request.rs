@@ -23,7 +23,7 @@ use super::translate::{Pending, Translator};
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::context::INLINE_BYTES_MAX;
 use crate::grpc::body::BodyError;
-use crate::grpc::{framing, not_in_time};
+use crate::grpc::{framing, message_timed_out};
 use crate::http_common::HttpBody;
 
 /// The error of an invalid request on an open stream. It replaces the call's own status.
@@ -43,11 +43,11 @@ impl Refusal {
 
 /// How a stream ends when one of its requests is invalid.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum OnInvalid {
     /// Completes the earlier requests, for a call that ends with its requests.
     End,
     /// Cancels the call, which would otherwise continue without requests.
-    Break,
+    Cancel,
 }
 
 /// How to treat the rest of the body after a call's single message.
@@ -75,9 +75,9 @@ pub(super) struct JsonMessages {
     /// The longest JSON value, in bytes.
     limit: usize,
     /// Received bytes from the start of the current value.
-    gathered: BytesMut,
+    buffer: BytesMut,
     /// The state of the search for that value's end.
-    extent: Extent,
+    scanner: ValueScanner,
     /// Whether the task has yielded since the last scan.
     has_yielded: bool,
     /// The first value, until it is converted.
@@ -97,7 +97,7 @@ pub(super) struct JsonMessages {
     deadline: Option<Pin<Box<Sleep>>>,
     /// Whether no further value will be read.
     is_over: bool,
-    refused: Refused,
+    on_invalid: OnInvalid,
     refusal: Refusal,
 }
 
@@ -106,7 +106,7 @@ impl JsonMessages {
         body: HttpBody,
         kind: MessageDescriptor,
         limit: usize,
-        refused: Refused,
+        on_invalid: OnInvalid,
         translator: Translator,
         budget: Budget,
     ) -> Self {
@@ -114,8 +114,8 @@ impl JsonMessages {
             body,
             kind,
             limit,
-            gathered: BytesMut::new(),
-            extent: Extent::default(),
+            buffer: BytesMut::new(),
+            scanner: ValueScanner::default(),
             has_yielded: false,
             value: None,
             translator,
@@ -126,7 +126,7 @@ impl JsonMessages {
             reservation: None,
             deadline: None,
             is_over: false,
-            refused,
+            on_invalid,
             refusal: Refusal::default(),
         }
     }
@@ -143,20 +143,20 @@ impl JsonMessages {
 
     /// Starts reading the first value. Returns whether it is small enough to convert inline.
     pub(super) async fn begin(&mut self) -> Result<bool, Status> {
-        while self.value.is_none() && !self.is_over && self.gathered.len() <= INLINE_BYTES_MAX {
+        while self.value.is_none() && !self.is_over && self.buffer.len() <= INLINE_BYTES_MAX {
             self.value = match self.next_value(More::May) {
                 Some(value) => Some(value),
                 None if self.more().await? => None,
                 None => self.last_value()?,
             };
         }
-        let bytes = self.value.as_ref().map_or(self.gathered.len(), Bytes::len);
+        let bytes = self.value.as_ref().map_or(self.buffer.len(), Bytes::len);
         Ok(bytes <= INLINE_BYTES_MAX)
     }
 
     /// Reads a call's single request. The call must keep the returned budget as long as the
     /// message.
-    pub(super) async fn only(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
+    pub(super) async fn read_single(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
         let first = self.first_value().await?;
         self.is_over = true;
         let message = match first {
@@ -166,9 +166,9 @@ impl JsonMessages {
         let taken = self.taken.take();
         self.push(&message)?;
         if rest == Rest::Read {
-            self.gathered = BytesMut::new();
+            self.buffer = BytesMut::new();
             let skipped = tokio::time::timeout(MESSAGE_TIMEOUT, self.skip_rest()).await;
-            skipped.map_err(|_| not_in_time())??;
+            skipped.map_err(|_| message_timed_out())??;
         }
         Ok(taken)
     }
@@ -178,7 +178,7 @@ impl JsonMessages {
         let mut left = self.limit;
         while let Some(frame) = self.body.frame().await {
             self.take(frame)?;
-            let bytes = std::mem::take(&mut self.gathered).len();
+            let bytes = std::mem::take(&mut self.buffer).len();
             left = left.checked_sub(bytes).ok_or(crate::errors::ApiError::RequestTooLarge)?;
         }
         Ok(())
@@ -197,7 +197,7 @@ impl JsonMessages {
     /// Reads and drops the body of a refused request. Closing a connection while its client still
     /// sends resets it, and the client may then miss the response.
     pub(super) async fn discard(mut self) {
-        (self.gathered, self.value) = (BytesMut::new(), None);
+        (self.buffer, self.value) = (BytesMut::new(), None);
         let mut left = self.limit;
         let discarding = async {
             while let Some(Ok(response)) = self.body.frame().await {
@@ -231,7 +231,7 @@ impl JsonMessages {
     /// Waits until there are more bytes to scan, within the timeout and the budget. Returns false
     /// at the end of the body.
     fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
-        if self.extent.looked_at < self.gathered.len() {
+        if self.scanner.scanned < self.buffer.len() {
             self.has_yielded = !self.has_yielded;
             if self.has_yielded {
                 // Wakes this task after the runtime has polled all others.
@@ -240,15 +240,15 @@ impl JsonMessages {
             }
             return Poll::Ready(Ok(true));
         }
-        if self.extent.has_begun() || self.taken.is_some() {
+        if self.scanner.has_begun() || self.taken.is_some() {
             let deadline = &mut self.deadline;
             let deadline =
                 deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));
             if deadline.as_mut().poll(context).is_ready() {
-                return Poll::Ready(Err(not_in_time()));
+                return Poll::Ready(Err(message_timed_out()));
             }
         }
-        if self.gathered.len() > UNCHECKED_BYTES_MAX && self.taken.is_none() {
+        if self.buffer.len() > UNCHECKED_BYTES_MAX && self.taken.is_none() {
             let (budget, limit) = (&self.budget, self.limit);
             let reservation = self.reservation.get_or_insert_with(|| {
                 let budget = budget.clone();
@@ -266,9 +266,9 @@ impl JsonMessages {
     fn take(&mut self, response: Result<Frame<Bytes>, BodyError>) -> Result<(), Status> {
         let broke = |error| Status::cancelled(format!("cannot read the request: {error}"));
         if let Ok(data) = response.map_err(broke)?.into_data() {
-            self.gathered.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
-        if self.gathered.len() > self.limit {
+        if self.buffer.len() > self.limit {
             return Err(crate::errors::ApiError::RequestTooLarge.into());
         }
         Ok(())
@@ -276,12 +276,12 @@ impl JsonMessages {
 
     /// Removes the first value from the buffer, if its end has been found.
     fn next_value(&mut self, more: More) -> Option<Bytes> {
-        let end = self.extent.find_end(&self.gathered, more)?;
-        self.extent = Extent::default();
-        let value = self.gathered.split_to(end).freeze();
-        if self.gathered.len() <= end {
+        let end = self.scanner.find_end(&self.buffer, more)?;
+        self.scanner = ValueScanner::default();
+        let value = self.buffer.split_to(end).freeze();
+        if self.buffer.len() <= end {
             // The rest would keep the value's memory alive.
-            self.gathered = BytesMut::from(&self.gathered[..]);
+            self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Some(value)
     }
@@ -290,7 +290,7 @@ impl JsonMessages {
     fn last_value(&mut self) -> Result<Option<Bytes>, Status> {
         self.is_over = true;
         match self.next_value(More::None) {
-            None if self.gathered.iter().all(u8::is_ascii_whitespace) => Ok(None),
+            None if self.buffer.iter().all(u8::is_ascii_whitespace) => Ok(None),
             None => {
                 Err(Status::invalid_argument("the request's JSON is cut short; send whole objects"))
             }
@@ -340,7 +340,9 @@ impl Body for JsonMessages {
             self.is_over = true;
             let sentence = status.message().to_owned();
             self.refusal.set(status);
-            return Poll::Ready((self.refused == Refused::Break).then(|| Err(sentence.into())));
+            return Poll::Ready(
+                (self.on_invalid == OnInvalid::Cancel).then(|| Err(sentence.into())),
+            );
         }
         Poll::Ready(self.ready.take().map(|message| Ok(Frame::data(message))))
     }
@@ -359,9 +361,9 @@ enum More {
 
 /// Finds the end of a JSON value incrementally, without validating it.
 #[derive(Clone, Copy, Default)]
-struct Extent {
+struct ValueScanner {
     /// The number of bytes scanned so far.
-    looked_at: usize,
+    scanned: usize,
     state: ScanState,
     /// The number of open brackets.
     depth: usize,
@@ -382,7 +384,7 @@ enum ScanState {
     Escape,
 }
 
-impl Extent {
+impl ValueScanner {
     fn has_begun(&self) -> bool {
         self.state != ScanState::Before
     }
@@ -390,15 +392,15 @@ impl Extent {
     /// The end of the value, if it is within the next [`SCANNED_BYTES_MAX`] bytes. A value without
     /// brackets ends with white space or with the body.
     fn find_end(&mut self, bytes: &[u8], more: More) -> Option<usize> {
-        let most = self.looked_at + SCANNED_BYTES_MAX;
-        while self.looked_at < most
-            && let Some(byte) = bytes.get(self.looked_at)
+        let most = self.scanned + SCANNED_BYTES_MAX;
+        while self.scanned < most
+            && let Some(byte) = bytes.get(self.scanned)
         {
-            self.looked_at += 1;
+            self.scanned += 1;
             let is_space = byte.is_ascii_whitespace();
             self.state = match (self.state, byte) {
                 (ScanState::Before, _) if is_space => ScanState::Before,
-                (ScanState::Bare, _) if is_space => return Some(self.looked_at),
+                (ScanState::Bare, _) if is_space => return Some(self.scanned),
                 (ScanState::Before | ScanState::Brackets, b'{' | b'[') => {
                     self.depth += 1;
                     ScanState::Brackets
@@ -407,7 +409,7 @@ impl Extent {
                 (ScanState::Brackets, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        return Some(self.looked_at);
+                        return Some(self.scanned);
                     }
                     ScanState::Brackets
                 }
@@ -418,7 +420,7 @@ impl Extent {
                 (ScanState::Brackets, _) => ScanState::Brackets,
             };
         }
-        (more == More::None && self.state == ScanState::Bare).then_some(self.looked_at)
+        (more == More::None && self.state == ScanState::Bare).then_some(self.scanned)
     }
 }
 
@@ -452,7 +454,7 @@ mod tests {
         let kind = described(Method::LeaseKeepAlive, descriptors).input();
         let body = HttpBody::new(Pieces(pieces));
         let budget = Budget::new(1 << 20, 1 << 20);
-        JsonMessages::new(body, kind, 64, Refused::End, Translator::inline(), budget)
+        JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), budget)
     }
 
     async fn ids(mut messages: JsonMessages) -> (Vec<i64>, Option<String>) {
@@ -501,7 +503,7 @@ mod tests {
         for (text, expect) in [("{\"ID\": 7} x", 7), ("", 0), (" \n", 0), ("null", 0)] {
             let mut messages = messages(text, 3);
             assert!(messages.begin().await.expect("it is JSON"), "it is small");
-            messages.only(Rest::Read).await.expect("it is one");
+            messages.read_single(Rest::Read).await.expect("it is one");
             let response =
                 messages.frame().await.expect("there is one").expect("it does not break");
             let message = response.into_data().expect("data alone").slice(framing::PREFIX_BYTES..);

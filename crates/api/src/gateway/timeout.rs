@@ -7,7 +7,7 @@ use http::HeaderMap;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
-use super::too_late;
+use super::deadline_exceeded;
 
 /// The timer for a call's timeout; `None` if the client has set none.
 pub(super) type Deadline = Option<Pin<Box<Sleep>>>;
@@ -46,11 +46,11 @@ pub(super) async fn within<T>(
     let Some(deadline) = deadline else { return work.await };
     // Timers have a resolution of a millisecond, so a shorter timeout needs this check.
     if Instant::now() >= deadline.deadline() {
-        return Err(too_late());
+        return Err(deadline_exceeded());
     }
     tokio::select! {
         biased;
-        () = deadline => Err(too_late()),
+        () = deadline => Err(deadline_exceeded()),
         done = work => done,
     }
 }

@@ -44,7 +44,7 @@ type WebSocket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
 
 type ToClient = Mutex<SplitSink<WebSocket, Message>>;
 
-pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
+pub(crate) fn is_upgrade_request(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE);
     upgrade.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
@@ -83,7 +83,7 @@ pub(super) fn open<B: MemberApi>(
     spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let socket = WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config));
-        let conversation = converse(&context, method, sender, socket.await, meter.as_ref());
+        let conversation = relay(&context, method, sender, socket.await, meter.as_ref());
         let conversation = jangada_http2::take_turns(context.share.budget(), conversation);
         match &slot {
             Some(slot) => {
@@ -103,7 +103,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Passes messages between the WebSocket and the call, until either side ends.
-async fn converse<B: MemberApi>(
+async fn relay<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     sender: Sender,
@@ -142,7 +142,7 @@ async fn converse<B: MemberApi>(
         }
     };
     let writing = async {
-        let body = HttpBody::new(Pieces { pieces, ends: false });
+        let body = HttpBody::new(Pieces { pieces, needs_newline: false });
         let call = answer_post(context, method, sender, None, body, Rest::Leave);
         let answer = Box::pin(call).await;
         let _ = send_lines(answer.into_body(), &to_client).await;
@@ -183,7 +183,7 @@ async fn send_lines(mut body: HttpBody, to_client: &ToClient) -> Result<(), Erro
 struct Pieces {
     pieces: mpsc::Receiver<Bytes>,
     /// Whether the current line still needs its newline.
-    ends: bool,
+    needs_newline: bool,
 }
 
 impl http_body::Body for Pieces {
@@ -194,12 +194,12 @@ impl http_body::Body for Pieces {
         mut self: Pin<&mut Self>,
         task: &mut Task<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if std::mem::take(&mut self.ends) {
+        if std::mem::take(&mut self.needs_newline) {
             return Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"\n")))));
         }
         self.pieces.poll_recv(task).map(|piece| {
             let piece = piece?;
-            self.ends = true;
+            self.needs_newline = true;
             Some(Ok(Frame::data(piece)))
         })
     }
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_comes_as_the_second_protocol() {
+    fn a_token_is_read_from_the_websocket_subprotocol() {
         let token = |protocols: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocols));

@@ -14,7 +14,7 @@ use jangada_kv::{Command, CommandResponse};
 use tonic::Status;
 
 use super::{decode, framing, header::header, kv};
-use crate::auth::{Credentials, Requester, TokenIssueError, without_randomness};
+use crate::auth::{Credentials, Requester, TokenIssueError, random_source_failed};
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
@@ -24,7 +24,7 @@ use crate::proto::etcdserverpb as pb;
 
 /// Attempts of one login. A login starts again if the user's password changes while it is being
 /// verified.
-const LOGINS_MAX: usize = 8;
+const LOGIN_ATTEMPTS_MAX: usize = 8;
 
 /// The largest login request. Any client may queue logins, and a thousand of this size take 8 MB.
 /// Passwords have at most 72 bytes, and longer user names get no valid token.
@@ -97,7 +97,7 @@ async fn command<B: MemberApi>(
             let pb::AuthUserChangePasswordRequest { name, password, hashed_password } =
                 decode(context, message).await?.message;
             let password = if password.is_empty() {
-                hashed(&hashed_password)?
+                decode_hash(&hashed_password)?
             } else {
                 hash(context, credentials, &name, password).await?
             };
@@ -139,7 +139,7 @@ async fn command<B: MemberApi>(
 /// The command that enables authentication, with a new random key for signing tokens.
 fn enable<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
     let mut key = [0; TOKEN_KEY_BYTES];
-    context.api.draw_secret(&mut key).map_err(without_randomness)?;
+    context.api.draw_secret(&mut key).map_err(random_source_failed)?;
     Ok(AuthCommand::Enable { key: TokenKey(key) })
 }
 
@@ -156,7 +156,7 @@ async fn change<B: MemberApi>(
 }
 
 /// Decodes a base64 hash that the client has computed. An empty hash disables login by password.
-fn hashed(text: &str) -> Result<PasswordHash, Status> {
+fn decode_hash(text: &str) -> Result<PasswordHash, Status> {
     let decoded = BASE64.decode(text);
     let hash = decoded.map_err(|error| Status::unknown(format!("hashedPassword: {error}")))?;
     Ok(PasswordHash(hash.into()))
@@ -204,7 +204,7 @@ async fn authenticate<B: MemberApi>(
     }
     let pb::AuthenticateRequest { name, password } = decode(context, message).await?.message;
     let requester = Requester { remote: credentials.remote, user: &name };
-    for _ in 0..LOGINS_MAX {
+    for _ in 0..LOGIN_ATTEMPTS_MAX {
         kv::barrier(context).await?;
         let (generation, hash) = {
             let guard = context.api.store().read();
@@ -215,9 +215,9 @@ async fn authenticate<B: MemberApi>(
             user.map(|user| (user.generation, user.password.clone())).unzip()
         };
         let passwords = &context.guard.passwords;
-        let is_right = passwords.is_right(&context.api, requester, password.clone(), hash);
-        let is_right = is_right.await?;
-        let Some(generation) = generation.filter(|_| is_right) else {
+        let is_valid = passwords.verify(&context.api, requester, password.clone(), hash);
+        let is_valid = is_valid.await?;
+        let Some(generation) = generation.filter(|_| is_valid) else {
             // An unknown user name may be a mistyped password, so it is not logged.
             let user_name = if generation.is_some() { &name } else { "" };
             let remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default();
@@ -235,14 +235,14 @@ async fn authenticate<B: MemberApi>(
             Err(TokenIssueError::WithoutKey) => {
                 kv::propose(context, Command::Auth(enable(context)?)).await?;
             }
-            Err(TokenIssueError::ForVerifyingAlone) => return Err(Status::unknown(NO_SIGNING)),
+            Err(TokenIssueError::VerifyOnly) => return Err(Status::unknown(NO_SIGNING)),
         }
     }
     Err(ApiError::AuthOldRevision.into())
 }
 
 /// Waits for a read index, then authorises a read of users or roles. Returns the response header.
-async fn look<B: MemberApi>(
+async fn authorize_read<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     access: Access<'_>,
@@ -258,7 +258,7 @@ async fn status<B: MemberApi>(
     credentials: Credentials<'_>,
 ) -> Result<Bytes, Status> {
     let header = if context.settings.version.is_before(3, 7) {
-        look(context, credentials, Access::Root).await?
+        authorize_read(context, credentials, Access::Root).await?
     } else {
         // Since etcd 3.7, a client may ask whether it has to log in.
         kv::barrier(context).await?;
@@ -277,7 +277,7 @@ async fn user_get<B: MemberApi>(
     credentials: Credentials<'_>,
     request: pb::AuthUserGetRequest,
 ) -> Result<Bytes, Status> {
-    let header = look(context, credentials, Access::User(&request.name)).await?;
+    let header = authorize_read(context, credentials, Access::User(&request.name)).await?;
     let roles = {
         let guard = context.api.store().read();
         let user = guard.auth().users().get(&request.name);
@@ -290,7 +290,7 @@ async fn user_list<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
 ) -> Result<Bytes, Status> {
-    let header = look(context, credentials, Access::Root).await?;
+    let header = authorize_read(context, credentials, Access::Root).await?;
     let users = context.api.store().read().auth().users().keys().cloned().collect();
     framing::encode(&pb::AuthUserListResponse { header, users })
 }
@@ -300,7 +300,7 @@ async fn role_get<B: MemberApi>(
     credentials: Credentials<'_>,
     request: pb::AuthRoleGetRequest,
 ) -> Result<Bytes, Status> {
-    let header = look(context, credentials, Access::Role(&request.role)).await?;
+    let header = authorize_read(context, credentials, Access::Role(&request.role)).await?;
     let perm = {
         let guard = context.api.store().read();
         let role = guard.auth().roles().get(&request.role).ok_or(ApiError::RoleNotFound)?;
@@ -312,13 +312,13 @@ async fn role_get<B: MemberApi>(
                 range_end: Bytes::from_static(b"\0"),
             }]
         } else {
-            role.permissions.iter().map(listed).collect()
+            role.permissions.iter().map(permission_to_proto).collect()
         }
     };
     framing::encode(&pb::AuthRoleGetResponse { header, perm })
 }
 
-fn listed(permission: &Permission) -> authpb::Permission {
+fn permission_to_proto(permission: &Permission) -> authpb::Permission {
     authpb::Permission {
         perm_type: permission.kind as i32,
         key: permission.key.clone(),
@@ -330,7 +330,7 @@ async fn role_list<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
 ) -> Result<Bytes, Status> {
-    let header = look(context, credentials, Access::Root).await?;
+    let header = authorize_read(context, credentials, Access::Root).await?;
     let roles = context.api.store().read().auth().roles().keys().cloned().collect();
     framing::encode(&pb::AuthRoleListResponse { header, roles })
 }

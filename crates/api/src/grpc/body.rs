@@ -92,8 +92,8 @@ impl http_body::Body for Body {
                 *self = Body::Empty;
                 Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&Status::ok(""))))))
             }
-            Body::OnceThenPending(standing) => {
-                standing.poll(context).map(|response| response.map(Ok))
+            Body::OnceThenPending(once_then_pending) => {
+                once_then_pending.poll(context).map(|response| response.map(Ok))
             }
             Body::Outgoing(outgoing) => outgoing.poll(context).map(|response| response.map(Ok)),
             Body::Stream(body) => Pin::new(body).poll_frame(context),

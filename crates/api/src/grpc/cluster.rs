@@ -27,7 +27,7 @@ pub(crate) async fn member_list<B: MemberApi>(
     kv::before_read(context, !request.message.linearizable).await?;
     // The user may have been deleted while the call waited for the read index.
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
-    let (header, members) = (header(&context.api, 0), listed(context));
+    let (header, members) = (header(&context.api, 0), list_members(context));
     // A new member may have reached the read index and still know no members.
     if request.message.linearizable && members.is_empty() {
         return Err(ApiError::NotSupportedForLearner.into());
@@ -52,7 +52,7 @@ pub(crate) async fn member_add<B: MemberApi>(
     peer_urls.sort();
     let id = new_id(context, &peer_urls)?;
     change(context, Change::Add { id, peer_urls: peer_urls.clone(), role }).await?;
-    let members = listed(context);
+    let members = list_members(context);
     let added = pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() };
     framing::encode(&pb::MemberAddResponse {
         header: Some(header(&context.api, 0)),
@@ -66,7 +66,7 @@ pub(crate) async fn member_remove<B: MemberApi>(
     request: Received<pb::MemberRemoveRequest>,
 ) -> Result<Bytes, Status> {
     change(context, Change::Remove { id: request.message.id }).await?;
-    let (header, members) = (header(&context.api, 0), listed(context));
+    let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberRemoveResponse { header: Some(header), members })
 }
 
@@ -77,7 +77,7 @@ pub(crate) async fn member_update<B: MemberApi>(
     let pb::MemberUpdateRequest { id, peer_ur_ls: mut peer_urls } = request.message;
     peer_urls.sort();
     change(context, Change::Update { id, peer_urls }).await?;
-    let (header, members) = (header(&context.api, 0), listed(context));
+    let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberUpdateResponse { header: Some(header), members })
 }
 
@@ -88,7 +88,7 @@ pub(crate) async fn member_promote<B: MemberApi>(
     let promoted = change(context, Change::Promote { id: request.message.id }).await;
     context.metrics.promotions.count(promoted.as_ref().err().copied());
     promoted?;
-    let (header, members) = (header(&context.api, 0), listed(context));
+    let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberPromoteResponse { header: Some(header), members })
 }
 
@@ -107,7 +107,7 @@ fn new_id<B: MemberApi>(context: &Context<B>, peer_urls: &[String]) -> Result<u6
     Ok(MemberId::of_later_member(&urls, status.member_id, status.applied_index).0)
 }
 
-fn listed<B: MemberApi>(context: &Context<B>) -> Vec<pb::Member> {
+fn list_members<B: MemberApi>(context: &Context<B>) -> Vec<pb::Member> {
     context.api.members().into_iter().map(member).collect()
 }
 

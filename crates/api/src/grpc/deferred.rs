@@ -33,27 +33,27 @@ const RESPONSE_TXN: u8 = 4;
 const READ_AT_ONCE_BYTES: usize = 512 << 10;
 
 /// Why a response could not be built.
-pub(super) enum Unbuilt {
+pub(super) enum BuildError {
     /// The store could not read the keys.
     Read(KvError),
     /// The response exceeds the memory limit, or gRPC's limit for a message.
     TooLarge(Status),
 }
 
-impl Unbuilt {
+impl BuildError {
     /// The status for a request that has changed nothing.
     pub(super) fn of_read(self) -> Status {
         match self {
-            Unbuilt::Read(error) => ApiError::from(error).into(),
-            Unbuilt::TooLarge(status) => status,
+            BuildError::Read(error) => ApiError::from(error).into(),
+            BuildError::TooLarge(status) => status,
         }
     }
 
     /// The status for a command that was applied at `revision`.
     pub(super) fn of_write(self, revision: i64) -> Status {
         match self {
-            Unbuilt::Read(error) => lost_response(revision, error).into(),
-            Unbuilt::TooLarge(_) => Status::resource_exhausted(format!(
+            BuildError::Read(error) => lost_response(revision, error).into(),
+            BuildError::TooLarge(_) => Status::resource_exhausted(format!(
                 "the write has taken effect at revision {revision}, but its response is too large \
                  to send; do not repeat it, and read the keys at a revision instead"
             )),
@@ -117,14 +117,14 @@ impl ResponseBuilder<'_> {
         mut self,
         mut slices: RangeSlices,
         header: pb::ResponseHeader,
-    ) -> Result<EncodedResponse, Unbuilt> {
+    ) -> Result<EncodedResponse, BuildError> {
         let mut keys = MessageEncoder::default();
         self.keys(&mut keys, RANGE_KVS, &mut slices)?;
         let header = Some(pb::ResponseHeader { revision: slices.revision(), ..header });
         let mut message = MessageEncoder::of(&pb::RangeResponse { header, ..Default::default() });
         message.append(keys);
         message.fields(&range_end(&slices));
-        message.finish().map_err(Unbuilt::TooLarge)
+        message.finish().map_err(BuildError::TooLarge)
     }
 
     /// The response to a put, a deletion or a transaction.
@@ -132,7 +132,7 @@ impl ResponseBuilder<'_> {
         mut self,
         deferred: &DeferredResponse,
         header: pb::ResponseHeader,
-    ) -> Result<EncodedResponse, Unbuilt> {
+    ) -> Result<EncodedResponse, BuildError> {
         let reads = &mut deferred.reads();
         let message = match deferred.outline().clone() {
             CommandResponse::Put(put) => {
@@ -144,7 +144,7 @@ impl ResponseBuilder<'_> {
             CommandResponse::Txn(txn) => self.txn(convert::txn_response(txn, header), reads),
             other => panic!("{other:?} returns no keys"),
         };
-        message?.finish().map_err(Unbuilt::TooLarge)
+        message?.finish().map_err(BuildError::TooLarge)
     }
 
     /// Encodes a transaction's response. `outline` lacks the keys; `reads` yields them, one item
@@ -153,7 +153,7 @@ impl ResponseBuilder<'_> {
         &mut self,
         mut outline: pb::TxnResponse,
         reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, Unbuilt> {
+    ) -> Result<MessageEncoder, BuildError> {
         use pb::response_op::Response;
         let responses = std::mem::take(&mut outline.responses);
         let mut message = MessageEncoder::of(&outline);
@@ -179,7 +179,7 @@ impl ResponseBuilder<'_> {
         &mut self,
         outline: &pb::RangeResponse,
         reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, Unbuilt> {
+    ) -> Result<MessageEncoder, BuildError> {
         let mut slices = reads.next().flatten().expect("a transaction defers all its ranges");
         let mut message = MessageEncoder::of(outline);
         self.keys(&mut message, RANGE_KVS, &mut slices)?;
@@ -193,7 +193,7 @@ impl ResponseBuilder<'_> {
         outline: &impl prost::Message,
         field: u8,
         reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, Unbuilt> {
+    ) -> Result<MessageEncoder, BuildError> {
         let mut message = MessageEncoder::of(outline);
         if let Some(mut slices) = reads.next().flatten() {
             self.keys(&mut message, field, &mut slices)?;
@@ -207,18 +207,19 @@ impl ResponseBuilder<'_> {
         message: &mut MessageEncoder,
         field: u8,
         slices: &mut RangeSlices,
-    ) -> Result<(), Unbuilt> {
+    ) -> Result<(), BuildError> {
         while !slices.is_done() {
             if self.bytes < READ_AT_ONCE_BYTES {
                 let before = message.bytes();
-                message.key_values(field, slices.next(self.store).map_err(Unbuilt::Read)?);
+                message.key_values(field, slices.next(self.store).map_err(BuildError::Read)?);
                 self.bytes += message.bytes() - before;
             } else {
-                for part in slices.next_parts(self.store).map_err(Unbuilt::Read)? {
-                    self.bytes += message.part(field, part, self.store).map_err(Unbuilt::Read)?;
+                for part in slices.next_parts(self.store).map_err(BuildError::Read)? {
+                    self.bytes +=
+                        message.part(field, part, self.store).map_err(BuildError::Read)?;
                 }
             }
-            framing::check_length(self.bytes, self.bytes_max).map_err(Unbuilt::TooLarge)?;
+            framing::check_length(self.bytes, self.bytes_max).map_err(BuildError::TooLarge)?;
         }
         Ok(())
     }

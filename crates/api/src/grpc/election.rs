@@ -30,10 +30,10 @@ pub(crate) async fn campaign<B: MemberApi>(
     let pb::CampaignRequest { name, lease, value } = request.message;
     let lease = lock_queue::session(context, credentials, lease).await?;
     let (waiter, known) =
-        lock_queue::take(context, credentials, &name, lease, value.clone()).await?;
+        lock_queue::enqueue(context, credentials, &name, lease, value.clone()).await?;
     let position = QueuePosition::new(context, credentials, &waiter);
     if known.is_some_and(|known| known.value != value) {
-        say(context, credentials, &waiter, value).await?;
+        put_if_held(context, credentials, &waiter, value).await?;
     }
     if !lock_queue::wait(context, credentials, &waiter).await? {
         return Err(Status::unknown(NOT_LEADER));
@@ -53,7 +53,7 @@ pub(crate) async fn proclaim<B: MemberApi>(
     request: Received<pb::ProclaimRequest>,
 ) -> Result<Bytes, Status> {
     let pb::ProclaimRequest { leader, value } = request.message;
-    let revision = say(context, credentials, &turn_of(leader)?, value).await?;
+    let revision = put_if_held(context, credentials, &claimed_waiter(leader)?, value).await?;
     framing::encode(&pb::ProclaimResponse { header: Some(header(&context.api, revision)) })
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn resign<B: MemberApi>(
     credentials: Credentials<'_>,
     request: Received<pb::ResignRequest>,
 ) -> Result<Bytes, Status> {
-    let waiter = turn_of(request.message.leader)?;
+    let waiter = claimed_waiter(request.message.leader)?;
     let delete = DeleteRangeRequest { key: waiter.key.clone(), ..DeleteRangeRequest::default() };
     let transaction = TxnRequest {
         compare: vec![lock_queue::created_at(&waiter.key, waiter.created)],
@@ -84,7 +84,7 @@ pub(crate) async fn leader<B: MemberApi>(
     let prefix = lock_queue::prefix_of(&request.message.name);
     let mut user = lock_queue::begin(context, credentials, &prefix).await?;
     context.backlog.room().await;
-    let (revision, first) = lock_queue::first(context, &prefix).await?;
+    let (revision, first) = lock_queue::holder(context, &prefix).await?;
     lock_queue::check(context, &mut user, &prefix)?;
     let leader = first.ok_or_else(|| Status::unknown(NO_LEADER))?;
     framing::encode(&leader_response(context, revision, leader))
@@ -105,7 +105,7 @@ pub(crate) async fn observe<B: MemberApi>(
     let mut last = None;
     loop {
         context.backlog.room().await;
-        let (revision, first) = lock_queue::first(&context, &prefix).await?;
+        let (revision, first) = lock_queue::holder(&context, &prefix).await?;
         lock_queue::check(&context, &mut user, &prefix)?;
         if let Some(leader) = first {
             let place = (leader.key.clone(), leader.mod_revision);
@@ -129,7 +129,7 @@ fn leader_response<B: MemberApi>(
 }
 
 /// The key that a client claims to hold.
-fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
+fn claimed_waiter(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
     let missing = || Status::invalid_argument("\"leader\" field must be provided");
     let pb::LeaderKey { name, key, rev, lease } = leader.ok_or_else(missing)?;
     let prefix = lock_queue::prefix_of(&name);
@@ -137,7 +137,7 @@ fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
 }
 
 /// Writes a value if the client's key still exists. Returns the revision.
-async fn say<B: MemberApi>(
+async fn put_if_held<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     waiter: &LockWaiter,

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pieces_are_the_message() {
+    fn concatenated_pieces_equal_the_encoded_message() {
         let machine = jangada_kv::WriteHandle::open(None, jangada_kv::Options::DEFAULT);
         let store = machine.expect("it is in memory").reader();
         let header = pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 };

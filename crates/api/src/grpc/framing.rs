@@ -26,39 +26,39 @@ where
     B: http_body::Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let mut gathered = Gathered::default();
+    let mut buffer = MessageBuffer::default();
     while !body.is_end_stream() {
         let Some(response) = body.frame().await else { break };
-        let response = response.map_err(|error| broke_off(&error))?;
+        let response = response.map_err(|error| read_failed(&error))?;
         if let Ok(data) = response.into_data() {
-            gathered.push(data, limit)?;
+            buffer.push(data, limit)?;
         }
     }
-    gathered.message()
+    buffer.message()
 }
 
 /// Reads and checks only the prefix, so that the sender can be authenticated before a large message
 /// is buffered. Returns the message's length.
 pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usize, Status> {
-    let prefix = body.take(PREFIX_BYTES).await.map_err(|error| broke_off(&error))?;
+    let prefix = body.take(PREFIX_BYTES).await.map_err(|error| read_failed(&error))?;
     match message_bytes(&prefix) {
         Some(length) => {
             check_prefix(prefix[0], length, limit)?;
             Ok(length)
         }
         None if prefix.is_empty() => Err(no_message()),
-        None => Err(cut_short()),
+        None => Err(truncated()),
     }
 }
 
 /// Reads the message that follows [`read_length`], up to the end of the request.
 pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Bytes, Status> {
     // Waiting for a further byte keeps the message in the budget until the request has ended.
-    let message = body.take(length + 1).await.map_err(|error| broke_off(&error))?;
+    let message = body.take(length + 1).await.map_err(|error| read_failed(&error))?;
     match message.len().cmp(&length) {
-        std::cmp::Ordering::Less => Err(cut_short()),
+        std::cmp::Ordering::Less => Err(truncated()),
         std::cmp::Ordering::Equal => Ok(message),
-        std::cmp::Ordering::Greater => Err(several()), // invariant 2
+        std::cmp::Ordering::Greater => Err(multiple_messages()), // invariant 2
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), 
     Ok(())
 }
 
-pub(crate) fn broke_off(error: &impl std::fmt::Display) -> Status {
+pub(crate) fn read_failed(error: &impl std::fmt::Display) -> Status {
     Status::cancelled(format!("cannot read the request: {error}"))
 }
 
@@ -83,17 +83,17 @@ pub(super) fn no_message() -> Status {
     Status::internal("the request has no message")
 }
 
-fn cut_short() -> Status {
+fn truncated() -> Status {
     Status::internal("the request's message is truncated")
 }
 
-pub(super) fn several() -> Status {
+pub(super) fn multiple_messages() -> Status {
     Status::internal("the request has more than one message")
 }
 
 /// The bytes of a request that have arrived so far.
 #[derive(Default)]
-enum Gathered {
+enum MessageBuffer {
     #[default]
     Nothing,
     /// A single frame, which is the usual case and needs no copy.
@@ -102,22 +102,22 @@ enum Gathered {
     Many(BytesMut),
 }
 
-impl Gathered {
+impl MessageBuffer {
     fn push(&mut self, data: Bytes, limit: usize) -> Result<(), Status> {
         if data.is_empty() {
             return Ok(());
         }
         *self = match std::mem::take(self) {
-            Gathered::Nothing => Gathered::One(data),
-            Gathered::One(first) => {
+            MessageBuffer::Nothing => MessageBuffer::One(data),
+            MessageBuffer::One(first) => {
                 let mut all = BytesMut::with_capacity(first.len() + data.len());
                 all.extend_from_slice(&first);
                 all.extend_from_slice(&data);
-                Gathered::Many(all)
+                MessageBuffer::Many(all)
             }
-            Gathered::Many(mut all) => {
+            MessageBuffer::Many(mut all) => {
                 all.extend_from_slice(&data);
-                Gathered::Many(all)
+                MessageBuffer::Many(all)
             }
         };
         self.check(limit)
@@ -125,9 +125,9 @@ impl Gathered {
 
     fn bytes(&self) -> &[u8] {
         match self {
-            Gathered::Nothing => &[],
-            Gathered::One(bytes) => bytes,
-            Gathered::Many(bytes) => bytes,
+            MessageBuffer::Nothing => &[],
+            MessageBuffer::One(bytes) => bytes,
+            MessageBuffer::Many(bytes) => bytes,
         }
     }
 
@@ -136,24 +136,24 @@ impl Gathered {
         let bytes = self.bytes();
         let Some(length) = message_bytes(bytes) else { return Ok(()) };
         check_prefix(bytes[0], length, limit)?;
-        if PREFIX_BYTES + length < bytes.len() {
-            return Err(several());
+        if bytes.len() > PREFIX_BYTES + length {
+            return Err(multiple_messages());
         }
         Ok(())
     }
 
     fn message(self) -> Result<Bytes, Status> {
         let mut bytes = match self {
-            Gathered::Nothing => return Err(no_message()),
-            Gathered::One(bytes) => bytes,
-            Gathered::Many(bytes) => bytes.freeze(),
+            MessageBuffer::Nothing => return Err(no_message()),
+            MessageBuffer::One(bytes) => bytes,
+            MessageBuffer::Many(bytes) => bytes.freeze(),
         };
         match message_bytes(&bytes) {
             Some(length) if PREFIX_BYTES + length == bytes.len() => {
                 bytes.advance(PREFIX_BYTES);
                 Ok(bytes)
             }
-            _ => Err(cut_short()),
+            _ => Err(truncated()),
         }
     }
 }
@@ -177,15 +177,15 @@ const VARINT_BYTES_MAX: usize = 10;
 /// Decoding time depends on the number of fields, not on the length. A message of tiny fields could
 /// hold up the event thread, while a put with a large value is cheap. Counting steps tells them
 /// apart without a separate scan.
-struct Steps {
+struct StepLimited {
     rest: Bytes,
     /// The steps that remain.
     left: usize,
     /// Whether the step limit has cut off the rest.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Buf for Steps {
+impl Buf for StepLimited {
     fn remaining(&self) -> usize {
         self.rest.len()
     }
@@ -201,7 +201,7 @@ impl Buf for Steps {
             // prost reads a varint near the end byte by byte, and checks the length only once.
             None if self.rest.len() <= VARINT_BYTES_MAX => {}
             None => {
-                self.is_cut = true;
+                self.is_truncated = true;
                 self.rest.clear();
             }
         }
@@ -214,31 +214,33 @@ impl Buf for Steps {
 
 /// Decodes a message, however long that takes.
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    decode_from(&mut Steps { rest: bytes, left: usize::MAX, is_cut: false })
+    decode_from(&mut StepLimited { rest: bytes, left: usize::MAX, is_truncated: false })
 }
 
-fn decode_from<M: Message + Default>(steps: &mut Steps) -> Result<M, Status> {
+fn decode_from<M: Message + Default>(steps: &mut StepLimited) -> Result<M, Status> {
     M::decode(steps)
         .map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
 /// Decodes a message within [`STEPS_MAX`] steps. If it has too many fields, the outer error returns
 /// it, so that the caller can decode it on another thread.
-pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M, Status>, Bytes> {
+pub(crate) fn try_decode_inline<M: Message + Default>(
+    bytes: Bytes,
+) -> Result<Result<M, Status>, Bytes> {
     if bytes.len() <= STEPS_MAX {
         return Ok(decode(bytes));
     }
     let whole = bytes.clone();
-    let mut steps = Steps { rest: bytes, left: STEPS_MAX, is_cut: false };
+    let mut steps = StepLimited { rest: bytes, left: STEPS_MAX, is_truncated: false };
     let decoded = decode_from(&mut steps);
-    if steps.is_cut { Err(whole) } else { Ok(decoded) }
+    if steps.is_truncated { Err(whole) } else { Ok(decoded) }
 }
 
 /// Decodes a request of a stream. Rejects one with many fields, which no valid request of a stream
 /// has.
-pub(crate) fn decode_of_stream<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+pub(crate) fn decode_stream_request<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     let problem = "the request has thousands of fields, most without a meaning; leave them out";
-    decode_soon(bytes).unwrap_or_else(|_| Err(Status::resource_exhausted(problem)))
+    try_decode_inline(bytes).unwrap_or_else(|_| Err(Status::resource_exhausted(problem)))
 }
 
 /// Encodes a message with its prefix.
@@ -298,7 +300,10 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     }
     let mut trailers = HeaderMap::with_capacity(2);
     trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
-    trailers.insert("grpc-message", HeaderValue::try_from(text).expect("it is printable ASCII"));
+    trailers.insert(
+        "grpc-message",
+        HeaderValue::try_from(text).expect("the escaped text is printable ASCII"),
+    );
     trailers
 }
 
@@ -373,15 +378,15 @@ mod tests {
         let (key, value) = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; 1 << 20]));
         let put = PutRequest { key, value, ..PutRequest::default() };
         let encoded = Bytes::from(put.encode_to_vec());
-        let decoded = decode_soon::<PutRequest>(encoded.clone()).expect("two fields");
+        let decoded = try_decode_inline::<PutRequest>(encoded.clone()).expect("two fields");
         assert_eq!(decoded.expect("it is one"), put);
         let cut = encoded.slice(..1000);
-        decode_soon::<PutRequest>(cut).expect("two fields").expect_err("it is cut short");
+        try_decode_inline::<PutRequest>(cut).expect("two fields").expect_err("it is cut short");
 
         let junk = [&encoded[..], &[15 << 3, 1].repeat(STEPS_MAX)].concat();
-        let given_back = decode_soon::<PutRequest>(junk.into()).expect_err("too many fields");
+        let given_back = try_decode_inline::<PutRequest>(junk.into()).expect_err("too many fields");
         assert_eq!(decode::<PutRequest>(given_back.clone()).expect("it is one"), put);
-        let status = decode_of_stream::<PutRequest>(given_back).expect_err("too many fields");
+        let status = decode_stream_request::<PutRequest>(given_back).expect_err("too many fields");
         assert_eq!(status.code(), Code::ResourceExhausted);
     }
 
@@ -392,7 +397,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_message_is_a_message() {
+    async fn an_empty_message_is_accepted() {
         assert_eq!(read(&[0; 5], 5, 3).await.expect("the message is whole"), "");
     }
 
@@ -406,7 +411,7 @@ mod tests {
                 for tail in [&[][..], &[0x78, 0x80, 0x80], &[0x80; 9]] {
                     let parts = [&put.encode_to_vec(), &[0x78, 0].repeat(fields), tail];
                     let message = Bytes::from(parts.concat());
-                    let decoded = decode_soon(message.clone()).unwrap_or_else(decode);
+                    let decoded = try_decode_inline(message.clone()).unwrap_or_else(decode);
                     assert_eq!(decoded.ok(), PutRequest::decode(message).ok());
                 }
             }

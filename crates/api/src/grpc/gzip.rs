@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
 use super::messages::WireMessages;
-use super::{message_bytes_max, not_in_time};
+use super::{message_bytes_max, message_timed_out};
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::auth::Credentials;
 use crate::context::Context;
@@ -98,13 +98,13 @@ pub(super) async fn request<B: MemberApi>(
         let message = messages.next().await.ok_or_else(framing::no_message)??;
         match messages.next().await {
             None => Ok(message),
-            Some(_) => Err(framing::several()),
+            Some(_) => Err(framing::multiple_messages()),
         }
     };
     tokio::select! {
         biased;
         received = receiving => received,
-        () = context.api.pause(MESSAGE_TIMEOUT) => Err(not_in_time()),
+        () = context.api.pause(MESSAGE_TIMEOUT) => Err(message_timed_out()),
     }
 }
 

@@ -17,7 +17,7 @@ use jangada_kv::{
 };
 use tonic::Status;
 
-use super::deferred::{self, ResponseBuilder, Unbuilt};
+use super::deferred::{self, BuildError, ResponseBuilder};
 use super::encoded_response::{self, EncodedResponse, MessageEncoder, RANGE_KVS};
 use super::{Received, framing, header::header};
 use crate::admission::WritePermit;
@@ -92,14 +92,14 @@ async fn long_range<B: MemberApi>(
     authorized: Authorized,
 ) -> Result<EncodedResponse, Status> {
     let header = header(&context.api, 0);
-    let reach = context.api.store().read().keys_examined_by(&range);
+    let examined = context.api.store().read().keys_examined_by(&range);
     let read = move |store: &ReadHandle| {
         restart_if_compacted(range.revision <= 0, || {
             let slices = RangeSlices::new(range.clone());
             ResponseBuilder::new(store, usize::MAX).of_range(slices, header)
         })
     };
-    let response = offload(context, reach, read).await.map_err(Unbuilt::of_read)?;
+    let response = offload(context, examined, read).await.map_err(BuildError::of_read)?;
     authorized.still_holds(context.api.store())?;
     context.metrics.ranges.increment();
     Ok(response)
@@ -108,11 +108,11 @@ async fn long_range<B: MemberApi>(
 /// Runs `read`, and repeats it if it wants the latest state and a compaction has overtaken it.
 fn restart_if_compacted<T>(
     wants_newest: bool,
-    read: impl Fn() -> Result<T, Unbuilt>,
-) -> Result<T, Unbuilt> {
-    for _ in 1..BEGINNINGS_MAX {
+    read: impl Fn() -> Result<T, BuildError>,
+) -> Result<T, BuildError> {
+    for _ in 1..READ_ATTEMPTS_MAX {
         match read() {
-            Err(Unbuilt::Read(KvError::Compacted)) if wants_newest => {}
+            Err(BuildError::Read(KvError::Compacted)) if wants_newest => {}
             answer => return answer,
         }
     }
@@ -156,26 +156,26 @@ fn txn_bytes_max<B: MemberApi>(context: &Context<B>) -> usize {
 }
 
 /// Encodes the response to a deletion or a transaction that was applied at `revision`. Its reads
-/// examine about `reach` keys.
+/// examine about `examined` keys.
 async fn respond<B: MemberApi>(
     context: &Context<B>,
     revision: i64,
     response: CommandResponse,
-    reach: u64,
+    examined: u64,
 ) -> Result<EncodedResponse, Status> {
     let header = header(&context.api, revision);
-    let failed = |unbuilt: Unbuilt| unbuilt.of_write(revision);
+    let failed = |error: BuildError| error.of_write(revision);
     let response = match response {
         CommandResponse::Deferred(deferred) => {
-            let is_short = reach <= LONG_KEYS;
+            let is_short = examined <= LONG_KEYS;
             match is_short.then(|| deferred.read_in_memory(context.api.store())).flatten() {
-                Some(read) => read.map_err(|error| failed(Unbuilt::Read(error)))?,
+                Some(read) => read.map_err(|error| failed(BuildError::Read(error)))?,
                 None => {
                     let bytes_max = txn_bytes_max(context);
                     let build = move |store: &ReadHandle| {
                         ResponseBuilder::new(store, bytes_max).of_deferred(&deferred, header)
                     };
-                    return Box::pin(offload(context, reach, build)).await.map_err(failed);
+                    return Box::pin(offload(context, examined, build)).await.map_err(failed);
                 }
             }
         }
@@ -198,10 +198,10 @@ async fn respond<B: MemberApi>(
 /// Builds a response on another thread. A short one does not queue behind the client's long reads.
 async fn offload<B: MemberApi, R: Send + 'static>(
     context: &Context<B>,
-    reach: u64,
+    examined: u64,
     build: impl FnOnce(&ReadHandle) -> R + Send + 'static,
 ) -> R {
-    match reach <= LONG_KEYS {
+    match examined <= LONG_KEYS {
         true => context.read_response_from_disk(build).await,
         false => context.read_offloaded(build).await,
     }
@@ -248,7 +248,7 @@ fn encoded(
 
 /// Attempts of a read of the latest state, which starts again if its revision is compacted
 /// meanwhile.
-const BEGINNINGS_MAX: usize = 8;
+const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Reads a list in key order. Between slices, the thread does other work, such as heartbeats.
 async fn range_in_slices<B: MemberApi>(
@@ -257,7 +257,7 @@ async fn range_in_slices<B: MemberApi>(
     authorized: Authorized,
 ) -> Result<EncodedResponse, Status> {
     let wants_newest = range.revision == 0;
-    for _ in 1..BEGINNINGS_MAX {
+    for _ in 1..READ_ATTEMPTS_MAX {
         match range_in_slices_once(context, range.clone(), authorized).await {
             Err(status) if wants_newest && status.message() == ApiError::Compacted.text() => {}
             answered => return answered,
@@ -421,15 +421,15 @@ pub(crate) async fn delete_range<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let delete = convert::delete(request.message)?;
     check_size(context, request.bytes)?;
-    let mut reach = 1;
+    let mut examined = 1;
     if !delete.range_end.is_empty() {
         let access = Access::Delete(&delete);
         context.guard.authorize_without_barrier(&context.api, credentials, access).await?;
         let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         // Includes deleted keys until they are compacted.
-        reach = context.api.store().read().keys_examined_by(&range);
-        wait_to_scan(context, reach).await;
+        examined = context.api.store().read().keys_examined_by(&range);
+        wait_to_scan(context, examined).await;
     }
     // The caller is identified first, because an unauthenticated client must not hold a write
     // permit.
@@ -441,7 +441,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
     let (revision, answer) = propose(context, command).await?;
     drop(room);
     context.metrics.deletes.increment();
-    respond(context, revision, answer, reach).await
+    respond(context, revision, answer, examined).await
 }
 
 /// Runs a transaction. A read-only one needs no log entry.
@@ -471,9 +471,9 @@ pub(crate) async fn txn<B: MemberApi>(
             Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
         }
     }
-    let reach = prepare(context, &txn).await?;
-    if reach > LONG_KEYS {
-        wait_to_scan(context, reach).await;
+    let examined = prepare(context, &txn).await?;
+    if examined > LONG_KEYS {
+        wait_to_scan(context, examined).await;
         // The store may have grown meanwhile.
         prepare(context, &txn).await?;
     }
@@ -481,20 +481,20 @@ pub(crate) async fn txn<B: MemberApi>(
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     drop(room);
     count_txn(&context.metrics, &answer);
-    respond(context, revision, answer, reach).await
+    respond(context, revision, answer, examined).await
 }
 
 /// Prefetches the evicted values that the transaction compares or keeps. Returns how many keys it
 /// examines.
 async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result<u64, ApiError> {
-    let (reach, evicted) = {
+    let (examined, evicted) = {
         let guard = context.api.store().read();
         (guard.keys_examined(txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(txn))
     };
     if !evicted.is_empty() {
         Box::pin(context.read_from_disk(move |store| store.prefetch(evicted))).await;
     }
-    Ok(reach)
+    Ok(examined)
 }
 
 /// Runs a read-only transaction on this member's store: inline if it is short and in memory, and
@@ -505,10 +505,10 @@ async fn read_txn<B: MemberApi>(
     txn: TxnRequest,
 ) -> Result<EncodedResponse, Status> {
     let authorized = context.guard.authorize(&context.api, credentials, Access::Txn(&txn)).await?;
-    let reach = prepare(context, &txn).await?;
+    let examined = prepare(context, &txn).await?;
     context.backlog.room().await;
     let (store, header) = (context.api.store(), header(&context.api, 0));
-    let short = if reach <= LONG_KEYS { txn_in_memory(store, &txn) } else { None };
+    let short = if examined <= LONG_KEYS { txn_in_memory(store, &txn) } else { None };
     let response = match short {
         Some(Reply { revision, result }) => {
             let response = result.map_err(ApiError::from)?;
@@ -524,7 +524,7 @@ async fn read_txn<B: MemberApi>(
                 count_txn(&metrics, &response);
                 Ok(encoded)
             };
-            Box::pin(offload(context, reach, build)).await.map_err(Unbuilt::of_read)?
+            Box::pin(offload(context, examined, build)).await.map_err(BuildError::of_read)?
         }
     };
     authorized.still_holds(store)?;
@@ -547,17 +547,17 @@ fn build_read_txn(
     txn: &TxnRequest,
     header: pb::ResponseHeader,
     bytes_max: usize,
-) -> Result<(CommandResponse, EncodedResponse), Unbuilt> {
+) -> Result<(CommandResponse, EncodedResponse), BuildError> {
     let Reply { revision, result } = store.txn(txn);
     let header = pb::ResponseHeader { revision, ..header };
-    let response = result.map_err(Unbuilt::Read)?;
+    let response = result.map_err(BuildError::Read)?;
     let encoded = match &response {
         CommandResponse::Deferred(deferred) => {
             ResponseBuilder::new(store, bytes_max).of_deferred(deferred, header)?
         }
         complete => deferred::encode_complete(complete.clone(), header)
             .map(EncodedResponse::Whole)
-            .map_err(Unbuilt::TooLarge)?,
+            .map_err(BuildError::TooLarge)?,
     };
     Ok((response, encoded))
 }
@@ -657,7 +657,7 @@ fn answer(reply: Reply) -> Result<(i64, CommandResponse), ApiError> {
 /// Rejects a request above the size limit, measured as in etcd.
 fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), ApiError> {
     let wrapped = WRAPPING_BYTES + prost::length_delimiter_len(bytes) + bytes;
-    if context.settings.max_request_bytes < wrapped {
+    if wrapped > context.settings.max_request_bytes {
         return Err(ApiError::RequestTooLarge);
     }
     Ok(())
@@ -670,7 +670,7 @@ fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> b
     // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
     // a full disk, a member still counts the rows that a compaction has freed on the others.
     let in_use = api.store().read().size_in_use();
-    quota <= in_use.saturating_add(cost) && !api.store().is_short_of_space() && !api.is_disk_full()
+    in_use.saturating_add(cost) >= quota && !api.store().is_short_of_space() && !api.is_disk_full()
 }
 
 /// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The

@@ -26,10 +26,10 @@ const KEEP_ALIVES_MAX: usize = 256;
 
 /// How many IDs a grant tries if the client has chosen none. IDs are spread over 63 bits, so a
 /// collision is rare.
-const IDS_TRIED_MAX: usize = 8;
+const ID_ATTEMPTS_MAX: usize = 8;
 
 /// The TTL that etcd reports for a lease that does not exist.
-const GONE: i64 = -1;
+const TTL_NOT_FOUND: i64 = -1;
 
 pub(crate) async fn grant<B: MemberApi>(
     context: &Context<B>,
@@ -37,7 +37,7 @@ pub(crate) async fn grant<B: MemberApi>(
     request: Received<pb::LeaseGrantRequest>,
 ) -> Result<Bytes, Status> {
     let pb::LeaseGrantRequest { ttl, id } = request.message;
-    let (revision, lease) = granted(context, credentials, id, ttl).await?;
+    let (revision, lease) = grant_lease(context, credentials, id, ttl).await?;
     framing::encode(&pb::LeaseGrantResponse {
         header: Some(header(&context.api, revision)),
         id: lease.uid.id,
@@ -48,7 +48,7 @@ pub(crate) async fn grant<B: MemberApi>(
 
 /// Grants a lease of `ttl` seconds with this ID, or with a new one if `id` is 0. Also returns the
 /// revision.
-pub(super) async fn granted<B: MemberApi>(
+pub(super) async fn grant_lease<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     id: i64,
@@ -71,7 +71,7 @@ pub(super) async fn granted<B: MemberApi>(
                 return Ok((revision, lease));
             }
             Ok(other) => panic!("a grant is answered as a grant, not by {other:?}"),
-            Err(ApiError::LeaseExists) if id == 0 && tried < IDS_TRIED_MAX => {}
+            Err(ApiError::LeaseExists) if id == 0 && tried < ID_ATTEMPTS_MAX => {}
             Err(error) => return Err(error),
         }
     }
@@ -103,15 +103,18 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     let pb::LeaseTimeToLiveRequest { id, keys } = request.message;
     let api = &context.api;
     kv::barrier(context).await?;
-    standby::refuse(context)?;
+    standby::reject_on_standby(context)?;
     if keys {
         let held = api.store().read().lease_keys(id).map_or(0, |held| held.len());
         kv::wait_to_scan(context, held as u64).await;
     }
     let access = if keys { Access::LeaseRead(id) } else { Access::Known };
     let authorized = context.guard.authorize(api, credentials, access).await?;
-    let mut response =
-        pb::LeaseTimeToLiveResponse { id, ttl: GONE, ..pb::LeaseTimeToLiveResponse::default() };
+    let mut response = pb::LeaseTimeToLiveResponse {
+        id,
+        ttl: TTL_NOT_FOUND,
+        ..pb::LeaseTimeToLiveResponse::default()
+    };
     let known = {
         let guard = api.store().read();
         response.header = Some(header(api, guard.revision()));
@@ -169,7 +172,7 @@ pub(crate) async fn leases<B: MemberApi>(
 async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
     let mut remaining = BTreeMap::new();
     let leases = context.api.store().read().leases();
-    if leases.len() < 2 || standby::refuse(context).is_err() {
+    if leases.len() < 2 || standby::reject_on_standby(context).is_err() {
         return remaining;
     }
     for leases in leases.chunks(LEASES_ASKED_MAX) {
@@ -192,19 +195,19 @@ pub(crate) async fn keep_alive<B: MemberApi>(
     while let Some(pb::LeaseKeepAliveRequest { id }) = inbound.next().await? {
         let mut ids = vec![id];
         while ids.len() < KEEP_ALIVES_MAX
-            && let Some(pb::LeaseKeepAliveRequest { id }) = inbound.now().await?
+            && let Some(pb::LeaseKeepAliveRequest { id }) = inbound.try_next().await?
         {
             ids.push(id);
         }
         let api = &context.api;
-        if standby::refuse(&context).is_err() {
+        if standby::reject_on_standby(&context).is_err() {
             // The standby may have been opened a moment ago.
             kv::barrier(&context).await?;
-            standby::refuse(&context)?;
+            standby::reject_on_standby(&context)?;
         }
         // Authenticates once for all requests, because verifying a signature is slow.
         let denied = match context.guard.caller(api, credentials.borrow()).await? {
-            Some(auth_info) => denied(&context, &auth_info, &ids).await?,
+            Some(auth_info) => denied_leases(&context, &auth_info, &ids).await?,
             None => BTreeSet::new(),
         };
         // Created before the renewal, as in etcd.
@@ -223,7 +226,7 @@ pub(crate) async fn keep_alive<B: MemberApi>(
 
 /// The leases whose keys the user may not write. They are reported as missing, since an error would
 /// end the stream and affect the client's other leases.
-async fn denied<B: MemberApi>(
+async fn denied_leases<B: MemberApi>(
     context: &Context<B>,
     auth_info: &AuthInfo,
     ids: &[i64],

@@ -27,7 +27,7 @@ pub(crate) async fn lock<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let pb::LockRequest { name, lease } = request.message;
     let lease = lock_queue::session(context, credentials, lease).await?;
-    let (waiter, _) = lock_queue::take(context, credentials, &name, lease, Bytes::new()).await?;
+    let (waiter, _) = lock_queue::enqueue(context, credentials, &name, lease, Bytes::new()).await?;
     let position = QueuePosition::new(context, credentials, &waiter);
     if !lock_queue::wait(context, credentials, &waiter).await? {
         return Err(Status::unknown(SESSION_EXPIRED));

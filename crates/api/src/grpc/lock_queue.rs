@@ -60,13 +60,13 @@ pub(super) async fn session<B: MemberApi>(
     }
     // When applied, a grant requires only an authenticated user.
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
-    let (_, granted) = lease::granted(context, credentials, 0, SESSION_TTL).await?;
+    let (_, granted) = lease::grant_lease(context, credentials, 0, SESSION_TTL).await?;
     Ok(granted.uid.id)
 }
 
 /// Joins the queue by writing the client's key. If the key exists, the client keeps its place, and
 /// the stored key and value are returned too.
-pub(super) async fn take<B: MemberApi>(
+pub(super) async fn enqueue<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     name: &[u8],
@@ -149,14 +149,14 @@ async fn find<B: MemberApi>(
     range: &RangeRequest,
 ) -> Result<(i64, Option<KeyValue>), ApiError> {
     let store = context.api.store();
-    let reach = store.read().keys_examined_by(range);
-    kv::wait_to_scan(context, reach).await;
+    let examined = store.read().keys_examined_by(range);
+    kv::wait_to_scan(context, examined).await;
     let (revision, response) = store.range(range);
     Ok((revision, response?.kvs.into_iter().next()))
 }
 
 /// The holder's key, and the revision of the read.
-pub(super) async fn first<B: MemberApi>(
+pub(super) async fn holder<B: MemberApi>(
     context: &Context<B>,
     prefix: &Bytes,
 ) -> Result<(i64, Option<KeyValue>), ApiError> {
@@ -242,7 +242,7 @@ impl<'a, B: MemberApi> Changes<'a, B> {
             }
             let woken = std::mem::replace(&mut slept, true);
             self.of.iter().for_each(|changes| changes.arm(task.waker()));
-            if woken || store.read().revision() != seen || !user.is_judged(store) {
+            if woken || store.read().revision() != seen || !user.is_current(store) {
                 Poll::Ready(Ok(()))
             } else {
                 Poll::Pending
@@ -253,7 +253,7 @@ impl<'a, B: MemberApi> Changes<'a, B> {
 }
 
 /// The command that deletes the client's key, unless it was created anew meanwhile.
-fn giving_up(waiter: &LockWaiter) -> Command {
+fn leave_queue_command(waiter: &LockWaiter) -> Command {
     let delete = DeleteRangeRequest { key: waiter.key.clone(), ..DeleteRangeRequest::default() };
     Command::Txn(TxnRequest {
         compare: vec![created_at(&waiter.key, waiter.created)],
@@ -291,7 +291,9 @@ impl<B: MemberApi> Drop for QueuePosition<'_, B> {
             let (context, credentials) = (self.context.clone(), self.credentials.into_owned());
             // If the proposal is lost, the key expires with its lease.
             spawn(async move {
-                let _ = kv::propose_for(&context, credentials.borrow(), giving_up(&waiter)).await;
+                let _ =
+                    kv::propose_for(&context, credentials.borrow(), leave_queue_command(&waiter))
+                        .await;
             });
         }
     }

@@ -37,7 +37,9 @@ pub(crate) fn status<B: MemberApi>(
     if status.leader.is_none() {
         errors.push(ApiError::NoLeader.text().to_owned());
     }
-    errors.extend(super::standby::refuse(context).err().map(|error| error.text().to_owned()));
+    errors.extend(
+        super::standby::reject_on_standby(context).err().map(|error| error.text().to_owned()),
+    );
     if context.api.are_files_missing() {
         errors.push(FILES_MISSING.to_owned());
     }
@@ -105,7 +107,7 @@ pub(crate) async fn alarm<B: MemberApi>(
             let full = context.api.full_disks().await;
             // Authentication may have been enabled during the leader call.
             context.guard.authorize(&context.api, credentials, Access::Known).await?;
-            raised(context, full, request.member_id, kind)
+            active_alarms(context, full, request.member_id, kind)
         }
         (Some(action), Some(kind)) => {
             let command = Command::Alarm { action, member: request.member_id, kind };
@@ -116,7 +118,7 @@ pub(crate) async fn alarm<B: MemberApi>(
             (revision, alarms)
         }
         (Some(_), None) => {
-            look(context, credentials, Access::Root).await?;
+            authorize_read(context, credentials, Access::Root).await?;
             (context.api.store().read().revision(), Vec::new())
         }
     };
@@ -131,7 +133,7 @@ pub(crate) async fn alarm<B: MemberApi>(
 }
 
 /// Waits for a read index, then authorises the read against the state that it sees.
-async fn look<B: MemberApi>(
+async fn authorize_read<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     access: Access<'_>,
@@ -150,7 +152,7 @@ fn add_full_disks(alarms: &mut Vec<Alarm>, members: impl IntoIterator<Item = u64
 
 /// The revision, and the alarms of a member (0 for any) and kind (`None` for any). The members in
 /// `full` have full disks.
-fn raised<B: MemberApi>(
+fn active_alarms<B: MemberApi>(
     context: &Context<B>,
     full: Vec<u64>,
     member: u64,

@@ -12,8 +12,8 @@ use futures_util::stream::{BoxStream, StreamExt};
 use jangada_http2::Incoming;
 use tonic::Status;
 
-use super::framing::{PREFIX_BYTES, broke_off, check_prefix, message_bytes};
-use super::{message_bytes_max, not_in_time};
+use super::framing::{PREFIX_BYTES, check_prefix, message_bytes, read_failed};
+use super::{message_bytes_max, message_timed_out};
 use crate::admission::MESSAGE_TIMEOUT;
 use crate::auth::Credentials;
 use crate::context;
@@ -100,7 +100,7 @@ impl WireMessages {
 
     fn poll_prefix(&mut self, context: &mut Context<'_>) -> Poll<Result<Prefix, Status>> {
         let prefix = ready!(self.body.poll_take(context, PREFIX_BYTES));
-        let prefix = prefix.map_err(|error| broke_off(&error))?;
+        let prefix = prefix.map_err(|error| read_failed(&error))?;
         let Some(flag) = prefix.first() else { return Poll::Ready(Ok(None)) };
         Poll::Ready(Ok(Some((*flag, message_bytes(&prefix).ok_or_else(truncated)?))))
     }
@@ -112,7 +112,7 @@ impl WireMessages {
     ) -> Poll<Result<Bytes, Status>> {
         if let Poll::Ready(message) = self.body.poll_take(context, length) {
             (self.length, self.deadline) = (None, None);
-            let message = message.map_err(|error| broke_off(&error))?;
+            let message = message.map_err(|error| read_failed(&error))?;
             return Poll::Ready(if message.len() < length {
                 Err(truncated())
             } else {
@@ -120,7 +120,7 @@ impl WireMessages {
             });
         }
         let deadline = self.deadline.get_or_insert_with(&self.pause);
-        deadline.as_mut().poll(context).map(|()| Err(not_in_time()))
+        deadline.as_mut().poll(context).map(|()| Err(message_timed_out()))
     }
 }
 
@@ -138,7 +138,7 @@ impl Requests for WireMessages {
 pub(crate) struct Messages<B> {
     body: B,
     /// Received bytes that do not form a whole message yet.
-    gathered: BytesMut,
+    buffer: BytesMut,
     /// The longest message, in bytes.
     limit: usize,
     ended: bool,
@@ -146,22 +146,22 @@ pub(crate) struct Messages<B> {
 
 impl<B> Messages<B> {
     pub(crate) fn new(body: B, limit: usize) -> Messages<B> {
-        Messages { body, gathered: BytesMut::new(), limit, ended: false }
+        Messages { body, buffer: BytesMut::new(), limit, ended: false }
     }
 
     /// Removes the first message from the buffer, if it is complete.
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(length) = message_bytes(&self.gathered) else { return Ok(None) };
-        check_prefix(self.gathered[0], length, self.limit)?;
-        if self.gathered.len() < PREFIX_BYTES + length {
+        let Some(length) = message_bytes(&self.buffer) else { return Ok(None) };
+        check_prefix(self.buffer[0], length, self.limit)?;
+        if self.buffer.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
-        self.gathered.advance(PREFIX_BYTES);
-        let message = Bytes::copy_from_slice(&self.gathered[..length]);
-        self.gathered.advance(length);
-        if self.gathered.is_empty() {
+        self.buffer.advance(PREFIX_BYTES);
+        let message = Bytes::copy_from_slice(&self.buffer[..length]);
+        self.buffer.advance(length);
+        if self.buffer.is_empty() {
             // Requests are rare, so no buffer is kept between them.
-            self.gathered = BytesMut::new();
+            self.buffer = BytesMut::new();
         }
         Ok(Some(message))
     }
@@ -178,17 +178,17 @@ where
                 return Poll::Ready(Some(message));
             }
             if self.ended {
-                return Poll::Ready((!self.gathered.is_empty()).then(|| Err(truncated())));
+                return Poll::Ready((!self.buffer.is_empty()).then(|| Err(truncated())));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 None => self.ended = true,
                 Some(Ok(response)) => {
                     if let Ok(data) = response.into_data() {
-                        self.gathered.extend_from_slice(&data);
+                        self.buffer.extend_from_slice(&data);
                     }
                 }
                 Some(Err(error)) => {
-                    return Poll::Ready(Some(Err(broke_off(&error))));
+                    return Poll::Ready(Some(Err(read_failed(&error))));
                 }
             }
         }

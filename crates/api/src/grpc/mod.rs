@@ -59,7 +59,7 @@ pub(crate) use lock_queue::hexadecimal as lease_id_text;
 use once_then_pending::OnceThenPending;
 use outgoing::Outgoing;
 use slow_call::TimedCall;
-use streams::{Ends, Inbound, Streaming};
+use streams::{Cancellation, Inbound, Streaming};
 
 /// Handles one gRPC call: finds the method for `path`, checks the caller, and runs the handler.
 pub(crate) async fn answer<B: MemberApi>(
@@ -99,7 +99,7 @@ pub(crate) async fn answer<B: MemberApi>(
         }
     } else {
         // Boxed, to keep other calls' futures small.
-        let streaming = answer_with_many(context, method, credentials, body, encoding, call);
+        let streaming = answer_streaming(context, method, credentials, body, encoding, call);
         ServerResponse::Http(Box::pin(streaming).await)
     };
     let response = match method {
@@ -120,7 +120,7 @@ pub(crate) async fn answer<B: MemberApi>(
 }
 
 /// Handles a call with a stream of responses, and perhaps a stream of requests.
-async fn answer_with_many<B: MemberApi>(
+async fn answer_streaming<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     credentials: Credentials<'_>,
@@ -143,7 +143,7 @@ async fn answer_with_many<B: MemberApi>(
     };
     let begun = match method {
         Method::HealthWatch => match decode(context, message).await.and_then(health::watch) {
-            Ok(frame) => Ok(call.standing(frame, context.shutdown.watch())),
+            Ok(frame) => Ok(call.once_then_pending(frame, context.shutdown.watch())),
             Err(status) => Err((call, status)),
         },
         Method::Snapshot => {
@@ -163,7 +163,7 @@ async fn answer_with_many<B: MemberApi>(
         Method::Observe => match decode(context, message).await {
             Ok(request) => {
                 call.received();
-                let ends = Ends::of(context, credentials.headers);
+                let ends = Cancellation::of(context, credentials.headers);
                 let (credentials, context) = (credentials.into_owned(), context.clone());
                 Ok(call.streaming(|call| {
                     Streaming::body(call, ends, |to| {
@@ -247,7 +247,7 @@ fn stream_of<B: MemberApi>(
         Method::Watch => watch::watch(context, credentials, requests, call),
         Method::LeaseKeepAlive => {
             let inbound = Inbound::new(requests, &call);
-            let (context, ends) = (context.clone(), Ends::of(context, credentials.headers));
+            let (context, ends) = (context.clone(), Cancellation::of(context, credentials.headers));
             let credentials = credentials.into_owned();
             Streaming::body(call, ends, |to| lease::keep_alive(context, credentials, inbound, to))
         }
@@ -437,17 +437,17 @@ async fn receive<B: MemberApi>(
     body: RequestBody,
     encoding: Encoding,
 ) -> Result<Bytes, Status> {
-    let was_there = body.size_hint().exact().is_some() && encoding == Encoding::Identity;
+    let was_buffered = body.size_hint().exact().is_some() && encoding == Encoding::Identity;
     let message = match body {
         RequestBody::Wire(body) if encoding == Encoding::Gzip => {
             Box::pin(gzip::request(context, method, credentials, body)).await?
         }
-        RequestBody::Wire(body) if !was_there => {
+        RequestBody::Wire(body) if !was_buffered => {
             Box::pin(wait_for_message(context, method, credentials, body)).await?
         }
         body => framing::read_message(body, message_bytes_max(context)).await?,
     };
-    if !was_there {
+    if !was_buffered {
         Box::pin(check_call(context, method, credentials)).await?;
     }
     context.metrics.received_bytes.add(message.len() as u64);
@@ -474,13 +474,13 @@ async fn wait_for_message<B: MemberApi>(
     tokio::select! {
         biased;
         received = receiving => received,
-        () = context.api.pause(MESSAGE_TIMEOUT) => Err(not_in_time()),
+        () = context.api.pause(MESSAGE_TIMEOUT) => Err(message_timed_out()),
     }
 }
 
 /// The status for a message that has not arrived in time. With any code but `Unavailable`, etcd's
 /// client would discard all leases that it renews on the stream.
-pub(crate) fn not_in_time() -> Status {
+pub(crate) fn message_timed_out() -> Status {
     let seconds = MESSAGE_TIMEOUT.as_secs();
     Status::unavailable(format!("the message did not arrive within {seconds} seconds; try again"))
 }
@@ -524,7 +524,7 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     check: impl FnOnce(&[u8]) -> Result<(), ApiError> + Send + 'static,
 ) -> Result<Received<M>, Status> {
     let bytes = message.len();
-    let message = match framing::decode_soon(message) {
+    let message = match framing::try_decode_inline(message) {
         Ok(decoded) => decoded?,
         Err(message) => {
             let decoding = context.work_charged(move || {
@@ -679,7 +679,7 @@ impl Call {
     }
 
     /// A response of one message, which stays open until the member stops serving.
-    fn standing(self, frame: Bytes, serving: Ended) -> Response<Body> {
+    fn once_then_pending(self, frame: Bytes, serving: Ended) -> Response<Body> {
         self.answered(frame.len() - framing::PREFIX_BYTES);
         framing::success(Body::OnceThenPending(OnceThenPending::new(frame, self, serving)))
     }

@@ -13,7 +13,7 @@ use crate::shutdown::Ended;
 /// The source of such a response.
 pub(crate) struct Messages {
     /// Messages with their prefixes. An error ends the response.
-    pub(crate) made: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
+    pub(crate) receiver: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
     /// Checks the permission before each message, since the response may take hours.
     pub(crate) is_permitted: Box<dyn FnMut() -> Result<(), Status> + Send>,
 }
@@ -38,7 +38,7 @@ impl Outgoing {
         }
         let status = match self.serving.poll(context) {
             Poll::Ready(reason) => reason.into(),
-            Poll::Pending => match ready!(self.messages.made.poll_recv(context)) {
+            Poll::Pending => match ready!(self.messages.receiver.poll_recv(context)) {
                 Some(Ok(message)) => match (self.messages.is_permitted)() {
                     Ok(()) => {
                         self.call.sent(message.len() - framing::PREFIX_BYTES);
@@ -51,7 +51,7 @@ impl Outgoing {
             },
         };
         // Stops the producer.
-        self.messages.made.close();
+        self.messages.receiver.close();
         self.ended = true;
         self.call.end(status.code());
         Poll::Ready(Some(Frame::trailers(framing::trailers(&status))))

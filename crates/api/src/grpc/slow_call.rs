@@ -28,12 +28,12 @@ pub(super) struct TimedCall<'a> {
     remote: Option<&'a SocketAddr>,
     began: Instant,
     request_bytes: usize,
-    request: Kept,
+    request: SavedRequest,
     has_ended: bool,
 }
 
 /// What is kept of a request.
-enum Kept {
+enum SavedRequest {
     /// A put's key. The whole message would keep the connection's receive buffer alive until the
     /// put is applied.
     PutKey(Box<[u8]>),
@@ -49,8 +49,8 @@ impl<'a> TimedCall<'a> {
         message: &Bytes,
     ) -> TimedCall<'a> {
         let request = match method {
-            Method::Put => Kept::PutKey(first_field(message).into()),
-            _ => Kept::Whole(message.clone()),
+            Method::Put => SavedRequest::PutKey(first_field(message).into()),
+            _ => SavedRequest::Whole(message.clone()),
         };
         let (remote, request_bytes) = (credentials.remote, message.len());
         let began = Instant::now();
@@ -75,8 +75,8 @@ impl<'a> TimedCall<'a> {
             return;
         }
         let Described { text, read } = match &self.request {
-            Kept::PutKey(key) => request_text::of_keys(key, &[]).into(),
-            Kept::Whole(message) => describe(self.method, message),
+            SavedRequest::PutKey(key) => request_text::of_keys(key, &[]).into(),
+            SavedRequest::Whole(message) => describe(self.method, message),
         };
         // Commands are measured where they are applied.
         if let Some(prefix) = read.filter(|_| is_slow_apply) {
@@ -129,7 +129,7 @@ impl From<String> for Described {
 fn describe(method: Method, message: &Bytes) -> Described {
     fn read<M: Message + Default>(message: &Bytes) -> M {
         // A message that is malformed or slow to decode is shown as empty.
-        framing::decode_soon(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
+        framing::try_decode_inline(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
     }
     let name = |name: String| request_text::of_name("name", &name);
     let role = |role: String| request_text::of_name("role", &role);

@@ -65,5 +65,5 @@ pub(crate) async fn begin<B: MemberApi>(
     });
     let context = context.clone();
     let is_permitted = move || user.check(&context.guard, &context.api, Access::Root);
-    Ok(Messages { made: receiver, is_permitted: Box::new(is_permitted) })
+    Ok(Messages { receiver, is_permitted: Box::new(is_permitted) })
 }

@@ -52,7 +52,7 @@ pub(crate) async fn step<B: MemberApi>(
 }
 
 /// Fails on a standby. It guards requests about the time of leases, which only the source counts.
-pub(super) fn refuse<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
+pub(super) fn reject_on_standby<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
     context.api.store().read().standby_epoch().map_or(Ok(()), |_| Err(ApiError::Standby))
 }
 

@@ -2,7 +2,7 @@
 //! continues only as fast as the client reads, and ends with the call.
 //!
 //! Invariants:
-//! 1. At most [`ANSWERS_WAITING_MAX`] responses of a call wait for its client.
+//! 1. At most [`RESPONSES_QUEUED_MAX`] responses of a call wait for its client.
 //! 2. The status follows the last response.
 
 use std::future::Future;
@@ -31,7 +31,7 @@ use crate::shutdown::Ended;
 
 /// The most responses that wait for the client: enough to send several at a time, and cheap if the
 /// client does not read.
-const ANSWERS_WAITING_MAX: usize = 8;
+const RESPONSES_QUEUED_MAX: usize = 8;
 
 /// The requests of a call, decoded and counted.
 pub(crate) struct Inbound<R> {
@@ -51,7 +51,7 @@ impl<R: Requests> Inbound<R> {
     }
 
     /// The next request, if it has arrived already.
-    pub(crate) async fn now<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+    pub(crate) async fn try_next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| {
             Poll::Ready(match self.poll_next(context) {
                 Poll::Ready(next) => next,
@@ -70,14 +70,14 @@ impl<R: Requests> Inbound<R> {
         };
         self.metrics.calls.of(self.method).received.increment();
         self.metrics.received_bytes.add(message.len() as u64);
-        Poll::Ready(framing::decode_of_stream(message).map(Some))
+        Poll::Ready(framing::decode_stream_request(message).map(Some))
     }
 }
 
 /// Takes the responses of a call.
 #[derive(Clone)]
 pub(crate) struct Outbound {
-    answers: mpsc::Sender<Bytes>,
+    responses: mpsc::Sender<Bytes>,
 }
 
 impl Outbound {
@@ -87,7 +87,7 @@ impl Outbound {
     }
 
     pub(crate) async fn send_encoded(&self, message: Bytes) -> Result<(), Status> {
-        let sent = self.answers.send(message).await;
+        let sent = self.responses.send(message).await;
         sent.map_err(|_| Status::cancelled("the call has ended"))
     }
 }
@@ -95,24 +95,27 @@ impl Outbound {
 type Work = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// Ready when the member has had no leader for too long.
-type Lost = Pin<Box<dyn Future<Output = ()> + Send>>;
+type LeaderLost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The conditions that end a call from outside.
-pub(super) struct Ends {
+pub(super) struct Cancellation {
     /// Ready when the member stops serving.
     serving: Ended,
     /// Set for a client that requires a leader.
-    lost: Option<Lost>,
+    lost: Option<LeaderLost>,
 }
 
-impl Ends {
-    pub(super) fn of<B: MemberApi>(context: &context::Context<B>, metadata: &HeaderMap) -> Ends {
+impl Cancellation {
+    pub(super) fn of<B: MemberApi>(
+        context: &context::Context<B>,
+        metadata: &HeaderMap,
+    ) -> Cancellation {
         let lost = wants_leader(metadata).then(|| {
             let api = context.api.clone();
             let mut leader = LeaderWatch::new(&api, context.settings.election_timeout);
-            Box::pin(std::future::poll_fn(move |task| leader.poll_lost(&api, task))) as Lost
+            Box::pin(std::future::poll_fn(move |task| leader.poll_lost(&api, task))) as LeaderLost
         });
-        Ends { serving: context.shutdown.watch(), lost }
+        Cancellation { serving: context.shutdown.watch(), lost }
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Status> {
@@ -129,21 +132,25 @@ pub(super) struct Streaming {
     call: Call,
     /// `None` once the work has ended.
     work: Option<Work>,
-    ends: Ends,
-    answers: mpsc::Receiver<Bytes>,
+    cancellation: Cancellation,
+    responses: mpsc::Receiver<Bytes>,
     /// The status that is sent after the queued responses.
     status: Option<Status>,
 }
 
 impl Streaming {
     /// Creates the body. The result of `work` is the call's status.
-    pub(super) fn body<F>(call: Call, ends: Ends, work: impl FnOnce(Outbound) -> F) -> StreamBody
+    pub(super) fn body<F>(
+        call: Call,
+        cancellation: Cancellation,
+        work: impl FnOnce(Outbound) -> F,
+    ) -> StreamBody
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let (sender, answers) = mpsc::channel(ANSWERS_WAITING_MAX);
-        let work = Some(Box::pin(work(Outbound { answers: sender })) as Work);
-        Streaming { call, work, ends, answers, status: None }.boxed_unsync()
+        let (sender, responses) = mpsc::channel(RESPONSES_QUEUED_MAX);
+        let work = Some(Box::pin(work(Outbound { responses: sender })) as Work);
+        Streaming { call, work, cancellation, responses, status: None }.boxed_unsync()
     }
 }
 
@@ -157,12 +164,12 @@ impl Body for Streaming {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let streaming = self.get_mut();
         loop {
-            if let Poll::Ready(Some(answer)) = streaming.answers.poll_recv(context) {
+            if let Poll::Ready(Some(answer)) = streaming.responses.poll_recv(context) {
                 streaming.call.sent(answer.len().saturating_sub(PREFIX_BYTES));
                 return Poll::Ready(Some(Ok(Frame::data(answer))));
             }
             if streaming.work.is_some()
-                && let Poll::Ready(reason) = streaming.ends.poll(context)
+                && let Poll::Ready(reason) = streaming.cancellation.poll(context)
             {
                 streaming.work = None;
                 streaming.status = Some(reason);
@@ -173,7 +180,7 @@ impl Body for Streaming {
                         streaming.work = None;
                         streaming.status = Some(outcome.err().unwrap_or_else(|| Status::ok("")));
                     }
-                    Poll::Pending if streaming.answers.is_empty() => return Poll::Pending,
+                    Poll::Pending if streaming.responses.is_empty() => return Poll::Pending,
                     // Sends what the future has produced meanwhile.
                     Poll::Pending => {}
                 }
@@ -188,6 +195,6 @@ impl Body for Streaming {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.work.is_none() && self.status.is_none() && self.answers.is_empty()
+        self.work.is_none() && self.status.is_none() && self.responses.is_empty()
     }
 }

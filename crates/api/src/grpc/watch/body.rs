@@ -49,7 +49,7 @@ const REQUESTS_MAX: usize = 64;
 
 /// How many watchers are authorised in a row after a change of permissions. A stream may have
 /// 65,536, and others share the thread.
-const JUDGED_MAX: usize = 4096;
+const REAUTHORIZED_MAX: usize = 4096;
 
 /// The progress interval is extended by up to one part in this many, so that streams created
 /// together do not all send at once.
@@ -64,7 +64,7 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     user: OpenCall,
     /// While watchers are being authorised again: the auth version, and the watch ID to continue
     /// from.
-    judging: Option<(u64, i64)>,
+    reauthorizing: Option<(u64, i64)>,
     requests: R,
     /// Whether the client may send more requests. Its watchers outlive its side of the stream.
     requests_open: bool,
@@ -106,7 +106,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             memory: context.share.watcher_memory(),
             context: context.clone(),
             user: OpenCall::new(context.api.store(), credentials),
-            judging: None,
+            reauthorizing: None,
             requests,
             requests_open: true,
             reading: None,
@@ -136,7 +136,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                     let message = message?;
                     self.call.received();
                     self.context.metrics.received_bytes.add(message.len() as u64);
-                    self.carry_out(framing::decode_of_stream(message)?)?;
+                    self.handle_request(framing::decode_stream_request(message)?)?;
                 }
             }
         }
@@ -144,7 +144,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(())
     }
 
-    fn carry_out(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+    fn handle_request(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         use pb::watch_request::RequestUnion;
         if let Some(RequestUnion::CreateRequest(request)) = &request.request_union
             && request.progress_notify
@@ -167,34 +167,34 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
     fn check_permissions(&mut self) -> Result<bool, Status> {
         let (guard, api) = (&self.context.guard, &self.context.api);
         let store = api.store();
-        if self.user.is_judged(store) {
+        if self.user.is_current(store) {
             return Ok(true);
         }
         let version = store.auth_version();
         if self.stream.is_empty() {
-            self.user.authorized_by(version);
+            self.user.mark_checked(version);
             return Ok(true);
         }
         let mut revoked = Vec::new();
         let mut next = None;
         if let Some(auth_info) = self.user.identify(guard, api).map_err(ended)? {
-            let begun = self.judging.filter(|(by, _)| *by == version);
+            let begun = self.reauthorizing.filter(|(by, _)| *by == version);
             let from = begun.map_or(i64::MIN, |(_, from)| from);
-            (revoked, next) = self.stream.revoke(from, JUDGED_MAX, |key, range_end| {
+            (revoked, next) = self.stream.revoke(from, REAUTHORIZED_MAX, |key, range_end| {
                 let permission = store.read().permit(&auth_info, Access::Read(key, range_end));
                 permission != Err(KvError::PermissionDenied)
             });
         }
-        self.judging = next.map(|from| (version, from));
+        self.reauthorizing = next.map(|from| (version, from));
         if next.is_none() {
-            self.user.authorized_by(version);
+            self.user.mark_checked(version);
         }
         for id in revoked {
             let cancel_reason = status_text(ApiError::PermissionDenied);
             let head = self.head(id, self.stream.revision());
             self.send(&pb::WatchResponse { canceled: true, cancel_reason, ..head }, Vec::new(), 0)?;
         }
-        Ok(self.user.is_judged(self.context.api.store()))
+        Ok(self.user.is_current(self.context.api.store()))
     }
 
     /// Moves the watchers' events to the output, up to a chunk. Returns whether there may be more.
@@ -216,7 +216,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 }
                 // These events may follow a permission change that is not yet checked.
                 WatchStep::Send(WatchOutput::Events(events))
-                    if !self.user.is_judged(self.context.api.store()) =>
+                    if !self.user.is_current(self.context.api.store()) =>
                 {
                     self.stream.put_back(events);
                     return Ok(true);
@@ -279,7 +279,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
 
     /// Does one round of work: permissions, requests, timers, then events. Returns whether there
     /// may be more work without waiting.
-    fn go_on(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
+    fn advance(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
         if let Poll::Ready(reason) = self.serving.poll(task) {
             return Err(reason.into());
         }
@@ -306,7 +306,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             return Ok(true);
         }
         self.stream.arm(task.waker());
-        Ok(self.stream.has_news() || !self.user.is_judged(self.context.api.store()))
+        Ok(self.stream.has_news() || !self.user.is_current(self.context.api.store()))
     }
 
     fn end(&mut self, status: &Status) -> HeaderMap {
@@ -332,11 +332,11 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
             return Poll::Ready(None);
         }
         // After a number of pieces, the stream yields to other tasks on the thread.
-        let turn_over = body.pieces >= STEPS_MAX;
-        if body.outgoing.bytes() == 0 && body.ended.is_none() && !turn_over {
-            match body.go_on(task) {
+        let must_yield = body.pieces >= STEPS_MAX;
+        if body.outgoing.bytes() == 0 && body.ended.is_none() && !must_yield {
+            match body.advance(task) {
                 Ok(false) if body.outgoing.bytes() == 0 => {
-                    body.outgoing.rest();
+                    body.outgoing.release_buffers();
                     body.pieces = 0;
                     return Poll::Pending;
                 }
@@ -348,7 +348,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
                 Err(status) => body.ended = Some(status),
             }
         }
-        if turn_over {
+        if must_yield {
             body.pieces = 0;
             task.waker().wake_by_ref();
             return Poll::Pending;
@@ -372,7 +372,7 @@ fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
     // Multiples of the golden ratio are spread evenly.
     let place = context.metrics.calls.of(Method::Watch).started.get();
     let part = u64::from(u16::MAX) & (place.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48);
-    let part = u32::try_from(part).expect("it has sixteen bits");
+    let part = u32::try_from(part).expect("the jitter has sixteen bits");
     interval + interval / JITTER_FRACTION * part / u32::from(u16::MAX)
 }
 

@@ -67,7 +67,7 @@ impl Outgoing {
     }
 
     /// Frees the buffers while there is nothing to send.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn release_buffers(&mut self) {
         if self.bytes == 0 {
             *self = Outgoing::default();
         }

@@ -54,9 +54,9 @@ fn create<B: MemberApi>(
     request: pb::WatchCreateRequest,
 ) -> pb::WatchResponse {
     let header = Some(header(&context.api, stream.revision()));
-    let made = make(context, user, stream, memory, request);
+    let added = add_watcher(context, user, stream, memory, request);
     let created = pb::WatchResponse { header, created: true, ..pb::WatchResponse::default() };
-    match made {
+    match added {
         Ok(watch_id) => pb::WatchResponse { watch_id, ..created },
         Err(cancel_reason) => {
             pb::WatchResponse { watch_id: NO_WATCHER, canceled: true, cancel_reason, ..created }
@@ -65,7 +65,7 @@ fn create<B: MemberApi>(
 }
 
 /// Authorises and adds a watcher. Returns its ID, or the reason for the refusal.
-fn make<B: MemberApi>(
+fn add_watcher<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
@@ -78,7 +78,7 @@ fn make<B: MemberApi>(
     // As in etcd, a negative start revision is rejected first.
     if request.start_revision >= 0 {
         let access = Access::Read(&key, &request.range_end);
-        user.permit_new(&context.guard, &context.api, access).map_err(status_text)?;
+        user.authorize_new(&context.guard, &context.api, access).map_err(status_text)?;
     }
     if !memory.has_room() {
         return Err(ApiError::TooManyRequests.text().to_owned());
