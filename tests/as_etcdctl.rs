@@ -73,7 +73,7 @@ fn a_command_waits_for_a_server_that_starts_later() {
 }
 
 #[test]
-fn a_frozen_endpoint_is_passed_over() {
+fn a_frozen_endpoint_is_skipped() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         if cluster.leader().await == 0 {

@@ -30,7 +30,7 @@ const BEGIN: &[&str] = &[
 ];
 
 #[test]
-fn a_token_is_good_on_every_member_and_outlives_a_restart() {
+fn a_token_is_valid_on_every_member_and_after_a_restart() {
     run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 3).flag("bcrypt-cost", COST);
         let mut cluster = plan.start().await;
@@ -116,7 +116,7 @@ fn watch(cluster: &Cluster, name: &str, user: Option<&str>) -> Process {
 }
 
 #[test]
-fn watches_on_another_member_end_with_their_user_and_with_its_permission() {
+fn watches_on_another_member_end_when_their_user_or_permission_is_removed() {
     run(LIMIT, async {
         let cluster = Plan::new(Program::Jangada, 3).flag("bcrypt-cost", COST).start().await;
         let mut first = Asker::new(&cluster.members[0].client_url);

@@ -107,7 +107,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_port_that_dev_needs_is_named_before_anything_is_made() {
+fn dev_reports_a_port_in_use_before_it_creates_files() {
     run(LIMIT, async {
         let cluster = Plan::new(Program::Jangada, 1).prepare();
         let taken = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
@@ -136,7 +136,7 @@ fn an_empty_password_is_refused() {
 }
 
 #[test]
-fn files_for_tls_that_are_not_there_are_named() {
+fn missing_tls_files_are_named() {
     run(LIMIT, async {
         let cluster = one().await;
         let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
@@ -198,7 +198,7 @@ fn a_bad_config_file_is_named() {
 }
 
 #[test]
-fn a_held_data_directory_is_not_opened_twice() {
+fn a_locked_data_directory_is_not_opened_twice() {
     run(LIMIT, async {
         let cluster = one().await;
         let mut client = cluster.client(0);

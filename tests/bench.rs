@@ -64,7 +64,7 @@ async fn check(cluster: &Cluster) {
 }
 
 #[test]
-fn benchmarks_do_what_they_are_asked() {
+fn benchmarks_run_the_requested_load() {
     support::run(LIMIT, async { check(&Cluster::three().await).await });
 }
 
@@ -92,7 +92,7 @@ fn the_load_of_kubernetes_updates_watches_and_compacts() {
 }
 
 #[test]
-fn the_baseline_of_a_put_is_three_processes_that_are_gone_afterwards() {
+fn bench_baseline_runs_three_processes_and_stops_them() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
         .args(["bench", "baseline", "--runs=1", "--duration=200ms", "-o", "json", "--baseline-dir"])
@@ -110,7 +110,7 @@ fn the_baseline_of_a_put_is_three_processes_that_are_gone_afterwards() {
 }
 
 #[test]
-fn a_member_that_is_started_again_is_waited_for() {
+fn bench_restart_waits_for_the_restarted_member() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
@@ -158,7 +158,7 @@ fn every_scenario_of_objects_reports_and_removes_its_cluster() {
 }
 
 #[test]
-fn leaders_are_killed_and_started_again() {
+fn bench_failover_kills_and_restarts_leaders() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
@@ -180,7 +180,7 @@ fn leaders_are_killed_and_started_again() {
 }
 
 #[test]
-fn benchmarks_do_the_same_to_real_etcds_and_set_both_side_by_side() {
+fn benchmarks_compare_jangada_with_real_etcds() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let theirs = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
         check(&theirs).await;

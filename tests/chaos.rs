@@ -56,7 +56,7 @@ fn a_paused_follower_catches_up() {
 }
 
 #[test]
-fn a_paused_leader_does_not_know_better_when_it_wakes() {
+fn a_paused_leader_serves_nothing_stale_when_it_resumes() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         let workload = Workload::start(&cluster, 3);

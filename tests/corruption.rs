@@ -458,7 +458,7 @@ fn a_missing_log_is_reported_at_every_start() {
 const PUTS_MAX: usize = 1000;
 
 #[test]
-fn a_full_disk_is_said_and_loses_nothing() {
+fn a_full_disk_is_reported_and_loses_nothing() {
     run(LIMIT, async {
         let folder = tempfile::tempdir().expect("a temporary folder can be made");
         let path = folder.path().join("small");

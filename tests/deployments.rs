@@ -337,7 +337,7 @@ fn clients_move_away_from_a_member_with_a_full_disk() {
 }
 
 #[test]
-fn a_frozen_member_is_reported_and_clients_pass_it() {
+fn a_frozen_member_is_reported_and_clients_skip_it() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         cluster.process(0).signal(Signal::STOP);

@@ -13,7 +13,7 @@ use crate::support::{run, third_party};
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
-fn the_crate_etcd_client_finds_what_it_needs() {
+fn the_crate_etcd_client_works_unchanged() {
     let Some(program) = std::env::var_os("JANGADA_ETCD_CLIENT") else {
         return third_party::skip("the program of tests/etcd-client (JANGADA_ETCD_CLIENT)");
     };

@@ -21,7 +21,7 @@ fn documented() -> BTreeMap<String, (String, String)> {
 }
 
 #[test]
-fn every_flag_is_documented_as_it_is() {
+fn the_documentation_of_every_flag_is_current() {
     let documented = documented();
     for setting in table::all() {
         let state = match setting.state {

@@ -26,7 +26,7 @@ fn the_gateway_answers_as_etcds_does() {
 }
 
 #[test]
-fn hosts_and_origins_are_let_in_as_etcd_does() {
+fn hosts_and_origins_are_allowed_as_in_etcd() {
     let etcds = third_party::etcds();
     if etcds.is_empty() {
         return third_party::skip("etcd");
@@ -43,7 +43,7 @@ fn hosts_and_origins_are_let_in_as_etcd_does() {
 }
 
 #[test]
-fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
+fn calls_over_websockets_are_answered_and_closed_with_a_reason() {
     run(LIMIT, async {
         let cluster =
             Plan::new(Program::Jangada, 1).flag("reported-version", "3.5.0").start().await;
@@ -84,7 +84,7 @@ fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
 }
 
 #[test]
-fn a_token_is_shown_by_a_header_or_by_a_websockets_protocol() {
+fn a_token_is_accepted_in_a_header_or_as_websocket_protocol() {
     run(LIMIT, async {
         let cluster = Cluster::three().await;
         let url = &cluster.members[0].client_url;

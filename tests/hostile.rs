@@ -72,7 +72,7 @@ async fn enable_auth(http: &mut Http) {
 }
 
 #[test]
-fn a_stranger_learns_nothing_from_the_size_of_a_transaction() {
+fn an_anonymous_client_learns_nothing_from_the_size_of_a_transaction() {
     run(LIMIT, async {
         let plan =
             Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).flag("max-txn-ops", 20_000);
@@ -115,7 +115,7 @@ fn a_write_that_is_not_permitted_raises_no_alarm() {
 }
 
 #[test]
-fn a_stream_takes_no_large_message_from_a_stranger() {
+fn a_stream_rejects_large_messages_from_anonymous_clients() {
     run(LIMIT, async {
         let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
         let mut http = target.http().await;
@@ -396,7 +396,7 @@ fn a_websocket_that_reads_no_pongs_is_not_read_either() {
 }
 
 #[test]
-fn frames_that_ask_for_nothing_end_their_connection() {
+fn a_flood_of_idle_frames_closes_the_connection() {
     run(LIMIT, async {
         let mut target = Target::start().await;
         for kind in [DATA, PRIORITY, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE, CONTINUATION] {
@@ -470,7 +470,7 @@ fn floods_on_many_connections_hold_up_no_other_client() {
 /// Only Linux has the whole loopback network.
 #[cfg(target_os = "linux")]
 #[test]
-fn strangers_at_the_peer_port_keep_no_member_apart() {
+fn unknown_connections_at_the_peer_port_lock_out_no_member() {
     run(LIMIT, async {
         let mut target = Target::over(Cluster::three().await).await;
         let mut strangers = tokio::task::JoinSet::new();
@@ -506,7 +506,7 @@ fn strangers_at_the_peer_port_keep_no_member_apart() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn strangers_at_the_port_for_metrics_keep_no_probe_out() {
+fn unknown_connections_at_the_metrics_port_lock_out_no_probe() {
     run(LIMIT, async {
         let metrics = format!("127.0.0.1:{}", free_port());
         let plan = Plan::new(Program::Jangada, 1);
@@ -536,7 +536,7 @@ async fn shake_hands(dialer: &Dialer, address: &str) {
 }
 
 #[test]
-fn floods_of_handshakes_cost_no_leader_its_role() {
+fn floods_of_handshakes_cause_no_election() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 3).flag("peer-auto-tls", true).prepare();
         for member in &mut cluster.members {
@@ -555,7 +555,7 @@ fn floods_of_handshakes_cost_no_leader_its_role() {
             trust: Trust::Any,
             server_name: None,
             protocol: Protocol::default(),
-            spoken: vec![b"h2".to_vec()],
+            alpn_protocols: vec![b"h2".to_vec()],
         });
         let dialer = std::sync::Arc::new(dialer.expect("there is nothing to read"));
         let peers = cluster.members.iter().map(|member| &member.peer_url["https://".len()..]);

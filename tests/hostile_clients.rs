@@ -24,7 +24,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[test]
-fn a_crowd_that_does_nothing_costs_little() {
+fn many_idle_connections_cost_little() {
     run(LIMIT, async {
         jangada_bench::process::raise_files_limit();
         let mut server = Target::start().await;
@@ -181,7 +181,7 @@ fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() 
 }
 
 #[test]
-fn responses_that_were_read_count_for_no_backlog() {
+fn responses_that_were_read_leave_the_backlog() {
     const WATCHES: u32 = 24;
     run(LIMIT, async {
         let mut server = Target::start().await;
@@ -324,7 +324,7 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
 }
 
 #[test]
-fn floods_of_the_unauthorised_are_refused() {
+fn floods_of_unauthorised_requests_are_refused() {
     run(LIMIT, async {
         let mut server = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
         server.client.put_key("a", "1").await.expect("it serves");

@@ -103,7 +103,7 @@ async fn follow_the_advice(cluster: &mut Cluster, waiting: usize, chosen: usize)
 }
 
 #[test]
-fn a_member_recovers_as_often_as_it_is_put_back_and_then_votes() {
+fn a_member_recovers_from_each_rollback_to_an_image_and_then_votes() {
     run(LIMIT, async {
         let mut cluster = with_images(3).await;
         for times in 1..=2 {
@@ -160,7 +160,7 @@ fn two_of_five_members_recover_at_once() {
 }
 
 #[test]
-fn a_cluster_that_is_put_back_as_a_whole_serves_the_state_of_its_images() {
+fn a_cluster_rolled_back_as_a_whole_serves_the_state_of_its_images() {
     run(LIMIT, async {
         let mut cluster = with_images(3).await;
         for member in 0..3 {

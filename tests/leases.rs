@@ -60,7 +60,7 @@ async fn exists(cluster: &Cluster, member: usize, key: &str) -> bool {
 }
 
 #[test]
-fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
+fn a_renewed_lease_survives_the_death_of_the_leader() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         let leader = cluster.leader().await;
@@ -112,7 +112,7 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
 
 #[test]
 #[ignore = "long"]
-fn very_many_leases_end_together_while_others_write() {
+fn many_leases_expire_together_while_clients_write() {
     run(LIMIT, async {
         let cluster = Cluster::three().await;
         let leader = cluster.leader().await;

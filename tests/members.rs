@@ -321,7 +321,7 @@ const FORCED: &str = "FORCED A NEW CLUSTER";
 const FORCE: &[&str] = &["--force-new-cluster"];
 
 #[test]
-fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
+fn the_last_of_three_continues_alone_and_accepts_new_members() {
     const KEYS: u64 = 40;
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
@@ -782,7 +782,7 @@ fn a_member_whose_values_are_deleted_still_saves_a_snapshot() {
 }
 
 #[test]
-fn followers_whose_deleted_logs_take_nothing_more_still_save_a_snapshot() {
+fn followers_that_cannot_append_to_deleted_logs_still_save_a_snapshot() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         cluster.client(0).put_key("kept", "yes").await.expect("a healthy cluster");

@@ -416,7 +416,7 @@ fn wrong_sides_and_lost_history_are_refused() {
 }
 
 #[test]
-fn the_way_back_renews_leases_stops_at_a_foreign_write_and_can_be_undone() {
+fn migration_to_etcd_renews_leases_stops_at_a_foreign_write_and_can_be_undone() {
     with_one_etcd(async |etcd| {
         let source = plan(Program::Jangada, 1).start().await;
         assert!(accepts_writes(&source).await);
@@ -438,7 +438,7 @@ fn the_way_back_renews_leases_stops_at_a_foreign_write_and_can_be_undone() {
 }
 
 #[test]
-fn the_way_back_names_a_lease_that_ended_at_the_target() {
+fn migration_to_etcd_names_a_lease_that_ended_at_the_target() {
     with_one_etcd(async |etcd| {
         let source = plan(Program::Jangada, 1).start().await;
         let lease = grant(&source, LONG_TTL).await;

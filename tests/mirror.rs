@@ -98,7 +98,7 @@ async fn change(cluster: &Cluster) {
 }
 
 #[test]
-fn a_cluster_is_mirrored_and_its_mirror_goes_on() {
+fn make_mirror_copies_follows_and_resumes() {
     run(LIMIT, async {
         let (from, to) = tokio::join!(one(Program::Jangada), one(Program::Jangada));
         fill(&from).await;
@@ -172,7 +172,7 @@ fn a_mirror_outlives_the_restart_of_the_member_that_it_follows() {
 }
 
 #[test]
-fn etcd_is_mirrored_and_a_mirror() {
+fn make_mirror_works_from_and_to_etcd() {
     let (etcds, etcdctls) = (third_party::etcds(), third_party::etcdctls());
     let Some(etcd) = etcds.last() else { return third_party::skip("etcd") };
     if etcdctls.is_empty() {

@@ -23,7 +23,7 @@ fn simulate(seed: &str, seeds: &str, threads: &str) -> Value {
 }
 
 #[test]
-fn the_same_seeds_do_the_same_in_two_fresh_processes_on_any_number_of_threads() {
+fn seeds_are_deterministic_across_processes_and_thread_counts() {
     let once = simulate("1", "20", "1");
     assert_eq!(once["seeds"], 20);
     assert!(once["events"].as_u64().is_some_and(|events| events > 10_000), "{once}");
@@ -33,7 +33,7 @@ fn the_same_seeds_do_the_same_in_two_fresh_processes_on_any_number_of_threads() 
 }
 
 #[test]
-fn the_table_tells_what_was_run() {
+fn the_summary_table_lists_what_was_run() {
     let words = ["sim", "--seeds", "1", "--seconds", "1", "--world", "tally"];
     let output = jangada(&words);
     let told = String::from_utf8_lossy(&output.stdout);
@@ -45,7 +45,7 @@ fn the_table_tells_what_was_run() {
 }
 
 #[test]
-fn every_fault_is_listed_with_a_sentence() {
+fn every_fault_is_listed_with_a_description() {
     // The table wraps long sentences.
     let output = jangada(&["sim", "faults", "--output", "json"]);
     let told = String::from_utf8_lossy(&output.stdout);
@@ -56,7 +56,7 @@ fn every_fault_is_listed_with_a_sentence() {
 }
 
 #[test]
-fn a_wrong_number_is_a_mistake_of_usage() {
+fn an_invalid_number_is_a_usage_error() {
     for words in [
         &["sim", "--members", "0"][..],
         &["sim", "--seconds", "0"],

@@ -139,7 +139,7 @@ fn a_real_etcd_starts_from_our_snapshot() {
 }
 
 #[test]
-fn we_start_from_the_snapshot_of_a_real_etcd() {
+fn jangada_starts_from_the_snapshot_of_a_real_etcd() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let theirs = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
         let mut client = theirs.client(0);
@@ -204,7 +204,7 @@ fn a_restored_cluster_is_not_taken_for_the_old_one() {
 }
 
 #[test]
-fn members_that_are_restored_from_different_files_do_not_go_on_together() {
+fn members_restored_from_different_files_form_no_cluster() {
     run(LIMIT, async {
         let old = Plan::new(Program::Jangada, 1).start().await;
         fill(&mut old.client(0)).await;
@@ -232,7 +232,7 @@ fn members_that_are_restored_from_different_files_do_not_go_on_together() {
 }
 
 #[test]
-fn an_interrupted_restoration_does_not_keep_the_next_from_its_directory() {
+fn an_interrupted_restore_can_be_repeated_in_the_same_directory() {
     run(LIMIT, async {
         let old = Plan::new(Program::Jangada, 1).start().await;
         fill(&mut old.client(0)).await;

@@ -142,7 +142,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn clients_are_served_over_tls_when_their_certificates_are_good() {
+fn clients_with_valid_certificates_are_served_over_tls() {
     run(LIMIT, async {
         let mut members = Members::new(1, "https", "http");
         let ours = Authority::new(members.folder(), "ours");
@@ -199,7 +199,7 @@ fn clients_are_served_over_tls_when_their_certificates_are_good() {
 }
 
 #[test]
-fn changed_certificates_count_without_a_restart() {
+fn changed_certificates_are_reloaded_without_a_restart() {
     run(LIMIT, async {
         let mut members = Members::new(1, "https", "http");
         let old = Authority::new(members.folder(), "old");

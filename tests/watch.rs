@@ -54,7 +54,7 @@ fn watches_are_printed_run_programs_and_end() {
 }
 
 #[test]
-fn a_watch_goes_on_at_another_member_when_its_own_is_killed() {
+fn a_watch_resumes_at_another_member_when_its_own_is_killed() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         let put = async |cluster: &Cluster, member: usize, number: u64| {

@@ -122,7 +122,7 @@ fn told(cluster: &Cluster, line: &str, expected: &str) {
 }
 
 #[test]
-fn our_own_command_line_leads_a_session() {
+fn jangada_manages_users_roles_and_logins() {
     run(LIMIT, async {
         let cluster = one(Program::Jangada).await;
         for (line, expected) in [

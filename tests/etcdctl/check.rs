@@ -5,7 +5,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{run, third_party};
 
 #[test]
-fn etcdctl_measures_what_data_takes_by_the_metrics() {
+fn etcdctl_check_datascale_reads_memory_from_the_metrics() {
     let etcdctls = third_party::etcdctls();
     let Some(program) = etcdctls.last() else { return third_party::skip("etcdctl") };
     run(LIMIT, async {

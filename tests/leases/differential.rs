@@ -135,7 +135,7 @@ impl Clients {
 }
 
 #[test]
-fn leases_are_what_they_are_in_etcd() {
+fn leases_behave_as_in_etcd() {
     let etcds = third_party::etcds();
     if etcds.is_empty() {
         return third_party::skip("etcd");

@@ -37,7 +37,7 @@ fn ran(mut command: Command) -> String {
 }
 
 #[test]
-fn etcdctl_makes_renews_shows_and_ends_leases() {
+fn etcdctl_grants_renews_shows_and_revokes_leases() {
     let etcdctls = third_party::etcdctls();
     if etcdctls.is_empty() {
         return third_party::skip("etcdctl");
@@ -111,7 +111,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn jangada_makes_renews_shows_and_ends_leases() {
+fn jangada_grants_renews_shows_and_revokes_leases() {
     run(LIMIT, async {
         let cluster = Cluster::three().await;
         let run = |words: &[&str]| ran(jangada(&cluster, words));
@@ -146,7 +146,7 @@ fn token(line: &str) -> i64 {
 }
 
 #[test]
-fn jangada_holds_locks_and_stands_for_election_one_after_the_other() {
+fn jangada_lock_and_elect_admit_one_holder_at_a_time() {
     run(LIMIT, async {
         let cluster = Cluster::three().await;
         let start = |words: &[&str]| Running::start(jangada(&cluster, words));
@@ -190,7 +190,7 @@ fn jangada_holds_locks_and_stands_for_election_one_after_the_other() {
 }
 
 #[test]
-fn locks_and_elections_go_on_while_members_start_again() {
+fn locks_and_elections_survive_restarts_of_members() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         let start = |words: &[&str]| Running::start(jangada(&cluster, words));

@@ -52,7 +52,7 @@ async fn write(cluster: &Cluster, operations: impl IntoIterator<Item = Request>)
 }
 
 #[test]
-fn the_end_of_a_lease_whose_keys_lie_between_others_moves() {
+fn the_end_of_a_lease_with_interleaved_keys_is_migrated() {
     moves_in_both_directions(async |source| {
         let id = grant(source, LONG_TTL).await;
         write(source, (0..20_000).map(|number| put(number, [0, id][number % 2]))).await;
@@ -61,7 +61,7 @@ fn the_end_of_a_lease_whose_keys_lie_between_others_moves() {
 }
 
 #[test]
-fn a_transaction_that_deletes_several_ranges_and_puts_between_them_moves() {
+fn a_transaction_with_puts_between_deleted_ranges_is_migrated() {
     moves_in_both_directions(async |source| {
         let id = grant(source, LONG_TTL).await;
         let numbers = (0..24_000).filter(|number| *number != 500);
@@ -85,7 +85,7 @@ fn a_transaction_that_deletes_several_ranges_and_puts_between_them_moves() {
 }
 
 #[test]
-fn a_transaction_that_rewrites_large_values_without_sending_them_moves() {
+fn a_transaction_with_ignore_value_on_large_values_is_migrated() {
     moves_in_both_directions(async |source| {
         let large = |number: usize, byte: u8| {
             let value = vec![byte; 1_000_000].into();

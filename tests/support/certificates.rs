@@ -23,6 +23,7 @@ pub(crate) struct Issued {
 }
 
 impl Issued {
+    /// Replaces other files with these, in the way in which certificates are renewed.
     pub(crate) fn replace(&self, other: &Issued) {
         for (from, to) in [(&self.key, &other.key), (&self.certificate, &other.certificate)] {
             let other = to.with_extension("new");

@@ -1,4 +1,4 @@
-//! A client of one member.
+//! A client of one member, with the generated messages.
 
 use std::time::Duration;
 
@@ -15,11 +15,13 @@ use jangada_api::proto::etcdserverpb::{
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Above the server's own limit of 7 s.
+/// The time limit of a request. It is above the server's own (7 s), so that its response is seen.
 const REQUEST_LIMIT: Duration = Duration::from_secs(15);
 
+/// The largest response. One with a whole store is larger than gRPC's default of 4 MiB.
 const ANSWER_BYTES_MAX: usize = 512 << 20;
 
+/// A gRPC client of one member. It reconnects when the member comes back.
 #[derive(Clone)]
 pub(crate) struct Client {
     kv: KvClient<Channel>,
@@ -28,6 +30,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Connects with the first request.
     pub(crate) fn new(url: &str) -> Client {
         Client::with_limit(url, REQUEST_LIMIT)
     }

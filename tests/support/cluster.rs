@@ -1,4 +1,4 @@
-//! A cluster of Jangada or etcd processes.
+//! A cluster of real processes on the loopback interface: Jangada or etcd, with the same flags.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -16,11 +16,13 @@ use super::process::Process;
 use super::third_party::Etcd;
 use super::until;
 
+/// The time limit of an HTTP request, longer than any single response takes. Callers then retry.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Program {
     Jangada,
+    /// An earlier build of Jangada.
     Earlier(PathBuf),
     Etcd(Etcd),
 }
@@ -47,6 +49,7 @@ impl Program {
     }
 }
 
+/// The program, the flags and the data directories of a cluster that is still to be made.
 pub(crate) struct Plan {
     program: Program,
     flags: Vec<String>,
@@ -60,6 +63,7 @@ impl Plan {
         Plan { program, flags: Vec::new(), folders: vec![None; members], token }
     }
 
+    /// Members of the binary under test that report the version of this etcd.
     pub(crate) fn like(etcd: &Etcd, members: usize) -> Plan {
         Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
@@ -116,6 +120,7 @@ pub(crate) struct Member {
     process: Option<Process>,
 }
 
+/// The processes and files of a cluster. Members are identified by position, from 0.
 pub(crate) struct Cluster {
     pub(crate) program: Program,
     flags: Vec<String>,
@@ -164,6 +169,7 @@ impl Cluster {
         command
     }
 
+    /// The flags of `snapshot restore` for a member that has not started yet.
     pub(crate) fn restore_flags(&self, member: usize) -> Vec<String> {
         let wanted = [
             "--name=",
@@ -180,6 +186,7 @@ impl Cluster {
             .collect()
     }
 
+    /// Prepares another server, which is not a member yet. Returns its position.
     pub(crate) fn lay_out(&mut self) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         self.members.push(Member {
@@ -194,11 +201,12 @@ impl Cluster {
         self.members.len() - 1
     }
 
+    /// Makes a prepared server start as if the members that `initial` names had added it.
     pub(crate) fn claim(&mut self, member: usize, initial: &str) {
         self.members[member].joins = Some(initial.to_owned());
     }
 
-    /// Adds and starts a prepared server. Returns its ID.
+    /// Adds a prepared server through `asked`, and starts it. Returns its ID.
     pub(crate) async fn join(&mut self, member: usize, asked: usize, is_learner: bool) -> u64 {
         let urls = [self.members[member].peer_url.clone()];
         let added =
@@ -254,6 +262,7 @@ impl Cluster {
         self.members[member].process.as_mut().expect("the member was started")
     }
 
+    /// Waits until the member reports that it is healthy, which includes a linearizable read.
     pub(crate) async fn ready(&self, member: usize) {
         let member = &self.members[member];
         let address = member.client_url.trim_start_matches("http://").to_owned();
@@ -291,6 +300,7 @@ impl Cluster {
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
     }
 
+    /// Waits until a running member knows a running leader. Returns the leader's position.
     pub(crate) async fn leader(&self) -> usize {
         until(|| async {
             for member in (0..self.members.len()).filter(|member| self.is_running(*member)) {
@@ -308,6 +318,7 @@ impl Cluster {
     }
 }
 
+/// Sends a GET request. Returns the whole response with its header, or `None` if there is none.
 pub(crate) async fn get_http(address: &str, path: &str) -> Option<String> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;

@@ -1,16 +1,17 @@
-//! A small tmpfs, to run a process out of space.
+//! A small file system in memory, to run a real process out of space.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// A mounted tmpfs of a fixed size, which is unmounted on drop.
 pub(crate) struct SmallDisk {
     folder: PathBuf,
 }
 
 impl SmallDisk {
-    /// `None` where this process may not mount.
+    /// Mounts the file system; `None` where this process may not mount.
     pub(crate) fn mount(folder: &Path, mebibytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(folder).expect("a folder can be made");
         let size = format!("size={mebibytes}m,mode=0700");
@@ -34,6 +35,7 @@ impl SmallDisk {
     pub(crate) fn fill(&self) {
         let mut file = File::create(self.ballast()).expect("a file can be made");
         let piece = [0; 64 << 10];
+        // The file takes as much of the last piece as fits.
         while file.write_all(&piece).is_ok() {}
     }
 

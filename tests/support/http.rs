@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client.
+//! Requests over HTTP/1.1, one after the other on one connection.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -22,6 +22,7 @@ pub(crate) struct Answered {
 }
 
 impl Answered {
+    /// The content type without its parameters.
     pub(crate) fn kind(&self) -> &str {
         let kind = self.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
         kind.unwrap_or_default().split(';').next().unwrap_or_default()
@@ -37,6 +38,7 @@ impl Http {
         let (_, authority) = url.split_once("://").expect("it is a URL");
         let stream = TcpStream::connect(authority).await.expect("the member listens");
         let (sender, connection) = handshake(TokioIo::new(stream)).await.expect("nothing is said");
+        // It ends when the sender is dropped, or with an error that the sender returns as well.
         tokio::spawn(connection);
         Http { sender, authority: authority.to_owned() }
     }

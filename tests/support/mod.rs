@@ -1,6 +1,7 @@
 //! Helpers for tests with real processes.
 //!
-//! No test asserts how fast anything is.
+//! Every process ends with its test, and every test has a time limit. No test asserts how fast
+//! anything is.
 
 pub(crate) mod certificates;
 pub(crate) mod client;
@@ -17,7 +18,7 @@ pub(crate) mod users;
 use std::future::Future;
 use std::time::Duration;
 
-/// `limit` only guards against hangs.
+/// Runs a test on one thread. `limit` only guards against hangs.
 pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -31,6 +32,7 @@ pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     })
 }
 
+/// Retries with growing pauses. The caller's [`run`] limits the time.
 pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let mut pause = Duration::from_millis(2);
     loop {

@@ -6,13 +6,14 @@ use std::sync::Mutex;
 
 use socket2::{Domain, Socket, Type};
 
-/// Below the ephemeral ports, so that a killed member's port stays free.
+/// The start of the range of ports. The range lies below the kernel's ephemeral ports, so that a
+/// killed member's port is still free when it restarts.
 const LOWEST: u16 = 12_000;
 const HIGHEST: u16 = 31_000;
 
 static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Each port is returned only once.
+/// A free port that no other test of this process has received.
 pub(crate) fn free_port() -> u16 {
     let mut taken = TAKEN.lock().expect("no test panics while it holds this");
     loop {
@@ -24,8 +25,8 @@ pub(crate) fn free_port() -> u16 {
     }
 }
 
-/// Never listens: a process that another test is starting may briefly inherit the socket and block
-/// the port.
+/// Whether a port can be bound. The socket never listens: a process that another test is starting
+/// may briefly hold a copy, and a listening copy would keep the port from its member.
 pub(crate) fn is_free(port: u16) -> bool {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let bind = |socket: Socket| {
@@ -35,12 +36,15 @@ pub(crate) fn is_free(port: u16) -> bool {
     Socket::new(Domain::IPV4, Type::STREAM, None).and_then(bind).is_ok()
 }
 
-/// Ports up to 30,001 above the base must stay below the ephemeral range (32,768).
+/// The range of values for `--base-port`. The members' ports lie 20,000 and 30,000 above the
+/// first's, and all six must be below the range of outgoing connections (32,768).
 const BASE_PORTS: std::ops::Range<u16> = 1100..2700;
 
-/// A benchmark's members take consecutive ports. Those of etcd start 1,000 higher.
+/// The distance between base ports. A benchmark's members take consecutive ports, and those of etcd
+/// start 1,000 higher.
 const BASE_STEP: u16 = 10;
 
+/// A base for the ports of three members, of which all are free.
 pub(crate) fn free_base_port() -> u16 {
     loop {
         let base = fastrand::u16(BASE_PORTS) / BASE_STEP * BASE_STEP;

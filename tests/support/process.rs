@@ -1,4 +1,4 @@
-//! A child process.
+//! One child process: its log file, its signals, its end.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,8 +8,10 @@ use std::thread::JoinHandle;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
 
+/// How many of the last lines of a log a failing test shows.
 const SHOWN_LINES: usize = 60;
 
+/// A child process, which is killed on drop.
 pub(crate) struct Process {
     name: String,
     pid: Pid,
@@ -45,6 +47,7 @@ impl Process {
 
     pub(crate) fn signal(&self, signal: Signal) {
         if self.status().is_none() {
+            // It may end at this very moment. Then there is nothing to signal.
             let _ = kill_process(self.pid, signal);
         }
     }
@@ -63,6 +66,7 @@ impl Process {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
+    /// Waits until its log contains `text`. If the process ends before that, the log is shown.
     pub(crate) async fn logged(&mut self, text: &str) {
         super::until(|| {
             let ended = self.status().is_some();
@@ -90,6 +94,7 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("--- {} ({:?}), end of its log:\n{}", self.name, self.status(), self.tail());
         }
+        // A stopped process takes SIGKILL too.
         self.signal(Signal::KILL);
         if let Some(waiter) = self.waiter.take() {
             let _ = waiter.join();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// RFC 9113, section 3.4.
+/// The first bytes of every HTTP/2 client (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(crate) const DATA: u8 = 0;
@@ -20,8 +20,10 @@ pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
+/// The largest frame that a peer accepts, unless it has announced another limit.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
 
+/// The time after which a server that neither reads, responds nor closes fails the test.
 const HANG: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -41,10 +43,11 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     bytes
 }
 
-/// A literal field without indexing (RFC 7541, section 6.2.2).
+/// A header field that is neither indexed nor compressed (RFC 7541, section 6.2.2).
 fn header(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     block.push(0);
     for text in [name.as_bytes(), value] {
+        // An integer with a prefix of seven bits.
         if text.len() < 127 {
             block.push(text.len() as u8);
         } else {
@@ -79,6 +82,7 @@ pub(crate) fn head(path: &str, more: &[(&str, &[u8])]) -> Vec<u8> {
     block
 }
 
+/// The header block of a plain request, as the web page sends it.
 pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     let pseudo = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
@@ -88,6 +92,7 @@ pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     block
 }
 
+/// The header block of a call through the JSON gateway.
 pub(crate) fn head_of_json(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
@@ -108,10 +113,12 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
+    /// Connects and sends nothing yet. `address` is `host:port`.
     pub(crate) async fn connect(address: &str) -> Raw {
         Raw { stream: TcpStream::connect(address).await.expect("the server accepts") }
     }
 
+    /// Connects and announces HTTP/2, as every client does.
     pub(crate) async fn open(address: &str) -> Raw {
         let mut raw = Raw::connect(address).await;
         let begin = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[])].concat();
@@ -119,7 +126,7 @@ impl Raw {
         raw
     }
 
-    /// Returns whether the server still reads.
+    /// Sends bytes, and returns whether the server still reads.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
         let sent = tokio::time::timeout(HANG, self.stream.write_all(bytes)).await;
         sent.expect("the server reads or closes").is_ok()
@@ -131,7 +138,7 @@ impl Raw {
         self.send(&[head, data].concat()).await
     }
 
-    /// `None` when the server has closed the connection.
+    /// The next frame; `None` when the server has closed the connection.
     pub(crate) async fn next(&mut self) -> Option<Frame> {
         let read = async {
             let mut head = [0; 9];

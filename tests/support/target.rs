@@ -1,4 +1,4 @@
-//! A member under attack, and a client that it must still serve.
+//! A member that hostile clients attack, and another client that it must continue to serve.
 
 use tonic::transport::{Channel, Endpoint};
 
@@ -6,11 +6,13 @@ use super::client::Client;
 use super::cluster::{Cluster, Plan, Program};
 use super::http::Http;
 
-/// One client's budget (128 MiB), doubled for overhead.
+/// By how much the member may grow: the budget of one client (128 MiB), and as much for its
+/// overhead.
 pub(crate) const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
 pub(crate) struct Target {
     pub(crate) cluster: Cluster,
+    /// The address that is attacked, as `host:port`.
     pub(crate) address: String,
     pub(crate) client: Client,
     term: u64,
@@ -42,6 +44,7 @@ impl Target {
         Endpoint::from_shared(url).expect("a URL that this test made").connect_lazy()
     }
 
+    /// The member's resident memory; `None` if the system does not report it.
     pub(crate) fn resident_bytes(&mut self) -> Option<u64> {
         let pid = self.cluster.process(0).pid().as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -58,12 +61,15 @@ impl Target {
         }
     }
 
+    /// Checks that it runs, serves another client, and has not grown too much.
     pub(crate) async fn assert_well(&mut self, before: Option<u64>, bytes_max: u64, after: &str) {
         self.client.put_key("well", after).await.expect(after);
         assert_eq!(self.client.get_key("well").await.expect(after).as_deref(), Some(after));
         self.assert_small(before, bytes_max, after);
     }
 
+    /// Checks that another client's puts succeed until the attack is over, and that the leader has
+    /// stayed.
     pub(crate) async fn serves_during(&mut self, attack: impl Future<Output = ()>) {
         let mut attack = std::pin::pin!(attack);
         let mut puts = 0;
@@ -89,6 +95,7 @@ impl Target {
         assert_eq!(status.raft_term, self.term, "nothing has cost the leader its role");
     }
 
+    /// As `serves_during`, and checks that the member keeps within the budget of one client.
     pub(crate) async fn keeps_within_budget(
         &mut self,
         what: &str,

@@ -25,6 +25,7 @@ pub(crate) async fn enable(users: &mut AuthClient<Channel>) {
     let _ = users.user_add(user).await;
     let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
     let _ = users.user_grant_role(grant).await;
+    // This fails if one of the previous steps has failed.
     users.auth_enable(pb::AuthEnableRequest {}).await.expect("it is served");
 }
 

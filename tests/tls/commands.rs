@@ -178,7 +178,7 @@ fn benchmarks_and_checks_use_tls_and_credentials() {
 }
 
 #[test]
-fn a_client_whose_certificate_is_for_another_host_is_turned_away() {
+fn a_client_whose_certificate_is_for_another_host_is_rejected() {
     run(LIMIT, async {
         let mut members = Members::new(1, "https", "http");
         let ours = Authority::new(members.folder(), "ours");

@@ -1,4 +1,4 @@
-//! The host's disk and loopback latencies.
+//! Baselines: the best that any server can reach on this host.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -11,22 +11,27 @@ use serde::Serialize;
 use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 
+/// The size of one write: a page.
 const BLOCK_BYTES: usize = 4096;
+/// The size of the file. It is filled first and then overwritten, so that no write makes it grow.
 const FILE_BYTES: usize = 4 << 20;
+/// The number of timed writes. That is enough for a p99, and takes about 60 ms on a fast disk.
 const WRITES: usize = 500;
+/// The size of a message in the loopback round trip.
 const PING_BYTES: usize = 64;
+/// The number of timed round trips. That is enough for a p99, and takes about 40 ms.
 const PINGS: usize = 3000;
 
-/// Both baselines.
+/// The latencies of the host's disk and network, below which no write to a cluster can go.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Baseline {
-    /// Overwriting and syncing 4 KiB.
+    /// Write 4 KiB into a file that is already written, then fdatasync.
     pub fdatasync: Latency,
-    /// A 64-byte TCP round trip.
+    /// 64 bytes there and back over loopback TCP.
     pub ping_pong: Latency,
 }
 
-/// Measures both, with a temporary file in `folder`.
+/// Measures both baselines, the disk's in a file made and removed in `folder`.
 ///
 /// # Errors
 ///
@@ -80,6 +85,7 @@ fn ping_pong() -> io::Result<Latency> {
         recorder.record(begin.elapsed());
     }
     drop(client);
+    // The echo thread ends when its client has gone.
     let _ = echo.join();
     Ok(recorder.latency())
 }
@@ -106,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_gets_a_sentence() {
+    fn a_missing_folder_is_named_in_the_error() {
         let error = measure(Path::new("/nowhere/at/all")).expect_err("no such folder");
         assert!(error.to_string().starts_with("the baseline (write and fdatasync)"), "{error}");
     }

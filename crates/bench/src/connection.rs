@@ -1,6 +1,7 @@
-//! A bare HTTP/2 connection.
+//! One HTTP/2 connection that the caller uses directly, and replaces if it is lost.
 //!
-//! A tonic channel would add wake-ups to every request.
+//! A tonic channel would add a queue, a worker task and a reconnecting layer, and each costs a
+//! wake-up per request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,21 +18,25 @@ use tokio::net::TcpStream;
 use tonic::body::Body;
 use tower::Service;
 
-/// etcdctl's dial timeout.
+/// The time limit for opening a connection, which is etcdctl's dial timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size of the read buffer below TLS.
 const READ_BYTES: usize = 128 << 10;
+/// The HTTP/2 flow-control window, large enough that no response of a benchmark waits for it.
 const WINDOW_BYTES: u32 = 8 << 20;
+/// The largest response. A page of large values can exceed gRPC's default of 4 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// TLS and credentials.
+/// How to reach the members, and the credentials of the requests.
 #[derive(Clone, Default)]
 pub struct Access {
-    /// For `https://` endpoints.
+    /// Secures the connections to endpoints that begin with `https://`.
     pub dialer: Option<Arc<Dialer>>,
-    /// The auth token.
+    /// The token of the user that makes the requests.
     pub token: Option<HeaderValue>,
 }
 
+/// Does not print the token.
 impl std::fmt::Debug for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (secured, token) = (self.dialer.is_some(), self.token.is_some());
@@ -39,6 +44,7 @@ impl std::fmt::Debug for Access {
     }
 }
 
+/// An HTTP/2 connection that adds the user's token to every request.
 #[derive(Clone)]
 pub(crate) struct Connection {
     sender: http2::SendRequest<Body>,
@@ -70,6 +76,7 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
+/// `host:port` of an endpoint, which may be written as a URL.
 pub(crate) fn authority(endpoint: &str) -> Result<&str, String> {
     let schemes = ["http://", "https://"];
     let rest = schemes.iter().find_map(|scheme| endpoint.strip_prefix(scheme));
@@ -125,6 +132,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
 pub(crate) type Socket = Box<dyn Transport>;
 
+/// Opens a TCP connection, with TLS for an `https://` endpoint.
 pub(crate) async fn dial(endpoint: &str, access: &Access) -> Result<Socket, String> {
     let authority = authority(endpoint)?;
     if is_secured(endpoint) && access.dialer.is_none() {
@@ -150,6 +158,7 @@ async fn begin(socket: Socket) -> Result<http2::SendRequest<Body>, String> {
         .handshake(TokioIo::new(socket))
         .await
         .map_err(|error| error.to_string())?;
+    // Requests report the end of the connection, so its own result is not needed.
     tokio::spawn(async move {
         let _ = connection.await;
     });

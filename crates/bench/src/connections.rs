@@ -1,4 +1,6 @@
-//! Measures the cost of idle connections.
+//! Measures what many idle connections cost the servers, and how they affect a client that writes.
+//!
+//! Every connection has made one request, and can also have a watch stream.
 
 use std::time::{Duration, Instant};
 
@@ -16,57 +18,58 @@ use crate::runtime;
 use crate::watch;
 use crate::writers::{Writers, Written};
 
+/// The most connections that are being opened at one time.
 const OPENING_MAX: usize = 64;
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member; connections take them in turn.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members.
     pub access: Access,
     /// The number of connections.
     pub count: usize,
-    /// Whether each has an idle watch.
+    /// Whether each has a stream with a watcher, of a key that is never written.
     pub watchers: bool,
-    /// Concurrent writers.
+    /// Clients that write, before and while the connections are open.
     pub writers: usize,
-    /// The length of each phase.
+    /// How long they write, each time.
     pub duration: Duration,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
-    /// Server processes to monitor.
+    /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
 }
 
-/// The run's result.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Connections opened.
+    /// Connections that were opened and have received a response.
     pub connections: usize,
-    /// Whether each had a watch.
+    /// Whether each has a stream with a watcher.
     pub watchers: bool,
-    /// Failed connection attempts.
+    /// Connections that could not be opened.
     pub refused: usize,
-    /// Connections closed early.
+    /// Connections that were closed by the end.
     pub lost: usize,
-    /// The time to open them.
+    /// How long it took to open them.
     pub opening_seconds: f64,
-    /// Added server memory, if known.
+    /// By how much each connection increased the servers' memory, if their processes are known.
     pub bytes_per_connection: Option<f64>,
-    /// The servers' final memory.
+    /// The servers' memory at the end, in bytes.
     pub resident_bytes: Option<u64>,
-    /// Server CPU time without writers.
+    /// The servers' CPU time while they served only these connections, in milliseconds per second.
     pub idle_cpu_ms_per_second: Option<f64>,
-    /// Write latency without the connections.
+    /// The latency of writes before.
     pub latency_before: Latency,
-    /// Write latency with the connections.
+    /// The latency of writes while the connections were open.
     pub latency: Latency,
-    /// Failed writes.
+    /// Writes that failed.
     pub failed_writes: u64,
 }
 
-/// Runs the benchmark.
+/// Opens the connections and measures, on its own runtime with one thread.
 ///
 /// # Errors
 ///
@@ -82,6 +85,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
 
 type Held = (Connection, Option<Incoming>);
 
+/// Measures writes, opens the connections, measures the idle servers, and measures writes again.
 async fn drive(options: &Options) -> Result<Report, BenchError> {
     let before = written(options).await?;
     let empty = process::usage_of_all(&options.pids);
@@ -126,6 +130,7 @@ async fn written(options: &Options) -> Result<Written, BenchError> {
     Ok(writers.stop().await)
 }
 
+/// Opens all connections. Returns the open ones and the number of failures.
 async fn open(options: &Options) -> (Vec<Held>, usize) {
     let (mut held, mut refused) = (Vec::with_capacity(options.count), 0);
     let mut opening = JoinSet::new();

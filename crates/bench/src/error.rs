@@ -1,89 +1,59 @@
-//! Benchmark errors.
+//! Why a benchmark failed.
 
-use std::fmt;
-
-/// Why a benchmark failed.
-#[derive(Debug)]
+/// A failure that ends a benchmark. Each text says what went wrong and, where possible, what to do.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BenchError {
     /// An option is invalid.
+    #[error("{problem}")]
     Option {
         /// Which one, and why.
         problem: String,
     },
-    /// No endpoint responds.
+    /// None of the endpoints responds.
+    #[error(
+        "no endpoint responds; the last one, {endpoint}, reported: {problem}; check that the \
+         cluster runs, and check --endpoints"
+    )]
     Unreachable {
         /// The last endpoint tried.
         endpoint: String,
-        /// The cause.
+        /// What went wrong.
         problem: String,
     },
-    /// No responding member leads.
+    /// None of the members that responded is the leader.
+    #[error("none of the given members is the leader; name all members, or wait for an election")]
     NoLeader,
-    /// The process cannot be killed.
+    /// The process to kill does not exist, or belongs to another user.
+    #[error("the process {pid} cannot be killed ({problem}); name the leader's process with --pid")]
     Process {
         /// Its ID.
         pid: u32,
-        /// The cause.
+        /// The system's error.
         problem: String,
     },
-    /// A baseline failed.
+    /// A baseline could not be measured.
+    #[error("the baseline ({what}) cannot be measured: {error}")]
     Baseline {
-        /// Which one.
+        /// What was measured.
         what: &'static str,
-        /// The cause.
+        /// The system's error.
+        #[source]
         error: std::io::Error,
     },
-    /// No write succeeded before the kill.
+    /// No write was acknowledged before the leader was to be killed.
+    #[error(
+        "no write was acknowledged before the kill, so nothing was killed; check the cluster with \
+         'jangada status'"
+    )]
     NothingAcknowledged,
-    /// Writes did not resume in time.
+    /// The cluster did not accept writes again in time.
+    #[error(
+        "no write was acknowledged for {seconds} s after the kill; a cluster needs a majority of \
+         its members to continue, see 'jangada status'"
+    )]
     NotBack {
-        /// The timeout.
+        /// How long it had.
         seconds: u64,
     },
-}
-
-impl fmt::Display for BenchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            BenchError::Option { problem } => f.write_str(problem),
-            BenchError::Unreachable { endpoint, problem } => write!(
-                f,
-                "no endpoint responds; the last one, {endpoint}, reported: {problem}; check that \
-                 the cluster runs, and check --endpoints"
-            ),
-            BenchError::NoLeader => write!(
-                f,
-                "none of the given members is the leader; name all members, or wait for an \
-                 election"
-            ),
-            BenchError::Process { pid, problem } => write!(
-                f,
-                "the process {pid} cannot be killed ({problem}); name the leader's process with \
-                 --pid"
-            ),
-            BenchError::Baseline { what, error } => {
-                write!(f, "the baseline ({what}) cannot be measured: {error}")
-            }
-            BenchError::NothingAcknowledged => write!(
-                f,
-                "no write was acknowledged before the kill, so nothing was killed; check the \
-                 cluster with 'jangada status'"
-            ),
-            BenchError::NotBack { seconds } => write!(
-                f,
-                "no write was acknowledged for {seconds} s after the kill; a cluster needs a \
-                 majority of its members to continue, see 'jangada status'"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for BenchError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            BenchError::Baseline { error, .. } => Some(error),
-            _ => None,
-        }
-    }
 }

@@ -1,8 +1,9 @@
-//! Kills the leader, measures the outage, and checks that no acknowledged write is lost.
+//! Kills a leader with SIGKILL and measures the time without an acknowledged write. At the end,
+//! every acknowledged write must be there, with its value.
 //!
 //! Invariants:
-//! 1. No key is written twice.
-//! 2. Any outcome but success counts as unknown.
+//! 1. No key is written twice, so that each acknowledged write can be identified.
+//! 2. Only a successful response counts as an acknowledgement. Any other outcome is unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,67 +20,73 @@ use crate::error::BenchError;
 use crate::process;
 use crate::runtime;
 
+/// A writer's pause after a failure. It avoids a busy loop, and adds little to the measured gap.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
+/// Keys that one request reads back.
 const PAGE: i64 = 1000;
+/// Attempts to read one page back, over all endpoints in turn.
 const READ_ATTEMPTS: usize = 50;
+/// The pause between those attempts.
 const READ_PAUSE: Duration = Duration::from_millis(100);
+/// The time limit of one attempt.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members, and the credentials of the requests.
     pub access: Access,
     /// The leader's process.
     pub pid: u32,
-    /// Concurrent writers.
+    /// The number of concurrent writers.
     pub writers: usize,
-    /// The timeout of one write.
+    /// How long one write may take before its outcome counts as unknown.
     pub deadline: Duration,
     /// How long to write before the kill.
     pub before: Duration,
-    /// How long to write after recovery.
+    /// How long to write after the cluster accepts writes again.
     pub after: Duration,
-    /// How long recovery may take.
+    /// How long the cluster may take to accept writes again.
     pub patience: Duration,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
 }
 
-/// The run's result.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The killed process.
+    /// The process that was killed.
     pub pid: u32,
-    /// Concurrent writers.
+    /// The number of writers.
     pub writers: usize,
-    /// The timeout of one write.
+    /// The deadline of one write, in milliseconds.
     pub deadline_ms: f64,
-    /// The longest gap between acknowledgements that ends after the kill.
+    /// The longest time without an acknowledged write that ends after the kill, in milliseconds.
     pub gap_ms: f64,
-    /// From the kill until a write begun after it succeeds.
+    /// From the kill to the first acknowledgement of a write that began after it, in milliseconds.
     pub first_write_ms: f64,
-    /// The longest gap before the kill.
+    /// The longest time without an acknowledged write before the kill, in milliseconds.
     pub gap_before_ms: f64,
     /// Writes acknowledged before the kill.
     pub acknowledged_before: u64,
     /// Writes acknowledged after the kill.
     pub acknowledged_after: u64,
-    /// Writes that failed or timed out.
+    /// Writes with an unknown outcome: no response in time, or an error.
     pub unknown: u64,
-    /// Their errors.
+    /// The errors of these writes.
     pub errors: BTreeMap<String, u64>,
-    /// Acknowledged writes that are missing or altered.
+    /// Acknowledged writes that were missing at the end, or had another value. Any of them is a
+    /// bug.
     pub lost: Vec<String>,
 }
 
-/// Runs the benchmark.
+/// Writes, kills, waits, and reads everything back.
 ///
 /// # Errors
 ///
-/// No endpoint responds, the kill fails, or writes do not resume.
+/// No endpoint responds, the process cannot be killed, or no write is acknowledged again.
 pub fn run(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError> {
     if options.writers == 0 || options.endpoints.is_empty() {
         let problem = "there must be at least one writer and one endpoint".to_owned();
@@ -125,6 +132,7 @@ struct Acknowledged {
     answered: Instant,
 }
 
+/// The state that the writers share. They all run on one thread, so nothing is locked.
 struct Run {
     prefix: String,
     value: Bytes,
@@ -132,7 +140,8 @@ struct Run {
     acknowledged: RefCell<Vec<Acknowledged>>,
     unknown: Cell<u64>,
     errors: RefCell<BTreeMap<String, u64>>,
-    news: tokio::sync::Notify,
+    /// Notified after each acknowledged write.
+    acknowledgement: tokio::sync::Notify,
 }
 
 impl Run {
@@ -144,27 +153,28 @@ impl Run {
             acknowledged: RefCell::new(Vec::new()),
             unknown: Cell::new(0),
             errors: RefCell::new(BTreeMap::new()),
-            news: tokio::sync::Notify::new(),
+            acknowledgement: tokio::sync::Notify::new(),
         }
     }
 
+    /// Waits for the acknowledgement of a write that began after the kill.
     async fn first_after(&self, killed_at: Instant) {
         loop {
-            let news = self.news.notified();
-            if self.acknowledged.borrow().last().is_some_and(|write| killed_at < write.begun) {
+            let acknowledgement = self.acknowledgement.notified();
+            if self.acknowledged.borrow().last().is_some_and(|write| write.begun > killed_at) {
                 return;
             }
-            news.await;
+            acknowledgement.await;
         }
     }
 
     fn acknowledge(&self, key: Bytes, begun: Instant) {
         let answered = Instant::now();
         self.acknowledged.borrow_mut().push(Acknowledged { key, begun, answered });
-        self.news.notify_waiters();
+        self.acknowledgement.notify_waiters();
     }
 
-    fn lose_sight(&self, kind: String) {
+    fn record_unknown(&self, kind: String) {
         self.unknown.set(self.unknown.get() + 1);
         *self.errors.borrow_mut().entry(kind).or_default() += 1;
     }
@@ -181,7 +191,7 @@ impl Run {
         let (before, after) = gaps(&times, killed_at);
         let first = acknowledged
             .iter()
-            .filter(|write| killed_at < write.begun)
+            .filter(|write| write.begun > killed_at)
             .map(|write| write.answered - killed_at)
             .min()
             .expect("the run goes on only after such a write");
@@ -206,7 +216,8 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// The longest gaps in the sorted `times`, before and after the kill.
+/// The longest times between acknowledgements that end before the kill and after it. The times
+/// are in order.
 fn gaps(times: &[Instant], killed_at: Instant) -> (Duration, Duration) {
     let mut before = Duration::ZERO;
     let mut after = Duration::ZERO;
@@ -218,6 +229,7 @@ fn gaps(times: &[Instant], killed_at: Instant) -> (Duration, Duration) {
     (before, after)
 }
 
+/// Writes new keys until the run stops, and moves to the next member after each failure.
 async fn writer(run: Rc<Run>, options: Options, number: usize) {
     let mut member = number % options.endpoints.len();
     let mut client = None;
@@ -252,13 +264,15 @@ async fn writer(run: Rc<Run>, options: Options, number: usize) {
             Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
             Err(_) => format!("no answer within {:?}", options.deadline),
         };
-        run.lose_sight(problem);
+        run.record_unknown(problem);
         client = None;
         member = (member + 1) % options.endpoints.len();
+        // A member that refuses connections must not be called in a busy loop.
         tokio::time::sleep(REFUSED_PAUSE).await;
     }
 }
 
+/// Reads all keys of the run, page by page.
 async fn read_back(options: &Options, prefix: &str) -> Result<BTreeMap<Bytes, Bytes>, BenchError> {
     let mut found = BTreeMap::new();
     let range_end = Bytes::from(format!("{}0", prefix.trim_end_matches('/')));

@@ -1,6 +1,6 @@
-//! Measures how unauthenticated, hostile connections affect writes.
+//! Measures how hostile connections without credentials affect a client that writes.
 //!
-//! They have their own thread, so that they do not delay the writers here.
+//! They run on their own thread, so that they do not slow down the writers in this process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,30 +21,34 @@ use crate::error::BenchError;
 use crate::runtime;
 use crate::writers::{Writers, Written};
 
-const STUCK: Duration = Duration::from_secs(1);
+/// How long a connection waits for a server that does not read, before it reconnects.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a failed connection, because the server may have reached its limit.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
+/// How long each connection of [`Attack::Reconnects`] stays open.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
-const AT_ONCE: usize = 100;
-/// A megabyte of JSON, over the operation limit.
+/// Streams or frames that are sent at a time.
+const BATCH_STREAMS: usize = 100;
+/// Operations of one transaction: a megabyte of JSON, rejected because they are too many.
 const OPERATIONS: usize = 16_000;
-/// More than a member keeps in memory (16 MiB).
+/// The history that watches read: more than a member keeps in memory (16 MiB).
 const HISTORY_BYTES: usize = 48 << 20;
 const HISTORY_VALUE_BYTES: usize = 256;
-/// etcd's default limit.
+/// Puts of one transaction: etcd's default limit.
 const HISTORY_PUTS: usize = 128;
 
 /// What a hostile connection does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attack {
-    /// Posts large JSON.
+    /// It posts large JSON.
     Json,
-    /// Never ends its requests.
+    /// It begins requests that never end.
     Requests,
-    /// Sends useless frames.
+    /// It sends useless frames.
     Frames,
-    /// Reconnects repeatedly.
+    /// It reconnects again and again.
     Reconnects,
-    /// Repeatedly watches from an old revision.
+    /// It watches from an old revision until it has most events, and begins again.
     Watches,
 }
 
@@ -54,43 +58,43 @@ impl Attack {
         [Attack::Json, Attack::Requests, Attack::Frames, Attack::Reconnects, Attack::Watches];
 }
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member; connections take them in turn.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members.
     pub access: Access,
-    /// Assigned to connections in turn.
+    /// What the hostile connections do; they take these in turn.
     pub attacks: Vec<Attack>,
-    /// The connection counts to measure.
+    /// The numbers of hostile connections to measure.
     pub connections: Vec<usize>,
-    /// Concurrent writers.
+    /// Clients that write.
     pub writers: usize,
-    /// The length of each phase.
+    /// How long they write, each time.
     pub duration: Duration,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
 }
 
-/// Write latency under attack.
+/// The latency of writes with a number of hostile connections.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Hostile connections.
     pub connections: usize,
-    /// The median before the attack.
+    /// The median latency just before, in microseconds.
     pub quiet_p50_us: u64,
-    /// The median.
+    /// The median latency, in microseconds.
     pub p50_us: u64,
-    /// The 99th percentile.
+    /// The 99th percentile of the latency, in microseconds.
     pub p99_us: u64,
-    /// Successful writes.
+    /// Writes that succeeded.
     pub written: u64,
-    /// Failed writes.
+    /// Writes that failed.
     pub failed: u64,
 }
 
-/// Runs the benchmark.
+/// Measures each number of hostile connections, each after a quiet time.
 ///
 /// # Errors
 ///
@@ -108,6 +112,7 @@ pub fn run(options: &Options) -> Result<Vec<Report>, BenchError> {
     options.connections.iter().map(measured).collect()
 }
 
+/// Writes what watches read. Returns its first revision.
 async fn write_history(options: &Options) -> Result<i64, BenchError> {
     let endpoint = &options.endpoints[0];
     let unreachable = |problem| BenchError::Unreachable { endpoint: endpoint.clone(), problem };
@@ -163,6 +168,7 @@ async fn write(options: &Options) -> Result<Written, BenchError> {
     Ok(writers.stop().await)
 }
 
+/// Runs the hostile connections until `is_over`. Each reconnects when the server drops it.
 async fn attack(options: &Options, connections: usize, revision: i64, is_over: &Arc<AtomicBool>) {
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..connections {
@@ -180,7 +186,7 @@ async fn attack(options: &Options, connections: usize, revision: i64, is_over: &
                     Attack::Json => post_json(&mut socket, is_over).await,
                     Attack::Requests => begin_requests(&mut socket, is_over).await,
                     Attack::Frames => flood(&mut socket, is_over).await,
-                    // The pause avoids port exhaustion.
+                    // Some 1,500 connections a second leave enough ports for others.
                     Attack::Reconnects => tokio::time::sleep(RECONNECT_PAUSE).await,
                     Attack::Watches => watch_history(&mut socket, revision, is_over).await,
                 }
@@ -192,9 +198,9 @@ async fn attack(options: &Options, connections: usize, revision: i64, is_over: &
     }
 }
 
-/// Returns whether the server still reads.
+/// Sends bytes, and returns whether the server still reads.
 async fn send(socket: &mut Socket, bytes: &[u8]) -> bool {
-    matches!(tokio::time::timeout(STUCK, socket.write_all(bytes)).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(STUCK_TIMEOUT, socket.write_all(bytes)).await, Ok(Ok(())))
 }
 
 async fn post_json(socket: &mut Socket, is_over: impl Fn() -> bool) {
@@ -205,13 +211,14 @@ async fn post_json(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let request = [head, body].concat();
     let mut answer = [0; 4096];
     while !is_over() && send(socket, request.as_bytes()).await {
-        let reading = tokio::time::timeout(STUCK, socket.read(&mut answer)).await;
+        let reading = tokio::time::timeout(STUCK_TIMEOUT, socket.read(&mut answer)).await;
         if !matches!(reading, Ok(Ok(1..))) {
             return;
         }
     }
 }
 
+/// The header fields of a gRPC call, uncompressed.
 fn call(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in [
@@ -236,17 +243,17 @@ async fn begin(socket: &mut Socket) -> bool {
 
 async fn begin_requests(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let put = call("/etcdserverpb.KV/Put");
-    // The start of a 1 MiB message.
+    // The beginning of a message of one megabyte.
     let mut part = vec![b'x'; PAYLOAD_MAX];
     part[..5].copy_from_slice(&[0, 0, 16, 0, 0]);
     let mut stream = 1;
-    let mut takes = begin(socket).await;
-    while takes && !is_over() {
-        let mut said = Vec::new();
-        frames::write(&mut said, kind::HEADERS, flag::END_HEADERS, stream, &put);
-        frames::write(&mut said, kind::DATA, 0, stream, &part);
+    let mut is_read = begin(socket).await;
+    while is_read && !is_over() {
+        let mut bytes = Vec::new();
+        frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, stream, &put);
+        frames::write(&mut bytes, kind::DATA, 0, stream, &part);
         stream += 2;
-        takes = send(socket, &said).await;
+        is_read = send(socket, &bytes).await;
     }
 }
 
@@ -258,40 +265,42 @@ async fn watch_history(socket: &mut Socket, revision: i64, is_over: impl Fn() ->
         ..pb::WatchCreateRequest::default()
     };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let length = u8::try_from(create.encoded_len()).expect("it is small");
+    let length = u8::try_from(create.encoded_len()).expect("a watch request is small");
     let message = [&[0, 0, 0, 0, length], &create.encode_to_vec()[..]].concat();
     let watch = call("/etcdserverpb.Watch/Watch");
-    let mut said = PREFACE.to_vec();
-    frames::write_settings(&mut said, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
+    // No window fills, so that the server never waits for this client.
+    let mut bytes = PREFACE.to_vec();
+    frames::write_settings(&mut bytes, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
     let more = WINDOW_MAX - frames::WINDOW_DEFAULT as u32;
-    frames::write(&mut said, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
-    frames::write(&mut said, kind::HEADERS, flag::END_HEADERS, 1, &watch);
-    frames::write(&mut said, kind::DATA, 0, 1, &message);
-    if !send(socket, &said).await {
+    frames::write(&mut bytes, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
+    frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, 1, &watch);
+    frames::write(&mut bytes, kind::DATA, 0, 1, &message);
+    if !send(socket, &bytes).await {
         return;
     }
     let (mut received, mut answer) = (0, vec![0; 256 << 10]);
     while received < HISTORY_BYTES && !is_over() {
-        match tokio::time::timeout(STUCK, socket.read(&mut answer)).await {
+        match tokio::time::timeout(STUCK_TIMEOUT, socket.read(&mut answer)).await {
             Ok(Ok(count @ 1..)) => received += count,
             _ => return,
         }
     }
 }
 
+/// Opens and resets streams, and sends frames that ask for no work.
 async fn flood(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let put = call("/etcdserverpb.KV/Put");
     let mut stream = 1;
-    let mut takes = begin(socket).await;
-    while takes && !is_over() {
-        let mut said = Vec::new();
-        for _ in 0..AT_ONCE {
-            frames::write(&mut said, kind::HEADERS, flag::END_HEADERS, stream, &put);
-            frames::write(&mut said, kind::RST_STREAM, 0, stream, &8_u32.to_be_bytes());
-            frames::write(&mut said, kind::WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes());
-            frames::write(&mut said, kind::SETTINGS, 0, 0, &[]);
+    let mut is_read = begin(socket).await;
+    while is_read && !is_over() {
+        let mut bytes = Vec::new();
+        for _ in 0..BATCH_STREAMS {
+            frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, stream, &put);
+            frames::write(&mut bytes, kind::RST_STREAM, 0, stream, &8_u32.to_be_bytes());
+            frames::write(&mut bytes, kind::WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes());
+            frames::write(&mut bytes, kind::SETTINGS, 0, 0, &[]);
             stream += 2;
         }
-        takes = send(socket, &said).await;
+        is_read = send(socket, &bytes).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Imitates the requests of Kubernetes' API servers.
+//! The requests that Kubernetes' API servers make: conditional updates of objects of a few
+//! kilobytes, events with a lease, reads and lists, watches with previous values, and compactions.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,40 +23,50 @@ use crate::{renewal, watch};
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
+/// Objects and events lie between these keys.
 const PREFIX: &str = "bench-registry/";
 const PREFIX_END: &str = "bench-registry0";
 
-/// Percentage of objects, and their minimum and maximum bytes.
+/// The sizes of objects: percentage, least and most bytes. The mean is 4.5 kB.
 const SIZES: [(u8, usize, usize); 4] =
     [(15, 500, 2_000), (70, 2_000, 4_000), (12, 4_000, 16_000), (3, 16_000, 50_000)];
 
+/// The size of a Kubernetes event.
 const EVENT_BYTES: usize = 500;
 
-/// Per thousand requests. The rest read one object.
+/// Conditional updates per thousand requests. Requests not counted here or below read one object.
 const UPDATES: u32 = 600;
+/// New events per thousand requests.
 const EVENTS: u32 = 50;
+/// Reads of a page per thousand requests.
 const PAGES: u32 = 1;
 
 /// The page size of `kubectl` and of informers.
 const PAGE_KEYS: u64 = 500;
 
+/// The objects of one resource, which a controller lists at once when it starts.
 const LIST_KEYS: u64 = 10_000;
 
-/// The API server's `--lease-reuse-duration-seconds`.
+/// How long new events share one lease, as with the API server's `--lease-reuse-duration-seconds`.
+/// The full lists have the same interval.
 const LEASE_REUSE: Duration = Duration::from_secs(60);
 
+/// The clients that create missing objects before a run.
 const CREATORS: u64 = 64;
 
+/// What the clients of a run know. They all run on one thread.
 pub(crate) struct Objects {
-    /// Last known revisions; 0 for missing objects.
+    /// Each object's last known revision; 0 if it does not exist.
     revisions: RefCell<Vec<i64>>,
     newest: Cell<i64>,
     lease: Cell<i64>,
+    /// Random bytes, of which each value is a part.
     noise: Bytes,
     watch_events: Cell<u64>,
 }
 
 impl Objects {
+    /// Learns the revisions of the objects, and creates those that do not exist.
     pub(crate) async fn prepare(channel: &Channel, count: u64) -> Result<Rc<Objects>, Status> {
         let mut random = fastrand::Rng::with_seed(count);
         let objects = Rc::new(Objects {
@@ -94,10 +105,12 @@ impl Objects {
         Ok(objects)
     }
 
+    /// The events that all watches together have received.
     pub(crate) fn watch_events(&self) -> u64 {
         self.watch_events.get()
     }
 
+    /// Makes one request about the object with this number.
     pub(crate) async fn request(
         &self,
         channel: &Channel,
@@ -123,6 +136,7 @@ impl Objects {
         channel.call_unread(RANGE, request).await
     }
 
+    /// Compacts up to the revision of one interval ago, as the API server does. Ends with an error.
     pub(crate) async fn compact(&self, channel: &Channel, interval: Duration) -> Status {
         let mut compacted = 0;
         loop {
@@ -137,6 +151,7 @@ impl Objects {
         }
     }
 
+    /// Lists one resource and grants the events a new lease, once a minute. Ends with an error.
     pub(crate) async fn list(&self, channel: &Channel) -> Status {
         loop {
             if let Err(status) = channel.call_unread(RANGE, range(0, LIST_KEYS)).await {
@@ -149,6 +164,7 @@ impl Objects {
         }
     }
 
+    /// Counts the events of a stream from [`open_watch`]. Ends with an error.
     pub(crate) async fn watch(&self, mut body: Incoming) -> Status {
         let mut gathered = BytesMut::new();
         while let Some(Ok(frame)) = body.frame().await {
@@ -166,6 +182,8 @@ impl Objects {
         Ok(())
     }
 
+    /// Rewrites an object if it has its last known revision. A conflict with another client is no
+    /// error.
     async fn update(
         &self,
         channel: &Channel,
@@ -181,6 +199,7 @@ impl Objects {
         Ok(())
     }
 
+    /// Puts a key if it has this revision, and otherwise reads it. Returns its revision afterwards.
     async fn put_if(
         &self,
         channel: &Channel,
@@ -208,6 +227,7 @@ impl Objects {
     }
 }
 
+/// Watches all objects and events with their previous values, as an API server's cache does.
 pub(crate) async fn open_watch(endpoint: &str, access: &Access) -> Result<Incoming, Status> {
     let (connection, _) =
         connection::connect(endpoint, access).await.map_err(Status::unavailable)?;
@@ -229,6 +249,7 @@ fn range(first: u64, keys: u64) -> pb::RangeRequest {
     pb::RangeRequest { key: key(first), range_end: key(first + keys), ..Default::default() }
 }
 
+/// The size of an object in bytes, which is the same through all updates and runs.
 fn size_of_object(number: u64) -> usize {
     let mut random = fastrand::Rng::with_seed(number);
     let mut percentile = random.u8(..100);

@@ -5,7 +5,9 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+/// The longest latency that is recorded. Longer ones count as this.
 const LONGEST_US: u64 = 600_000_000;
+/// The histogram's significant digits. With three, its error is below a thousandth.
 const DIGITS: u8 = 3;
 
 /// Collects latencies.
@@ -29,7 +31,7 @@ impl Recorder {
         self.histogram.saturating_record(microseconds);
     }
 
-    /// The distribution so far.
+    /// The distribution of the recorded latencies.
     #[must_use]
     pub fn latency(&self) -> Latency {
         let at = |quantile| self.histogram.value_at_quantile(quantile);
@@ -45,10 +47,10 @@ impl Recorder {
     }
 }
 
-/// A latency distribution.
+/// A distribution of latencies, in microseconds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Latency {
-    /// The number of samples.
+    /// The number of recorded latencies.
     pub count: u64,
     /// The mean.
     pub mean_us: f64,

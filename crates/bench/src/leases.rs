@@ -1,4 +1,5 @@
-//! Measures the simultaneous expiry of many leases, and its effect on writes.
+//! Measures how long many leases, with a key each, take to expire together, and how this affects
+//! clients that write.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,59 +20,62 @@ use crate::writers::Writers;
 
 const PREFIX: &str = "leased/";
 const PREFIX_END: &str = "leased0";
+/// The number of concurrent clients that grant the leases.
 const GRANTERS: usize = 128;
+/// The number of connections that those clients share.
 const CONNECTIONS: usize = 16;
-const LOOK: Duration = Duration::from_millis(100);
+/// The interval at which the remaining keys are counted.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members.
     pub access: Access,
     /// The number of leases.
     pub leases: u64,
-    /// From the first grant until all leases expire.
+    /// How long after the start of the run all leases expire.
     pub end_after: Duration,
-    /// Concurrent writers.
+    /// Clients that write.
     pub writers: usize,
-    /// How long they write beforehand.
+    /// How long they write before the first lease is granted.
     pub before: Duration,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
-    /// How long the deletion may take.
+    /// How long it may take until all leases are gone.
     pub patience: Duration,
-    /// Server processes to monitor.
+    /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
 }
 
-/// The run's result.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Leases that expired.
+    /// The number of leases that expired.
     pub leases: u64,
-    /// Leases granted per second.
+    /// Leases granted per second, each with a key.
     pub granted_per_second: f64,
-    /// From the expiry until the last key was gone.
+    /// From the time when the leases expired until the last key was gone.
     pub ending_seconds: f64,
-    /// Leases left at the timeout.
+    /// Leases that still existed when the time was up.
     pub left: u64,
-    /// Write latency beforehand.
+    /// The latency of writes before.
     pub latency_before: Latency,
-    /// Write latency during expiry.
+    /// The latency of writes while leases expired.
     pub latency: Latency,
-    /// Failed writes.
+    /// Writes that failed.
     pub failed_writes: u64,
-    /// The servers' final memory, if known.
+    /// The servers' memory at the end, in bytes, if their processes are known.
     pub resident_bytes: Option<u64>,
 }
 
-/// Runs the benchmark.
+/// Grants the leases and measures their expiry, on its own runtime with one thread.
 ///
 /// # Errors
 ///
-/// An option is invalid, no endpoint responds, or granting takes too long.
+/// An option is invalid, no endpoint responds, or the leases could not be granted in time.
 pub fn run(options: &Options) -> Result<Report, BenchError> {
     if options.leases == 0 || options.writers == 0 || options.endpoints.is_empty() {
         let problem = "there must be a lease, a writer and an endpoint at least";
@@ -90,11 +94,12 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let end = begin + options.end_after;
     grant(options, end).await?;
     let granted_per_second = options.leases as f64 / begin.elapsed().as_secs_f64();
+    // Times to live have a resolution of one second.
     tokio::time::sleep_until((end - Duration::from_secs(1)).into()).await;
 
     let running = Writers::start(endpoints, access, *writers, *value_bytes).await?;
     let (connection, mut client) = connect(&endpoints[0], access).await?;
-    let given_up = end + options.patience;
+    let deadline = end + options.patience;
     let left = loop {
         let left = Bytes::from_static(PREFIX.as_bytes());
         let range_end = Bytes::from_static(PREFIX_END.as_bytes());
@@ -103,10 +108,10 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
         let answer = client.range(range).await;
         let left = answer.map_err(|status| unreachable(&endpoints[0], status.message()))?;
         let left = u64::try_from(left.into_inner().count).unwrap_or(0);
-        if left == 0 || given_up <= Instant::now() {
+        if left == 0 || Instant::now() >= deadline {
             break left;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let ending_seconds = Instant::now().saturating_duration_since(end).as_secs_f64();
     drop(connection);
@@ -123,6 +128,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     })
 }
 
+/// Grants all leases, each for the remaining time until they expire.
 async fn grant(options: &Options, end: Instant) -> Result<(), BenchError> {
     let mut links = Vec::new();
     for number in 0..CONNECTIONS {
@@ -143,7 +149,7 @@ async fn grant(options: &Options, end: Instant) -> Result<(), BenchError> {
                 }
                 next.set(number + 1);
                 let rest = end.saturating_duration_since(Instant::now()).as_secs();
-                // The servers' default minimum TTL.
+                // The shortest time to live that servers grant by default.
                 if rest < 2 {
                     let problem = format!(
                         "only {number} leases could be granted before they were to end; give them \

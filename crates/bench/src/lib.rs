@@ -1,7 +1,8 @@
-//! A load generator for any etcd v3 server, and baselines for comparison.
+//! A load generator for any etcd v3 server, and baselines for comparison. Starting servers and
+//! printing results is up to the caller.
 //!
-//! It shares the host with the servers, so it uses a single-threaded runtime and bare HTTP/2
-//! connections.
+//! The generator shares the host with the servers that it measures, so it takes few resources: one
+//! current-thread runtime, requests directly on HTTP/2 connections, no timer per request.
 
 pub mod baseline;
 pub mod baseline_put;

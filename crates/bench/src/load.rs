@@ -1,4 +1,5 @@
-//! Closed-loop or open-loop load, with one request in flight per client.
+//! Load from a number of clients, each with one request in flight. They send the next request as
+//! soon as a response arrives (closed loop), or at a given rate (open loop).
 //!
 //! Invariants:
 //! 1. A request is counted once, as done or as an error.
@@ -28,21 +29,28 @@ use crate::process::{self, Usage};
 use crate::renewal;
 use crate::runtime;
 
+/// How often progress is reported and a stall is looked for.
 const TICK: Duration = Duration::from_millis(200);
+/// The pause before a reconnect, which keeps a client from calling a dead server in a busy loop.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// etcd's `ErrTooManyRequests`.
+/// The text of etcd's error `ErrTooManyRequests`.
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+/// The pause before a request is repeated that a server has rejected as busy. It lets the server
+/// work through a part of its queue.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
+/// The highest accepted rate, in requests per second. It is far above what one thread can send.
 const RATE_MAX: f64 = 1e7;
+/// The most error texts that are counted separately. Further ones count as "other", because each
+/// text might be different.
 const ERROR_KINDS_MAX: usize = 32;
 
-/// How to treat "too many requests".
+/// What happens to a request that a server rejects as busy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Busy {
-    /// The request fails.
+    /// It has failed.
     Fails,
-    /// The request is retried after a pause.
-    AskedAgain,
+    /// It is repeated after a pause, as often as necessary. The rejections are counted separately.
+    Retried,
 }
 
 /// When a run stops.
@@ -50,102 +58,104 @@ pub enum Busy {
 pub enum Stop {
     /// After this many requests.
     Total(u64),
-    /// After this time.
+    /// After this time. Requests in flight may still complete.
     Duration(Duration),
 }
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member; connections take them in turn.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members, and the credentials of the requests.
     pub access: Access,
     /// What each request does.
     pub operation: Operation,
-    /// Concurrent clients.
+    /// Clients, each with one request in flight.
     pub clients: usize,
     /// Connections that the clients share.
     pub connections: usize,
     /// When to stop.
     pub stop: Stop,
-    /// Requests per second; `None` for a closed loop. Latency counts from when a request was due.
+    /// Requests per second; `None` to send the next one as soon as a response arrives. If all
+    /// clients wait for responses when a request is due, it begins late, and its latency counts
+    /// from when it was due.
     pub rate: Option<f64>,
-    /// The number of keys.
+    /// The number of different keys.
     pub key_space: u64,
-    /// How keys are picked.
+    /// The order in which they are used.
     pub key_order: KeyOrder,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
-    /// How to treat "too many requests".
+    /// What happens to a request that is rejected as busy.
     pub busy: Busy,
-    /// The run ends after this long without a response.
+    /// After this time without a response, the run ends, and requests in flight count as errors.
     pub stall: Duration,
-    /// Server processes to monitor.
+    /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
-    /// A folder on the disk to monitor.
+    /// A folder on the servers' disk, to report how much the whole host has written to that disk.
     pub disk: Option<PathBuf>,
     /// The seed for keys and values.
     pub seed: u64,
 }
 
-/// A run's progress.
+/// The progress of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// Requests answered or failed.
     pub done: u64,
     /// Requests failed.
     pub errors: u64,
-    /// The time so far.
+    /// The time since the run began.
     pub elapsed: Duration,
 }
 
-/// The run's result.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The operation's name.
+    /// What each request did.
     pub operation: String,
     /// Clients.
     pub clients: usize,
     /// Connections.
     pub connections: usize,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
-    /// The number of keys or leases.
+    /// How many different keys there were, or leases.
     pub key_space: u64,
     /// From the first request to the last response.
     pub seconds: f64,
     /// Responses per second.
     pub rate: f64,
-    /// The requested rate.
+    /// The requested rate, if there was one.
     pub rate_asked: Option<f64>,
     /// The latency of successful requests.
     pub latency: Latency,
     /// Failed requests by kind.
     pub errors: BTreeMap<String, u64>,
-    /// Retries after "too many requests".
+    /// How often a request was rejected as busy and repeated.
     pub busy: u64,
-    /// Watch events received.
+    /// The events that the load's watches received, if it has any.
     pub watch_events: Option<u64>,
-    /// This process's CPU time.
+    /// CPU time of this process per request, in microseconds.
     pub client_cpu_us_per_request: f64,
-    /// The servers' usage, if known.
+    /// The resources that the servers used, if their processes are known.
     pub servers: Option<ServerReport>,
-    /// The host's disk writes, if known.
+    /// Bytes written to the disk per request, if the disk is known and the system reports them.
     pub disk_bytes_per_request: Option<f64>,
 }
 
-/// The servers' combined resource usage.
+/// The resources that all servers together used during a run.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct ServerReport {
-    /// CPU time per request.
+    /// CPU time per request, in microseconds.
     pub cpu_us_per_request: f64,
-    /// Memory at the end.
+    /// Memory in use at the end, in bytes.
     pub resident_bytes: u64,
-    /// The sum of the servers' peaks since they started.
+    /// The highest memory usage of each server since it started, in bytes, summed.
     pub resident_peak_bytes: u64,
-    /// The peak of [anonymous memory](Usage::anonymous_bytes), sampled five times a second during a
-    /// load, otherwise only at start and end.
+    /// The highest [anonymous memory](Usage::anonymous_bytes) of all servers together, in bytes. A
+    /// load samples it five times a second, other runs only at their start and end.
     pub anonymous_peak_bytes: u64,
 }
 
@@ -169,7 +179,7 @@ impl Report {
         self.errors.values().sum()
     }
 
-    /// Failures by kind, most frequent first.
+    /// The failed requests as text: how many of each kind, the most frequent first.
     #[must_use]
     pub fn errors_text(&self) -> String {
         let mut kinds: Vec<_> = self.errors.iter().collect();
@@ -179,11 +189,11 @@ impl Report {
     }
 }
 
-/// Runs the benchmark.
+/// Generates the load and measures it, on its own runtime with one thread.
 ///
 /// # Errors
 ///
-/// An option is invalid, or no endpoint responds.
+/// An option is invalid, or no endpoint responds. Failed requests are part of the report.
 pub fn run(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     check(options)?;
     runtime::block_on(drive(options, progress, &|| false))
@@ -232,6 +242,7 @@ fn check(options: &Options) -> Result<(), BenchError> {
     Err(BenchError::Option { problem: problem.to_owned() })
 }
 
+/// Connects, prepares what the operation needs, runs the clients and builds the report.
 async fn drive(
     options: &Options,
     progress: &dyn Fn(Progress),
@@ -275,6 +286,7 @@ async fn drive(
     let servers = before.zip(after);
     let written = disk_before.zip(disk()).map(|(before, after)| after.saturating_sub(before));
     if renews {
+        // Leases that remain will expire.
         let _ = renewal::revoke(&links[0].channel(), run.subjects.clone()).await;
     }
     let latency = run.recorder.borrow().latency();
@@ -298,6 +310,7 @@ async fn drive(
     })
 }
 
+/// Creates the objects, and starts the tasks next to the clients. Each ends only with an error.
 async fn start_kubernetes(
     options: &Options,
     channel: Channel,
@@ -326,7 +339,8 @@ fn unprepared(options: &Options, status: &Status) -> BenchError {
     }
 }
 
-/// Returns the servers' peak anonymous memory.
+/// Waits for the clients and reports progress, or aborts them if the servers stall. Returns the
+/// highest anonymous memory of the servers meanwhile, in bytes.
 async fn wait(
     options: &Options,
     run: &Run,
@@ -357,7 +371,7 @@ async fn wait(
             done_before = answered;
             alive = Instant::now();
         }
-        if options.stall <= alive.elapsed() {
+        if alive.elapsed() >= options.stall {
             let stuck = clients.len() as u64;
             clients.abort_all();
             for _ in 0..stuck {
@@ -371,12 +385,14 @@ async fn wait(
     anonymous_peak
 }
 
+/// The state that the clients share. They all run on one thread, so nothing is locked.
 struct Run {
     operation: Operation,
     begun: Cell<u64>,
     total: u64,
     end: OnceCell<Instant>,
     schedule: Option<OpenLoop>,
+    /// The numbers of the keys, or of the leases, that requests use.
     subjects: Range<u64>,
     key_order: KeyOrder,
     value: Bytes,
@@ -419,7 +435,8 @@ impl Run {
         }
     }
 
-    /// Waits for the next request's number and start time; `None` at the end.
+    /// Waits until the next request is due. Returns its number and the time from which its latency
+    /// counts; `None` if no more may begin.
     async fn begin(&self) -> Option<(u64, Instant)> {
         if let Some(schedule) = &self.schedule
             && !schedule.wait().await
@@ -428,7 +445,7 @@ impl Run {
         }
         let (number, now) = (self.begun.get(), Instant::now());
         let begin = self.schedule.as_ref().map_or(now, |schedule| schedule.due(number));
-        if self.total <= number || self.end.get().is_some_and(|end| *end <= begin) {
+        if number >= self.total || self.end.get().is_some_and(|end| *end <= begin) {
             if let Some(schedule) = &self.schedule {
                 schedule.end();
             }
@@ -444,8 +461,9 @@ impl Run {
         self.recorder.borrow_mut().record(end - begin);
     }
 
-    fn asks_again(&self, status: &Status) -> bool {
-        let again = self.busy == Busy::AskedAgain && status.message() == TOO_MANY_REQUESTS;
+    /// Whether a request with this status must be repeated; counts it.
+    fn should_retry(&self, status: &Status) -> bool {
+        let again = self.busy == Busy::Retried && status.message() == TOO_MANY_REQUESTS;
         self.busy_count.set(self.busy_count.get() + u64::from(again));
         again
     }
@@ -466,6 +484,7 @@ impl Run {
     }
 }
 
+/// A connection that many clients share. It is opened again if it breaks.
 struct Link {
     endpoints: Vec<String>,
     access: Access,
@@ -475,6 +494,7 @@ struct Link {
 }
 
 impl Link {
+    /// Connects to the endpoint that `number` selects or, failing that, to the next that answers.
     async fn open(
         endpoints: &[String],
         access: &Access,
@@ -494,6 +514,7 @@ impl Link {
         self.current.borrow().clone()
     }
 
+    /// Replaces a closed connection. The first client to get here does that for all.
     async fn reopen(&self) {
         let _guard = self.reopening.lock().await;
         if !self.current.borrow().is_closed() {
@@ -524,6 +545,7 @@ async fn open_any(
     Err(failure)
 }
 
+/// Runs one client, which sends one request at a time until the run ends.
 async fn client(run: Rc<Run>, link: Rc<Link>, seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut channel = link.channel();
@@ -536,7 +558,7 @@ async fn client(run: Rc<Run>, link: Rc<Link>, seed: u64) {
                 None => run.operation.request(&channel, subject, &run.value, &mut random).await,
             };
             match answer {
-                Err(status) if run.asks_again(&status) => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(status) if run.should_retry(&status) => tokio::time::sleep(BUSY_PAUSE).await,
                 answer => break answer,
             }
         };
@@ -576,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_make_no_sense_are_refused() {
+    fn invalid_options_are_refused() {
         let check = |change: fn(&mut Options), expect: &str| {
             let mut options = options();
             change(&mut options);
@@ -621,12 +643,12 @@ mod tests {
     fn busy_responses_are_retried_only_if_configured() {
         let status = |text: &str| Status::unknown(text);
         for (busy, text, again) in [
-            (Busy::AskedAgain, TOO_MANY_REQUESTS, true),
-            (Busy::AskedAgain, "etcdserver: request timed out", false),
+            (Busy::Retried, TOO_MANY_REQUESTS, true),
+            (Busy::Retried, "etcdserver: request timed out", false),
             (Busy::Fails, TOO_MANY_REQUESTS, false),
         ] {
             let run = Run::new(&Options { busy, ..options() }, 0..100, None);
-            assert_eq!(run.asks_again(&status(text)), again, "{busy:?}: {text}");
+            assert_eq!(run.should_retry(&status(text)), again, "{busy:?}: {text}");
             assert_eq!(run.busy_count.get(), u64::from(again));
         }
     }

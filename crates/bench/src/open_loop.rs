@@ -1,4 +1,7 @@
-//! Starts requests at a fixed rate, to avoid coordinated omission.
+//! Starts requests at a fixed rate, and counts the delay of a late request.
+//!
+//! A client that waits for each response sends fewer requests while a server is slow. Its results
+//! then lack the time that other clients would have waited ("coordinated omission").
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,11 +10,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-/// The shortest sleep. The runtime's timers only resolve milliseconds.
+/// The shortest interval at which requests are started. Short compared with a disk's sync, and long
+/// enough to cost little. A runtime's own timers have a resolution of milliseconds.
 const STEP: Duration = Duration::from_micros(200);
 
+/// How long the thread may take to stop.
 const STOP_WITHIN: Duration = Duration::from_millis(100);
 
+/// The schedule of an open loop: a thread adds a permit to `due` whenever a request is due.
 pub(crate) struct OpenLoop {
     begin: Instant,
     per_second: f64,
@@ -39,6 +45,7 @@ impl OpenLoop {
         OpenLoop { begin, per_second, due, stop, thread: Some(thread) }
     }
 
+    /// Waits until a request is due. Returns `false` if there are no more requests.
     pub(crate) async fn wait(&self) -> bool {
         self.due.acquire().await.map(|permit| permit.forget()).is_ok()
     }
@@ -56,6 +63,7 @@ impl Drop for OpenLoop {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
+            // It does nothing that could panic.
             let _ = thread.join();
         }
     }
@@ -66,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_request_goes_before_it_is_due() {
+    fn no_request_starts_before_it_is_due() {
         let schedule = OpenLoop::start(10_000.0);
         crate::runtime::block_on(async {
             for number in 0..200 {

@@ -1,4 +1,4 @@
-//! A load's operations and keys.
+//! The operations of a load, and the keys that they use.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 /// What each request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Writes a key.
+    /// Writes a value to a key.
     Put,
     /// Reads a key linearizably.
     GetLinearizable,
     /// Reads a key serializably.
     GetSerializable,
-    /// Writes a key under a condition that holds.
+    /// Writes a value to a key in a transaction with one condition, which holds.
     Txn,
     /// Reads a key linearizably, or writes it.
     Mixed {
@@ -42,19 +42,21 @@ pub enum Operation {
         /// The number of keys.
         keys: u64,
     },
-    /// Makes an empty call to [`crate::baseline_put`].
+    /// Makes an empty call to a minimal process (see [`crate::baseline_put`]).
     Nothing,
-    /// Renews a lease. There are as many leases as clients.
+    /// Renews a lease, on its own stream. There are as many leases as clients. They are granted
+    /// before the first request and revoked after the last.
     KeepAlive,
-    /// Imitates Kubernetes, with its own value sizes.
+    /// Makes the requests of Kubernetes. Its objects have their own sizes, and are created before
+    /// the first request. Each endpoint has a watch on all of them.
     Kubernetes {
-        /// The time between compactions.
+        /// The time between two compactions.
         compact_interval: Duration,
     },
 }
 
 impl Operation {
-    /// The name in reports.
+    /// The operation's name in reports.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -119,14 +121,14 @@ impl Operation {
     }
 }
 
-/// How keys are picked.
+/// The order in which keys are used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyOrder {
-    /// Uniformly at random.
+    /// Random keys, all of them equally likely.
     Random,
-    /// The n-th key in proportion to 1/n (Zipf's law).
+    /// Random keys, the n-th with a probability proportional to 1/n (Zipf's law).
     Skewed,
-    /// In order, wrapping around.
+    /// All keys in order. After the last comes the first again.
     Sequential,
     /// In order, in a key space that starts at this key.
     SequentialFrom(u64),
@@ -137,6 +139,7 @@ impl KeyOrder {
         match self {
             KeyOrder::Random => random.u64(..key_space),
             KeyOrder::Skewed => {
+                // The integer part of a number whose logarithm is uniformly distributed.
                 let spread = (key_space as f64 + 1.0).powf(random.f64());
                 (spread as u64 - 1).min(key_space - 1)
             }
@@ -146,6 +149,7 @@ impl KeyOrder {
     }
 }
 
+/// A key always has 16 bytes.
 pub(crate) fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:010}"))
 }
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_of_the_key_space_and_as_likely_as_is_said() {
+    fn keys_stay_in_the_key_space_and_follow_their_distribution() {
         let mut random = fastrand::Rng::with_seed(1);
         for order in [KeyOrder::Random, KeyOrder::Skewed, KeyOrder::Sequential] {
             let mut counts = [0_u32; 10];

@@ -1,4 +1,4 @@
-//! Process resource usage, from `/proc`.
+//! The resources that other processes use, read from `/proc`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,20 +6,21 @@ use std::time::Duration;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 
-/// A process's usage since it started.
+/// What a process has used since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Usage {
     /// User and system time.
     pub cpu: Duration,
-    /// Current memory.
+    /// Memory in use, in bytes.
     pub resident_bytes: u64,
-    /// Peak memory.
+    /// The highest memory usage, in bytes.
     pub resident_peak_bytes: u64,
-    /// `RssAnon`, which excludes mapped files such as etcd's database.
+    /// Memory in use that the system cannot reclaim (`RssAnon`), in bytes. It excludes mapped
+    /// files, such as etcd's database.
     pub anonymous_bytes: u64,
 }
 
-/// `None` without such a process, or without `/proc`.
+/// The usage of a process; `None` if there is no such process, or no `/proc`.
 #[must_use]
 pub fn usage(pid: u32) -> Option<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -30,7 +31,7 @@ pub fn usage(pid: u32) -> Option<Usage> {
     Some(Usage { cpu: cpu_of(&stat)?, resident_bytes, resident_peak_bytes, anonymous_bytes })
 }
 
-/// The total usage; `None` if `pids` is empty or a process has ended.
+/// The usage of all these processes together; `None` without any, or if one has ended.
 #[must_use]
 pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
     let all: Option<Vec<Usage>> = pids.iter().map(|pid| usage(*pid)).collect();
@@ -43,8 +44,9 @@ pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
     }))
 }
 
-/// Bytes that the host has written to this folder's disk. A process's `write_bytes` is useless: it
-/// counts a whole folio when one byte changes.
+/// The bytes that the machine has written to the disk of this folder; `None` if the system does not
+/// report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count a
+/// whole folio of a file, up to megabytes, whenever one byte of it changes.
 #[must_use]
 pub fn written_bytes(folder: &Path) -> Option<u64> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
@@ -52,7 +54,7 @@ pub fn written_bytes(folder: &Path) -> Option<u64> {
     written_of(&std::fs::read_to_string("/proc/diskstats").ok()?, numbers)
 }
 
-/// The tenth field counts 512-byte sectors.
+/// The tenth field of a device's line, in units of 512 bytes.
 fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     diskstats.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
@@ -62,13 +64,15 @@ fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     })
 }
 
-/// Raises the open file limit to its maximum.
+/// Raises this process's limit of open files as far as the system allows.
 pub fn raise_files_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
+    // If this fails, some connections cannot be opened, which is reported.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Fields 14 and 15 of `/proc/<pid>/stat`. The name before them may contain blanks and parentheses.
+/// Fields 14 and 15 of `/proc/<pid>/stat`, in clock ticks. The second field is the program's name
+/// in parentheses and may contain blanks, so the count begins after the last parenthesis.
 fn cpu_of(stat: &str) -> Option<Duration> {
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(11);
@@ -87,14 +91,14 @@ fn labelled(text: &str, label: &str) -> Option<u64> {
 ///
 /// # Errors
 ///
-/// The process does not exist, or belongs to another user.
+/// The system's error: there is no such process, or it belongs to another user.
 pub fn kill(pid: u32) -> Result<(), String> {
     let raw = i32::try_from(pid).ok().filter(|raw| *raw > 1);
     let pid = raw.and_then(Pid::from_raw).ok_or("that is no process id".to_owned())?;
     rustix::process::kill_process(pid, Signal::KILL).map_err(|error| error.to_string())
 }
 
-/// Whether a process exists and is not a zombie.
+/// Whether a process is running. A process that has ended and was not waited for does not count.
 #[must_use]
 pub fn runs(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
@@ -107,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_blanks_and_parentheses_does_not_confuse() {
+    fn cpu_time_is_parsed_after_a_name_with_blanks_and_parentheses() {
         let stat = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 2 3 4 150 50 0 0 20 0 1 0 1 2 3";
         let ticks = rustix::param::clock_ticks_per_second();
         let expect = Duration::from_nanos(200 * 1_000_000_000 / ticks);

@@ -15,8 +15,10 @@ const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
+/// The TTL of the leases, long enough for one that is not chosen for a while.
 const TTL_SECONDS: i64 = 300;
 
+/// IDs that no other client uses, for this many leases.
 pub(crate) fn ids(count: u64) -> Range<u64> {
     // Servers treat IDs as signed numbers, and choose their own from the lower half.
     let first = fastrand::u64(1 << 62..(1 << 63) - count);
@@ -53,6 +55,7 @@ pub(crate) async fn renew(channel: &Channel, id: u64) -> Result<(), Status> {
     let answer = channel.call(KEEP_ALIVE, LeaseKeepAliveRequest { id: id as i64 }).await?;
     let answer = LeaseKeepAliveResponse::decode(&answer[..])
         .map_err(|error| Status::internal(error.to_string()))?;
+    // This is how servers report that the lease does not exist.
     if answer.ttl <= 0 {
         return Err(Status::not_found("the lease has ended"));
     }

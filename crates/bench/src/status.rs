@@ -1,4 +1,4 @@
-//! Finds the cluster's leader.
+//! Finds the leader of the cluster under test.
 
 use std::time::Duration;
 
@@ -8,25 +8,26 @@ use jangada_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::connection::{self, Access};
 use crate::error::BenchError;
 
+/// The time limit for connecting to a member and receiving its status.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member's status.
+/// What a member reports about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Standing {
+pub struct MemberStatus {
     /// Its ID.
     pub member_id: u64,
-    /// The leader's ID; 0 for none.
+    /// The ID of the leader that the member knows; 0 for none.
     pub leader: u64,
     /// The member's term.
     pub term: u64,
 }
 
-/// Requests a member's status.
+/// Requests the status of one member.
 ///
 /// # Errors
 ///
 /// [`BenchError::Unreachable`].
-pub async fn standing(endpoint: &str, access: &Access) -> Result<Standing, BenchError> {
+pub async fn member_status(endpoint: &str, access: &Access) -> Result<MemberStatus, BenchError> {
     let unreachable = |problem: String| {
         let endpoint = endpoint.to_owned();
         BenchError::Unreachable { endpoint, problem }
@@ -42,7 +43,7 @@ pub async fn standing(endpoint: &str, access: &Access) -> Result<Standing, Bench
     let status = response
         .unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIMEOUT:?}")))
         .map_err(unreachable)?;
-    Ok(Standing {
+    Ok(MemberStatus {
         member_id: status.header.map_or(0, |header| header.member_id),
         leader: status.leader,
         term: status.raft_term,
@@ -53,15 +54,18 @@ pub async fn standing(endpoint: &str, access: &Access) -> Result<Standing, Bench
 ///
 /// # Errors
 ///
-/// [`BenchError::NoLeader`], or no member responds.
+/// [`BenchError::NoLeader`] if none of the members that respond is the leader, or the last error if
+/// none responds.
 pub async fn leader(endpoints: &[String], access: &Access) -> Result<String, BenchError> {
     let mut failure = None;
     let mut highest: Option<(u64, &String)> = None;
     for endpoint in endpoints {
-        match standing(endpoint, access).await {
-            Ok(standing) if standing.member_id == standing.leader && standing.leader != 0 => {
-                if highest.is_none_or(|(term, _)| term < standing.term) {
-                    highest = Some((standing.term, endpoint));
+        match member_status(endpoint, access).await {
+            Ok(member_status)
+                if member_status.member_id == member_status.leader && member_status.leader != 0 =>
+            {
+                if highest.is_none_or(|(term, _)| term < member_status.term) {
+                    highest = Some((member_status.term, endpoint));
                 }
             }
             Ok(_) => failure = Some(BenchError::NoLeader),

@@ -1,8 +1,9 @@
-//! Measures watch throughput. Each write causes an event for every watcher.
+//! Measures watchers while clients write. Each write causes one event for every watcher.
 //!
 //! Invariants:
-//! 1. The run ends when every reading watcher has seen every write, or events stop.
-//! 2. Events are only counted, because decoding would measure this program.
+//! 1. The run ends when every watcher that reads has seen every write, or when no more events
+//!    arrive.
+//! 2. Events are counted and not decoded, because decoding would measure this program.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -32,43 +33,45 @@ use crate::runtime;
 
 const PREFIX: &str = "watched/";
 const PREFIX_END: &str = "watched0";
+/// The size of a gRPC message's prefix: a compression flag and the length.
 const HEAD_BYTES: usize = 5;
+/// The protobuf tag of `created` in a watch response. Only this and the next two fields are read.
 const CREATED_TAG: u8 = 3 << 3;
 const CANCELED_TAG: u8 = 4 << 3;
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 
-/// The run's parameters.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each member's `host:port`.
+    /// `host:port` of each member; connections take them in turn.
     pub endpoints: Vec<String>,
-    /// TLS and credentials.
+    /// How to reach the members, and the credentials of the requests.
     pub access: Access,
-    /// Watchers on all streams together.
+    /// The number of watchers on all streams together.
     pub watchers: usize,
     /// Streams that the watchers share.
     pub streams: usize,
     /// Connections that the streams share.
     pub connections: usize,
-    /// Additional streams that are never read.
+    /// Additional streams that are never read, with as many watchers each as the others.
     pub stalled: usize,
-    /// Concurrent writers.
+    /// Clients that write, each with one request in flight.
     pub writers: usize,
     /// How long they write.
     pub duration: Duration,
-    /// The number of keys.
+    /// The number of different keys.
     pub key_space: u64,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
-    /// The run ends after this long without an event.
+    /// After this time without an event, the run ends, even if some are missing.
     pub stall: Duration,
-    /// Server processes to monitor.
+    /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
     /// The seed for the keys.
     pub seed: u64,
 }
 
-/// The run's result.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Watchers that read.
@@ -77,29 +80,29 @@ pub struct Report {
     pub streams: usize,
     /// Streams that were not read.
     pub stalled: usize,
-    /// Concurrent writers.
+    /// Clients that wrote.
     pub writers: usize,
-    /// The value size.
+    /// Bytes of a value.
     pub value_bytes: usize,
     /// From the first write to the last event.
     pub seconds: f64,
-    /// Events received.
+    /// Events that arrived.
     pub events: u64,
-    /// Events never received.
+    /// Events that were missing at the end.
     pub missing: u64,
     /// Events per second.
     pub events_per_second: f64,
-    /// Writes per second.
+    /// Writes per second, while clients were writing.
     pub writes_per_second: f64,
-    /// Write latency.
+    /// The latency of writes.
     pub latency: Latency,
-    /// Failed writes.
+    /// Failed writes. It is unknown whether they took effect.
     pub failed_writes: u64,
-    /// The servers' usage per event, if known.
+    /// The resources that the servers used per event, if their processes are known.
     pub servers: Option<ServerReport>,
 }
 
-/// Runs the benchmark.
+/// Generates the load and measures it, on its own runtime with one thread.
 ///
 /// # Errors
 ///
@@ -117,6 +120,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     runtime::block_on(drive(options))
 }
 
+/// The state that readers and writers share. They all run on one thread, so nothing is locked.
 struct Run {
     created: Cell<usize>,
     events: Cell<u64>,
@@ -127,6 +131,7 @@ struct Run {
     changed: Notify,
 }
 
+/// Creates the watchers, writes for the planned time, and then waits for the remaining events.
 async fn drive(options: &Options) -> Result<Report, BenchError> {
     let run = Rc::new(Run {
         created: Cell::new(0),
@@ -143,6 +148,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
         links.push(open(options, number).await?);
     }
     for number in 0..options.streams {
+        // If the watchers cannot be divided evenly, the first streams have one more.
         let watchers = (options.watchers + options.streams - 1 - number) / options.streams;
         let (endpoint, connection) = &links[number % links.len()];
         let body = open_all(connection, endpoint, watchers).await?;
@@ -153,7 +159,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     }
     let mut stalled = Vec::new();
     for number in 0..options.stalled {
-        // An unread stream would block a shared connection.
+        // On its own connection: an unread stream closes the window for all others on it.
         let (endpoint, connection) = open(options, number).await?;
         let watchers = options.watchers.div_ceil(options.streams);
         stalled.push((open_all(&connection, &endpoint, watchers).await?, connection));
@@ -165,7 +171,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let writing = begin.elapsed().as_secs_f64();
     let latency = run.recorder.borrow().latency();
     let expected = latency.count * options.watchers as u64;
-    // Failed writes may add events.
+    // A failed write may have taken effect, so there may be more events.
     while run.events.get() < expected
         && run.last_event.get().elapsed() < options.stall
         && run.broken.borrow().is_none()
@@ -226,6 +232,7 @@ fn unreachable(endpoint: &str, problem: String) -> BenchError {
     BenchError::Unreachable { endpoint: endpoint.to_owned(), problem }
 }
 
+/// The requests of a stream. They are sent at once, and then the client's side stays open.
 struct Requests(Option<Bytes>);
 
 impl http_body::Body for Requests {
@@ -263,6 +270,7 @@ pub(crate) async fn open_stream(
     open_watchers(connection, endpoint, watchers, create).await
 }
 
+/// Opens a watch stream and sends `create` once for each watcher.
 pub(crate) async fn open_watchers(
     connection: &Connection,
     endpoint: &str,
@@ -274,7 +282,7 @@ pub(crate) async fn open_watchers(
     let mut requests = BytesMut::new();
     for _ in 0..watchers {
         requests.put_u8(0);
-        requests.put_u32(u32::try_from(request.encoded_len()).expect("it is small"));
+        requests.put_u32(u32::try_from(request.encoded_len()).expect("a watch request is small"));
         request.encode(&mut requests).expect("a buffer grows");
     }
     let problem = |problem: String| unreachable(endpoint, problem);
@@ -296,6 +304,7 @@ pub(crate) async fn open_watchers(
     }
 }
 
+/// Counts the watchers and events of one stream until it ends.
 async fn read(run: Rc<Run>, mut body: Incoming) {
     let mut gathered = BytesMut::new();
     while let Some(entry) = body.frame().await {
@@ -391,7 +400,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         for message in [&created, &update, &created] {
             bytes.put_u8(0);
-            bytes.put_u32(u32::try_from(message.encoded_len()).expect("it is small"));
+            bytes.put_u32(u32::try_from(message.encoded_len()).expect("a watch request is small"));
             message.encode(&mut bytes).expect("a buffer grows");
         }
         for piece in 1..bytes.len() {
@@ -405,7 +414,7 @@ mod tests {
         }
         let canceled = pb::WatchResponse { canceled: true, ..Default::default() }.encode_to_vec();
         bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(canceled.len()).expect("it is small"));
+        bytes.put_u32(u32::try_from(canceled.len()).expect("a watch request is small"));
         bytes.put_slice(&canceled);
         assert_eq!(count(&mut bytes), None);
     }

@@ -1,4 +1,4 @@
-//! Background writers.
+//! Clients that write all the time, to measure how something else affects them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 
+/// The number of keys that the writers overwrite.
 const KEY_SPACE: u64 = 1000;
 
 pub(crate) struct Writers {
@@ -25,6 +26,7 @@ struct Run {
     failed: Cell<u64>,
 }
 
+/// The latency of successful writes, and the number of failed ones.
 pub(crate) struct Written {
     pub(crate) latency: Latency,
     pub(crate) failed: u64,
@@ -69,11 +71,13 @@ impl Writers {
         Ok(Writers { run, tasks })
     }
 
+    /// The result since the last call.
     pub(crate) fn take(&self) -> Written {
         let latency = self.run.recorder.take().latency();
         Written { latency, failed: self.run.failed.take() }
     }
 
+    /// Stops the writers, and returns the result since [`Writers::take`].
     pub(crate) async fn stop(mut self) -> Written {
         self.run.stop.set(true);
         while let Some(ended) = self.tasks.join_next().await {

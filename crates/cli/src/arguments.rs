@@ -1,4 +1,4 @@
-//! The command line's syntax, except for the server's flags.
+//! The command line's syntax, except for the server's flags, which have their own table.
 
 mod auth;
 mod cert;
@@ -98,11 +98,13 @@ If the binary is named etcd, or the first flag is one of the server's, it runs
 the server. Connection options can also be set by variables: --endpoints by
 JANGADA_ENDPOINTS or ETCDCTL_ENDPOINTS, and so on.";
 
+/// The heading of the connection options.
 pub(crate) const CONNECTION: &str = "Connection options";
 
+/// The heading of the options for DNS discovery.
 pub(crate) const DNS: &str = "DNS discovery options";
 
-/// Lists global options after the command's own, and before --help.
+/// The position of global options in the help text: after the command's own, and before --help.
 pub(crate) const GLOBAL_ORDER: usize = 900;
 
 /// Replicated key-value store with the etcd v3 API.
@@ -176,6 +178,7 @@ impl Default for Transport {
 }
 
 impl Client {
+    /// Options with endpoints alone, without TLS or a user.
     pub(crate) fn of(endpoints: Vec<String>, timeout: Duration) -> Client {
         Client {
             endpoints,
@@ -188,6 +191,7 @@ impl Client {
         }
     }
 
+    /// Finds the endpoints through DNS, if requested.
     pub(crate) fn discover(&mut self) -> Result<(), Failure> {
         if let Some(found) = self.discover.find().map_err(Failure::Failed)? {
             self.endpoints = found.endpoints;
@@ -196,6 +200,7 @@ impl Client {
         Ok(())
     }
 
+    /// The endpoints from the flag, the environment variable, or the default.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         if !self.endpoints.is_empty() {
             return self.endpoints.clone();
@@ -639,11 +644,13 @@ mod tests {
 
     #[test]
     fn help_fits_into_80_columns() {
+        /// The lines wider than 80 columns, in this help text and in those of all subcommands.
         fn wide_lines(path: &[&str], command: &clap::Command) -> Vec<String> {
             let words = path.iter().copied().chain(["--help"]);
             let help = Arguments::try_parse_from(words).expect_err("help is printed").to_string();
             let wide = help.lines().filter(|line| line.chars().count() > 80);
             let mut found: Vec<String> = wide.map(|line| format!("{path:?}: {line}")).collect();
+            // The server has its own help text.
             let names = command.get_subcommands().filter(|command| command.get_name() != "server");
             for subcommand in names {
                 found.extend(wide_lines(&[path, &[subcommand.get_name()]].concat(), subcommand));
@@ -706,7 +713,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_of_usage() {
+    fn invalid_arguments_are_usage_errors() {
         for line in [
             "get",
             "put",

@@ -1,8 +1,8 @@
-//! Tries a cluster's members in turn, within one deadline.
+//! Sends requests to a cluster: tries its members in turn, within one deadline.
 //!
 //! Invariants:
-//! 1. A failed read is retried on the next member.
-//! 2. A write that may have been sent is never repeated.
+//! 1. If a member fails, a read is retried on the next one.
+//! 2. A write that may have been sent is never repeated, since it may have taken effect.
 
 #[cfg(feature = "lab")]
 mod access;
@@ -33,8 +33,9 @@ use tonic::{Code, Request, Status};
 use crate::arguments;
 use crate::failure::Failure;
 
+/// The default time limit for opening a connection to one member.
 pub(crate) const CONNECT_TIMEOUT: Duration = arguments::Transport::DIAL_TIMEOUT;
-/// Nothing was proposed, although the gRPC code leaves that open.
+/// Errors after which nothing was proposed, although their gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
     "etcdserver: too many requests",
@@ -42,11 +43,13 @@ const REFUSALS: &[&str] = &[
     "etcdserver: re-configuration failed due to not enough started members",
 ];
 
-/// Errors of a closed connection have no common type.
+/// Words in the errors of a connection that the member has closed. They have no common type.
 const CLOSED: &[&str] = &["closed", "alert", "reset", "broken pipe", "canceled"];
 
+/// A connection to a member that adds the user's token to every request.
 pub(crate) type Channel = InterceptedService<transport::Channel, Token>;
 
+/// `None` for a command without a user.
 #[derive(Clone, Default)]
 pub(crate) struct Token(Option<AsciiMetadataValue>);
 
@@ -59,23 +62,30 @@ impl Interceptor for Token {
     }
 }
 
+/// Sends the requests of one command. Each attempt opens a new connection.
 pub(crate) struct Client {
+    /// User name and password.
     user: Option<(String, String)>,
-    /// Valid on every member.
+    /// The user's token, which is valid on every member.
     token: OnceLock<Token>,
     endpoints: Vec<String>,
     tls: arguments::Tls,
     transport: arguments::Transport,
+    /// Created for the first endpoint that needs it.
     dialer: OnceLock<Result<Arc<Dialer>, String>>,
+    /// The command's time limit (`--timeout`).
     timeout: Duration,
+    /// When that limit ends for requests that try several members.
     deadline: Instant,
 }
 
+/// Why an attempt failed, and whether it may be retried on another member.
 enum Attempt {
-    /// Nothing was sent.
+    /// The connection could not be opened: nothing was sent.
     NotSent(String),
-    /// The outcome is unknown.
+    /// There was no response, or the response leaves the outcome in doubt.
     Open(String),
+    /// The cluster has rejected the request.
     Refused(Status),
 }
 
@@ -108,6 +118,7 @@ impl Client {
         &self.endpoints
     }
 
+    /// The same client, which tries this member last.
     pub(crate) fn avoiding(mut self, endpoint: &str) -> Client {
         if let Some(at) = self.endpoints.iter().position(|other| other == endpoint) {
             self.endpoints.rotate_left(at + 1);
@@ -115,6 +126,7 @@ impl Client {
         self
     }
 
+    /// Runs a future on a new single-threaded runtime.
     pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -123,6 +135,7 @@ impl Client {
             .block_on(future)
     }
 
+    /// Tries the members in turn until one responds.
     pub(crate) async fn read<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -147,7 +160,8 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Sends a write once. A member without a leader may be cut off, so it is tried last.
+    /// Sends a write once: to the first member that has responded to a status request. A member
+    /// without a leader may be cut off from the others, so it is tried last.
     pub(crate) async fn write<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -181,8 +195,8 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Waits for a response, since a frozen process accepts connections. Also returns whether the
-    /// member may have a leader.
+    /// Connects, logs in and waits for a response, since a frozen process accepts connections.
+    /// `members` are left to try, including this one. Also returns whether it may have a leader.
     async fn reach(&self, endpoint: &str, members: usize) -> Result<(Channel, bool), Attempt> {
         let greeted = async |channel: Channel| Ok((channel.clone(), greet(channel).await?));
         self.attempt(endpoint, self.share(members), &greeted).await.map_err(|failed| match failed {
@@ -191,6 +205,8 @@ impl Client {
         })
     }
 
+    /// Sends a request to one member only. It may take the command's whole time limit, since a slow
+    /// member does not affect the others.
     pub(crate) async fn ask<T>(
         &self,
         endpoint: &str,
@@ -199,12 +215,14 @@ impl Client {
         self.attempt(endpoint, self.timeout, &call).await.map_err(Attempt::problem)
     }
 
+    /// Tries the endpoints beginning with another one in each `round`.
     pub(crate) fn rotated(mut self, round: usize) -> Client {
         let first = round.checked_rem(self.endpoints.len()).unwrap_or(0);
         self.endpoints.rotate_left(first);
         self
     }
 
+    /// Connects to the first reachable member. Also returns its endpoint.
     pub(crate) async fn connect_any(&self) -> Result<(String, Channel), Failure> {
         let mut problems = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate() {
@@ -217,12 +235,14 @@ impl Client {
         Err(self.unreachable(&problems))
     }
 
-    /// Splits the remaining time, so that a stalled member cannot use it all.
+    /// Divides the remaining time among the remaining members, so that a stalled one leaves time
+    /// for the others.
     fn share(&self, members: usize) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
         left / u32::try_from(members.max(1)).unwrap_or(u32::MAX)
     }
 
+    /// Calls one member within `time`, and adds a likely cause if a TLS connection was closed.
     async fn attempt<T>(
         &self,
         endpoint: &str,
@@ -240,6 +260,8 @@ impl Client {
         result
     }
 
+    /// Connects, logs in and runs `call`, all within `time`. A failure before `call` has sent
+    /// nothing, so even a write may then go to another member.
     async fn connect_and_call<T>(
         &self,
         endpoint: &str,
@@ -278,7 +300,7 @@ impl Client {
                         let value = AsciiMetadataValue::try_from(text);
                         Token(Some(value.map_err(|_| Status::internal("the token is no header"))?))
                     }
-                    // Like etcd's clients, continues without a token.
+                    // Authentication is disabled. Like etcd's clients, continues without a token.
                     Err(status) if status.message() == ApiError::AuthNotEnabled.text() => {
                         Token::default()
                     }
@@ -290,7 +312,7 @@ impl Client {
         Ok(InterceptedService::new(channel, token))
     }
 
-    /// Connects eagerly, so that a failure is known to have sent nothing.
+    /// Opens the connection explicitly, so that a failure to connect is known to have sent nothing.
     pub(crate) async fn connect(
         &self,
         endpoint: &str,
@@ -304,7 +326,7 @@ impl Client {
             .map_err(|_| "this is not an endpoint; write host:port".to_owned())?;
         let origin = format!("{scheme}://{authority}").parse();
         let mut channel = channel
-            .origin(origin.expect("it was parsed with another scheme"))
+            .origin(origin.expect("the authority was parsed with another scheme"))
             .connect_timeout(time)
             .keep_alive_timeout(self.transport.keep_alive_timeout);
         if let Some(interval) = self.transport.keep_alive_time {
@@ -336,7 +358,7 @@ impl Client {
     }
 }
 
-/// Whether nothing was proposed.
+/// Whether the error guarantees that nothing was proposed.
 pub(crate) fn is_refusal(status: &Status) -> bool {
     REFUSALS.contains(&status.message())
         || matches!(
@@ -345,6 +367,7 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
         )
 }
 
+/// Whether another member, a new token or a later attempt may succeed.
 pub(crate) fn is_transient(status: &Status) -> bool {
     use ApiError::{AuthOldRevision, InvalidAuthToken, NotSupportedForLearner};
     let error = ApiError::of_text(status.message());
@@ -354,7 +377,7 @@ pub(crate) fn is_transient(status: &Status) -> bool {
         || is_refusal(status)
 }
 
-/// Lock and election errors have the code `Unknown`, so the text decides.
+/// Refused calls of locks and elections have the code `Unknown`, so the text decides.
 fn code_of(status: &Status) -> Code {
     ApiError::of_text(status.message()).map_or(status.code(), ApiError::code)
 }
@@ -363,6 +386,7 @@ fn is_in_doubt(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
 }
 
+/// Whether the rejection concerns only this member, so that another one may accept the request.
 pub(crate) fn concerns_member(status: &Status) -> bool {
     use ApiError::{Corrupt, DiskFull, NotProposed, NotSupportedForLearner};
     let own = [NotSupportedForLearner, Corrupt, DiskFull, NotProposed];
@@ -377,17 +401,20 @@ async fn within<T>(
     response.map_err(|_| Attempt::Open(late(time)))?.map_err(classify)
 }
 
-/// The usual cause of a timeout. A command that takes long by itself replaces it.
+/// The end of a timeout's message, which names the usual cause. A command that takes long by itself
+/// replaces this text with its own hint.
 pub(crate) const TIMEOUT_HINT: &str = ", as without a leader";
 
 fn late(time: Duration) -> String {
     format!("it runs, but has not answered within {:.1} s{TIMEOUT_HINT}", time.as_secs_f64())
 }
 
+/// Tells a rejected request, which has certainly not taken effect, from one that is in doubt.
 fn classify(status: Status) -> Attempt {
     if is_refusal(&status) || !is_in_doubt(code_of(&status)) {
         return Attempt::Refused(status);
     }
+    // The underlying error says more than the status.
     let broke = std::error::Error::source(&status).map(root_cause);
     if status.message() == ApiError::TimeoutWaitingApplied.text() {
         let cause = "the member lags, or its disk is full; see 'jangada status'";
@@ -396,7 +423,8 @@ fn classify(status: Status) -> Attempt {
     Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
 }
 
-/// Detects a broken connection before a write is sent. Returns false if the member has no leader.
+/// Detects a broken connection, such as one with the wrong TLS settings, before a write that must
+/// not be repeated. Every member answers a status request. Returns false if it has no leader.
 async fn greet(channel: Channel) -> Result<bool, Status> {
     match MaintenanceClient::new(channel).status(StatusRequest {}).await {
         Err(status) if matches!(classify(status.clone()), Attempt::Open(_)) => Err(status),
@@ -423,6 +451,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
+/// Connects to the Unix socket at `path` if there is one, and otherwise over TCP.
 async fn open(
     uri: Uri,
     path: Option<String>,
@@ -444,6 +473,7 @@ async fn open(
     }))
 }
 
+/// The HTTP authority of an endpoint, and its path if it is a Unix socket.
 fn target_of(endpoint: &str) -> (&str, Option<String>) {
     match endpoint.parse::<Url>().ok().as_ref().and_then(Url::socket_path) {
         Some(path) => ("localhost", Some(path.to_owned())),
@@ -451,10 +481,12 @@ fn target_of(endpoint: &str) -> (&str, Option<String>) {
     }
 }
 
+/// `host:port` of an endpoint, which may have a scheme.
 pub(crate) fn authority_of(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
 
+/// The text of the innermost source of an error, which says more than the transport's wrappers.
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
@@ -463,6 +495,7 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     without_unix_times(cause.to_string())
 }
 
+/// Keeps "certificate expired (5 seconds ago)" of a TLS error, and drops the two Unix times.
 fn without_unix_times(text: String) -> String {
     match (text.split_once(": verification time "), text.rsplit_once(" (")) {
         (Some((problem, _)), Some((_, age))) => format!("{problem} ({age} by this host's clock"),
@@ -482,6 +515,7 @@ mod tests {
         assert_eq!(without_unix_times(text.to_owned()), expect);
     }
 
+    /// A member whose store hangs gives this error at once.
     #[test]
     fn a_write_that_a_member_has_not_proposed_goes_to_the_next_member() {
         let status = Status::deadline_exceeded(ApiError::NotProposed.text());

@@ -1,7 +1,8 @@
-//! etcd's v3 discovery protocol.
+//! etcd's v3 discovery protocol: the initial members find each other through another cluster.
 //!
-//! The earliest registrations below `/_etcd/registry/TOKEN/members/`, up to `_config/size`, form
-//! the cluster. The token grants membership, so it is never logged.
+//! The operator writes their number to `/_etcd/registry/TOKEN/_config/size`. Each server registers
+//! below `members/`, and the earliest registrations form the cluster. The token grants a place in
+//! it, so it is never logged.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::arguments::{self, Login, Tls};
 use crate::client::{Client, is_refusal};
 use crate::failure::Failure;
 
-/// Polling survives any failure of the service.
+/// How often the service is asked for the members. A cluster is created once, so polling costs
+/// nothing, and unlike a watch it survives any failure of the service.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Registration {
@@ -29,7 +31,7 @@ enum Progress {
     Waiting { found: usize, size: usize },
 }
 
-/// Waits for all members. Returns `--initial-cluster`.
+/// Registers this member and waits for the others. Returns the value of `--initial-cluster`.
 pub(crate) fn members(config: &Config, service: DiscoveryService) -> Result<String, Failure> {
     let options = arguments::Client {
         login: Login::alone(service.user, service.password),
@@ -65,6 +67,7 @@ pub(crate) fn members(config: &Config, service: DiscoveryService) -> Result<Stri
 }
 
 impl Registration {
+    /// Reads the registrations once, and registers this member if it is missing.
     async fn poll(&self, client: &Client) -> Result<Progress, Failure> {
         let prefix = &self.prefix;
         let failed = |problem: &str| Failure::Failed(problem.to_owned());
@@ -90,13 +93,13 @@ impl Registration {
         Ok(Progress::Waiting { found: members.len(), size })
     }
 
-    /// Safe to repeat: a key keeps its create revision.
+    /// Like a read, it may be repeated: a key keeps the revision of its first put.
     async fn register(&self, client: &Client) -> Result<(), Failure> {
         let (key, value) = (self.key.clone().into(), self.value.clone().into());
         let put = PutRequest { key, value, ..PutRequest::default() };
         let sent =
             client.read(async |channel| match KvClient::new(channel).put(put.clone()).await {
-                // The next poll retries.
+                // The service has no leader at the moment. The next poll tries again.
                 Err(status) if is_refusal(&status) => Ok(()),
                 result => result.map(drop),
             });

@@ -5,15 +5,20 @@ use std::io::ErrorKind;
 
 use jangada_server::config::ConfigError;
 
+/// Why a command failed, as a sentence.
 #[derive(Debug)]
 pub(crate) enum Failure {
+    /// The command line is invalid; exit status 2.
     Usage(String),
+    /// The command failed; exit status 1.
     Failed(String),
+    /// No member has responded; exit status 1.
     Unanswered(String),
+    /// The command failed and has printed the reason already; exit status 1.
     AlreadyReported,
-    /// The output was closed, as by `| head -1`.
+    /// The reader of the output has closed it, as in `| head -1`; exit status 0.
     Unread,
-    /// The exit status of a child command.
+    /// The command that was run has exited with this status, and has printed its own errors.
     Command(u8),
 }
 

@@ -30,19 +30,19 @@ use clap::Parser;
 use arguments::{Arguments, CLIENT_FLAGS, Command};
 use failure::Failure;
 
-/// Runs the command line.
+/// Runs the command in the process's arguments.
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| OsString::from("jangada"));
     if let Some(tool) = etcdctl::tool_named(&name_of(&program)) {
         return etcdctl::main(tool, words.collect());
     }
-    match run(&program, words.collect()).map_err(commands::advice::given) {
+    match run(&program, words.collect()).map_err(commands::advice::add_to) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))
             {
-                // Some server errors already begin with the program's name.
+                // Some of the server's errors begin with the program's name, as etcd's do.
                 let sentence = failure.to_string();
                 tell!("{}: {}", name_of(&program), sentence.trim_start_matches("jangada: "));
             }
@@ -58,7 +58,10 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
     let mut arguments = Arguments::parse_from(std::iter::once(program.clone()).chain(words));
     if arguments.command.asks_a_cluster() {
         arguments.client.login.complete(|prompt| {
-            commands::user::typed(prompt, "give it with --password, or as --user NAME:PASSWORD")
+            commands::user::prompt_password(
+                prompt,
+                "give it with --password, or as --user NAME:PASSWORD",
+            )
         })?;
         arguments.client.discover()?;
     }
@@ -109,11 +112,14 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
     }
 }
 
+/// The program's name without its path.
 fn name_of(program: &OsString) -> String {
     let name = Path::new(program).file_name().unwrap_or(program.as_os_str());
     name.to_string_lossy().into_owned()
 }
 
+/// The server's flags, if the command line is for the server: the program is called `etcd`, the
+/// first word is `server`, or it is a flag that the client does not have.
 fn server_flags<'a>(program: &OsString, words: &'a [OsString]) -> Option<&'a [OsString]> {
     if name_of(program) == "etcd" && words.first().is_none_or(|word| word != "gateway") {
         return Some(words);
@@ -141,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_that_means_the_server() {
+    fn server_flags_select_the_server() {
         check("/usr/bin/etcd", "", Some(""));
         check("/usr/bin/etcd", "--name a", Some("--name a"));
         check("etcd", "put a b", Some("put a b"));
@@ -152,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_that_does_not() {
+    fn client_commands_do_not_select_the_server() {
         check("jangada", "", None);
         check("jangada", "get a", None);
         check("etcd", "gateway start", None);

@@ -1,4 +1,4 @@
-//! Prints results as text, tables or JSON.
+//! Prints results: plain, as tables, or as JSON in etcdctl's format.
 
 use std::io::{self, Write};
 
@@ -7,7 +7,7 @@ use jangada_api::proto::etcdserverpb::ResponseHeader;
 use jangada_api::proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
-/// Like `eprintln!`, but does not panic if standard error is closed.
+/// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is closed.
 macro_rules! tell {
     ($($arguments:tt)*) => {{
         use std::io::Write as _;
@@ -15,6 +15,8 @@ macro_rules! tell {
     }};
 }
 
+/// The width of tables if the terminal's is unknown: pagers, mails and tickets show this many
+/// columns.
 const COLUMNS: u16 = 80;
 
 pub(crate) fn print_json(value: &Value) -> io::Result<()> {
@@ -35,7 +37,8 @@ pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<
     writeln!(io::stdout().lock(), "{table}")
 }
 
-/// Drops `optional` columns, in order, until no cell wraps: a wrapped ID cannot be copied.
+/// Prints a table without its `optional` columns, first to last, for as long as its cells would
+/// wrap. An endpoint or an ID that wraps cannot be copied.
 pub(crate) fn print_narrowed(
     heading: &[&str],
     rows: &[Vec<String>],
@@ -60,7 +63,7 @@ fn kept_columns(
     };
     let mut kept: Vec<usize> = (0..heading.len()).collect();
     for name in optional {
-        if kept.iter().map(width).sum() >= width_max {
+        if kept.iter().map(width).sum::<usize>() >= width_max {
             kept.retain(|at| heading[*at] != *name);
         }
     }
@@ -104,7 +107,7 @@ pub(crate) fn key_value_json(kv: &KeyValue) -> Value {
 pub(crate) const KEY_HEADING: &[&str] =
     &["key", "value", "created", "modified", "version", "lease"];
 
-/// Wrapping a cell takes quadratic time.
+/// Wrapping a cell takes quadratic time, and a longer one cannot be read in a table anyway.
 const CELL_BYTES_MAX: usize = 1024;
 
 fn cell(bytes: &[u8]) -> String {
@@ -139,6 +142,7 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
 }
 
+/// Standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
@@ -171,14 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn optional_columns_give_way_until_no_cell_wraps() {
+    fn optional_columns_are_dropped_until_no_cell_wraps() {
         let rows = [vec!["x".repeat(10), "y".repeat(5), "z".repeat(5)]];
         let kept = |width| kept_columns(&["a", "b", "c"], &rows, &["c", "b"], width);
         assert_eq!((kept(30), kept(29), kept(21)), (vec![0, 1, 2], vec![0, 1], vec![0]));
     }
 
     #[test]
-    fn bytes_as_people_read_them() {
+    fn sizes_are_printed_in_decimal_units() {
         assert_eq!(bytes_text(0), "0 B");
         assert_eq!(bytes_text(999), "999 B");
         assert_eq!(bytes_text(20_480), "20.5 kB");
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_says_what_is_known() {
+    fn header_json_omits_zero_fields() {
         let header = ResponseHeader { revision: 7, ..ResponseHeader::default() };
         assert_eq!(header_json(Some(header)), json!({"revision": 7}));
     }

@@ -10,13 +10,15 @@ use rustix::process::{Pid, Signal};
 use crate::failure::Failure;
 use crate::{allocator, discovery_service};
 
-/// The ID of the `jangada dev` process, which this member must not outlive.
+/// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
 
 pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
-    // Re-executes the program, so it must precede any read from a pipe.
+    // Executes the program again, so it must come before anything is consumed, such as data from a
+    // pipe.
     allocator::tune();
+    // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let config = match Invocation::parse(flags, variables)? {
@@ -43,6 +45,7 @@ fn serve(mut config: Config) -> Result<(), Failure> {
     jangada_server::run(config).map_err(failure)
 }
 
+/// Requests SIGTERM for this process when its parent ends.
 fn stop_with_parent() -> Result<(), Failure> {
     let Some(parent) = std::env::var_os(PARENT_VARIABLE) else { return Ok(()) };
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))

@@ -6,6 +6,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
+/// Handlers for the signals that end a wait.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -13,16 +14,21 @@ pub(crate) struct Signals {
     hangup: Option<Signal>,
 }
 
+/// The signal that has arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wake {
-    /// Ctrl-C, which also reaches child processes.
+    /// Ctrl-C, which a terminal also sends to child processes.
     Interrupt,
+    /// SIGTERM, from `kill` or a service manager.
     Terminate,
+    /// SIGHUP; only after [`Signals::with_hangup`].
     Hangup,
+    /// SIGCHLD: a child process has changed its state.
     Child,
 }
 
 impl Wake {
+    /// Whether the signal asks this process to stop.
     pub(crate) fn is_end(self) -> bool {
         self != Wake::Child
     }
@@ -41,8 +47,8 @@ impl Signals {
         })
     }
 
-    /// Also handles SIGHUP, unless it may be ignored: a handler would undo `nohup`. Only Linux
-    /// reveals that without `unsafe`.
+    /// Also receives SIGHUP, unless it may be ignored: a handler would undo `nohup`, for child
+    /// processes too. Only Linux tells that without `unsafe`.
     pub(crate) fn with_hangup(mut self) -> Signals {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -62,6 +68,7 @@ impl Signals {
         }
     }
 
+    /// Waits for the next signal; `None` if `time` passes first.
     pub(crate) async fn within(&mut self, time: Duration) -> Option<Wake> {
         tokio::time::timeout(time, self.next()).await.ok()
     }

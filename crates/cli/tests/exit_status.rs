@@ -23,7 +23,7 @@ fn fails(words: &[&str], status: i32, sentence: &str) {
 }
 
 #[test]
-fn a_wrong_command_line_is_2() {
+fn an_invalid_command_line_exits_with_2() {
     fails(&[], 2, "Usage:");
     fails(&["nonsense"], 2, "unrecognized subcommand");
     fails(&["get"], 2, "<KEY>");
@@ -36,7 +36,7 @@ fn a_wrong_command_line_is_2() {
 }
 
 #[test]
-fn wrong_flags_of_the_server_are_2() {
+fn invalid_server_flags_exit_with_2() {
     fails(&["--nmae", "a"], 2, "did you mean --name?");
     fails(&["server", "--cert-file", "a"], 2, "must both be present");
     fails(&["server", "--heartbeat-interval", "500"], 2, "at least as 5 times as");
@@ -51,7 +51,8 @@ fn failures_exit_with_1() {
 }
 
 #[test]
-fn a_cluster_that_is_not_there_is_1_and_every_endpoint_is_named() {
+fn an_unreachable_cluster_exits_with_1_and_names_every_endpoint() {
+    // Bound and closed again, so no server listens there.
     let closed = |_| {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.local_addr().expect("a bound socket").to_string()
@@ -63,6 +64,7 @@ fn a_cluster_that_is_not_there_is_1_and_every_endpoint_is_named() {
         fails(&words, 1, &a);
         fails(&words, 1, &b);
     }
+    // A server that accepts connections and never responds must not block a command.
     let silent = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
     let address = silent.local_addr().expect("a bound socket").to_string();
     let words = ["--timeout", "200ms", "--endpoints", &address, "put", "k", "v"];

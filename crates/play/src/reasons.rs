@@ -1,7 +1,8 @@
 //! Says what a step of the consensus module decided, and why.
 //!
-//! Decisions are read from a step's outputs and new state, and reasons from its old state.
-//! Sentences point out contradictions.
+//! This file decides nothing. Each decision is read from the step's outputs and from the state
+//! after it. The reason is a fact about the state before it. If that fact contradicts the decision,
+//! as in a build with a known bug, the sentence says so.
 
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, Index, Input, LogId, Message,
@@ -12,6 +13,7 @@ use serde::Serialize;
 
 use crate::rules::{self, Rule};
 
+/// A sentence about a step, with the rule that it follows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Reason {
     pub(crate) level: Level,
@@ -20,18 +22,23 @@ pub(crate) struct Reason {
     pub(crate) rule: Option<Rule>,
 }
 
+/// How much a reason matters. The page hides the lowest levels unless the reader asks for them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
+    /// Heartbeats, and messages without an effect.
     Routine,
+    /// Bookkeeping on the way to a decision.
     Detail,
     Decision,
+    /// A fault, or an action of the reader.
     Fault,
     Violation,
 }
 
 use Level::{Decision, Detail, Routine, Violation};
 
+/// The reasons of a step, in the order of its decisions.
 pub(crate) fn explain(step: &Step) -> Vec<Reason> {
     let Step { before, input, outputs, after, .. } = step;
     let mut it = Explanation { me: before.id(), before, input, outputs, after, reasons: vec![] };
@@ -42,6 +49,7 @@ pub(crate) fn explain(step: &Step) -> Vec<Reason> {
     it.reasons
 }
 
+/// Collects the reasons of one step, from its input, its outputs and the states around it.
 struct Explanation<'a> {
     me: NodeId,
     before: &'a Raft,
@@ -51,6 +59,7 @@ struct Explanation<'a> {
     reasons: Vec<Reason>,
 }
 
+/// Adds a sentence whose subject is the member.
 macro_rules! say {
     ($it:ident, $level:expr, $rule:expr, $($text:tt)*) => {{
         let text = format!("{} {}", $it.me, format_args!($($text)*));
@@ -89,6 +98,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// Explains the effect of an expired timer.
     fn timer(&mut self, timer: Timer) {
         let (before, after) = (self.before, self.after);
         let leads = before.role() == RoleKind::Leader;
@@ -147,11 +157,12 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// Explains what a message's term means for the member, and then the message itself.
     fn receive(&mut self, from: NodeId, message: &Message) {
         let (before, after) = (self.before, self.after);
         let (term, own) = (message.term(), before.term());
         match message {
-            _ if before.accepted_term_max() < term => {
+            _ if term > before.accepted_term_max() => {
                 return say!(
                     self,
                     Decision,
@@ -199,6 +210,7 @@ impl<'a> Explanation<'a> {
         self.receive_in_term(from, message);
     }
 
+    /// Explains a message of the member's term, which the member may have just adopted.
     fn receive_in_term(&mut self, from: NodeId, message: &Message) {
         let (before, after) = (self.before, self.after);
         let (term, own) = (message.term(), before.term());
@@ -253,7 +265,7 @@ impl<'a> Explanation<'a> {
                  behind its own."
             );
         }
-        // The module does not expose stickiness, so it is the remaining cause.
+        // Stickiness is the one condition that the module does not show, so it is what remains.
         let (rule, why) =
             self.objection(from, term, last).unwrap_or((rules::STICKINESS, self.live_leader()));
         say!(self, Decision, rule, "would not vote for {from}: {why}.");
@@ -270,6 +282,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// Explains a vote or its refusal. Reports a violation if the facts contradict the decision.
     fn vote(&mut self, from: NodeId, term: Term, last: LogId) {
         let is_grant = |it: &Message| matches!(it, Message::VoteResponse(it) if it.granted);
         let is_sent = |it: &Output| matches!(it, Output::Send { message, .. } if is_grant(message));
@@ -294,6 +307,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// A fact that forbids a vote for `candidate` in `term`, whose log ends with `last`.
     fn objection(&self, candidate: NodeId, term: Term, last: LogId) -> Option<(Rule, String)> {
         let before = self.before;
         let own = before.last_log_id();
@@ -334,6 +348,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// Explains which entries a follower has rejected, dropped or appended.
     fn append(&mut self, from: NodeId, request: &AppendRequest) {
         let (before, after) = (self.before, self.after);
         let prev = request.range.prev;
@@ -434,7 +449,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
-    /// Figure 8: a majority holds an entry, and the leader has not committed it.
+    /// Explains why a leader has not committed an entry that a majority holds (figure 8).
     fn older_term_on_a_quorum(&mut self) {
         let on_quorum = |raft: &Raft| {
             let held = |id| raft.match_index(id).unwrap_or_default().0;
@@ -553,6 +568,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// Explains a commit. Reports a violation if it lacks a majority, or counts an older term.
     fn commit(&mut self, index: Index) {
         let (before, after) = (self.before, self.after);
         let new = entries(before.commit_index().next(), index);
@@ -563,7 +579,9 @@ impl<'a> Explanation<'a> {
             return say!(self, Detail, rules::LEARN_COMMIT, "commits {new}, as its leader has.");
         }
         // The same step may have changed the configuration, before or after this commit.
-        let holds = |id| Some(index) <= after.match_index(id).max(before.match_index(id));
+        let holds = |id| {
+            [before, after].iter().any(|raft| raft.match_index(id).is_some_and(|at| at >= index))
+        };
         let configurations = [before.configuration(), after.configuration()];
         let Some(counted) = configurations.into_iter().find(|it| it.is_quorum(holds)) else {
             return say!(self, Violation, rules::COMMIT, "commits {new} without a majority.");
@@ -643,6 +661,7 @@ impl<'a> Explanation<'a> {
         }
     }
 
+    /// The messages of the step, including those that wait for a write.
     fn sent(&self) -> impl Iterator<Item = &'a Message> + use<'a> {
         self.outputs.iter().filter_map(|output| match output {
             Output::Send { message, .. } | Output::SendAfter { message, .. } => Some(message),

@@ -1,7 +1,8 @@
 //! A run as the page shows it: frames, and the flights of messages.
 //!
-//! A frame holds only what has changed. Times are simulated microseconds. Member IDs are strings,
-//! because a JavaScript number has only 53 bits.
+//! A frame holds only what has changed. The page folds the frames up to an instant, so it can show
+//! any instant, in any order. All times are simulated microseconds. Member IDs are strings, because
+//! a number in JavaScript has only 53 bits.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,22 +12,26 @@ use serde::{Serialize, Serializer};
 
 use crate::reasons::{Level, Reason, explain};
 
-/// About 10 MB of JSON.
+/// The newest frames that a recording keeps: about 10 MB of JSON, which a browser reads at once.
 pub(crate) const FRAMES_MAX: usize = 20_000;
 
-/// Bounds the search for a message whose loss is not reported.
+/// The most messages per link that are remembered while their fate is not reported. This bounds the
+/// search for a received message. No window holds as many.
 const UNCONFIRMED_MAX: usize = 256;
 
+/// The newest entries of a message that the page draws.
 const CARRIED_MAX: u64 = 4;
 
 /// What has happened in a run, with the reason for each decision.
 #[derive(Debug, Default, Serialize)]
 pub struct Recording {
     pub(crate) title: String,
-    /// The script as it ran. Empty for a seed.
+    /// The script as it ran, with the duration of each wait. Empty for a seed of the simulator.
     pub(crate) script: Vec<Ran>,
+    /// Why the script has not run to its end.
     pub(crate) failure: Option<String>,
     pub(crate) end: u64,
+    /// How many frames have come before `frames`.
     pub(crate) dropped: usize,
     /// The state that the dropped frames have left.
     earlier_members: BTreeMap<Id, Member>,
@@ -39,19 +44,23 @@ pub struct Recording {
     recorder: Recorder,
 }
 
+/// A line of a script that has run.
 #[derive(Debug, Serialize)]
 pub(crate) struct Ran {
     pub(crate) at: u64,
+    /// How many frames had been recorded before it.
     pub(crate) frame: usize,
     pub(crate) text: String,
 }
 
+/// The state that is needed to make the next frame, and that the page does not receive.
 #[derive(Debug, Default)]
 struct Recorder {
     members: BTreeMap<NodeId, Member>,
     conditions: Conditions,
     /// Whether a note has described the next change of the conditions.
     has_note: bool,
+    /// The messages in flight on each link, oldest first, with the numbers of their flights.
     in_flight: BTreeMap<(NodeId, NodeId), VecDeque<(usize, Payload)>>,
     dropped_flights: usize,
 }
@@ -59,11 +68,13 @@ struct Recorder {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Id(pub(crate) NodeId);
 
+/// What has changed at one instant, usually at one member.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Frame {
     pub(crate) at: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<Id>,
+    /// The text of a story.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) caption: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -77,7 +88,7 @@ pub(crate) struct Frame {
     faults: Option<Faults>,
 }
 
-/// The state of figure 2.
+/// A member's state, as in figure 2 of the paper.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct Member {
     role: String,
@@ -113,15 +124,18 @@ struct Faults {
     cut: Vec<(Id, Id)>,
 }
 
+/// A message on its way from one member to another.
 #[derive(Debug, Serialize)]
 pub(crate) struct Flight {
     from: Id,
     to: Id,
     kind: &'static str,
     text: String,
+    /// The terms of the last entries in it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     entries: Vec<u64>,
     sent: u64,
+    /// How many frames had been recorded when it was sent.
     frame: usize,
     /// When it reaches the receiver's host, if that is known.
     due: Option<u64>,
@@ -183,7 +197,8 @@ impl Recording {
         self.violation.clone().or_else(|| self.failure.clone()).map_or(Ok(()), Err)
     }
 
-    /// The recording as JSON, with one frame a line for comparisons.
+    /// The recording as the page reads it. Each frame has a line of its own, so that two recordings
+    /// can be compared by lines.
     #[must_use]
     pub fn to_json(&self) -> String {
         let json = serde_json::to_string(self).expect("all keys are strings or numbers");
@@ -191,10 +206,12 @@ impl Recording {
         json.replace("{\"at\":", "\n{\"at\":").replace("{\"from\":", "\n{\"from\":")
     }
 
+    /// How many frames were recorded, including dropped ones.
     pub(crate) fn frame_count(&self) -> usize {
         self.dropped + self.frames.len()
     }
 
+    /// The reasons in the frames from this number on.
     pub(crate) fn reasons_since(&self, frame: usize) -> impl Iterator<Item = &Reason> {
         self.frames.range(frame.saturating_sub(self.dropped)..).flat_map(|frame| &frame.reasons)
     }
@@ -221,6 +238,7 @@ impl Recording {
         frame.state = state.or(frame.state.take());
     }
 
+    /// The member's state, unless it is the one that was recorded last.
     fn changed(&mut self, member: NodeId, raft: &Raft) -> Option<Member> {
         let state = Member::of(raft);
         let is_new = self.recorder.members.get(&member) != Some(&state);
@@ -256,7 +274,8 @@ impl Recording {
         }
     }
 
-    /// For a message whose arrival is not reported. Older equal messages were probably lost.
+    /// Finds the flight of a message whose arrival is not reported. An older equal message was
+    /// probably lost, so the newest counts.
     fn receive(&mut self, at: u64, link: (NodeId, NodeId), message: &Message) {
         let Some(in_flight) = self.recorder.in_flight.get(&link) else { return };
         let is_reported = self.flights.back().is_some_and(|flight| flight.due.is_some());
@@ -306,6 +325,7 @@ impl Recording {
         }
     }
 
+    /// The newest frame if it is of this instant and member, and otherwise a new one.
     fn frame_of(&mut self, at: u64, member: NodeId) -> &mut Frame {
         let member = Some(Id(member));
         if self.frames.back().is_none_or(|frame| (frame.at, frame.member) != (at, member)) {
@@ -314,6 +334,7 @@ impl Recording {
         self.frames.back_mut().expect("there is a frame")
     }
 
+    /// Appends a frame. Beyond [`FRAMES_MAX`], the oldest is folded into the earlier state.
     fn push(&mut self, frame: Frame) {
         self.frames.push_back(frame);
         if self.frames.len() <= FRAMES_MAX {
@@ -333,6 +354,7 @@ impl Recording {
 }
 
 impl Recorder {
+    /// Sentences about the difference between `old` and the current conditions.
     fn changes_since(&self, old: &Conditions) -> Vec<String> {
         let new = &self.conditions;
         let mut changes = Vec::new();
@@ -394,6 +416,8 @@ impl Member {
     }
 }
 
+/// The first index and the term of each run of entries with one term. Terms never decrease along a
+/// log, so a binary search finds the end of each run.
 fn term_runs(raft: &Raft) -> Vec<(u64, u64)> {
     let mut runs = Vec::new();
     let mut first = raft.last_purged_log_id().index.0 + 1;
@@ -416,6 +440,7 @@ fn last_terms(range: &LogIdRange) -> Vec<u64> {
     (first..=range.last.0).filter_map(|index| Some(range.term_at(Index(index))?.0)).collect()
 }
 
+/// The class by which the page draws a message.
 fn kind(payload: &Payload) -> &'static str {
     let Payload::Raft(message) = payload else { return "other" };
     let answer = |is_granted| if is_granted { "yes" } else { "no" };
@@ -434,7 +459,7 @@ fn kind(payload: &Payload) -> &'static str {
     }
 }
 
-/// The module's own text lists each entry, and an append may have thousands.
+/// The text of a message. A long append is abbreviated, because it may have thousands of entries.
 fn describe(message: &Payload) -> String {
     match message {
         Payload::Raft(Message::AppendRequest(request)) if request.range.len() > CARRIED_MAX => {

@@ -1,7 +1,7 @@
 //! The rules that reasons refer to: a section of the paper, and the function that applies it.
 //!
-//! The binary embeds these sources. The folder `raft` links to them, so that they are published
-//! with this crate.
+//! The binary contains the sources of these functions, so that a link needs no other host. The
+//! folder `raft` links to their files, so that they are published with this crate.
 
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use serde::Serialize;
 pub(crate) struct Rule {
     /// Empty if neither the paper nor the thesis has the rule.
     pub(crate) section: &'static str,
-    /// `file.rs/function` in `crates/raft/src`.
+    /// A file in `crates/raft/src` and a function in it, as `file.rs/function`.
     pub(crate) function: &'static str,
 }
 
@@ -97,6 +97,7 @@ const SOURCES: [(&str, &str); 10] = sources!(
     "transfer.rs"
 );
 
+/// The source of `file.rs/function` with its comment, after a line that says where it is.
 pub(crate) fn source(function: &str) -> Option<String> {
     let (file, name) = function.split_once('/')?;
     let (_, text) = SOURCES.iter().find(|(known, _)| *known == file)?;

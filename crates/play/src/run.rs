@@ -12,15 +12,19 @@ use crate::reasons::{Level, set};
 use crate::recording::{Ran, Recording};
 use crate::script::{Command, Condition, DURATION_US_MAX, Line, Property, Script};
 
-/// Thirty election timeouts.
+/// The longest simulated wait for an `until`: thirty election timeouts. A condition that takes
+/// longer is a mistake in the story.
 const UNTIL_US_MAX: u64 = 10_000_000;
 
+/// The most frames of one script, which bounds its running time. Nine members record about 300
+/// frames in a simulated second.
 const RUN_FRAMES_MAX: u64 = 100_000;
 
-/// The invariants compare whole logs after each change, so the cost is quadratic.
+/// The most entries in a log. The cluster's invariants compare whole logs after each change, so the
+/// time for a script grows with the square of its entries.
 const ENTRIES_MAX: u64 = 150;
 
-/// Runs a plan of the simulator, and records its end.
+/// Runs a plan of the simulator, and records its end: up to the violation, if there is one.
 #[must_use]
 pub fn record_seed(title: &str, world: &dyn Scenario, plan: &Plan) -> Recording {
     let shared = Rc::new(RefCell::new(Recording::default()));
@@ -37,7 +41,8 @@ pub fn record_seed(title: &str, world: &dyn Scenario, plan: &Plan) -> Recording 
 }
 
 impl Script {
-    /// Runs the script deterministically, to its end or to the first line that fails.
+    /// Runs the script to its end, or to the first line that fails. The same script and the same
+    /// build always give the same recording.
     #[must_use]
     pub fn run(&self) -> Recording {
         let sandbox = Sandbox::new(self.members, self.seed);
@@ -60,6 +65,7 @@ impl Script {
 struct Run {
     sandbox: Sandbox,
     recording: Recording,
+    /// The number of the frame with the newest caption.
     chapter: usize,
 }
 
@@ -98,6 +104,7 @@ impl Run {
         }
     }
 
+    /// Runs the next event. Returns whether one was due by `end_us`.
     fn advance(&mut self, end_us: u64) -> Result<bool, String> {
         if end_us > DURATION_US_MAX {
             return Err(limit(DURATION_US_MAX / 1_000_000, "s"));
@@ -124,6 +131,7 @@ impl Run {
         }
     }
 
+    /// Checks a condition; the error says what is true instead. Reasons count from frame `since`.
     fn check(&self, condition: &Condition, since: usize) -> Result<(), String> {
         let (holds, instead) = match condition {
             Condition::Said(text) => {
@@ -144,6 +152,7 @@ fn limit(most: u64, unit: &str) -> String {
     format!("a story has at most {most} {unit}; go back, or start a new one")
 }
 
+/// Whether the member has the property, and a sentence about what it has.
 fn has(raft: &Raft, property: &Property) -> (bool, String) {
     let number = |wanted: &u64, it: u64| (*wanted == it, format!("it is {it}"));
     match property {

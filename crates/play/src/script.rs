@@ -1,16 +1,20 @@
 //! The text of a story: one command a line. `docs/play.md` lists the commands.
+//!
+//! A line that starts with a space continues the previous one, and `#` starts a comment line.
 
 use std::str::FromStr;
 
 use jangada_raft::{NodeId, RoleKind};
 use jangada_sim::sandbox::{Action, MEMBERS_MAX};
 
-/// Keeps a link to the script within what browsers accept.
+/// The longest script, which is about an hour of clicks. The limit also keeps a link to the script
+/// within what browsers accept.
 pub(crate) const SCRIPT_BYTES_MAX: usize = 64 << 10;
 
+/// The longest run: 50 minutes at the page's usual speed.
 pub(crate) const DURATION_US_MAX: u64 = 120_000_000;
 
-/// A story: actions on a simulated cluster, captions and expectations.
+/// A story: actions on a simulated cluster, texts for the reader, and what must be true meanwhile.
 #[derive(Clone, Debug)]
 pub struct Script {
     pub(crate) title: String,
@@ -37,11 +41,13 @@ pub(crate) enum Command {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Condition {
+    /// A reason contains this text.
     Said(String),
     Down(NodeId),
     Is(NodeId, Property),
 }
 
+/// A property of a running member.
 #[derive(Clone, Debug)]
 pub(crate) enum Property {
     Role(RoleKind),
@@ -95,6 +101,7 @@ impl Script {
     }
 }
 
+/// The commands with the numbers of their first lines, each with single spaces between its words.
 fn joined_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines: Vec<(usize, String)> = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -164,6 +171,7 @@ fn condition(text: &str) -> Result<Condition, String> {
     Ok(Condition::Is(member(id)?, property))
 }
 
+/// Parses member IDs, and returns them sorted and without duplicates.
 fn members(words: &[&str]) -> Result<Vec<NodeId>, String> {
     let mut members = words.iter().map(|word| member(word)).collect::<Result<Vec<_>, _>>()?;
     members.sort_unstable();

@@ -1,7 +1,7 @@
 //! Serves the page on loopback.
 //!
-//! The server keeps no state and reads no file. Other sites can neither read its responses nor make
-//! it run a script.
+//! The server keeps no state, reads no file and runs one script at a time. Another site that is
+//! open in the same browser can neither read its responses nor make it run a script.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,10 +26,13 @@ use crate::rules;
 use crate::script::{DURATION_US_MAX, SCRIPT_BYTES_MAX, Script};
 use crate::stories::{STORIES, Story};
 
+/// The most open connections. A browser opens six; further clients wait in the listener's queue.
 const CONNECTIONS_MAX: usize = 32;
 
+/// The longest life of a connection, which carries one request. An idle one then frees its permit.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(120);
 
+/// The content security policy: the page may load only its own files, and may not be framed.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'";
@@ -37,6 +40,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
+/// Path, media type and content.
 const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/base.css", "text/css", include_str!("../page/base.css")),
@@ -45,16 +49,18 @@ const FILES: [(&str, &str, &str); 5] = [
     ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
 ];
 
-/// The page's server.
+/// The page's server, before it serves.
 #[derive(Debug)]
 pub struct Server {
     listener: std::net::TcpListener,
     address: SocketAddr,
+    /// The recording of the file on the command line.
     opened: Option<Bytes>,
 }
 
 impl Server {
-    /// Listens on 127.0.0.1, on any free port if `port` is 0. The page starts with `opened`.
+    /// Listens on a port of 127.0.0.1, or on any free one if `port` is 0. The page starts with
+    /// `opened`, if there is one.
     ///
     /// # Errors
     /// If the port cannot be bound.
@@ -85,7 +91,8 @@ async fn accept(listener: std::net::TcpListener, opened: Option<Bytes>) -> io::R
     let listener = TcpListener::from_std(listener)?;
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let permit = Arc::clone(&permits).acquire_owned().await.expect("it is never closed");
+        let permit =
+            Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
         let stream = match listener.accept().await {
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
             accepted => TokioIo::new(accepted?.0),
@@ -94,6 +101,7 @@ async fn accept(listener: std::net::TcpListener, opened: Option<Bytes>) -> io::R
         let service = service_fn(move |request| respond(request, opened.clone()));
         let connection = http1::Builder::new().keep_alive(false).serve_connection(stream, service);
         tokio::spawn(async move {
+            // An error concerns only this client.
             let _ = tokio::time::timeout(CONNECTION_TIME_MAX, connection).await;
             drop(permit);
         });
@@ -117,6 +125,7 @@ async fn respond(
     Ok(response.body(Full::new(body)).expect("the headers are constants"))
 }
 
+/// The media type and the body of the response.
 async fn route(
     request: Request<Incoming>,
     opened: Option<Bytes>,
@@ -161,8 +170,10 @@ fn get(path: &str, opened: Option<Bytes>) -> Option<(&'static str, Bytes)> {
     }
 }
 
-/// DNS rebinding shows in `Host`, and any other site in `Origin`. Any port passes, so that a tunnel
-/// can forward it.
+/// Whether a request comes from our page and not from another site in the same browser.
+///
+/// A site that points its own name at 127.0.0.1 (DNS rebinding) shows that name in `Host`. Any
+/// other site shows its name in `Origin`. The port is not checked, so that a tunnel can forward it.
 fn is_from_the_page(request: &Request<Incoming>) -> bool {
     let value = |name: HeaderName| request.headers().get(name).map(|it| it.to_str().unwrap_or(""));
     let host = value(header::HOST).unwrap_or_default();

@@ -1,14 +1,15 @@
 //! The guided stories.
 //!
-//! A story about a known bug is served from a recording, made by
-//! `cargo run -p jangada-mutants -- --record`.
+//! The server runs most of them when the page asks. A story about a known bug needs a build that
+//! has the bug, so it is served from a recording. `cargo run -p jangada-mutants -- --record` makes
+//! these recordings.
 
 use serde_json::{Value, json};
 
 use crate::script::Script;
 
 pub(crate) struct Story {
-    /// Its file's name, which for a recorded story is the bug's.
+    /// The name of its file. That of a recorded story is the name of the known bug.
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
     pub(crate) recording: Option<&'static str>,
@@ -31,6 +32,7 @@ macro_rules! stories {
     };
 }
 
+/// All stories, in the order in which to read them.
 pub(crate) const STORIES: &[Story] = stories!(
     "election",
     "split-vote",
@@ -55,6 +57,7 @@ impl Story {
         self.recording.map_or_else(|| self.script().run().to_json(), str::to_owned)
     }
 
+    /// Its entry in the page's list.
     pub(crate) fn summary(&self) -> Value {
         json!({"name": self.name, "title": self.script().title, "bug": self.recording.is_some()})
     }

@@ -21,6 +21,7 @@ fn run(text: &str) -> Recording {
     text.parse::<Script>().unwrap_or_else(|error| panic!("{error}\n{text}")).run()
 }
 
+/// The lines of a recording's script, which is what the page saves.
 fn lines(recording: &Value) -> Vec<&str> {
     let script = recording["script"].as_array().expect("a recording has a script");
     script.iter().map(|line| line["text"].as_str().expect("a line is text")).collect()
@@ -30,6 +31,7 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("a recording is JSON")
 }
 
+/// This includes saved stories that the page does not list.
 #[test]
 fn every_story_in_the_folder_passes() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("stories");
@@ -81,6 +83,7 @@ fn every_rule_names_a_function_of_the_consensus_module() {
     assert_eq!(rules::source("../Cargo.toml/a"), None);
 }
 
+/// A random action, as from a reader who clicks without a plan.
 fn random_script(seed: u64) -> String {
     let mut choices = Choices::of_seed(seed);
     let members = *choices.pick(&[3, 5, 7]);
@@ -118,7 +121,8 @@ fn random_actions_violate_nothing() {
     }
 }
 
-/// With the claimed cause removed, the module must decide as the reason implies.
+/// The reason for a refused vote claims a cause. The shipped code is the judge: without the log as
+/// an obstacle, or without a live leader, it must decide as the reason implies.
 #[test]
 fn the_cause_of_each_refusal_is_confirmed_by_the_module() {
     let mut confirmed = BTreeSet::new();
@@ -189,6 +193,7 @@ fn steps(script: &str) -> Vec<Step> {
 /// Member 1 leads, all members have committed its no-op, and no message is in flight.
 const LED: &str = "members 3\ntimers manual\ntimeout 1\nuntil 1 commit 1\nwait 52\n";
 
+/// Runs commands that are separated by semicolons.
 #[track_caller]
 fn passes(start: &str, commands: &str) -> Recording {
     let recording = run(&format!("{start}{}", commands.replace("; ", "\n")));
@@ -255,6 +260,7 @@ fn the_recovery_of_the_log_decides_what_a_lost_log_means() {
         "lose-log 2; restart 2; expect said 2 opens its log, and finds corruption at byte; \
          expect 2 log; expect 2 term 1; until said 2 has recovered; expect 2 log 1 1",
     );
+    // The log keeps the mark until the member has recovered.
     passes(
         LED,
         "isolate 2; lose-log 2; restart 2; kill 2; restart 2; timeout 2; \
@@ -283,9 +289,11 @@ fn a_removed_member_stops_and_never_returns() {
         "voters 1 2; until 3 down; expect said 3 was removed from the cluster, and stops; \
          restart 3; expect 3 down; voters 1 2 3; expect said was removed before",
     );
+    // This member learns of its removal from a rejected handshake.
     passes(LED, "isolate 3; voters 1 2; wait 700; expect 3 voters 1 2 3; heal; until 3 down");
 }
 
+/// The page draws a message until its flight ends, and names it by its position among the others.
 #[test]
 fn every_message_arrives_when_it_is_due_or_is_lost() {
     for seed in 0..4 {
@@ -305,7 +313,7 @@ fn every_message_arrives_when_it_is_due_or_is_lost() {
 }
 
 #[test]
-fn a_wrong_story_says_where_and_why() {
+fn an_invalid_story_reports_the_line_and_the_cause() {
     for (text, error) in [
         ("members 3\n\njump 1", "line 3: \"jump 1\" is not a command"),
         ("kill 10", "\"10\" is not a number from 1 to 9"),

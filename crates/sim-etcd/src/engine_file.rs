@@ -1,4 +1,4 @@
-//! The storage engine's file on a simulated disk.
+//! The storage engine's file on a simulated disk, where it suffers the same disk faults as the log.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,19 +7,21 @@ use jangada_sim::{DiskHandle, SimFile};
 use jangada_wal::File;
 use redb::StorageBackend;
 
-/// A log sync waits for the disk's other writes: 5 ms for this much at 100 MB/s.
+/// The most bytes that the engine may write to a file between two syncs. A sync of the log waits
+/// for everything else that its disk has to write, and a disk of 100 MB/s takes 5 ms for this much.
 const UNSYNCED_BYTES_MAX: u64 = 512 << 10;
 
-/// Adapts a simulated file to the storage engine. Fails the run if unsynced writes would hold up
-/// the log.
+/// Adapts a file of a [`SimDisk`](jangada_sim::SimDisk) to the storage engine. A write fails, and
+/// with it the run, if the unsynced ones would hold up the log.
 #[derive(Debug)]
 pub struct EngineFile {
     file: SimFile,
+    /// The bytes written since the last sync.
     unsynced_bytes: AtomicU64,
 }
 
 impl EngineFile {
-    /// Opens or creates the file.
+    /// Opens the file. Creates it if it does not exist.
     ///
     /// # Errors
     /// If the process has ended.

@@ -1,4 +1,5 @@
-//! Runs the server's key-value store and its clients in the simulated world of [`jangada_sim`].
+//! Runs the server's key-value store in the simulated world of [`jangada_sim`], with clients of its
+//! API.
 //!
 //! | part | responsible for |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! The server's state machine on a simulated disk.
+//! The server's production state machine in the simulated world. Its storage engine uses the
+//! member's simulated disk.
 
 use std::io;
 
@@ -16,14 +17,18 @@ use jangada_wal::Disk;
 
 use crate::engine_file::EngineFile;
 
+/// The name of the storage engine's file on the simulated disk.
 pub(crate) const ENGINE_FILE: &str = "engine";
 
 /// The disk has no folders, so the names of the value log's files start with this.
 pub(crate) const VALUES_PREFIX: &str = "engine-values-";
 
-const SET_ASIDE: &str = "engine.damaged";
+/// Where a corrupted engine file is kept for later analysis.
+const CORRUPT_ENGINE_FILE: &str = "engine.damaged";
 
-const COMMIT: Options = Options {
+/// The store's base options. It commits more often than by default, so that short runs see many
+/// commits.
+const BASE_OPTIONS: Options = Options {
     commit_bytes: 64 << 10,
     commit_after_ms: 250,
     engine_lag_bytes_max: 64 << 20,
@@ -32,38 +37,46 @@ const COMMIT: Options = Options {
     ..Options::DEFAULT
 };
 
+/// Where a defragmentation writes its copy.
 const REPLACEMENT_FILE: &str = "engine.defrag";
 
 /// One process in this many keeps all values in memory.
 const CACHING_ALL: u64 = 4;
 
-/// Small, because a run has only some dozen short values.
+/// The others keep less than this many bytes, down to none. A run has some dozen short values.
 const VALUE_CACHE_BYTES_MAX: u64 = 512;
 
+/// One process in this many defragments its file, some time after its start.
 const DEFRAGMENTING: u64 = 3;
 
+/// The longest time from a start to that defragmentation.
 const DEFRAGMENT_AFTER_MS_MAX: u64 = 4_000;
 
 /// One process in this many uses the value log even for short values.
 const SEPARATING: u64 = 2;
 
+/// The upper bound for the segment size that such a process draws for its value log.
 const SEGMENT_BYTES_MAX: u64 = 64 << 10;
 
 /// One process in this many delays and stalls writes after a few commands.
 const DELAYING: u64 = 8;
 
+/// The size of such a process's commits. Its engine may lag by twice as much.
 const DELAYING_COMMIT_BYTES: usize = 512;
 
 /// One process in this many paces its defragmentations as if the store were almost full.
 const NEAR_QUOTA: u64 = 4;
 
+/// The upper bound for the quota that such a process draws.
 const NEAR_QUOTA_BYTES_MAX: u64 = 16 << 10;
 
 /// One process in this many writes no checkpoints of its small index.
 const WITHOUT_CHECKPOINTS: u64 = 3;
 
+/// The upper bound for the `checkpoint_rows` that the other processes draw.
 const CHECKPOINT_ROWS_MAX: u64 = 64;
 
+/// The wait for free space before the file is reopened.
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -75,6 +88,7 @@ pub struct StoreWorker {
     writer: EngineWriter,
     reader: ReadHandle,
     disk: DiskHandle,
+    /// Whether the file had no space and must be reopened.
     closed: bool,
 }
 
@@ -92,7 +106,8 @@ pub fn encode(command: &Command) -> Bytes {
     buffer.freeze()
 }
 
-fn words(command: &Command) -> String {
+/// Describes a command for the timeline of a run.
+fn describe_command(command: &Command) -> String {
     match command {
         Command::Put(put) => {
             format!("put {} = {}", put.key.escape_ascii(), put.value.escape_ascii())
@@ -130,6 +145,7 @@ fn open_storage(disk: &DiskHandle) -> io::Result<Storage> {
     Ok(Storage { file: open_file(disk)?, values: Box::new(SimFolder(disk.clone())) })
 }
 
+/// The value log's folder: the files of a simulated disk whose names have [`VALUES_PREFIX`].
 struct SimFolder(DiskHandle);
 
 impl Folder for SimFolder {
@@ -153,18 +169,19 @@ impl Folder for SimFolder {
     }
 }
 
-/// Options differ between members, which must not affect any result.
+/// The settings of one process. They differ between members, which must not affect any result.
 fn draw_options(seed: u64) -> Options {
     let mut choices = Choices::of_seed(seed);
-    let mut options = COMMIT;
+    let mut options = BASE_OPTIONS;
     if choices.below(CACHING_ALL) != 0 {
         options.evicted_value_bytes_min = 1;
         options.value_cache_bytes = choices.below(VALUE_CACHE_BYTES_MAX) >> choices.below(10);
     }
     if choices.below(DEFRAGMENTING) == 0 {
-        // Even an empty file then counts as fragmented.
+        // Even an empty file is much longer than the rows of a run, so it counts as fragmented.
         options.defragment_bytes_min = 0;
         options.defragment_after_ms = choices.below(DEFRAGMENT_AFTER_MS_MAX);
+        // Small slices, so that commands and faults fall between them.
         options.commit_bytes >>= choices.below(8);
     }
     if choices.below(SEPARATING) == 0 {
@@ -185,10 +202,13 @@ fn draw_options(seed: u64) -> Options {
     options
 }
 
+/// Opens the store as the server does. A corrupted engine file is set aside, and an empty store
+/// takes its place.
 fn open_with(disk: &DiskHandle, options: Options) -> io::Result<(KvMachine, StoreWorker)> {
     let mut machine = match WriteHandle::open(Some(open_storage(disk)?), options) {
+        // The member starts empty and gets the state from its peers.
         Err(error) if error.is_corruption() => {
-            disk.rename(ENGINE_FILE, SET_ASIDE)?;
+            disk.rename(ENGINE_FILE, CORRUPT_ENGINE_FILE)?;
             disk.sync_directory()?;
             WriteHandle::open(Some(open_storage(disk)?), options).map_err(io_error)?
         }
@@ -201,6 +221,7 @@ fn open_with(disk: &DiskHandle, options: Options) -> io::Result<(KvMachine, Stor
     Ok((KvMachine::new(machine), worker))
 }
 
+/// The file that a defragmentation writes, and then renames to the engine's file.
 struct SimReplacement(DiskHandle);
 
 impl Replacement for SimReplacement {
@@ -216,6 +237,7 @@ impl Replacement for SimReplacement {
 
     fn remove(&mut self) {
         if self.0.open(REPLACEMENT_FILE).is_ok() {
+            // It fails only if the process has crashed, and then so does its next operation.
             drop(self.0.remove(REPLACEMENT_FILE));
         }
     }
@@ -226,7 +248,7 @@ impl Application for StoreApplication {
     type Worker = StoreWorker;
 
     fn open(&self, disk: &DiskHandle, _: NodeId) -> io::Result<(KvMachine, StoreWorker)> {
-        open_with(disk, COMMIT)
+        open_with(disk, BASE_OPTIONS)
     }
 
     fn open_with_seed(
@@ -240,19 +262,20 @@ impl Application for StoreApplication {
 
     fn bounds(&self, machine: &KvMachine) -> Vec<Bound> {
         let held = machine.reader().engine_lag_bytes();
-        let max = COMMIT.write_stall_bytes();
+        let max = BASE_OPTIONS.write_stall_bytes();
         // Commands accepted before the limit was reached are still applied.
         let lag = Bound { name: "engine lag, bytes", held, max, overshoot: Overshoot::Step };
         let applying = Bound {
             name: "values held to apply commands, bytes",
             held: machine.reader().apply_bytes_peak(),
-            max: COMMIT.prefetch_bytes_max as u64,
+            max: BASE_OPTIONS.prefetch_bytes_max as u64,
             overshoot: Overshoot::Strict,
         };
         vec![lag, applying]
     }
 
-    fn mistaken(command: &[u8]) -> Option<Bytes> {
+    /// The same put with another value.
+    fn wrong_command(command: &[u8]) -> Option<Bytes> {
         let bytes = Bytes::copy_from_slice(command);
         let Ok(Command::Put(mut put)) = Command::decode(&bytes, COMMAND_VERSION) else {
             return None;
@@ -265,7 +288,7 @@ impl Application for StoreApplication {
 
     fn describe(&self, command: &[u8]) -> String {
         match Command::decode(&Bytes::copy_from_slice(command), COMMAND_VERSION) {
-            Ok(command) => words(&command),
+            Ok(command) => describe_command(&command),
             Err(_) => format!("{} bytes that are no command", command.len()),
         }
     }

@@ -1,6 +1,7 @@
-//! Clients that use the store directly, and record a history.
+//! Clients that use the store directly on all members, and record the history for the checkers.
 //!
-//! A request in doubt stays open in the history, and the client continues under another number.
+//! A request in doubt is never repeated: it stays open in the history, and the client continues
+//! under another number.
 
 use std::collections::BTreeMap;
 
@@ -25,33 +26,36 @@ use jangada_sim::world::World;
 
 use crate::store::{StoreApplication, encode};
 
+/// The delay before a client tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
+/// A compaction keeps at least this many revisions.
 const KEPT_REVISIONS: i64 = 20;
 
-/// How the history is checked.
+/// The methods that check the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Judges {
-    /// By the order of revisions, in linear time.
+    /// Uses the order of the store's revisions. Takes linear time for any history.
     ByRevision,
-    /// Also searches for an order without trusting revisions. Suits only a few hundred operations.
+    /// Also searches for any order that explains the values, without trusting the revisions. The
+    /// time grows steeply with the history, so this suits a few hundred operations.
     ByRevisionAndSearch,
 }
 
 /// The clients' behaviour.
 #[derive(Clone, Debug)]
 pub struct StoreLoad {
-    /// The number of clients.
+    /// The number of clients, each with one request in flight at a time.
     pub clients: u64,
-    /// The number of shared keys.
+    /// The number of keys that they share.
     pub keys: u64,
-    /// The longest pause between requests.
+    /// The longest delay between a response and the client's next request, in microseconds.
     pub think_us_max: u64,
-    /// The percentage of puts.
+    /// The percentage of puts. The rest is a mixture of all other requests.
     pub puts_of_hundred: u64,
     /// Ends the run after this many acknowledged puts.
     pub puts_max: u64,
-    /// How the history is checked.
+    /// The methods that check the history.
     pub judges: Judges,
 }
 
@@ -68,6 +72,7 @@ impl Default for StoreLoad {
     }
 }
 
+/// A request in flight. `place` is the slot of its client, and `id` its operation in the history.
 #[derive(Clone, Debug)]
 enum SentRequest {
     Write { place: u64, id: OperationId, member: NodeId },
@@ -90,20 +95,26 @@ pub struct StoreClients {
     load: StoreLoad,
     pending: PendingRequests<SentRequest>,
     history: History,
+    /// Checks the history while it is recorded.
     online: Online,
+    /// The operation of each pending command, by its proposal ID.
     asked_by: BTreeMap<(u64, u64), OperationId>,
+    /// The client numbers in use, one per slot.
     numbers: Vec<u32>,
     numbers_used: u32,
     values_used: u64,
+    /// The last values that clients have read, for later comparisons.
     seen: BTreeMap<Bytes, Bytes>,
     puts: u64,
     reads: u64,
     compactions: u64,
     evictions: u64,
     defragmentations: u64,
+    /// Up to which revision the store's past has been recorded.
     observed_to: i64,
     summary: Option<Summary>,
     finished: bool,
+    /// The violation of a read that was served immediately.
     misread: Option<Violation>,
 }
 
@@ -150,6 +161,7 @@ fn compare(guard: &Guard) -> Compare {
     Compare { result, target, key: guard.key.clone(), range_end: Bytes::new() }
 }
 
+/// The simplest command for a write.
 fn command(guards: &[Guard], puts: &[(Bytes, Bytes)], deletes: &[Bytes]) -> Command {
     let put = |(key, value): &(Bytes, Bytes)| PutRequest {
         key: key.clone(),
@@ -172,6 +184,7 @@ fn command(guards: &[Guard], puts: &[(Bytes, Bytes)], deletes: &[Bytes]) -> Comm
     }
 }
 
+/// Converts the store's reply to a write into an outcome for the history.
 fn written(reply: &Reply) -> Outcome {
     let revision = reply.revision;
     let outline = reply.result.as_ref().map(|response| match response {
@@ -194,6 +207,7 @@ fn written(reply: &Reply) -> Outcome {
     }
 }
 
+/// Reads the keys atomically.
 fn read(reader: &ReadHandle, keys: &[Bytes]) -> Result<Outcome, KvError> {
     if let [key] = keys {
         let (revision, response) = reader.range(&range_of(key));
@@ -245,37 +259,37 @@ impl StoreClients {
         }
     }
 
-    /// Acknowledged plain puts.
+    /// How many plain puts were acknowledged.
     #[must_use]
     pub fn puts(&self) -> u64 {
         self.puts
     }
 
-    /// Successful reads.
+    /// How many reads succeeded.
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.reads
     }
 
-    /// Successful compactions.
+    /// How many compactions succeeded.
     #[must_use]
     pub fn compactions(&self) -> u64 {
         self.compactions
     }
 
-    /// Values evicted by the final processes.
+    /// How many values the processes that ran at the end had evicted.
     #[must_use]
     pub fn evictions(&self) -> u64 {
         self.evictions
     }
 
-    /// Defragmentations by the final processes.
+    /// How many defragmentations they had ended.
     #[must_use]
     pub fn defragmentations(&self) -> u64 {
         self.defragmentations
     }
 
-    /// The history's counts, once it is checked.
+    /// The counts of the history, once it has been checked.
     #[must_use]
     pub fn summary(&self) -> Option<&Summary> {
         self.summary.as_ref()
@@ -296,6 +310,7 @@ impl StoreClients {
         self.pause(world, place, (0, self.load.think_us_max));
     }
 
+    /// Gives the client in this slot a new number, because the outcome of its request is in doubt.
     fn give_up(&mut self, world: &mut World<StoreApplication>, place: u64) {
         self.numbers[place as usize] = self.numbers_used;
         self.numbers_used += 1;
@@ -303,6 +318,7 @@ impl StoreClients {
     }
 
     fn any_key(&self, world: &mut World<StoreApplication>) -> Bytes {
+        // Some keys are used more often than others.
         let bound = world.choices().between(1, self.load.keys);
         key(world.choices().below(bound))
     }
@@ -315,6 +331,7 @@ impl StoreClients {
         value.into()
     }
 
+    /// Sends a client's next request, of a random kind, to a random member.
     fn ask(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if self.finished {
             return;
@@ -409,6 +426,7 @@ impl StoreClients {
         self.pending.reads(member, batch, SentRequest::Read { place, id, keys });
     }
 
+    /// Requests a compaction, after recording the revisions that it removes.
     fn compact(&mut self, world: &mut World<StoreApplication>, place: u64, member: NodeId) {
         let Some(machine) = world.machine(member) else {
             return self.pause(world, place, BACK_OFF_US);
@@ -430,6 +448,7 @@ impl StoreClients {
         }
     }
 
+    /// Records the changes of each revision up to this one.
     fn observe(&mut self, reader: &ReadHandle, revision: i64) -> Result<(), KvError> {
         if revision <= self.observed_to {
             return Ok(());
@@ -450,6 +469,7 @@ impl StoreClients {
         Ok(())
     }
 
+    /// Records a response in the history, and schedules the client's next request.
     fn answered(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -512,16 +532,17 @@ impl StoreClients {
         now_us: u64,
         outcome: Outcome,
     ) -> Result<(), Violation> {
-        self.online.returned(id.position() as u64, &outcome).map_err(unfit)?;
+        self.online.returned(id.position() as u64, &outcome).map_err(not_linearizable)?;
         self.history.returned(id, now_us, outcome);
         Ok(())
     }
 
-    fn hear_log(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
+    /// Reports newly applied commands to the online checker.
+    fn report_applied(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         while let Some(command) = world.new_command() {
             let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);
             if let Some(id) = self.asked_by.remove(&origin) {
-                self.online.applied(id.position() as u64).map_err(unfit)?;
+                self.online.applied(id.position() as u64).map_err(not_linearizable)?;
             }
         }
         Ok(())
@@ -558,7 +579,7 @@ impl StoreClients {
     }
 }
 
-fn unfit(violation: online::Violation) -> Violation {
+fn not_linearizable(violation: online::Violation) -> Violation {
     Violation { invariant: "the history is linearizable", seen: violation.to_string() }
 }
 
@@ -575,9 +596,9 @@ impl Clients<StoreApplication> for StoreClients {
     }
 
     fn turn(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
-        self.hear_log(world)?;
+        self.report_applied(world)?;
         while let Some(happened) = world.happened() {
-            for answer in self.pending.sort(happened) {
+            for answer in self.pending.responses_to(happened) {
                 self.answered(world, answer)?;
             }
         }
@@ -631,7 +652,7 @@ impl Clients<StoreApplication> for StoreClients {
             }
         }
         self.history.contents = first.unwrap_or_default();
-        self.online.ends(&self.history.contents).map_err(unfit)?;
+        self.online.ends(&self.history.contents).map_err(not_linearizable)?;
         let summary = match self.load.judges {
             Judges::ByRevision => by_revision::check(&self.history).map_err(Fault::ByRevision),
             Judges::ByRevisionAndSearch => {

@@ -1,4 +1,4 @@
-//! The store's scenarios, and all scenarios by name.
+//! The scenarios of the server's store, and all scenarios by name.
 
 use jangada_sim::clients::Clients;
 use jangada_sim::failure::Failure;
@@ -12,15 +12,15 @@ use crate::store_clients::{StoreClients, StoreLoad};
 use crate::workload::operations::Operations;
 use crate::workload::{Workload, WorkloadOptions};
 
-/// The store with its API, checked by a model.
+/// The production store with the server's request handling. A model checks every response.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreScenario;
 
-/// The store without the API, checked by its histories.
+/// The production store without the API. The checkers verify every history by its revisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HistoryScenario;
 
-/// The store while an operator works on it.
+/// The production store while an operator works on its servers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OperatorScenario;
 
@@ -32,9 +32,11 @@ pub const SCENARIOS: [&dyn Scenario; 4] =
 pub const WORLDS: [&dyn Scenario; 5] =
     [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario, &OperatorScenario];
 
-/// Runs are longer, because the rule of service lets writes fail for ten seconds.
+/// How many times longer than planned the operator's scenario runs. It needs the time, because the
+/// rule of service lets writes fail for ten seconds.
 const OPERATOR_TIMES: u64 = 6;
 
+/// Keeps the operator's decisions separate from those about failures.
 const OPERATIONS_LABEL: u64 = 0x6f70_7320_7261_7465;
 
 /// The scenario with this name.
@@ -94,7 +96,8 @@ impl Scenario for OperatorScenario {
         let operations = |fault: &Fault| OPERATIONS.contains(fault);
         let drawn: Vec<Fault> = plan.faults.drawn.iter().copied().filter(operations).collect();
         let mut rates = plan.rates().or(&FaultRates::swarm(&mut choices, &drawn));
-        // Membership changes go only through the API, which cannot detect corruption.
+        // Here the operator changes the membership only through the API, which checks each request.
+        // The API cannot detect corruption.
         let others = |fault: &Fault| {
             let is_internal = matches!(fault, Fault::MembersChanged | Fault::MachineErred);
             is_internal || fault.corrupts()

@@ -1,5 +1,5 @@
-//! Under corruption that redb may miss, the store must open with a committed state or report the
-//! corruption.
+//! Tests corruption that redb itself may not detect. The store must open with a state that it once
+//! committed, or report the corruption. It must never panic.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,6 +17,7 @@ const ENGINE: &str = "engine";
 
 const PAGE_BYTES: u64 = 4096;
 
+/// The hash over all rows, and the number of keys.
 type Contents = (u32, usize);
 
 fn put(index: u64) -> Entry {
@@ -29,6 +30,7 @@ fn put(index: u64) -> Entry {
     EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default()).stamp(log_id, 0)
 }
 
+/// Returns the applied index and the contents.
 fn open(disk: &SimDisk) -> Result<(u64, Contents), String> {
     let opened = StoreApplication.open(&disk.handle(), NodeId(1));
     let (machine, _worker) = opened.map_err(|error| error.to_string())?;
@@ -46,6 +48,7 @@ fn contents(machine: &<StoreApplication as Application>::StateMachine) -> Result
     Ok((hash.hash, keys))
 }
 
+/// Returns the file after each commit, and the contents by applied index.
 fn history() -> (Vec<Vec<u8>>, BTreeMap<u64, Contents>) {
     let disk = SimDisk::new();
     let (mut machine, mut worker) =
@@ -97,6 +100,8 @@ impl Outcomes {
     fn try_out(&mut self, what: &str, disk: &SimDisk, held: &BTreeMap<u64, Contents>) {
         let newest = *held.keys().next_back().expect("there is a commit");
         match catch_unwind(AssertUnwindSafe(|| open(disk))) {
+            // The store has reported the corruption: it set the file aside and starts empty. Its
+            // peers have the data.
             Ok(Ok(_)) if disk.listing().iter().any(|(name, _)| name.ends_with(".damaged")) => {
                 self.reported += 1;
             }
@@ -142,7 +147,7 @@ fn a_corrupted_engine_opens_with_its_state_or_reports_the_corruption() {
         let disk = disk_with(newest);
         disk.spoil(ENGINE, start).expect("there is an engine");
         outcomes.try_out(&format!("unreadable {page}"), &disk, &held);
-        // A lost write.
+        // A lost write: the page has the contents of an earlier commit.
         for old in &files[..files.len() - 1] {
             let range = start as usize..(start + PAGE_BYTES) as usize;
             let Some(stale) = old.get(range.clone()).filter(|stale| *stale != &newest[range])
@@ -153,7 +158,7 @@ fn a_corrupted_engine_opens_with_its_state_or_reports_the_corruption() {
             disk.overwrite(ENGINE, start, stale).expect("there is an engine");
             outcomes.try_out(&format!("stale page {page}"), &disk, &held);
         }
-        // A misdirected write.
+        // A misdirected write landed here.
         let other = choices.below(pages) * PAGE_BYTES;
         let page_of = newest[other as usize..(other + PAGE_BYTES) as usize].to_vec();
         let disk = disk_with(newest);

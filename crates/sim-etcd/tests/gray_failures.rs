@@ -1,4 +1,5 @@
-//! Simulates gray failures: stalled, full or corrupt disks, and faulty state machines.
+//! Runs many seeds with gray failures: stalled disks, faulty state machines, full disks, and
+//! corruption during membership changes.
 
 use jangada_api::errors::ApiError;
 use jangada_sim::application::tally::TallyApplication;
@@ -12,6 +13,8 @@ use jangada_sim_etcd::workload::{Workload, WorkloadOptions};
 
 fn options(rates: FaultRates, change: impl FnOnce(&mut jangada::Options)) -> WorldOptions {
     let mut options = WorldOptions { rates, ..WorldOptions::default() };
+    // Runs are short. Members purge their logs early to need snapshots, and send these in several
+    // chunks.
     options.member.trailing_bytes_max = 4 << 10;
     options.member.snapshot_chunk_bytes = 500;
     change(&mut options.member);
@@ -40,39 +43,45 @@ fn store_under(load: &StoreLoad, seed: u64, options: &WorldOptions) -> Report {
 }
 
 fn sum(seeds: u64, run: impl Fn(u64) -> Report) -> (OperatorActions, FaultCounts) {
-    let (mut deeds, mut faults) = (OperatorActions::default(), FaultCounts::default());
+    let (mut operator_actions, mut faults) = (OperatorActions::default(), FaultCounts::default());
     for seed in 0..seeds {
         let report = run(seed);
-        deeds.add(report.deeds);
+        operator_actions.add(report.operator_actions);
         faults.add(&report.faults);
     }
-    println!("{deeds}; {faults}");
-    (deeds, faults)
+    println!("{operator_actions}; {faults}");
+    (operator_actions, faults)
 }
 
 #[test]
-fn a_leader_leaves_its_place_and_a_process_gives_up_when_its_disk_stalls() {
+fn a_stalled_disk_makes_a_leader_step_down_and_its_process_exit() {
     let rates = FaultRates::none().with(Fault::DiskStalled, 8_000);
     let patience_us = 3_000_000;
     let options = options(rates, |member| member.stall_abort_us = patience_us);
-    let (deeds, faults) = tally(8, &options);
+    let (operator_actions, faults) = tally(8, &options);
     assert!(faults.of(Fault::DiskStalled) > 5, "{faults}");
-    assert!(deeds.stalled_leaders > 2 && deeds.aborted > 2, "{deeds}");
+    assert!(
+        operator_actions.stalled_leaders > 2 && operator_actions.aborted > 2,
+        "{operator_actions}"
+    );
 }
 
 #[test]
-fn a_machine_that_errs_is_found_and_holds_in_the_end_what_the_others_hold() {
+fn a_diverged_state_machine_is_detected_and_repaired() {
     let rates = FaultRates::none().with(Fault::MachineErred, 20_000).with(Fault::PowerLost, 4_000);
     let options = options(rates, |_| {});
-    for (deeds, faults) in [tally(5, &options), store(4, &options)] {
+    for (operator_actions, faults) in [tally(5, &options), store(4, &options)] {
         assert!(faults.of(Fault::MachineErred) > 3, "{faults}");
-        assert!(deeds.quarantined > 2 && deeds.brought_back > 2, "{deeds}");
+        assert!(
+            operator_actions.quarantined > 2 && operator_actions.brought_back > 2,
+            "{operator_actions}"
+        );
     }
 }
 
 #[test]
 #[ignore = "long"]
-fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
+fn a_partial_snapshot_of_a_diverged_state_is_not_resumed() {
     let rates = FaultRates::none()
         .with(Fault::MachineErred, 400_000)
         .with(Fault::MembersChanged, 50_000)
@@ -80,9 +89,11 @@ fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
         .with(Fault::LeadershipMoved, 60_000);
     let options = options(rates, |member| {
         member.trailing_bytes_max = 0;
+        // Slow transfers make it likely that a divergence is detected during one.
         member.snapshot_bytes_per_second = 70_000;
     });
-    // Compactions are rare, because they restart a transfer that resumes at another sender.
+    // Compactions are rare, because a transfer that resumes at another sender restarts after one.
+    // The state stays small, so that some transfers finish in time.
     let load = StoreLoad {
         clients: 20,
         think_us_max: 2_000,
@@ -90,7 +101,8 @@ fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
         puts_max: 700,
         ..StoreLoad::default()
     };
-    let found = (0..600).find(|seed| store_under(&load, *seed, &options).deeds.found_out > 0);
+    let found =
+        (0..600).find(|seed| store_under(&load, *seed, &options).operator_actions.found_out > 0);
     assert!(found.is_some(), "no part of a wrong state was ever turned down");
 }
 
@@ -123,7 +135,7 @@ fn disks_are_corrupted_during_membership_changes() {
         .with(Fault::BitFlipped, 300_000)
         .with(Fault::MachineErred, 3_000)
         .with(Fault::ProcessKilled, 10_000);
-    let (deeds, faults) = store(8, &options(rates, |_| {}));
-    assert!(deeds.changes > 4, "{deeds}");
+    let (operator_actions, faults) = store(8, &options(rates, |_| {}));
+    assert!(operator_actions.changes > 4, "{operator_actions}");
     assert!(faults.of(Fault::SectorSpoiled) > 5, "{faults}");
 }

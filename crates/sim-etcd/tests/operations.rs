@@ -1,4 +1,5 @@
-//! Tests each operator action separately.
+//! Tests each of the operator's actions separately. It must take place, and all invariants must
+//! hold.
 
 use jangada_sim::Seed;
 use jangada_sim::faults::Fault;
@@ -7,6 +8,7 @@ use jangada_sim::run::scenario::Scenario;
 use jangada_sim::run::sweep::{Next, Progress, SweepOptions, sweep};
 use jangada_sim_etcd::worlds::OperatorScenario;
 
+/// Runs some seeds, or those that `JANGADA_SIM_SEED` and `JANGADA_SIM_SEEDS` select.
 fn simulate(seeds: u64, faults: &str) -> Progress {
     let asked = |name: &str| std::env::var(name).ok().and_then(|number| number.parse().ok());
     let faults: FaultPlan = faults.parse().expect("these faults exist");
@@ -29,22 +31,26 @@ fn peers_recognise_clones_and_older_images() {
     let faults = "member-cloned=0.003,disk-rolled-back=0.003,member-restarted=0.01";
     let held = simulate(8, faults);
     assert!(held.faults.of(Fault::MemberCloned) > 0 && held.faults.of(Fault::DiskRolledBack) > 0);
-    assert!(held.deeds.copies_ended > 0, "{}", held.deeds);
+    assert!(held.operator_actions.copies_ended > 0, "{}", held.operator_actions);
 }
 
 /// The simulator fails a run in which such a member stops, or is still recovering at the end.
 #[test]
 fn a_member_on_an_older_image_recovers() {
     let held = simulate(8, "disk-rolled-back=0.005,member-restarted=0.01");
-    assert!(held.deeds.rollbacks_noticed > 0, "{}", held.deeds);
-    assert_eq!(held.deeds.copies_ended, 0);
+    assert!(held.operator_actions.rollbacks_noticed > 0, "{}", held.operator_actions);
+    assert_eq!(held.operator_actions.copies_ended, 0);
 }
 
 #[test]
 fn a_forced_cluster_keeps_what_its_member_held() {
     let held = simulate(8, "cluster-forced=0.003,membership-requested=0.02");
     assert!(held.faults.of(Fault::ClusterForced) > 1, "{}", held.faults);
-    assert!(held.deeds.removed > 0, "no member that was given up came back: {}", held.deeds);
+    assert!(
+        held.operator_actions.removed > 0,
+        "no member that was given up came back: {}",
+        held.operator_actions
+    );
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Replays runs that once failed.
+//! Replays the regression files of runs that once failed.
 
 use std::path::Path;
 
-use jangada_sim::run::explore::tell;
+use jangada_sim::run::explore::replay_with_timeline;
 use jangada_sim::run::regression::Regression;
 use jangada_sim_etcd::scenario;
 
@@ -15,11 +15,11 @@ fn check(stem: &str, text: &str) -> Result<(), String> {
     world
         .run(&regression.plan)
         .map(|_| ())
-        .map_err(|failure| tell(world, &regression.plan, &failure).to_string())
+        .map_err(|failure| replay_with_timeline(world, &regression.plan, &failure).to_string())
 }
 
 #[test]
-fn every_run_that_failed_once_holds() {
+fn every_regression_seed_passes() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
     let entries = std::fs::read_dir(&folder).expect("the folder is there");
     for entry in entries {

@@ -1,4 +1,4 @@
-//! Checks histories of the production store.
+//! Runs many seeds with the production store, and checks every history.
 
 use jangada::Placement;
 use jangada_sim::faults::{FAULTS, Fault};
@@ -37,6 +37,7 @@ fn histories_are_linearizable_with_random_faults() {
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
+        // Every fourth seed is shorter, so that the search can check its history as well.
         let (seconds, judges) = match seed % 4 {
             0 => (4, Judges::ByRevisionAndSearch),
             _ => (10, Judges::ByRevision),
@@ -58,7 +59,7 @@ fn histories_are_linearizable_with_random_faults() {
     }
     assert!(puts > 0 && reads > 0 && compactions > 0 && evictions > 0 && defragmentations > 0);
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
-        // A fault that has not happened yet gets runs of its own.
+        // A fault that is still missing gets runs of its own, with the restarts that reveal it.
         for seed in 0..40 {
             if faults.of(fault) > 0 {
                 break;
@@ -72,7 +73,8 @@ fn histories_are_linearizable_with_random_faults() {
     }
 }
 
-/// The store stands in for any persistent state machine. The server runs it inline.
+/// The server runs its store inline. It stands here for any state machine that persists its state
+/// and streams its snapshots.
 #[test]
 fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
     let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
@@ -88,12 +90,13 @@ fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
         let report = run(StoreApplication, options, plan.seed.choices(), 20_000_000, &mut clients)
             .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         slow += report.faults.of(Fault::MachineSlow);
-        snapshots += report.deeds.snapshots;
+        snapshots += report.operator_actions.snapshots;
     }
     println!("{slow} slow calls, {snapshots} snapshots");
     assert!(slow > 0 && snapshots > 0);
 }
 
+/// The other members continue meanwhile, and no acknowledged write is lost.
 #[test]
 #[ignore = "long"]
 fn corruption_is_repaired_and_every_member_recovers() {
@@ -107,7 +110,7 @@ fn corruption_is_repaired_and_every_member_recovers() {
         let (result, _) = simulate(Choices::of_seed(seed), rates, 6, StoreLoad::default());
         let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         corruption.add(&report.corruption);
-        recovered += report.deeds.recovered;
+        recovered += report.operator_actions.recovered;
     }
     println!("{corruption}; {recovered} recovered");
     if seeds < 60 {
@@ -126,7 +129,7 @@ fn corruption_is_repaired_and_every_member_recovers() {
 }
 
 #[test]
-fn ten_thousand_puts_among_faults_do_the_same_twice() {
+fn ten_thousand_puts_with_faults_are_deterministic() {
     let once = || {
         let rates = FaultRates::none()
             .with(Fault::MessageLost, 2_000)

@@ -1,4 +1,5 @@
-//! Compares the whole API of the server with a model.
+//! Runs many seeds with the whole API of the production server, and compares every response with a
+//! model.
 
 use jangada_api::errors::ApiError;
 use jangada_sim::faults::FAULTS;
@@ -81,6 +82,7 @@ fn every_request_is_answered_as_the_model_answers_it() {
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
+        // Large requests are slow, so they have seeds of their own.
         let mixture = match seed % 4 {
             0 => Mixture { oversized: 2_500, ..Mixture::default() },
             _ => Mixture { oversized: 0, ..Mixture::default() },
@@ -93,7 +95,7 @@ fn every_request_is_answered_as_the_model_answers_it() {
         let (.., open, proposals) = workload.oracle().kept();
         assert!(open == 0, "seed {seed}: {open} calls without an end");
         assert!(proposals < 400, "seed {seed}: {proposals} proposals may still happen");
-        unknown += workload.oracle().happened_unknown();
+        unknown += workload.oracle().applied_without_response();
         simulated_us += report.simulated_us;
         events += report.events;
     }

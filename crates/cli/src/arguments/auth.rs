@@ -1,4 +1,4 @@
-//! The syntax of `auth`, `user` and `role`.
+//! The syntax of `auth`, `user` and `role`, and the options for the user.
 
 use std::ffi::OsString;
 
@@ -30,6 +30,7 @@ impl std::fmt::Debug for Login {
 }
 
 impl Login {
+    /// A login that ignores the environment variables.
     pub(crate) fn alone(user: Option<String>, password: Option<String>) -> Login {
         Login { user, password, is_alone: true, token: None }
     }
@@ -42,11 +43,13 @@ impl Login {
         self.token.as_deref()
     }
 
+    /// The user name and password, once they are [complete](Login::complete).
     pub(crate) fn user(&self) -> Option<(String, String)> {
         let (name, password) = self.given()?;
         Some((name, password.unwrap_or_default()))
     }
 
+    /// Prompts for a missing password.
     pub(crate) fn complete<E>(
         &mut self,
         ask: impl FnOnce(&str) -> Result<String, E>,
@@ -58,6 +61,8 @@ impl Login {
         Ok(())
     }
 
+    /// The user name, and the password if it was given. Flags take precedence over environment
+    /// variables.
     fn given(&self) -> Option<(String, Option<String>)> {
         let variable = |names: [&str; 2]| {
             let names = names.iter().filter(|_| !self.is_alone);
@@ -172,6 +177,7 @@ pub(crate) struct UserAdd {
     pub(crate) no_password: bool,
 }
 
+/// Passwords must not be printed.
 impl std::fmt::Debug for UserAdd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let name = self.name.split(':').next().unwrap_or_default();

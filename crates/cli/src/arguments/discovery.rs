@@ -1,4 +1,4 @@
-//! DNS discovery options, as in etcdctl.
+//! Options for DNS discovery of endpoints, as in etcdctl.
 
 use std::net::SocketAddr;
 
@@ -26,10 +26,12 @@ pub(crate) struct Discover {
     insecure_discovery: Option<bool>,
 }
 
+/// The discovered endpoints.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Found {
+    /// The members' endpoints.
     pub(crate) endpoints: Vec<String>,
-    /// The name to expect in certificates, if not the host's.
+    /// The name that the members' certificates must have, if not that of the host.
     pub(crate) server_name: Option<String>,
 }
 
@@ -43,11 +45,12 @@ impl Discover {
         }
     }
 
-    /// Whether the gateway must verify discovered endpoints.
+    /// Whether the gateway must verify the certificates of discovered endpoints.
     pub(crate) fn needs_verification(&self) -> bool {
         self.discovery_srv.is_some() && self.insecure_discovery != Some(true)
     }
 
+    /// Queries DNS if a domain was given.
     pub(crate) fn find(&self) -> Result<Option<Found>, String> {
         let domain = self.discovery_srv.clone().or_else(|| variable("DISCOVERY_SRV"));
         let Some(domain) = domain else { return Ok(None) };
@@ -82,6 +85,7 @@ fn chosen(domain: String, mut endpoints: Vec<String>, insecure: bool) -> Result<
     Ok(Found { endpoints, server_name: Some(domain) })
 }
 
+/// An environment variable with Jangada's prefix, or else with etcdctl's.
 fn variable(name: &str) -> Option<String> {
     ["JANGADA_", "ETCDCTL_"]
         .iter()
@@ -94,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_text_counts_unless_it_is_ruled_out() {
+    fn plain_text_endpoints_are_used_unless_forbidden() {
         let found = || vec!["https://a:1".to_owned(), "http://b:1".to_owned()];
         let all = chosen("d".to_owned(), found(), true).expect("all count");
         assert_eq!(all, Found { endpoints: found(), server_name: None });

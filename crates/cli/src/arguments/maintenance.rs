@@ -95,7 +95,7 @@ pub(crate) struct SnapshotRestore {
     pub(crate) mark_compacted: bool,
 }
 
-/// Parses `2000` or `2e3`. The limit leaves room below the highest revision, 2^62 - 1.
+/// Reads `2000` or `2e3`. The limit leaves room for writes below the highest revision, 2^62 - 1.
 fn revisions(text: &str) -> Result<u64, String> {
     let (digits, exponent) = text.split_once('e').unwrap_or((text, "0"));
     let factor = exponent.parse().ok().and_then(|exponent| 10_u64.checked_pow(exponent));

@@ -61,6 +61,7 @@ pub(crate) struct Migrate {
 }
 
 impl Migrate {
+    /// The source's connection options. Both sides have the same users.
     pub(crate) fn source(&self, target: &Client) -> Client {
         let files = [self.from_cacert.clone(), self.from_cert.clone(), self.from_key.clone()];
         let login = match &self.from_user {

@@ -1,4 +1,4 @@
-//! The options of `make-mirror`.
+//! The options of `make-mirror`: etcdctl's, and those for the destination.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -55,6 +55,7 @@ pub(crate) struct MakeMirror {
 }
 
 impl MakeMirror {
+    /// The destination's connection options, without environment variables.
     pub(crate) fn destination(&self, source: &Client) -> Client {
         let DestinationTls { cacert, cert, key, skip_verify, insecure_transport } = &self.secured;
         let (cacert, cert, key) = (cacert.clone(), cert.clone(), key.clone());
@@ -101,6 +102,7 @@ struct DestinationLogin {
     password: Option<String>,
 }
 
+/// Passwords must not be printed.
 impl std::fmt::Debug for DestinationLogin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "DestinationLogin(user given: {})", self.user.is_some())

@@ -37,7 +37,8 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Ignores environment variables. `files` are the CA, the certificate and its key.
+    /// TLS options that ignore the environment variables. The files are the CA certificates, the
+    /// certificate and its key.
     pub(crate) fn alone(
         files: [Option<PathBuf>; 3],
         skip_verify: bool,
@@ -56,10 +57,13 @@ impl Tls {
         }
     }
 
+    /// Sets the name that certificates must have, if there is one.
     pub(crate) fn expect(&mut self, server_name: Option<String>) {
         self.server_name = server_name;
     }
 
+    /// Whether to connect to an endpoint over TLS. The endpoint's scheme decides or, without one,
+    /// whether there are TLS options.
     pub(crate) fn secures(&self, endpoint: &str) -> bool {
         match endpoint.split_once(":/") {
             Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
@@ -72,10 +76,12 @@ impl Tls {
         named || !self.flag("INSECURE_TRANSPORT", self.insecure_transport, true)
     }
 
+    /// Creates the dialer for these options.
     pub(crate) fn dialer(&self) -> Result<Dialer, String> {
         self.dialer_for(b"h2")
     }
 
+    /// Creates a dialer that offers this application protocol (ALPN) instead of gRPC's.
     pub(crate) fn dialer_for(&self, application: &[u8]) -> Result<Dialer, String> {
         let own = match (self.file("CERT"), self.file("KEY")) {
             (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
@@ -88,15 +94,15 @@ impl Tls {
             Some(path) => Trust::File(path),
             None => Trust::System,
         };
-        let spoken = vec![application.to_vec()];
+        let alpn_protocols = vec![application.to_vec()];
         let protocol = Protocol::default();
         let server_name = self.server_name.clone();
-        let settings = DialerSettings { own, trust, server_name, protocol, spoken };
+        let settings = DialerSettings { own, trust, server_name, protocol, alpn_protocols };
         Dialer::open(settings).map_err(|error| error.to_string())
     }
 
-    /// With TLS 1.3, members reject a certificate after the handshake, and their reason rarely
-    /// arrives.
+    /// Why members may close the connections of this client. With TLS 1.3 they do so after the
+    /// handshake, and their reason rarely arrives.
     pub(crate) fn certificate_problem(&self) -> Option<String> {
         let path = self.file("CERT")?;
         Some(match jangada_tls::check_unexpired(&path) {
@@ -122,6 +128,7 @@ impl Tls {
         said.unwrap_or(default)
     }
 
+    /// An environment variable with Jangada's prefix, or else with etcdctl's.
     fn variable(&self, name: &str) -> Option<String> {
         ["JANGADA_", "ETCDCTL_"]
             .iter()

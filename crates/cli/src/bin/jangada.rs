@@ -1,6 +1,7 @@
 //! The `jangada` binary.
 //!
-//! `tests/` builds this file too, because Cargo gives tests only their own package's binaries.
+//! The package in `tests/` builds this file, too, because Cargo gives a test only the paths of its
+//! own package's binaries.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Connection settings for benchmarks.
+//! Connection settings for benchmarks, which open their own connections.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use super::Client;
 use crate::failure::Failure;
 
 impl Client {
+    /// The members' endpoints including the scheme, and the credentials.
     pub(crate) async fn access(&self) -> Result<(Vec<String>, Access), Failure> {
         let mut access = Access::default();
         let mut endpoints = Vec::new();

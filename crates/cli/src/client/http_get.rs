@@ -1,4 +1,4 @@
-//! HTTP requests to a member.
+//! Requests to a member's HTTP endpoints, such as `/metrics`.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -9,9 +9,11 @@ use hyper_util::rt::TokioIo;
 
 use super::{Client, Stream, open, root_cause, target_of};
 
+/// Bounds the memory for a response. Even extensive metrics take less than a megabyte.
 const BODY_BYTES_MAX: usize = 8 << 20;
 
 impl Client {
+    /// Returns the body of one member's response. It may take the command's whole time limit.
     pub(crate) async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
         let (authority, socket) = target_of(endpoint);
         let response = async {
@@ -35,7 +37,7 @@ async fn exchange(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     tokio::spawn(connection);
     let response = sender.send_request(request).await?;
-    // A failed health check's body names the cause.
+    // The body of a failed health check says which part has failed.
     if ![StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE].contains(&response.status()) {
         return Err(format!("HTTP status {}", response.status()).into());
     }

@@ -5,6 +5,7 @@ use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Client;
 
+/// Returns the endpoint and the ID of the first member that reports itself as the leader.
 pub(crate) async fn leader_among(
     client: &Client,
     endpoints: &[String],

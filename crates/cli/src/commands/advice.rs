@@ -1,10 +1,10 @@
-//! Adds remedies to etcd's error messages.
+//! Adds a remedy to the cluster's error messages, for users who do not know etcd's texts.
 
 use jangada_api::errors::ApiError;
 
 use crate::failure::Failure;
 
-pub(crate) fn given(failure: Failure) -> Failure {
+pub(crate) fn add_to(failure: Failure) -> Failure {
     match failure {
         Failure::Failed(sentence) => match ApiError::of_text(&sentence).and_then(advice) {
             Some(advice) => Failure::Failed(format!("{sentence}: {advice}")),
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn known_errors_get_advice_and_others_stay_as_they_are() {
-        let advised = |text: &str| given(Failure::Failed(text.to_owned())).to_string();
+        let advised = |text: &str| add_to(Failure::Failed(text.to_owned())).to_string();
         let unhealthy = advised("etcdserver: unhealthy cluster");
         assert!(unhealthy.starts_with("etcdserver: unhealthy cluster: the change"), "{unhealthy}");
         assert_eq!(advised("etcdserver: no leader"), "etcdserver: no leader");

@@ -59,6 +59,7 @@ pub(super) async fn list(client: &Client) -> Result<AlarmResponse, Failure> {
 
 type Answer = (Option<pb::ResponseHeader>, Vec<AlarmMember>);
 
+/// Disarms each listed alarm, but none that was raised meanwhile.
 async fn disarm(client: &Client, listed: AlarmResponse) -> Result<Answer, Failure> {
     let (mut header, mut ended) = (listed.header, Vec::new());
     for AlarmMember { member_id, alarm } in listed.alarms {
@@ -78,9 +79,9 @@ async fn disarm(client: &Client, listed: AlarmResponse) -> Result<Answer, Failur
 
 type Names = BTreeMap<u64, String>;
 
-/// Empty on failure: the alarms are still worth printing.
+/// The members' names by ID. Empty on failure, because the alarms are still worth printing.
 async fn names(client: &Client) -> Names {
-    let members = member::known_to_one(client).await.map(|listed| listed.members);
+    let members = member::list_serializable(client).await.map(|listed| listed.members);
     members.unwrap_or_default().into_iter().map(|member| (member.id, member.name)).collect()
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn run(options: &arguments::Client, auth: &Auth) -> Result<(), Failur
     }
 }
 
-/// Like etcdctl, grants root its role if that is missing.
+/// Like etcdctl, grants the role root to the user root if only that is missing.
 async fn enable(client: &Client) -> Result<Option<pb::ResponseHeader>, Failure> {
     let once = || {
         client.write(async |channel| {
@@ -63,6 +63,7 @@ async fn enable(client: &Client) -> Result<Option<pb::ResponseHeader>, Failure> 
     Ok(once().await?.header)
 }
 
+/// Prints `text`, or in the JSON format an object with the header and `fields`.
 pub(super) fn print_result(
     options: &arguments::Client,
     header: Option<pb::ResponseHeader>,

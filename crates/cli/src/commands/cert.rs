@@ -1,4 +1,4 @@
-//! `cert`: creates CAs and certificates.
+//! `cert`: creates certificate authorities, and certificates for members and clients.
 
 use std::io::{self, Write};
 
@@ -9,10 +9,11 @@ use crate::arguments::{self, Cert, CertCommand, Format};
 use crate::failure::Failure;
 use crate::output;
 
-/// kubeadm's defaults.
+/// The default validities are those of kubeadm, whose users renew once a year.
 const CA_DAYS: u16 = 3650;
 const LEAF_DAYS: u16 = 365;
 
+/// Writes the files and prints their paths.
 pub(crate) fn run(options: &arguments::Client, cert: &Cert) -> Result<(), Failure> {
     let authorities = |days| Authorities {
         directory: cert.dir.clone(),

@@ -1,4 +1,4 @@
-//! `check perf`, with etcdctl's criteria.
+//! `check perf`: whether a cluster can take a load, with etcdctl's criteria.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,18 +15,21 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output;
 
-/// As in etcdctl.
+/// The size of keys and values, as in etcdctl.
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
 /// Bounds the list of errors, whose texts may each be different.
 const ERROR_KINDS_MAX: usize = 100;
 
+/// How many concurrent clients share one connection.
 const CLIENTS_PER_CONNECTION: usize = 50;
 
-/// etcdctl's criteria. Times are in seconds.
+/// The fraction of the requested rate that a cluster must reach to pass, as in etcdctl.
 pub(crate) const RATE_PART_MIN: f64 = 0.9;
+/// The longest duration of a request that passes, in seconds, as in etcdctl.
 pub(crate) const SLOWEST_MAX: f64 = 0.5;
+/// The highest standard deviation of the durations that passes, in seconds, as in etcdctl.
 pub(crate) const DEVIATION_MAX: f64 = 0.1;
 
 pub(crate) fn run(options: &arguments::Client, check: &ClusterCheck) -> Result<(), Failure> {
@@ -35,8 +38,8 @@ pub(crate) fn run(options: &arguments::Client, check: &ClusterCheck) -> Result<(
     }
 }
 
-/// Writes per second, and the number of clients.
-fn figures(load: PerfLoad) -> (u32, usize) {
+/// The rate of writes per second, and the number of clients, for each load.
+fn rate_and_clients(load: PerfLoad) -> (u32, usize) {
     match load {
         PerfLoad::S => (150, 50),
         PerfLoad::M => (1000, 200),
@@ -54,6 +57,7 @@ pub(crate) struct Load {
     pub(crate) extent: Extent,
 }
 
+/// How many writes a load has, and how fast they are sent.
 #[derive(Clone, Copy)]
 pub(crate) enum Extent {
     /// `rate` writes per second, until `duration` has passed.
@@ -65,7 +69,7 @@ pub(crate) enum Extent {
 impl Load {
     /// The load of `check perf`, and its writes per second.
     pub(crate) fn of_perf(perf: &CheckPerf) -> (Load, u32) {
-        let (rate, clients) = figures(perf.load);
+        let (rate, clients) = rate_and_clients(perf.load);
         let extent = Extent::Paced { rate, duration: perf.duration };
         let prefix = perf.prefix.clone();
         (Load { prefix, clients, key_bytes: KEY_BYTES, value_bytes: VALUE_BYTES, extent }, rate)
@@ -76,21 +80,21 @@ impl Load {
     }
 
     /// Writes the load. The clients share `channels`, and stop if this future is dropped.
-    pub(crate) async fn write(self, channels: &[Channel]) -> Taken {
-        let (begin, next, taken) = (Instant::now(), Cell::new(0), RefCell::default());
-        let run = Rc::new(Run { load: self, begin, next, taken });
+    pub(crate) async fn write(self, channels: &[Channel]) -> Statistics {
+        let (begin, next, statistics) = (Instant::now(), Cell::new(0), RefCell::default());
+        let run = Rc::new(Run { load: self, begin, next, statistics });
         let clients = tokio::task::LocalSet::new();
         for channel in channels.iter().cycle().take(run.load.clients) {
             clients.spawn_local(write(KvClient::new(channel.clone()), Rc::clone(&run)));
         }
         clients.await;
-        run.taken.take()
+        run.statistics.take()
     }
 }
 
-/// Request durations, in seconds.
+/// Statistics of a load's requests. Durations are in seconds.
 #[derive(Default)]
-pub(crate) struct Taken {
+pub(crate) struct Statistics {
     pub(crate) done: u64,
     pub(crate) failed: u64,
     /// The number of failed requests for each error text.
@@ -100,7 +104,7 @@ pub(crate) struct Taken {
     pub(crate) slowest: f64,
 }
 
-impl Taken {
+impl Statistics {
     fn add(&mut self, seconds: f64) {
         self.done += 1;
         self.sum += seconds;
@@ -128,27 +132,27 @@ struct Run {
     begin: Instant,
     /// The number of the next write.
     next: Cell<u64>,
-    taken: RefCell<Taken>,
+    statistics: RefCell<Statistics>,
 }
 
 fn perf(options: &arguments::Client, perf: &CheckPerf) -> Result<(), Failure> {
     let (load, rate) = Load::of_perf(perf);
     let client = Client::new(options);
-    let taken = Client::block_on(async {
+    let statistics = Client::block_on(async {
         let (endpoint, first) = client.connect_any().await?;
         check_empty(&endpoint, first.clone(), &perf.prefix).await?;
         let mut channels = vec![first];
         while channels.len() < load.connections() {
             channels.push(client.connect_any().await?.1);
         }
-        let taken = load.write(&channels).await;
+        let statistics = load.write(&channels).await;
         remove(&endpoint, channels.swap_remove(0), &perf.prefix).await?;
-        Ok::<_, Failure>(taken)
+        Ok::<_, Failure>(statistics)
     })?;
-    evaluate(options, perf, rate, &taken)
+    evaluate(options, perf, rate, &statistics)
 }
 
-/// The prefix is deleted at the end, so it must start empty.
+/// The command deletes its prefix at the end, so there must be no other keys.
 async fn check_empty(endpoint: &str, channel: Channel, prefix: &str) -> Result<(), Failure> {
     let request = pb::RangeRequest {
         key: prefix.to_owned().into(),
@@ -181,7 +185,7 @@ fn failed(endpoint: &str, status: &tonic::Status) -> Failure {
     Failure::Failed(format!("{endpoint}: {}", status.message()))
 }
 
-/// UTF-8 has no byte 0xff.
+/// The range end for a prefix. The last byte cannot overflow, because UTF-8 has no byte 0xff.
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -190,6 +194,7 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
+/// Runs one client, which sends the load's next write whenever it is idle.
 async fn write(mut kv: KvClient<Channel>, run: Rc<Run>) {
     let load = &run.load;
     loop {
@@ -211,8 +216,8 @@ async fn write(mut kv: KvClient<Channel>, run: Rc<Run>) {
         let request = pb::PutRequest { key: key.into(), value, ..pb::PutRequest::default() };
         let begin = Instant::now();
         match kv.put(request).await {
-            Ok(_) => run.taken.borrow_mut().add(begin.elapsed().as_secs_f64()),
-            Err(status) => run.taken.borrow_mut().add_error(status.message()),
+            Ok(_) => run.statistics.borrow_mut().add(begin.elapsed().as_secs_f64()),
+            Err(status) => run.statistics.borrow_mut().add_error(status.message()),
         }
     }
 }
@@ -221,17 +226,23 @@ fn evaluate(
     options: &arguments::Client,
     perf: &CheckPerf,
     rate: u32,
-    taken: &Taken,
+    statistics: &Statistics,
 ) -> Result<(), Failure> {
-    let reached = taken.done as f64 / perf.duration.as_secs_f64();
+    let reached = statistics.done as f64 / perf.duration.as_secs_f64();
     let verdicts = [
         (
             reached >= RATE_PART_MIN * f64::from(rate),
             format!("Throughput is {reached:.0} of {rate} writes/s"),
         ),
-        (taken.failed == 0, format!("{} requests failed", taken.failed)),
-        (taken.slowest <= SLOWEST_MAX, format!("Slowest request took {:.6}s", taken.slowest)),
-        (taken.deviation() <= DEVIATION_MAX, format!("Stddev is {:.6}s", taken.deviation())),
+        (statistics.failed == 0, format!("{} requests failed", statistics.failed)),
+        (
+            statistics.slowest <= SLOWEST_MAX,
+            format!("Slowest request took {:.6}s", statistics.slowest),
+        ),
+        (
+            statistics.deviation() <= DEVIATION_MAX,
+            format!("Stddev is {:.6}s", statistics.deviation()),
+        ),
     ];
     let passes = verdicts.iter().all(|(passes, _)| *passes);
     if options.output == Some(Format::Json) {
@@ -239,9 +250,9 @@ fn evaluate(
             "pass": passes,
             "writes_per_second": reached,
             "writes_per_second_wanted": rate,
-            "failed": taken.failed,
-            "slowest_seconds": taken.slowest,
-            "stddev_seconds": taken.deviation(),
+            "failed": statistics.failed,
+            "slowest_seconds": statistics.slowest,
+            "stddev_seconds": statistics.deviation(),
         }))?;
     } else {
         let mut out = io::stdout().lock();
@@ -258,11 +269,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_what_was_taken() {
-        let mut taken = Taken::default();
-        [1.0, 3.0].into_iter().for_each(|seconds| taken.add(seconds));
-        assert_eq!((taken.done, taken.slowest, taken.deviation()), (2, 3.0, 1.0));
-        assert_eq!(Taken::default().deviation(), 0.0);
+    fn statistics_count_requests_and_their_durations() {
+        let mut statistics = Statistics::default();
+        [1.0, 3.0].into_iter().for_each(|seconds| statistics.add(seconds));
+        assert_eq!((statistics.done, statistics.slowest, statistics.deviation()), (2, 3.0, 1.0));
+        assert_eq!(Statistics::default().deviation(), 0.0);
         assert_eq!(end_of("/check/"), b"/check0");
     }
 }

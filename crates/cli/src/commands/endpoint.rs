@@ -32,6 +32,7 @@ async fn endpoints(client: &Client, cluster: bool) -> Result<Vec<String>, Failur
     client_urls(&member::list(client).await?.members)
 }
 
+/// Fails if two members advertise the same URL: one would answer for both.
 pub(super) fn client_urls(members: &[pb::Member]) -> Result<Vec<String>, Failure> {
     let mut owners = BTreeMap::new();
     for member in members {
@@ -56,6 +57,7 @@ fn all_succeeded<T>(answers: &[(String, Result<T, String>)], what: &str) -> Resu
     Err(Failure::Failed(format!("{failed} of {} endpoints {what}", answers.len())))
 }
 
+/// Fails if the endpoints that have answered belong to different clusters.
 pub(super) fn of_one_cluster<T>(
     answers: &[(String, Result<T, String>)],
     header: impl Fn(&T) -> Option<pb::ResponseHeader>,
@@ -83,7 +85,7 @@ fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
     let answers = Client::block_on(async {
         let mut answers: Vec<Health> = Vec::new();
         for endpoint in endpoints(&client, cluster).await? {
-            let answer = judge_health(&client, &endpoint).await;
+            let answer = check_health(&client, &endpoint).await;
             answers.push((endpoint, answer));
         }
         Ok::<_, Failure>(answers)
@@ -128,9 +130,10 @@ fn print_health(format: Format, answers: &[Health]) -> io::Result<()> {
     Ok(())
 }
 
-/// Times a linearizable read. Alarms come from the endpoint's status, because the alarm list also
-/// has other members' full disks.
-async fn judge_health(client: &Client, endpoint: &str) -> Result<Duration, String> {
+/// The duration of a linearizable read. A permission error counts as a success, too. An endpoint is
+/// unhealthy if its status contains an alarm: the cluster's, or its own for a full disk. The list
+/// of alarms would also contain other members' full disks.
+async fn check_health(client: &Client, endpoint: &str) -> Result<Duration, String> {
     let begin = Instant::now();
     let read = async |channel| {
         let request = pb::RangeRequest { key: "health".into(), ..pb::RangeRequest::default() };
@@ -220,6 +223,8 @@ fn hashkv(options: &arguments::Client, cluster: bool, rev: i64) -> Result<(), Fa
     compare_hashes(&answers)
 }
 
+/// Fails if an endpoint's hash differs from the first one's. A hash depends on the compacted
+/// revision, so only endpoints that agree on that revision are compared.
 fn compare_hashes(answers: &[Hashed]) -> Result<(), Failure> {
     let mut hashes = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let Some(first) = hashes.next() else { return Ok(()) };
@@ -235,7 +240,7 @@ fn compare_hashes(answers: &[Hashed]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// 0 if unknown.
+/// The latest revision that every endpoint has; 0 if it is unknown.
 async fn common_revision(client: &Client, endpoints: &[String]) -> i64 {
     let mut lowest = i64::MAX;
     for endpoint in endpoints {

@@ -14,17 +14,19 @@ use crate::client::{CONNECT_TIMEOUT, Client, authority_of};
 use crate::failure::Failure;
 use crate::signals::Signals;
 
-/// Closing a socket with unread bytes resets it, and the client could lose the last response.
+/// How long a connection stays open after the member has closed its side. Closing a socket with
+/// unread bytes resets it, and the client could lose the last response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Reserved for the listener, the runtime and DNS.
+/// Files that are left for the listener, the runtime and name lookups.
 const OWN_FILES: u64 = 32;
 
+/// How long to wait after accept failed for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 struct Member {
     address: String,
-    /// The last failure, cleared on success.
+    /// When the last connection failed, unless one has succeeded since.
     failed: Mutex<Option<Instant>>,
 }
 
@@ -51,7 +53,8 @@ pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<
     })
 }
 
-/// DNS is not authenticated, so discovered members must show a certificate first.
+/// The members' addresses. DNS is not authenticated, so those from SRV records must show a
+/// certificate first.
 async fn addresses(
     client: &arguments::Client,
     options: &GatewayStart,
@@ -75,11 +78,13 @@ async fn addresses(
     Ok(addresses)
 }
 
+/// Binds the address. Fails if a member has the same one, because the gateway would then connect to
+/// itself without end.
 async fn listen(address: &str, members: &[String]) -> Result<TcpListener, Failure> {
     let unusable = |error| {
         Failure::Failed(format!("cannot listen on {address}: {error}; check --listen-addr"))
     };
-    // In Go, an empty host means all addresses.
+    // In Go, an address without a host means all addresses.
     let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
     let listener = TcpListener::bind(format!("{host}{address}")).await.map_err(unusable)?;
     let own = listener.local_addr().map_err(unusable)?;
@@ -98,6 +103,8 @@ fn is_local(ip: std::net::IpAddr) -> bool {
     std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
+/// Accepts connections and assigns them to the members in turn. Each takes two file descriptors, so
+/// the limit of open files may allow fewer connections than `max`.
 async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration, max: usize) {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let pairs = files.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES) as usize / 2);
@@ -119,7 +126,8 @@ async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Dura
     }
 }
 
-/// A client that never closes must not keep its slot after the member has closed.
+/// Copies in both directions. A client that never closes must not keep its slot after the member
+/// has dismissed it.
 async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
     async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> Option<()> {
         tokio::io::copy(&mut from, &mut to).await.ok()?;
@@ -140,7 +148,8 @@ async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
     }
 }
 
-/// Recently failed members are still tried, last, so a recovered cluster is reachable at once.
+/// Tries all members, from `first` on. Those that have failed recently come last, so a cluster that
+/// returns is reachable at once.
 async fn connect(members: &[Member], first: usize, retry_delay: Duration) -> Option<TcpStream> {
     let mut order: Vec<&Member> = members.iter().collect();
     order.rotate_left(first);

@@ -19,8 +19,10 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
 
+/// The most bytes that are read from standard input for a value. This is above any server's limit.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 30;
 
+/// A client of the KV service without a limit for responses.
 pub(crate) fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
@@ -176,7 +178,7 @@ pub(crate) fn delete_request(delete: &Del) -> Result<DeleteRangeRequest, Failure
     Ok(DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv })
 }
 
-/// The key and range end. A single zero byte means unbounded.
+/// The encoded key and range end. A single zero byte stands for "no end", or for the first key.
 pub(crate) fn range(
     key: &OsStr,
     range_end: Option<&OsStr>,
@@ -198,7 +200,7 @@ pub(crate) fn range(
     Ok((first, end))
 }
 
-/// `None` if the range has no end.
+/// The least key above all keys with this prefix; `None` if there is no such key.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_on_the_wire() {
+    fn range_options_become_key_and_range_end() {
         let pair = |a: &[u8], b: &[u8]| (Bytes::copy_from_slice(a), Bytes::copy_from_slice(b));
         assert_eq!(check_range("a", None, false, false), pair(b"a", b""));
         assert_eq!(check_range("a", Some("c"), false, false), pair(b"a", b"c"));
@@ -290,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_exclude_one_another_are_of_usage() {
+    fn conflicting_options_are_a_usage_error() {
         for (end, prefix, from_key) in
             [(Some("c"), true, false), (Some("c"), false, true), (None, true, true)]
         {
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_prefix() {
+    fn prefix_end_is_the_least_key_above_the_prefix() {
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff"), None);
         assert_eq!(prefix_end(b""), None);

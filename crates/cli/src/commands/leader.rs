@@ -32,7 +32,8 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
     Ok(())
 }
 
-/// Only the leader accepts the request. Returns the previous leader's ID.
+/// Looks for the leader first, because only it accepts the request. Returns the previous leader's
+/// ID.
 async fn transfer_to(client: &Client, to: u64) -> Result<u64, Failure> {
     let mut leader = leader_among(client, client.endpoints()).await;
     if leader.is_err() {

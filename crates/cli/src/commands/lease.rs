@@ -1,4 +1,4 @@
-//! The `lease` commands.
+//! `lease`: grants, renews, lists and revokes leases.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
+/// The pause before a failed renewal, or a failed request for a lock, is repeated.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(options: &arguments::Client, lease: &Lease) -> Result<(), Failure> {
@@ -164,11 +165,12 @@ async fn keep_alive(
     id: i64,
     once: bool,
 ) -> Result<(), Failure> {
-    // Retry for as long as the lease is known to live.
+    // The lease lives at least until then, so an outage is no reason to give up earlier.
     let mut ends = Instant::now();
     let mut is_reported = false;
     loop {
         let sent_at = Instant::now();
+        // Each renewal has the command's whole time limit, whichever member responds.
         let renewed = match renew(options, id).await {
             Err(failure) if Instant::now() < ends => {
                 if !std::mem::replace(&mut is_reported, true) {
@@ -201,15 +203,16 @@ async fn keep_alive(
     }
 }
 
-/// A third of the TTL, so that one renewal may fail.
+/// The time between renewals: a third of the TTL (in seconds), so that one renewal may fail.
 pub(crate) fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
-/// The delay before also asking the next member, so that a frozen one cannot use up a short TTL.
+/// How long a renewal waits for one member before it asks the next one, too. A frozen member must
+/// not use up a short TTL.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// Renewals are idempotent, so several members may receive one.
+/// Renews a lease. Several members may receive the request, which is idempotent.
 pub(crate) async fn renew(
     options: &arguments::Client,
     id: i64,

@@ -1,6 +1,7 @@
-//! `lock` and `elect` (`docs/locks-and-elections.md`).
+//! `lock` and `elect`: mutual exclusion and leader election among clients that may crash.
 //!
-//! Both hold their key with a lease, and print its create revision as a fencing token.
+//! Both keep a lease alive, which holds their key, and revoke it at the end. They print the key's
+//! create revision, which is a fencing token (`docs/locks-and-elections.md`).
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
@@ -35,10 +36,12 @@ use crate::failure::Failure;
 use crate::output;
 use crate::signals::{Signals, Wake};
 
+/// The environment variable that tells the command the lock's key.
 const KEY_VARIABLE: &str = "JANGADA_LOCK_KEY";
+/// The environment variable that tells the command its fencing token: the key's create revision.
 const REVISION_VARIABLE: &str = "JANGADA_LOCK_REV";
 
-/// The holder also polls, because a partitioned member sends no events.
+/// A holder reads its key this often, because a member that is cut off sends no events.
 const RECHECK: Duration = Duration::from_secs(10);
 
 /// How the holding of a lock or of a leadership ended, unless it was lost.
@@ -80,18 +83,18 @@ pub(crate) fn hold(
 ) -> Result<Ended, Failure> {
     Client::block_on(async {
         let mut signals = Signals::open()?.with_hangup();
-        let lease = Held::grant(options, lock.ttl).await?;
+        let lease = HeldLease::grant(options, lock.ttl).await?;
         let done = locked(options, lock, &lease, &mut signals, announce).await;
         lease.end().await;
         done
     })
 }
 
-/// Keeps the lock while the command runs, even after a signal.
+/// Keeps the lock while the command runs, even if this process receives a signal.
 async fn locked(
     options: &arguments::Client,
     lock: &Lock,
-    lease: &Held<'_>,
+    lease: &HeldLease<'_>,
     signals: &mut Signals,
     announce: Announce<'_>,
 ) -> Result<Ended, Failure> {
@@ -147,16 +150,19 @@ async fn locked(
             }
         };
         if let Some(signal) = signal {
+            // An error means that the command has just exited.
             let _ = kill_process(Pid::from_child(&child), signal);
         }
     }
 }
 
+/// Shells add this to the number of the signal that killed a command.
 const SIGNALLED: u8 = 128;
 const SIGHUP: u8 = 1;
 const SIGINT: u8 = 2;
 const SIGTERM: u8 = 15;
 
+/// The exit status that a shell would report for the command.
 fn status_of(status: ExitStatus) -> u8 {
     let number = |number: i32| u8::try_from(number).unwrap_or(u8::MAX);
     match status.signal() {
@@ -171,7 +177,7 @@ async fn take(
     lock: &Lock,
     lease: i64,
 ) -> Result<(RangeResponse, i64), Failure> {
-    let taken = insist(options, false, async |channel| {
+    let taken = retry_across_members(options, false, async |channel| {
         let request = LockRequest { name: bytes_of(&lock.name), lease };
         let locked = LockClient::new(channel.clone()).lock(request).await?.into_inner();
         let acquired_at = locked.header.map_or(0, |header| header.revision);
@@ -190,7 +196,8 @@ fn own_key(held: &RangeResponse) -> Result<&KeyValue, Failure> {
     held.kvs.first().ok_or_else(lost)
 }
 
-/// Resolves once the key is deleted. Ignores errors: without a connection, the lease's TTL decides.
+/// Resolves once the holder's key is deleted, which can happen while its lease lives. Errors are
+/// ignored: without a connection, the lease's TTL decides.
 async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Failure {
     let watch_if_held = async |channel: Channel| {
         let found = read_key(channel.clone(), key.clone()).await?;
@@ -226,9 +233,9 @@ async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Fail
     Failure::Failed(format!("the key {} was deleted, and the lock is lost", key.escape_ascii()))
 }
 
-/// Retries an idempotent request across members. Fails if none has ever answered, since the
-/// endpoints may be wrong.
-async fn insist<T>(
+/// Repeats a long request on the next member, with a new login, whenever that may help. The request
+/// must be idempotent. If no member has ever answered, the endpoints may be wrong: then it fails.
+async fn retry_across_members<T>(
     options: &arguments::Client,
     has_connected: bool,
     call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -277,11 +284,11 @@ fn print_lock(options: &arguments::Client, held: &RangeResponse) -> Result<(), F
 }
 
 pub(crate) fn elect(options: &arguments::Client, elect: &Elect) -> Result<(), Failure> {
-    take_part(options, elect, &|leader| print_leader(options, leader)).map(drop)
+    campaign_or_listen(options, elect, &|leader| print_leader(options, leader)).map(drop)
 }
 
 /// Campaigns and leads until a signal comes. Without a proposal, announces each leader instead.
-pub(crate) fn take_part(
+pub(crate) fn campaign_or_listen(
     options: &arguments::Client,
     elect: &Elect,
     announce: Announce<'_>,
@@ -292,7 +299,7 @@ pub(crate) fn take_part(
     };
     Client::block_on(async {
         let mut signals = Signals::open()?.with_hangup();
-        let lease = Held::grant(options, elect.ttl).await?;
+        let lease = HeldLease::grant(options, elect.ttl).await?;
         let request = CampaignRequest { name, lease: lease.id, value: bytes_of(proposal) };
         let done = tokio::select! {
             done = lead(options, request, &mut signals, announce) => done,
@@ -303,13 +310,14 @@ pub(crate) fn take_part(
     })
 }
 
+/// Campaigns, and then leads until a signal arrives or the leader's key is deleted.
 async fn lead(
     options: &arguments::Client,
     request: CampaignRequest,
     signals: &mut Signals,
     announce: Announce<'_>,
 ) -> Result<Ended, Failure> {
-    let campaign = insist(options, false, async |channel| {
+    let campaign = retry_across_members(options, false, async |channel| {
         let won = ElectionClient::new(channel.clone()).campaign(request.clone()).await?;
         read_key(channel, won.into_inner().leader.unwrap_or_default().key).await
     });
@@ -325,6 +333,7 @@ async fn lead(
     }
 }
 
+/// Announces each new leader or proposal until a signal arrives. Reconnects if the stream breaks.
 async fn listen(
     options: &arguments::Client,
     name: Bytes,
@@ -335,13 +344,14 @@ async fn listen(
         let mut last = (Bytes::new(), 0);
         let mut has_connected = false;
         loop {
-            // Without its channel, the connection sends no pings and misses a frozen member.
-            let (mut answers, _channel) = insist(options, has_connected, async |channel| {
-                let request = LeaderRequest { name: name.clone() };
-                let answers = ElectionClient::new(channel.clone()).observe(request).await?;
-                Ok((answers.into_inner(), channel))
-            })
-            .await?;
+            // Without its channel, the connection sends no pings and never notices a frozen member.
+            let (mut answers, _channel) =
+                retry_across_members(options, has_connected, async |channel| {
+                    let request = LeaderRequest { name: name.clone() };
+                    let answers = ElectionClient::new(channel.clone()).observe(request).await?;
+                    Ok((answers.into_inner(), channel))
+                })
+                .await?;
             has_connected = true;
             loop {
                 let (header, kv) = match answers.message().await {
@@ -350,7 +360,7 @@ async fn listen(
                     Err(status) if is_transient(&status) => break,
                     Err(status) => return Err(failed(status)),
                 };
-                // A new stream repeats the current leader.
+                // After a reconnect, the stream begins with the current leader again.
                 let shown = (kv.key.clone(), kv.mod_revision);
                 if std::mem::replace(&mut last, shown.clone()) != shown {
                     announce(&RangeResponse { header, kvs: vec![kv], more: false, count: 0 })?;
@@ -380,25 +390,29 @@ fn print_leader(options: &arguments::Client, leader: &RangeResponse) -> Result<(
     Ok(())
 }
 
-struct Held<'a> {
+/// The lease that holds this client's key, so that the key disappears if the client crashes.
+struct HeldLease<'a> {
     options: &'a arguments::Client,
     id: i64,
+    /// The granted TTL, in seconds.
     ttl: i64,
-    /// The earliest possible start of the TTL.
+    /// The earliest time at which the lease's TTL can have begun.
     sent_at: Instant,
 }
 
-impl<'a> Held<'a> {
-    async fn grant(options: &'a arguments::Client, ttl: i64) -> Result<Held<'a>, Failure> {
+impl<'a> HeldLease<'a> {
+    async fn grant(options: &'a arguments::Client, ttl: i64) -> Result<HeldLease<'a>, Failure> {
         let client = Client::new(options);
         let granted = client.write(async |channel| {
             let (request, sent_at) = (LeaseGrantRequest { ttl, id: 0 }, Instant::now());
             Ok((LeaseClient::new(channel).lease_grant(request).await?.into_inner(), sent_at))
         });
         let (granted, sent_at) = granted.await?;
-        Ok(Held { options, id: granted.id, ttl: granted.ttl, sent_at })
+        Ok(HeldLease { options, id: granted.id, ttl: granted.ttl, sent_at })
     }
 
+    /// Renews the lease until it has expired or may have, because no member has responded. Returns
+    /// the reason.
     async fn keep_alive(&self) -> Failure {
         let ttl = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
         let mut ends = self.sent_at + ttl;
@@ -424,6 +438,7 @@ impl<'a> Held<'a> {
         }
     }
 
+    /// Revokes the lease. If that fails, it expires by itself.
     async fn end(&self) {
         let client = Client::new(self.options);
         let request = LeaseRevokeRequest { id: self.id };

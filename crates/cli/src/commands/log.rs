@@ -1,4 +1,4 @@
-//! `log dump` and `log check`: read a log offline.
+//! `log dump` and `log check`: read a member's log offline, even if it is corrupted.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -19,6 +19,8 @@ pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure>
     }
 }
 
+/// Inspects the log in `dir`, which may also be a data directory, and prints the line that `text`
+/// returns for each finding.
 fn walk(dir: &Path, text: impl Fn(&Finding) -> Option<String>) -> Result<inspect::Totals, Failure> {
     let within = jangada_server::config::default_wal_dir(dir);
     let dir = if within.is_dir() { within.as_path() } else { dir };

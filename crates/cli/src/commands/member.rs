@@ -56,8 +56,8 @@ pub(crate) async fn list(client: &Client) -> Result<MemberListResponse, Failure>
     list_as(client, true).await
 }
 
-/// One member's view, which needs no leader.
-pub(crate) async fn known_to_one(client: &Client) -> Result<MemberListResponse, Failure> {
+/// Fetches the member list that one member has applied, even without a leader.
+pub(crate) async fn list_serializable(client: &Client) -> Result<MemberListResponse, Failure> {
     list_as(client, false).await
 }
 
@@ -70,10 +70,11 @@ async fn list_as(client: &Client, linearizable: bool) -> Result<MemberListRespon
         .await
 }
 
-/// Accepts an unknown ID, because the cluster's error says more.
+/// Resolves a member's name or hexadecimal ID. An unknown ID is accepted, because the cluster's
+/// error for it says more than ours would.
 pub(crate) async fn find(client: &Client, word: &str) -> Result<u64, Failure> {
     let id = u64::from_str_radix(word.trim_start_matches("0x"), 16).ok();
-    match (known_to_one(client).await, id) {
+    match (list_serializable(client).await, id) {
         (Ok(response), _) => named(&response.members, word, id).map_err(Failure::Failed),
         (Err(_), Some(id)) => Ok(id),
         (Err(failure), None) => Err(failure),
@@ -110,12 +111,13 @@ fn named(members: &[Member], word: &str, id: Option<u64>) -> Result<u64, String>
     }
 }
 
+/// Without a leader, falls back to the list that some member has applied.
 async fn known(options: &arguments::Client) -> Result<MemberListResponse, Failure> {
     let failure = match list(&Client::new(options)).await {
         Ok(members) => return Ok(members),
         Err(failure) => failure,
     };
-    let known = known_to_one(&Client::new(options)).await.map_err(|_| failure)?;
+    let known = list_serializable(&Client::new(options)).await.map_err(|_| failure)?;
     tell!("no leader answers; this is the list of one member, which may be outdated");
     Ok(known)
 }
@@ -154,6 +156,7 @@ fn print_list(format: Format, response: &MemberListResponse) -> Result<(), Failu
     Ok(())
 }
 
+/// Prints the new member and, as etcdctl does, the environment variables to start it with.
 fn print_added(
     format: Format,
     add: &MemberAdd,
@@ -176,6 +179,7 @@ fn environment(add: &MemberAdd, member: &Member, members: &[Member]) -> String {
     let mut initial = Vec::new();
     for other in members {
         let name = if other.id == member.id { &add.name } else { &other.name };
+        // A member that has not started has no name, and cannot tell the new one anything.
         if !name.is_empty() {
             initial.extend(other.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
         }
@@ -202,6 +206,7 @@ fn print_change(
     Ok(writeln!(io::stdout().lock(), "{sentence} cluster {cluster:x}")?)
 }
 
+/// Each URL has its own line, so that the table fits into 80 columns.
 fn table_row(member: &Member) -> Vec<String> {
     let status = match (member.name.is_empty(), member.is_learner) {
         (true, _) => "unstarted",
@@ -281,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_of_a_new_server_names_everyone() {
+    fn member_add_prints_an_initial_cluster_with_all_named_members() {
         let member = |id: u64, name: &str, urls: &[&str]| Member {
             id,
             name: name.to_owned(),

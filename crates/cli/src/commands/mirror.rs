@@ -1,11 +1,12 @@
 //! `make-mirror`: copies keys to another cluster, and keeps them up to date.
 //!
-//! If a write's outcome is unknown, the mirror stops, because that write could take effect after
-//! later ones.
+//! Does not guarantee exactly one write per change. If a write's outcome is in doubt, the mirror
+//! stops and prints the revision to continue from, because the write may take effect after later
+//! ones.
 //!
 //! Invariants:
-//! 1. Changes are written in revision order.
-//! 2. A revision is reported only when all its changes are mirrored.
+//! 1. Changes are written in the order of the source's revisions.
+//! 2. A revision is reported as mirrored only when all its changes are at the destination.
 //! 3. Repeating changes from the reported revision is safe.
 
 use std::cell::Cell;
@@ -22,18 +23,21 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::{Status, Streaming};
 
 use super::kv::{bytes_of, kv_client, range};
-use super::user::typed;
+use super::user::prompt_password;
 use super::watch::{is_loss, open};
 use crate::arguments::{self, Format, MakeMirror};
 use crate::client::{Channel, Client, is_refusal};
 use crate::failure::Failure;
 use crate::output;
 
-/// The initial and maximum page size.
+/// The initial and the maximum number of keys per page; etcdctl's.
 const PAGE_KEYS: (i64, i64) = (100, 1000);
+/// The size to aim for in a page of the initial copy. It is small compared with the memory, and
+/// large compared with a request's overhead.
 const PAGE_BYTES: usize = 4 << 20;
-/// Two thirds of the servers' default request limit.
+/// The most bytes per transaction of the initial copy: two thirds of the servers' default limit.
 const COPY_BYTES_MAX: usize = 1 << 20;
+/// The pause before a watch or a refused write is tried again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<(), Failure> {
@@ -42,10 +46,10 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
         return Err(Failure::Usage(sentence.to_owned()));
     }
     let mut to = mirror.destination(options);
-    to.login.complete(|prompt| typed(prompt, "give it with --dest-password"))?;
+    to.login.complete(|prompt| prompt_password(prompt, "give it with --dest-password"))?;
     let (from, end) = range(&mirror.prefix, None, true, false)?;
     let prefix = bytes_of(&mirror.prefix);
-    let names = Names {
+    let names = PrefixMap {
         to: match &mirror.dest_prefix {
             Some(other) => bytes_of(other),
             None if mirror.no_dest_prefix => Bytes::new(),
@@ -77,6 +81,7 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
     })
 }
 
+/// Waits for Ctrl-C or SIGTERM.
 pub(super) async fn interrupted() -> Result<(), Failure> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -98,10 +103,12 @@ async fn print_at_intervals(
 
 #[derive(Default)]
 struct Progress {
+    /// The number of puts and deletions that the destination has acknowledged.
     mirrored: Cell<u64>,
-    /// The first unmirrored revision; 0 during the initial copy.
+    /// The first revision that is not mirrored; 0 during the initial copy.
     next: Cell<i64>,
-    is_gone: Cell<bool>,
+    /// Whether the next revision was compacted at the source.
+    is_compacted: Cell<bool>,
 }
 
 impl Progress {
@@ -115,8 +122,9 @@ impl Progress {
         }
     }
 
+    /// Adds the revision to continue from.
     fn explain(&self, failure: Failure) -> Failure {
-        if self.is_gone.get() {
+        if self.is_compacted.get() {
             return failure;
         }
         match (failure, self.next.get()) {
@@ -134,12 +142,13 @@ impl Progress {
     }
 }
 
-struct Names {
+/// Maps the source's key prefix to the destination's.
+struct PrefixMap {
     from: Bytes,
     to: Bytes,
 }
 
-impl Names {
+impl PrefixMap {
     fn at_destination(&self, key: &Bytes) -> Bytes {
         assert!(key.starts_with(&self.from), "the source was asked for keys of the prefix alone");
         if self.from == self.to {
@@ -150,30 +159,34 @@ impl Names {
         name.freeze()
     }
 
-    /// Whether a mirror within one cluster would see its own writes.
-    fn feed_themselves(&self) -> bool {
+    /// Whether the mirror would see its own writes if both clusters were the same.
+    fn would_loop(&self) -> bool {
         self.to.starts_with(&self.from)
     }
 }
 
+/// A running `make-mirror`.
 struct Mirror<'a> {
     source: &'a arguments::Client,
+    /// The first key, and the end of the range.
     keys: (Bytes, Bytes),
-    names: Names,
+    names: PrefixMap,
+    /// The most changes in one transaction (`--max-txn-ops`).
     operations_max: usize,
     destination: Destination<'a>,
     progress: &'a Progress,
 }
 
 impl Mirror<'_> {
+    /// Copies and follows the source. Returns why it cannot continue.
     async fn run(&mut self, rev: i64) -> Failure {
         let (Ok(failure) | Err(failure)) = self.begin(rev).await;
         failure
     }
 
     async fn begin(&mut self, rev: i64) -> Result<Failure, Failure> {
-        self.refuse_itself().await?;
-        // As in etcdctl, revision 1 means a full copy.
+        self.reject_loop().await?;
+        // As in etcdctl, revision 1 means a full copy, because there is nothing before it.
         let copied = if rev <= 1 { self.copy().await? } else { rev - 1 };
         self.progress.next.set(copied + 1);
         loop {
@@ -185,7 +198,8 @@ impl Mirror<'_> {
         }
     }
 
-    async fn refuse_itself(&mut self) -> Result<(), Failure> {
+    /// Rejects a mirror into its own source, which would never end.
+    async fn reject_loop(&mut self) -> Result<(), Failure> {
         let request = pb::RangeRequest {
             key: self.keys.0.clone(),
             limit: 1,
@@ -201,9 +215,9 @@ impl Mirror<'_> {
             response.await
         };
         let source = ask(self.source).await.map_err(|failure| of("source", failure))?;
-        // The destination's user may lack read permission.
+        // A user with write permission for the destination may lack read permission.
         let destination = ask(self.destination.options).await.unwrap_or_default();
-        if source == destination && self.names.feed_themselves() {
+        if source == destination && self.names.would_loop() {
             return Err(Failure::Usage(
                 "source and destination are the same cluster, and what is written would be mirrored \
                  again; name another destination, or a --dest-prefix outside of --prefix"
@@ -213,7 +227,7 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Returns the revision copied.
+    /// Copies all keys at one revision, and returns that.
     async fn copy(&mut self) -> Result<i64, Failure> {
         let (mut key, range_end) = self.keys.clone();
         let (mut revision, (mut limit, limit_max)) = (0, PAGE_KEYS);
@@ -275,7 +289,8 @@ impl Mirror<'_> {
             key: self.keys.0.clone(),
             range_end: self.keys.1.clone(),
             start_revision: self.progress.next.get(),
-            // Keeps an idle range's revision ahead of compaction.
+            // Progress notifications prevent an idle range's revision from being compacted before a
+            // reconnect.
             progress_notify: true,
             fragment: true,
             ..pb::WatchCreateRequest::default()
@@ -300,8 +315,9 @@ impl Mirror<'_> {
         }
     }
 
+    /// Mirrors the events of one watch stream, a revision at a time, until the stream ends.
     async fn follow(&mut self, mut stream: Streaming<pb::WatchResponse>) -> Followed {
-        // A revision may span fragments.
+        // The current revision's changes so far; the next fragment may have more.
         let mut changes: Vec<pb::RequestOp> = Vec::new();
         let mut revision = 0;
         loop {
@@ -312,7 +328,7 @@ impl Mirror<'_> {
                 Err(status) => return Followed::Failed(failed("source", &status)),
             };
             if response.canceled {
-                self.progress.is_gone.set(response.compact_revision != 0);
+                self.progress.is_compacted.set(response.compact_revision != 0);
                 return Followed::Failed(ended(&response));
             }
             let is_progress = response.events.is_empty() && !response.created;
@@ -351,6 +367,7 @@ impl Mirror<'_> {
         Some(pb::RequestOp { request: Some(Request::RequestDeleteRange(delete)) })
     }
 
+    /// Writes the changes of one revision, and then records it as mirrored (invariant 2).
     async fn mirror(&mut self, revision: i64, changes: Vec<pb::RequestOp>) -> Result<(), Failure> {
         if changes.is_empty() {
             return Ok(());
@@ -377,6 +394,7 @@ impl Mirror<'_> {
     }
 }
 
+/// Why a watch stream ended: a lost one is opened again, and a failure stops the mirror.
 enum Followed {
     Lost,
     Failed(Failure),
@@ -388,7 +406,7 @@ struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Retries only if nothing was proposed.
+    /// Writes once. Retries only if nothing was proposed.
     async fn write(&mut self, operations: Vec<pb::RequestOp>) -> Result<(), Failure> {
         let request = pb::TxnRequest { success: operations, ..pb::TxnRequest::default() };
         let time = self.options.timeout;
@@ -428,6 +446,8 @@ impl Destination<'_> {
     }
 }
 
+/// Whether nothing was proposed, so that the write may be repeated on another member or with a new
+/// token.
 fn is_repeatable(status: &Status) -> bool {
     is_refusal(status) || status.message() == ApiError::InvalidAuthToken.text()
 }
@@ -464,8 +484,8 @@ fn of(side: &str, failure: Failure) -> Failure {
 mod tests {
     use super::*;
 
-    fn names(from: &'static str, to: &'static str) -> Names {
-        Names { from: Bytes::from(from), to: Bytes::from(to) }
+    fn names(from: &'static str, to: &'static str) -> PrefixMap {
+        PrefixMap { from: Bytes::from(from), to: Bytes::from(to) }
     }
 
     #[test]
@@ -481,13 +501,13 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_into_its_own_keys_is_known() {
-        assert!(names("", "copy/").feed_themselves() && names("a", "ab").feed_themselves());
-        assert!(!names("a/", "b/").feed_themselves() && !names("a/", "").feed_themselves());
+    fn a_destination_prefix_inside_the_source_prefix_is_a_loop() {
+        assert!(names("", "copy/").would_loop() && names("a", "ab").would_loop());
+        assert!(!names("a/", "b/").would_loop() && !names("a/", "").would_loop());
     }
 
     #[test]
-    fn a_failure_says_from_where_to_go_on() {
+    fn a_failure_names_the_revision_to_resume_from() {
         let progress = Progress::default();
         let explained =
             |progress: &Progress| progress.explain(Failure::Failed("x".into())).to_string();

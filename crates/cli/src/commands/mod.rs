@@ -1,4 +1,4 @@
-//! The commands.
+//! The commands that call a cluster, read a log or run simulations.
 
 pub(crate) mod advice;
 pub(crate) mod alarm;

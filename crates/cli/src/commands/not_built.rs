@@ -1,6 +1,6 @@
-//! Stands in for the `lab` commands in a build without that feature.
+//! Replaces the commands of the feature `lab` in a build without it.
 //!
-//! They would about double the build time.
+//! The simulator and the benchmarks take about as long to build as the server, which needs neither.
 
 use crate::failure::Failure;
 

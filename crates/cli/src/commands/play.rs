@@ -1,4 +1,4 @@
-//! `jangada play`: visualises Raft, or checks a saved story.
+//! `jangada play`: serves the page on which Raft can be watched, or runs a saved story as a test.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -20,6 +20,7 @@ pub(crate) fn run(play: &Play) -> Result<(), Failure> {
     Ok(writeln!(io::stdout(), "{} passes", file.display())?)
 }
 
+/// Serves a recording on any free port, so that several can be open at once.
 pub(crate) fn show(recording: &Recording) -> Result<(), Failure> {
     serve(&Play { file: None, check: false, port: 0, no_open: false }, Some(recording))
 }
@@ -38,6 +39,7 @@ fn serve(play: &Play, opened: Option<&Recording>) -> Result<(), Failure> {
     if !play.no_open && io::stdout().is_terminal() {
         let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
         opener.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // A host without a desktop has no such program. The printed URL is enough there.
         std::thread::spawn(move || opener.status());
     }
     server.run().map_err(|error| Failure::Failed(format!("cannot accept connections: {error}")))

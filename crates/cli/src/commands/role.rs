@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
+/// The encoding of "no end".
 const OPEN: &[u8] = b"\0";
 
 pub(crate) fn run(options: &arguments::Client, role: &Role) -> Result<(), Failure> {
@@ -97,7 +98,7 @@ fn range(keys: &PermittedKeys) -> Result<(Bytes, Bytes), Failure> {
     kv::range(&keys.key, keys.range_end.as_deref(), keys.prefix, keys.from_key)
 }
 
-/// etcdctl's format.
+/// A role's permissions in etcdctl's format.
 pub(super) fn text(role: &str, permissions: &[Permission]) -> String {
     let mut text = format!("Role {role}");
     for (heading, not) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {

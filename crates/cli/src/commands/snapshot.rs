@@ -27,7 +27,8 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// On a member's disk, the syncs of its log queue behind this much.
+/// The bytes written between syncs of the file. If the file is on a member's disk, the syncs of the
+/// member's log queue behind ours, so unsynced data must not pile up.
 const SYNC_BYTES: u64 = 4 << 20;
 
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
@@ -38,6 +39,7 @@ pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Resul
     }
 }
 
+/// A snapshot that has been received completely.
 pub(crate) struct Saved {
     endpoint: String,
     /// The storage version that the member reports; empty before etcd 3.6.
@@ -45,6 +47,7 @@ pub(crate) struct Saved {
     bytes: u64,
 }
 
+/// Saves a snapshot and prints where it is. A file gets its final name only when it is complete.
 fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
     let Some((saved, revision)) = save_within(options, path, None)? else { return Ok(()) };
     match options.output.unwrap_or(Format::Simple) {
@@ -87,7 +90,7 @@ pub(crate) fn save_within(
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
-    let mut file = open_alone(&part)?;
+    let mut file = open_exclusive(&part)?;
     let write = async |endpoint: &str, stream| {
         receive(endpoint, stream, options.timeout, &mut file, &part).await
     };
@@ -112,13 +115,14 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{} cannot be written: {error}", path.display()))
 }
 
-fn open_alone(part: &Path) -> Result<File, Failure> {
-    // The file contains password hashes.
+/// Opens the temporary file, and locks it against another save to the same name.
+fn open_exclusive(part: &Path) -> Result<File, Failure> {
+    // Only the owner may read the file, because it contains password hashes.
     let opened = File::options().write(true).create(true).truncate(false).mode(0o600).open(part);
     let file = opened.map_err(|error| unwritable(part, &error))?;
     // A file system without locks must not prevent backups.
     let is_busy = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-    // Another save may have renamed the file before releasing the lock.
+    // The other save may have given the file its final name before it released the lock.
     let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| found.ino());
     if is_busy || inode(file.metadata()) != inode(part.metadata()) {
         let part = part.display();
@@ -127,14 +131,14 @@ fn open_alone(part: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// Lists silent endpoints last. Rejects mixed clusters, since a reinstalled server would supply an
-/// empty snapshot.
+/// The endpoints, silent ones last. Fails if they belong to different clusters: a server that was
+/// reinstalled would supply an empty snapshot.
 async fn sources(options: &arguments::Client) -> Result<Vec<String>, Failure> {
     let endpoints = options.endpoints();
     if endpoints.len() < 2 {
         return Ok(endpoints);
     }
-    // A login each, because another cluster has other tokens.
+    // Each has its own login, because another cluster has other tokens.
     let ask = async |endpoint: &String| super::status::ask(&Client::new(options), endpoint).await;
     let mut answers = futures_util::future::join_all(endpoints.iter().map(ask)).await;
     of_one_cluster(&answers, |status| status.header)?;
@@ -183,7 +187,8 @@ async fn receive_from_any<T>(
     Err(Failure::Failed(format!("no member has answered with a snapshot ({problems})")))
 }
 
-/// Also returns the revision. Fails with [`Failure::Unanswered`] if another member may succeed.
+/// Writes one member's stream to `file` and verifies it. Returns the snapshot with its revision.
+/// Fails with [`Failure::Unanswered`] if another member may succeed.
 async fn receive(
     endpoint: &str,
     mut stream: Streaming<SnapshotResponse>,
@@ -221,16 +226,18 @@ async fn receive(
     verified
 }
 
-/// Syncs on request, and once the sender is dropped. So the disk works while the file is received
-/// and verified.
+/// Starts a thread that syncs the file on request, and once more when the sender is dropped. The
+/// disk thus works while the file is being received and verified.
 fn start_syncer(file: &File) -> io::Result<(SyncSender<()>, JoinHandle<io::Result<()>>)> {
     let (file, (sender, written)) = (file.try_clone()?, mpsc::sync_channel(1));
     let sync = move || written.iter().try_for_each(|()| file.sync_data()).and(file.sync_all());
     Ok((sender, std::thread::Builder::new().spawn(sync)?))
 }
 
+/// Rejects the files that operators mistake for snapshots, and says what they are.
 pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
     let mut start = [0; 4];
+    // The caller opens the file again, and reports errors.
     let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
     let problem = match &start {
         _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",

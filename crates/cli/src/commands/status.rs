@@ -20,11 +20,14 @@ use crate::client::{Client, authority_of};
 use crate::failure::Failure;
 use crate::output;
 
+/// The table's columns, as far as they fit; JSON has all fields.
 const HEADING: &[&str] = &["endpoint", "name", "role", "version", "size", "applied"];
 
+/// The number of fields per line in the simple format.
 const FIELDS: usize = 11;
 
-/// A healthy follower learns of a commit within one default heartbeat interval.
+/// How often a lagging member is asked again. A healthy follower learns of a commit within a
+/// heartbeat interval, which is this long by default.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Failure> {
@@ -52,7 +55,8 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
     Ok(printed?)
 }
 
-/// Not an error: a member may have several addresses.
+/// Warns of endpoints with one member ID. That is no error, since a member may have several
+/// addresses.
 fn report_repeated_members(rows: &[Answer]) {
     let mut first = BTreeMap::new();
     for (endpoint, answer) in rows {
@@ -75,8 +79,8 @@ fn check_all_have_a_leader(rows: &[Answer]) -> Result<(), Failure> {
     }
 }
 
-/// Fails if a lagging member applies nothing within `time`. Such a member may still name its
-/// leader.
+/// Fails if a member lags and applies nothing within `time`. A member that only receives
+/// heartbeats, or whose disk hangs, still names its leader.
 async fn check_progress(client: &Client, rows: &[Answer], time: Duration) -> Result<(), Failure> {
     let statuses = rows.iter().filter_map(|(at, answer)| Some((at, answer.as_ref().ok()?)));
     let committed = statuses.clone().map(|(_, status)| status.raft_index).max().unwrap_or(0);
@@ -97,8 +101,8 @@ async fn check_progress(client: &Client, rows: &[Answer], time: Duration) -> Res
     Ok(())
 }
 
-/// Detects a split by `--force-new-cluster`. Leaders that list each other were merely asked before
-/// and after an election.
+/// Fails if a leader does not list another one, as after `--force-new-cluster` on both. Two leaders
+/// that list each other were asked before and after an election.
 async fn check_leaders(client: &Client, rows: &[Answer]) -> Result<(), Failure> {
     let leaders = rows.iter().filter_map(|(endpoint, answer)| {
         let status = answer.as_ref().ok().filter(|status| status.leader == member_of(status))?;
@@ -180,12 +184,13 @@ impl MemberStatus {
     }
 }
 
+/// The members' names.
 #[derive(Default)]
 pub(super) struct Names {
     by_id: BTreeMap<u64, String>,
     /// For members that do not answer.
     by_authority: BTreeMap<String, String>,
-    /// These have no client URL, and so no row.
+    /// These have no client URL yet, so they have no row.
     unstarted: Vec<u64>,
 }
 
@@ -203,8 +208,9 @@ impl Names {
     }
 }
 
+/// The responses in the order of the endpoints, and the members' names.
 async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), Failure> {
-    let listed = member::known_to_one(client).await;
+    let listed = member::list_serializable(client).await;
     let mut endpoints = client.endpoints().to_vec();
     if cluster {
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
@@ -212,6 +218,7 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
     }
     let answers = endpoints.iter().map(|endpoint| ask(client, endpoint));
     let answers = futures_util::future::join_all(answers).await;
+    // Without names, the status is still worth printing.
     Ok((answers, Names::of(&listed.map(|listed| listed.members).unwrap_or_default())))
 }
 
@@ -229,6 +236,7 @@ pub(super) async fn ask(client: &Client, endpoint: &str) -> Answer {
 
 const NO_ANSWER: &str = "no answer";
 
+/// What stands in place of the role of a member that gave no status.
 fn state_of(problem: &str) -> &'static str {
     if problem == ApiError::Crashed.text() {
         "recovering"
@@ -332,6 +340,7 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
     })
 }
 
+/// The member's errors, with names, and IDs in hexadecimal like everywhere else.
 fn errors(status: &StatusResponse, names: &Names) -> Vec<String> {
     let readable = |error: &str| {
         let (id, rest) = error.strip_prefix("memberID:")?.split_once(' ')?;

@@ -1,4 +1,4 @@
-//! `txn`.
+//! `txn`: runs a transaction that is read from standard input.
 
 use std::io::{self, Read, Write};
 
@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
+/// The most bytes that are read from standard input. This is above any server's limit.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure> {

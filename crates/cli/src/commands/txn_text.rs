@@ -1,4 +1,5 @@
-//! Parses etcdctl's text format of transactions.
+//! Parses etcdctl's text format of transactions: comparisons, an empty line, the operations if all
+//! of them hold, an empty line, the operations if not.
 
 use std::io;
 
@@ -31,6 +32,7 @@ pub(super) enum Operation {
     Del(Del),
 }
 
+/// A parsed transaction, with its operations for printing the response.
 #[derive(Clone, Debug)]
 pub(super) struct Transaction {
     pub request: TxnRequest,
@@ -38,6 +40,11 @@ pub(super) struct Transaction {
     pub failure: Vec<Operation>,
 }
 
+/// Parses a transaction.
+///
+/// # Errors
+///
+/// A sentence with the number of the invalid line.
 pub(super) fn parse(text: &str) -> Result<Transaction, Failure> {
     let mut parts: [Vec<(usize, &str)>; 3] = Default::default();
     let mut part = 0;
@@ -48,6 +55,7 @@ pub(super) fn parse(text: &str) -> Result<Transaction, Failure> {
             continue;
         }
         let Some(lines) = parts.get_mut(part) else {
+            // Empty lines at the end are allowed, but no further part.
             return Err(wrong(number, "there are three parts: compares, then, else"));
         };
         lines.push((number, line));
@@ -67,6 +75,7 @@ fn wrong(number: usize, problem: &str) -> Failure {
     Failure::Usage(format!("line {} of the transaction: {problem}", number + 1))
 }
 
+/// Parses `target("key") = "operand"`.
 pub(crate) fn parse_compare(line: &str) -> Result<Compare, String> {
     let malformed =
         || format!("'{line}' is no compare; write one as mod(\"key\") > \"0\", with quotes");
@@ -132,7 +141,7 @@ fn parse_operation(line: &str) -> Result<Operation, String> {
 
 fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
     let request = match operation {
-        // Standard input is taken by the transaction.
+        // Standard input contains the transaction itself, so a put needs its value here.
         Operation::Put(put) if put.value.is_none() && !put.ignore_value => {
             return Err(Failure::Usage("a put needs a value here".to_owned()));
         }
@@ -147,6 +156,8 @@ fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
     Ok(RequestOp { request: Some(request) })
 }
 
+/// Splits a line into words. Quotes of either kind group words, and in double quotes a backslash
+/// escapes the next character. `None` if a quote is not closed.
 fn words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -262,8 +273,9 @@ mod tests {
         check("\n\n\nput a b\n", 4, "three parts");
     }
 
+    /// Any text is either rejected with an error or parsed with one operation per line.
     #[test]
-    fn any_text_is_a_transaction_or_a_sentence() {
+    fn any_text_is_parsed_or_rejected_with_a_message() {
         const PIECES: [&str; 30] = [
             "mod",
             "value",
@@ -321,6 +333,7 @@ mod tests {
         assert!(taken > 100 && refused > 100, "{taken} taken, {refused} refused");
     }
 
+    /// Any bytes of a key can be written in quotes.
     #[test]
     fn every_key_can_be_quoted() {
         let mut random = fastrand::Rng::with_seed(8);

@@ -38,7 +38,7 @@ fn add(options: &arguments::Client, add: &UserAdd) -> Result<(), Failure> {
                 .to_owned(),
         ));
     }
-    // After the prompt, so that typing does not use up the time limit.
+    // Created after the prompt, so that typing does not use up the time limit.
     let client = Client::new(options);
     let request = pb::AuthUserAddRequest {
         name: name.clone(),
@@ -131,16 +131,18 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
         return first_line();
     }
     let otherwise = "write it to the standard input, with --interactive=false";
-    let first = typed(&format!("Password of {name}: "), otherwise)?;
-    let again = typed(&format!("Type password of {name} again for confirmation: "), otherwise)?;
+    let first = prompt_password(&format!("Password of {name}: "), otherwise)?;
+    let again =
+        prompt_password(&format!("Type password of {name} again for confirmation: "), otherwise)?;
     if first != again {
         return Err(Failure::Failed("given passwords are different".to_owned()));
     }
     Ok(first)
 }
 
-/// `otherwise` is the advice if there is no terminal.
-pub(crate) fn typed(prompt: &str, otherwise: &str) -> Result<String, Failure> {
+/// Prompts for a password without showing it. `otherwise` tells the user what to do without a
+/// terminal.
+pub(crate) fn prompt_password(prompt: &str, otherwise: &str) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::Usage(format!(
             "a password is needed and there is no terminal to ask for it; {otherwise}"
@@ -182,6 +184,7 @@ impl Hidden {
 impl Drop for Hidden {
     fn drop(&mut self) {
         use rustix::termios::{OptionalActions, tcsetattr};
+        // If this fails, the terminal stays silent, and there is no way to report it.
         let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &self.before);
     }
 }

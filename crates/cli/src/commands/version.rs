@@ -1,4 +1,4 @@
-//! The `version` command.
+//! `version`: prints the output of the server's `--version`, or the same as JSON.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -29,6 +29,7 @@ pub(crate) fn run(options: &arguments::Client) -> Result<(), Failure> {
     }
 }
 
+/// Converts lines like `Jangada Version: 1.2.3` to fields like `jangada_version`.
 fn fields(text: &str) -> Map<String, Value> {
     let lines = text.lines().filter_map(|line| line.split_once(": "));
     let key = |name: &str| name.to_lowercase().replace([' ', '/'], "_");

@@ -21,6 +21,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::{go, output};
 
+/// The pause between attempts to reconnect while no member answers.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Failure> {
@@ -56,6 +57,7 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
             match watching.follow(stream).await {
                 Ok(()) => return Ok(()),
                 Err(Broken::Failed(failure)) => return Err(failure),
+                // The member has disconnected; another one continues from the next revision.
                 Err(Broken::Lost) => losses += 1,
             }
             // An unhealthy member ends each new watch at once.
@@ -83,6 +85,7 @@ fn create_request(watch: &Watch) -> Result<pb::WatchCreateRequest, Failure> {
     })
 }
 
+/// A single request, after which the client's side stays open.
 struct Requests(Option<pb::WatchRequest>);
 
 impl Stream for Requests {
@@ -93,6 +96,7 @@ impl Stream for Requests {
     }
 }
 
+/// Opens a stream with one watcher.
 pub(super) async fn open(
     channel: crate::client::Channel,
     request: pb::WatchCreateRequest,
@@ -103,6 +107,7 @@ pub(super) async fn open(
     Ok(client.watch(Requests(Some(request))).await?.into_inner())
 }
 
+/// Why a watch stream ended. A lost one continues on another member; a failure ends the command.
 enum Broken {
     Lost,
     Failed(Failure),
@@ -117,7 +122,9 @@ impl From<io::Error> for Broken {
 struct Watching<'a> {
     format: Format,
     command: Vec<&'a OsStr>,
+    /// How many more events to print; `None` for no limit.
     left: Option<u64>,
+    /// The revision to continue from.
     next: i64,
 }
 
@@ -143,6 +150,7 @@ impl Watching<'_> {
         }
     }
 
+    /// Prints a response, runs the command for each event, and advances the next revision.
     fn take(&mut self, response: &pb::WatchResponse) -> Result<(), Broken> {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.created {
@@ -164,7 +172,8 @@ impl Watching<'_> {
             self.run_command(event, revision)?;
         }
         if !response.fragment {
-            // While a watcher catches up, etcd's header revision is ahead of the events.
+            // The header's revision may be later than the events: etcd's is, while a watcher
+            // catches up.
             let last = response.events.last().and_then(|event| event.kv.as_ref());
             let shown = last.map_or(revision, |kv| kv.mod_revision);
             self.next = self.next.max(shown + 1);
@@ -200,6 +209,7 @@ pub(crate) fn variables(event: &Event, revision: i64) -> [(&'static str, String)
     ]
 }
 
+/// Whether another member may be able to continue the watch.
 pub(super) fn is_loss(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
 }
@@ -221,7 +231,7 @@ fn kind(event: &Event) -> &'static str {
     }
 }
 
-/// Uses etcdctl's format.
+/// Prints events, or a progress notification, in etcdctl's format.
 fn print(out: &mut impl Write, events: &[Event], revision: i64) -> io::Result<()> {
     if events.is_empty() {
         writeln!(out, "progress notify: {revision}")?;
@@ -238,6 +248,7 @@ fn print(out: &mut impl Write, events: &[Event], revision: i64) -> io::Result<()
     out.flush()
 }
 
+/// A response as JSON in etcdctl's format.
 fn response_json(response: &pb::WatchResponse, events: &[Event]) -> Value {
     let events: Vec<Value> = events.iter().map(event_json).collect();
     json!({

@@ -13,14 +13,18 @@ use super::plan::{Member, Plan};
 use crate::failure::Failure;
 use crate::server::PARENT_VARIABLE;
 
-const LAST_WORDS_BYTES: u64 = 2048;
-const LAST_WORDS_LINES: usize = 3;
+/// How much of the end of a log is read to explain why a member has exited.
+const LOG_TAIL_BYTES: u64 = 2048;
+/// How many of those lines are shown.
+const LOG_TAIL_LINES: usize = 3;
 
+/// A member's process, with the paths of its configuration file and its log.
 #[derive(Debug)]
 pub(super) struct Child {
     name: String,
     process: std::process::Child,
     status: Option<ExitStatus>,
+    /// Whether the user has been told that the process has exited.
     is_reported: bool,
     config: PathBuf,
     log: PathBuf,
@@ -46,7 +50,7 @@ impl Child {
             .stdin(Stdio::null())
             .stdout(output.try_clone().map_err(|error| failed(&log, error))?)
             .stderr(output)
-            // Keeps the terminal's Ctrl-C from reaching the members.
+            // So a terminal's Ctrl-C reaches only this process, which then stops its members.
             .process_group(0);
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("ETCD_") {
@@ -80,21 +84,22 @@ impl Child {
         &self.log
     }
 
+    /// Whether it was running at the last check.
     pub(super) fn runs(&self) -> bool {
         self.status.is_none()
     }
 
-    pub(super) fn still_runs(&mut self) -> bool {
+    pub(super) fn poll_running(&mut self) -> bool {
         if self.status.is_none() {
-            // On an error, the status was already collected.
+            // An error means that the exit status was collected before.
             self.status = self.process.try_wait().unwrap_or(Some(ExitStatus::from_raw(0)));
         }
         self.status.is_none()
     }
 
-    /// How it ended; returned only once.
+    /// Describes how the process has exited. Returns that text only once, so it is reported once.
     pub(super) fn ended(&mut self) -> Option<String> {
-        if self.still_runs() || std::mem::replace(&mut self.is_reported, true) {
+        if self.poll_running() || std::mem::replace(&mut self.is_reported, true) {
             return None;
         }
         self.status.map(|status| match (status.signal(), status.code()) {
@@ -104,31 +109,34 @@ impl Child {
         })
     }
 
-    /// Also true if its end was already reported.
-    pub(super) fn ended_well(&self) -> bool {
+    /// Whether it has exited successfully, or its end was reported before.
+    pub(super) fn exited_cleanly(&self) -> bool {
         self.is_reported || self.status.is_some_and(|status| status.success())
     }
 
-    pub(super) fn last_words(&self) -> Option<String> {
+    /// The last lines of the log, if the process has exited.
+    pub(super) fn log_tail(&self) -> Option<String> {
         self.status?;
         let mut file = File::open(&self.log).ok()?;
         let length = file.metadata().ok()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(LAST_WORDS_BYTES))).ok()?;
+        file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES))).ok()?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).ok()?;
         let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<&str> = text.lines().collect();
-        let from = lines.len().saturating_sub(LAST_WORDS_LINES);
+        let from = lines.len().saturating_sub(LOG_TAIL_LINES);
         Some(lines[from..].iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))
     }
 
     pub(super) fn terminate(&mut self) {
-        if self.still_runs() {
+        if self.poll_running() {
+            // An error means that it has just exited.
             let _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
         }
     }
 
     pub(super) fn kill(&mut self) {
+        // An error means that it has exited already; `wait` collects its status in any case.
         let _ = self.process.kill();
         self.status = self.process.wait().ok();
     }
@@ -138,6 +146,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
+/// With all settings in one file, a short command restarts the member by hand.
 fn config_text(member: &Member, plan: &Plan, data: &Path) -> String {
     let quoted = |text: &str| serde_json::to_string(text).expect("a text is always JSON");
     let client = quoted(&format!("http://{}", member.endpoint()));
@@ -163,7 +172,7 @@ mod tests {
     use jangada_server::config::{Invocation, table};
 
     #[test]
-    fn the_configuration_file_is_one_the_server_takes() {
+    fn the_server_accepts_the_configuration_file() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let plan = Plan::new(3, 2379).expect("they fit");
         let path = home.path().join("m2.yml");

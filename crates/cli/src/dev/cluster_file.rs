@@ -1,4 +1,6 @@
-//! The file that marks a `jangada dev` folder and lists its members.
+//! The file in which `jangada dev` records its members and their processes.
+//!
+//! It also marks the folder as created by `jangada dev`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +12,9 @@ const NAME: &str = "jangada-dev.json";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
+    /// The ID of the parent process.
     pub(crate) pid: u32,
+    /// The members, in the order of their ports.
     pub(crate) members: Vec<DevMember>,
 }
 
@@ -18,7 +22,9 @@ pub(crate) struct ClusterFile {
 pub(crate) struct DevMember {
     pub(crate) name: String,
     pub(crate) pid: u32,
+    /// Its client address, as `host:port`.
     pub(crate) endpoint: String,
+    /// Its peer address, as `host:port`.
     pub(crate) peer: String,
 }
 
@@ -34,6 +40,7 @@ impl ClusterFile {
             .map_err(|problem| unusable(&path, &problem))
     }
 
+    /// Writes atomically, so that no reader sees a partial file.
     pub(crate) fn write(&self, folder: &Path) -> Result<(), Failure> {
         let path = ClusterFile::path(folder);
         let other = path.with_extension("json.new");
@@ -76,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_the_file_gets_a_sentence() {
+    fn a_missing_cluster_file_is_reported_with_advice() {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let error = ClusterFile::read(folder.path()).expect_err("there is none").to_string();
         assert!(error.contains("start a cluster with 'jangada dev'"), "{error}");

@@ -1,4 +1,5 @@
-//! A development cluster's folder, deleted only if it has the marker file.
+//! The folder of a development cluster: created with a marker file, and deleted only if that
+//! exists.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,8 @@ pub(super) struct Folder {
 }
 
 impl Folder {
+    /// Creates the folder, or reuses that of an earlier run, which `fresh` empties first. Refuses a
+    /// folder that holds other files, a running cluster, or a cluster with other members.
     pub(super) fn prepare(path: &Path, fresh: bool, plan: &Plan) -> Result<Folder, Failure> {
         let failed = |problem: String| Failure::Failed(format!("{}: {problem}", path.display()));
         let unusable = |error: std::io::Error| failed(error.to_string());
@@ -39,7 +42,7 @@ impl Folder {
         fs::create_dir_all(path).map_err(unusable)?;
         let folder = Folder { path: fs::canonicalize(path).map_err(unusable)? };
         if !ClusterFile::path(&folder.path).exists() {
-            // The marker comes first, so that all later files may be deleted.
+            // The marker file comes first, so that all later files may be deleted.
             ClusterFile { pid: std::process::id(), members: Vec::new() }.write(&folder.path)?;
         }
         Ok(folder)
@@ -62,7 +65,8 @@ impl Folder {
     }
 }
 
-/// Process IDs are reused, so the executables are compared.
+/// After a reboot, another program may have the process ID, so the executables are compared. A
+/// process that has exited has none.
 fn refuse_running(file: &ClusterFile) -> Result<(), String> {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     let Some(own) = program(std::process::id()) else { return Ok(()) };
@@ -100,6 +104,7 @@ mod tests {
         Plan::new(count, 2379).expect("they fit")
     }
 
+    /// A folder from an earlier run whose processes have all exited.
     fn used(path: &Path, count: u16) {
         let members = plan(count).members.into_iter().map(|member| DevMember {
             name: member.name.clone(),
@@ -134,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_run_is_taken_up_or_removed() {
+    fn an_earlier_folder_is_reused_or_emptied() {
         let home = tempfile::tempdir().expect("a temporary directory");
         used(home.path(), 3);
         let kept = home.path().join("kept");
@@ -150,6 +155,7 @@ mod tests {
     fn a_folder_in_use_is_left_alone() {
         let home = tempfile::tempdir().expect("a temporary directory");
         used(home.path(), 3);
+        // Another process of this test program stands for a running cluster.
         let program = std::env::current_exe().expect("this program has a path");
         let mut other = std::process::Command::new(program)
             .args(["--exact", "dev::folder::tests::waits_for_its_input", "--nocapture"])

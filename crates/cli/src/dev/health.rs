@@ -5,15 +5,16 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A member without a leader responds only after its own timeout.
-const ANSWER: Duration = Duration::from_secs(2);
-const ANSWER_BYTES_MAX: u64 = 4096;
+/// Timeout of one check. A member without a leader responds only after its own timeout.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The most bytes that are read of a response, in case another program listens on the port.
+const RESPONSE_BYTES_MAX: u64 = 4096;
 
 pub(crate) async fn check(endpoint: &str) -> Result<(), String> {
-    match tokio::time::timeout(ANSWER, ask(endpoint)).await {
+    match tokio::time::timeout(TIMEOUT, ask(endpoint)).await {
         Ok(Ok(answer)) => check_health(&answer),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {ANSWER:?}")),
+        Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
     }
 }
 
@@ -22,10 +23,11 @@ async fn ask(endpoint: &str) -> std::io::Result<String> {
     let request = format!("GET /health HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).await?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
+/// The body is `{"health":"true","reason":""}`.
 fn check_health(answer: &str) -> Result<(), String> {
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     let object = body.find('{').zip(body.rfind('}')).and_then(|(from, to)| body.get(from..=to));

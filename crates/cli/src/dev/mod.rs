@@ -1,10 +1,10 @@
 //! `dev`: a durable cluster of child processes on this host.
 //!
-//! It does not restart members, so that users can kill and restart them by hand.
+//! It does not restart members: the command exists for killing a member and restarting it by hand.
 //!
 //! Invariants:
-//! 1. It changes or deletes only folders that it created.
-//! 2. No member outlives this process.
+//! 1. Only folders that this command has created are written to or deleted.
+//! 2. No member outlives this process, however that ends.
 
 mod child;
 pub(crate) mod cluster_file;
@@ -27,10 +27,14 @@ use cluster_file::{ClusterFile, DevMember};
 use folder::Folder;
 use plan::Plan;
 
-const POLL: Duration = Duration::from_millis(50);
-const SLOW: Duration = Duration::from_secs(3);
-const ANSWER: Duration = Duration::from_secs(2);
-const STOP: Duration = Duration::from_secs(10);
+/// How often the members are checked while they start or stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// After this time, a line explains what a member is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(3);
+/// Timeout for finding the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member may take to stop: it transfers leadership and closes its log.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     let plan = Plan::new(options.members, options.base_port)?;
@@ -38,11 +42,11 @@ pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     let folder = Folder::prepare(&options.dir, options.fresh, &plan)?;
     Client::block_on(async {
         let signals = Signals::open()?;
-        Cluster::start(plan, folder, program)?.live(signals).await
+        Cluster::start(plan, folder, program)?.supervise(signals).await
     })
 }
 
-/// Another server on a member's address would respond in its place.
+/// Fails if a planned port is in use, because another server would respond in the member's place.
 fn check_ports(plan: &Plan) -> Result<(), Failure> {
     let addresses = plan.members.iter().flat_map(|member| [member.endpoint(), member.peer()]);
     for address in addresses {
@@ -88,7 +92,8 @@ impl Cluster {
         file.write(self.folder.path())
     }
 
-    async fn live(mut self, mut signals: Signals) -> Result<(), Failure> {
+    /// Waits until the members are ready, and then reports their exits until a signal stops them.
+    async fn supervise(mut self, mut signals: Signals) -> Result<(), Failure> {
         if self.wait_ready(&mut signals).await?.is_end() {
             return self.stop(&mut signals).await;
         }
@@ -97,12 +102,12 @@ impl Cluster {
             if signals.next().await.is_end() {
                 return self.stop(&mut signals).await;
             }
-            self.tell_ended();
+            self.report_exits();
         }
         Err(Failure::Failed("all members have ended; their logs say why".to_owned()))
     }
 
-    /// Returns [`Wake::Child`] once all are ready, or else the stop signal.
+    /// Returns [`Wake::Child`] when all members are ready, otherwise the signal to stop.
     async fn wait_ready(&mut self, signals: &mut Signals) -> Result<Wake, Failure> {
         let mut reported_at = self.begin;
         let mut waiting: Vec<usize> = (0..self.children.len()).collect();
@@ -120,11 +125,11 @@ impl Cluster {
             if waiting.is_empty() {
                 return Ok(Wake::Child);
             }
-            if reported_at.elapsed() >= SLOW {
+            if reported_at.elapsed() >= REPORT_INTERVAL {
                 reported_at = Instant::now();
                 reasons.iter().for_each(|reason| tell!("{reason}"));
             }
-            if let Some(wake) = signals.within(POLL).await.filter(|wake| wake.is_end()) {
+            if let Some(wake) = signals.within(POLL_INTERVAL).await.filter(|wake| wake.is_end()) {
                 return Ok(wake);
             }
             if let Some(sentence) = self.first_ended() {
@@ -134,15 +139,16 @@ impl Cluster {
         }
     }
 
+    /// How the first member ended that exited before all were ready.
     fn first_ended(&mut self) -> Option<String> {
         let ended = self.children.iter_mut().find_map(|child| {
             child.ended().map(|how| format!("{} {how} before it was ready", child.name()))
         })?;
-        let ends: Vec<String> = self.children.iter().filter_map(Child::last_words).collect();
+        let ends: Vec<String> = self.children.iter().filter_map(Child::log_tail).collect();
         Some(format!("{ended}; its log ends with:\n{}", ends.join("\n")))
     }
 
-    fn tell_ended(&mut self) {
+    fn report_exits(&mut self) {
         for child in &mut self.children {
             if let Some(how) = child.ended() {
                 tell!(
@@ -158,9 +164,10 @@ impl Cluster {
         }
     }
 
+    /// Prints the members, and some commands to try.
     async fn welcome(&self) -> io::Result<()> {
         let endpoints: Vec<String> = self.plan.members.iter().map(plan::Member::endpoint).collect();
-        let client = Client::new(&arguments::Client::of(endpoints.clone(), ANSWER));
+        let client = Client::new(&arguments::Client::of(endpoints.clone(), LEADER_TIMEOUT));
         let leader = leader_among(&client, &endpoints).await.ok().map(|(endpoint, _)| endpoint);
         let mut out = io::stdout().lock();
         let (bold, plain) = if out.is_terminal() { ("\x1b[1m", "\x1b[0m") } else { ("", "") };
@@ -211,20 +218,21 @@ impl Cluster {
         out.flush()
     }
 
+    /// Stops all members at the same time, and kills those that exceed the timeout.
     async fn stop(&mut self, signals: &mut Signals) -> Result<(), Failure> {
         tell!("stopping");
         self.children.iter_mut().for_each(Child::terminate);
         let begin = Instant::now();
-        while self.children.iter_mut().any(Child::still_runs) && begin.elapsed() < STOP {
-            signals.within(POLL).await;
+        while self.children.iter_mut().any(Child::poll_running) && begin.elapsed() < STOP_TIMEOUT {
+            signals.within(POLL_INTERVAL).await;
         }
         let mut clean = true;
         for (member, child) in self.plan.members.iter().zip(&mut self.children) {
-            if child.still_runs() {
-                tell!("{} did not stop within {STOP:?} and is killed", child.name());
+            if child.poll_running() {
+                tell!("{} did not stop within {STOP_TIMEOUT:?} and is killed", child.name());
                 child.kill();
                 clean = false;
-            } else if !child.ended_well() {
+            } else if !child.exited_cleanly() {
                 clean = false;
             } else if TcpStream::connect(member.endpoint()).is_ok() {
                 tell!(

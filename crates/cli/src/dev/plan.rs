@@ -2,13 +2,14 @@
 
 use crate::failure::Failure;
 
-/// As in etcd's documentation.
+/// The distance between members' ports, as in etcd's documentation.
 const STEP: u32 = 10_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
+    /// `m1`, `m2`, ...
     pub(crate) name: String,
-    /// The client port; the peer port is one higher.
+    /// Its client port; the next one is the peer port.
     pub(crate) port: u16,
 }
 
@@ -24,16 +25,18 @@ impl Member {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan {
+    /// The members, in the order of their ports.
     pub(crate) members: Vec<Member>,
 }
 
 impl Plan {
+    /// Assigns the ports 2379, 22379, 32379 and so on for a base port of 2379.
     pub(crate) fn new(count: u16, base_port: u16) -> Result<Plan, Failure> {
         let members = (0..u32::from(count))
             .map(|number| {
                 let offset = if number == 0 { 0 } else { (number + 1) * STEP };
                 let port = u16::try_from(u32::from(base_port) + offset).ok();
-                let port = port.filter(|port| 0 < *port && *port < u16::MAX);
+                let port = port.filter(|port| *port > 0 && *port < u16::MAX);
                 port.map(|port| Member { name: format!("m{}", number + 1), port })
             })
             .collect::<Option<Vec<_>>>();

@@ -11,7 +11,7 @@ use super::session::Session;
 use super::syntax::{Command, Flag, Kind, Line};
 use crate::arguments::{CheckPerf, PerfLoad};
 use crate::client::Client;
-use crate::commands::check::{DEVIATION_MAX, Extent, Load, RATE_PART_MIN, SLOWEST_MAX, Taken};
+use crate::commands::check::{DEVIATION_MAX, Extent, Load, RATE_PART_MIN, SLOWEST_MAX, Statistics};
 use crate::commands::kv::range;
 
 const AUTO_COMPACT: Flag = Flag::switch("auto-compact", "compact the history afterwards");
@@ -30,7 +30,7 @@ pub(super) const CHECK: Command = Command::group(
     ],
 );
 
-/// The figures of etcdctl.
+/// The length of `check perf`. This and the following figures are etcdctl's.
 const PERF_DURATION: Duration = Duration::from_secs(60);
 const DATASCALE_KEY_BYTES: usize = 512;
 const DATASCALE_VALUE_BYTES: usize = 512;
@@ -58,14 +58,14 @@ fn perf(line: &Line) -> Result<(), Exit> {
     let session = Session::open(line)?.within(CLEAN_UP_TIMEOUT);
     require_no_keys(&session, |command| format!("'{command}'"))?;
     let begin = Instant::now();
-    let taken = write(&session, load)?;
-    let reached = taken.done as f64 / begin.elapsed().as_secs_f64();
+    let statistics = write(&session, load)?;
+    let reached = statistics.done as f64 / begin.elapsed().as_secs_f64();
     clean_up(&session)?;
 
     let mut out = io::stdout().lock();
-    print_errors(&taken)?;
+    print_errors(&statistics)?;
     let throughput = format!("{} writes/s", reached as u64 + 1);
-    let (slowest, deviation) = (taken.slowest, taken.deviation());
+    let (slowest, deviation) = (statistics.slowest, statistics.deviation());
     let verdicts = [
         (
             reached > RATE_PART_MIN * f64::from(rate),
@@ -86,7 +86,7 @@ fn perf(line: &Line) -> Result<(), Exit> {
     for (passes, good, bad) in &verdicts {
         writeln!(out, "{}", if *passes { good } else { bad })?;
     }
-    if taken.failed > 0 || verdicts.iter().any(|(passes, ..)| !passes) {
+    if statistics.failed > 0 || verdicts.iter().any(|(passes, ..)| !passes) {
         writeln!(out, "FAIL")?;
         return Err(Exit::already_reported());
     }
@@ -112,12 +112,12 @@ fn datascale(line: &Line) -> Result<(), Exit> {
          {clients} concurrent clients].",
         key_bytes + value_bytes
     )?;
-    let taken = write(&session, load)?;
+    let statistics = write(&session, load)?;
     let after = resident_bytes(&session, "after");
     clean_up(&session)?;
     let mebibytes = (after? - before) / f64::from(1 << 20);
-    if taken.failed > 0 {
-        print_errors(&taken)?;
+    if statistics.failed > 0 {
+        print_errors(&statistics)?;
         return Err(Exit::already_reported());
     }
     Ok(writeln!(io::stdout(), "PASS: Approximate system memory used : {mebibytes:.2} MB.")?)
@@ -140,19 +140,19 @@ fn require_no_keys(session: &Session, quote: fn(String) -> String) -> Result<(),
 }
 
 /// Writes the load. Ctrl-C ends it early, and deletes its keys.
-fn write(session: &Session, load: Load) -> Result<Taken, Exit> {
-    let taken = Client::block_on(async {
+fn write(session: &Session, load: Load) -> Result<Statistics, Exit> {
+    let statistics = Client::block_on(async {
         let mut channels = Vec::new();
         for round in 0..load.connections().max(session.options.endpoints.len()) {
             channels.push(session.connect(round).await?);
         }
         tokio::select! {
-            taken = load.write(&channels) => Ok::<_, Exit>(Some(taken)),
+            statistics = load.write(&channels) => Ok::<_, Exit>(Some(statistics)),
             _ = tokio::signal::ctrl_c() => Ok(None),
         }
     })?;
-    match taken {
-        Some(taken) => Ok(taken),
+    match statistics {
+        Some(statistics) => Ok(statistics),
         None => delete_keys(session).and(Err(Exit::error("context canceled"))),
     }
 }
@@ -184,12 +184,12 @@ fn clean_up(session: &Session) -> Result<(), Exit> {
     Ok(())
 }
 
-fn print_errors(taken: &Taken) -> io::Result<()> {
+fn print_errors(statistics: &Statistics) -> io::Result<()> {
     let mut out = io::stdout();
-    if taken.failed > 0 {
+    if statistics.failed > 0 {
         writeln!(out, "FAIL: too many errors")?;
     }
-    taken
+    statistics
         .errors
         .iter()
         .try_for_each(|(text, count)| writeln!(out, "FAIL: ERROR({text}) -> {count}"))

@@ -165,7 +165,7 @@ fn make_mirror(line: &Line) -> Result<(), Exit> {
         password
             .push(format!("--dest-password={}", ask_password("Destination Password: ")?).into());
     }
-    let mirror: arguments::MakeMirror = line.as_jangada_takes_it(&[], password)?;
+    let mirror: arguments::MakeMirror = line.to_clap_args(&[], password)?;
     let source = Session::open_patient(line)?;
     let mut destination = source.clone();
     destination.options = mirror.destination(&source.options);

@@ -65,11 +65,13 @@ fn elect(line: &Line) -> Result<(), Exit> {
     };
     let elect = Elect { name, proposal, listen, ttl: SESSION_TTL };
     let session = connected(line)?;
-    outcome(lock::take_part(&session.options, &elect, &|leader| announce(&session, leader))?)
+    outcome(lock::campaign_or_listen(&session.options, &elect, &|leader| {
+        announce(&session, leader)
+    })?)
 }
 
 /// Waits for a member without a limit, as etcdctl does. Later requests keep theirs, because a
-/// renewal that hangs must make way for the next.
+/// renewal that hangs must not block the next.
 fn connected(line: &Line) -> Result<Session, Exit> {
     let session = Session::open(line)?;
     session.patient().wait_for_a_member()?;

@@ -61,7 +61,7 @@ fn status(line: &Line) -> Result<(), Exit> {
 /// Prints nothing on standard output, as etcdutl.
 fn restore(line: &Line) -> Result<(), Exit> {
     let [_] = line.exactly("snapshot restore requires exactly one argument")?;
-    let what = line.as_jangada_takes_it(&["initial-memory-map-size"], Vec::new())?;
+    let what = line.to_clap_args(&["initial-memory-map-size"], Vec::new())?;
     let (restored, data_dir) = restore_directory(&what)?;
     tell!("Restored revision {} into {data_dir}", restored.revision);
     Ok(())

@@ -57,10 +57,13 @@ pub(super) const GLOBAL_FLAGS: &[Flag] = &[
     print::WRITE_OUT,
 ];
 
-/// The defaults of etcd's client.
+/// The largest request without `--max-request-bytes`, as in etcd's client.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// The largest response without `--max-recv-bytes`, as in etcd's client.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+/// The most attempts for a request that is safe to repeat, as in etcd's client.
 const RETRIES_MAX: usize = 100;
+/// The pause between those attempts, as in etcd's client.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// gRPC's limit for one attempt to connect.
@@ -249,6 +252,7 @@ impl Session {
         Client::block_on(self.exchange(Method::HealthCheck, async |_| Ok(())))
     }
 
+    /// Whether a failed call may be sent again without taking effect twice (invariant 2).
     fn may_repeat(&self, method: Method, status: &Status) -> bool {
         use Method as M;
         match ApiError::of_text(status.message()) {
@@ -319,6 +323,7 @@ impl Session {
         result.map_err(|message| Exit::new(BAD_CONNECTION, message))
     }
 
+    /// Dials all endpoints, each a little after the one before, until one of them responds.
     async fn first_to_answer(&self, client: &Client) -> transport::Channel {
         let dial = async |(endpoint, place): (&String, u32)| {
             tokio::time::sleep(HEAD_START * place).await;

@@ -313,7 +313,7 @@ impl Line {
 
     /// Translates the line for a command of `jangada` that has the same flags and operands, so that
     /// both have one set of defaults. Leaves out the flags in `omitted`, and adds the words `more`.
-    pub(super) fn as_jangada_takes_it<T: clap::Args>(
+    pub(super) fn to_clap_args<T: clap::Args>(
         &self,
         omitted: &[&str],
         more: Vec<OsString>,

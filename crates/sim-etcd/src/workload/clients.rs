@@ -1,7 +1,8 @@
-//! Decides when a client sends which request to which member.
+//! Decides when a client sends which request to which member. [`super::oracle`] checks the
+//! responses.
 //!
-//! Like etcd's client, clients retry at another member if that is safe. Some also repeat a write in
-//! doubt.
+//! Like etcd's client, clients retry a request at another member if it was not accepted or changes
+//! nothing. If a write may have taken effect, most move on and some repeat it as a new request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,50 +17,71 @@ use jangada_sim::world::{Happened, World};
 
 use super::convergence::compare_members;
 use super::coverage::{Coverage, Feature, Features, Outcome, Role};
-use super::credentials::{Credential, Purse};
+use super::credentials::{Credential, TokenCache};
 use super::grammar::{Grammar, Mixture};
 use super::lease_clients::LeaseClients;
 use super::oracle::Oracle;
 use super::request::{Kind, Request};
-use super::service::{Answered, Became, CallId, Service, StreamUpdate};
+use super::service::{Answered, CallEvent, CallId, Service, StreamUpdate};
 use super::users::{self, Change, PASSWORDS};
-use super::watchers::{Around, Watchers};
+use super::watchers::{WatchContext, Watchers};
 use crate::store::StoreApplication;
 
+/// The least and the greatest delay before a client tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
+/// How long an impatient client waits for a response.
 const PATIENCE_US: (u64, u64) = (500, 3_000_000);
 
+/// One call in this many is impatient.
 const IMPATIENT: u64 = 20;
 
+/// One call in this many goes to another member than the client's last one.
 const WANDERING: u64 = 4;
 
+/// One call in this many requires that the member knows a leader.
 const DEMANDING: u64 = 40;
 
+/// How often it is drawn whether a burst begins, in which clients hardly pause between requests.
 const BURST_PERIOD_US: u64 = 1_000_000;
+/// One draw in this many begins a burst.
 const BURST_ONE_IN: u64 = 10;
+/// The least and the greatest duration of a burst.
 const BURST_US: (u64, u64) = (50_000, 300_000);
 
+/// The longest delay between requests during a burst.
 const BURST_THINK_US: u64 = 10_000;
 
+/// How often a client sends one request before it gives up.
 const ATTEMPTS_MAX: u32 = 4;
 
-const ABOUT_US: u64 = 2_000_000;
+/// How long a fault counts as present after it happened.
+const FAULT_RECENT_US: u64 = 2_000_000;
 
+/// After this many applied commands the oracle drops the state that no pending request can see.
 const FORGET_COMMANDS: u64 = 512;
 
+/// The timer that draws bursts. A token below all of these constants is the slot of a client.
 const BURST_TOKEN: u64 = u64::MAX;
+/// The timer that wakes the service when its next timeout is due.
 const CLOCK_TOKEN: u64 = u64::MAX - 1;
+/// The timer for the checks of free disk space.
 const SPACE_TOKEN: u64 = u64::MAX - 2;
+/// The first timer for the timeouts of impatient calls. The call's ID is added to it.
 const PATIENCE_TOKENS: u64 = 1 << 40;
+/// The first timer of the watching clients. The client's slot is added to it.
 const WATCH_TOKENS: u64 = 1 << 50;
+/// The first timer of the lease clients. The client's slot is added to it.
 const KEEP_TOKENS: u64 = 1 << 60;
 
+/// How often servers check their free disk space.
 const SPACE_PERIOD_US: u64 = 1_000_000;
 
+/// The slot of requests that servers send themselves.
 const NO_CLIENT: u64 = u64::MAX;
 
-/// Separate random streams, so that faults do not change the decisions.
+/// The label of the clients' random stream. Each kind of decision has a stream of its own, so that
+/// adding or removing a fault does not change the decisions.
 const LABEL: u64 = 0x636c_6965_6e74;
 
 const LEASE_LABEL: u64 = 0x6c65_6173_6573;
@@ -71,20 +93,24 @@ const LESSOR_LABEL: u64 = 0x6c65_7373_6f72;
 
 const USER_LABEL: u64 = 0x0075_7365_7273;
 
+/// Authentication is enabled in one run of this many.
 const USERS_ONE_IN: u64 = 4;
 
+/// The number of clients that change users and roles.
 const ADMINISTRATORS: u64 = 2;
-const ADMINISTERS_US_MAX: u64 = 1_500_000;
-const HURRIES_US_MAX: u64 = 60_000;
+/// The longest delay between an administrator's requests.
+const ADMIN_THINK_US_MAX: u64 = 1_500_000;
+/// The longest such delay while the requests that enable authentication remain to be sent.
+const SETUP_THINK_US_MAX: u64 = 60_000;
 
 /// The clients' behaviour.
 #[derive(Clone, Debug)]
 pub struct WorkloadOptions {
-    /// The number of clients.
+    /// The number of clients, each with one request in flight at a time.
     pub clients: u64,
-    /// The number of ordinary keys.
+    /// The number of keys that they share, in addition to a dozen unusual ones.
     pub keys: u64,
-    /// The longest pause between requests.
+    /// The longest delay between a response and the client's next request, in microseconds.
     pub think_us_max: u64,
     /// The mixture of requests.
     pub mixture: Mixture,
@@ -93,6 +119,7 @@ pub struct WorkloadOptions {
 }
 
 impl Default for WorkloadOptions {
+    /// About 200 requests per second without faults, and more than 100 with them.
     fn default() -> WorkloadOptions {
         WorkloadOptions {
             clients: 50,
@@ -106,14 +133,19 @@ impl Default for WorkloadOptions {
 
 #[derive(Clone, Debug, Default)]
 struct Client {
+    /// The member that it used last, as a position among the members.
     member: usize,
+    /// Its user, once authentication is enabled.
     name: Option<&'static str>,
+    /// Whether it uses a password instead of a certificate.
     logs_in: bool,
-    turned_away: bool,
-    /// The request, and its attempts so far.
+    /// Whether a member has asked it to authenticate.
+    needs_login: bool,
+    /// The request to repeat, and how often it was sent.
     again: Option<(Arc<Request>, u32)>,
 }
 
+/// A call in flight.
 #[derive(Clone, Debug)]
 struct Pending {
     place: u64,
@@ -125,32 +157,34 @@ struct Pending {
     credential: Credential,
 }
 
+/// The faults that have happened recently, for the coverage tables.
 #[derive(Clone, Debug)]
-struct Weather {
+struct RecentFaults {
     counts: FaultCounts,
+    /// Until when each fault counts as present.
     until_us: [u64; FAULTS.len()],
 }
 
-impl Default for Weather {
-    fn default() -> Weather {
-        Weather { counts: FaultCounts::default(), until_us: [0; FAULTS.len()] }
+impl Default for RecentFaults {
+    fn default() -> RecentFaults {
+        RecentFaults { counts: FaultCounts::default(), until_us: [0; FAULTS.len()] }
     }
 }
 
-impl Weather {
-    fn look(&mut self, counts: &FaultCounts, now_us: u64) {
+impl RecentFaults {
+    fn update(&mut self, counts: &FaultCounts, now_us: u64) {
         if self.counts == *counts {
             return;
         }
         for fault in FAULTS {
             if self.counts.of(fault) != counts.of(fault) {
-                self.until_us[fault as usize] = now_us + ABOUT_US;
+                self.until_us[fault as usize] = now_us + FAULT_RECENT_US;
             }
         }
         self.counts = counts.clone();
     }
 
-    fn about(&self, now_us: u64) -> impl Iterator<Item = Fault> {
+    fn present(&self, now_us: u64) -> impl Iterator<Item = Fault> {
         FAULTS.into_iter().filter(move |fault| now_us < self.until_us[*fault as usize])
     }
 }
@@ -166,23 +200,31 @@ pub struct Workload {
     service: Service,
     oracle: Oracle,
     coverage: Coverage,
-    weather: Weather,
-    /// Each member's durable index. A restart never goes back further.
+    recent_faults: RecentFaults,
+    /// The index up to which each member's storage engine is known to be durable. A restart never
+    /// goes back further.
     durable: BTreeMap<NodeId, Index>,
     commands: u64,
     answered: u64,
     alarms_raised: u64,
     burst_until_us: u64,
+    /// When the world is scheduled to wake the service.
     wakes_at_us: u64,
     finished: bool,
-    became: Vec<(CallId, Became)>,
+    /// A buffer for the events of calls, reused in each turn.
+    call_events: Vec<(CallId, CallEvent)>,
+    /// A buffer for the updates of streams, reused in each turn.
     told: Vec<(CallId, StreamUpdate)>,
     watchers: Watchers,
     lease_clients: LeaseClients,
+    /// The first requests of the administrators.
     first: VecDeque<Change>,
-    administers: Choices,
-    purse: Purse,
+    /// Makes the decisions about their later requests.
+    admin_choices: Choices,
+    /// The clients' tokens, and the users that are logging in.
+    token_cache: TokenCache,
     logging_in: BTreeSet<&'static str>,
+    /// During the calm phase, the expected members.
     standing: Vec<NodeId>,
 }
 
@@ -206,7 +248,7 @@ impl Workload {
             service: Service::new(),
             oracle: Oracle::new(),
             coverage: Coverage::default(),
-            weather: Weather::default(),
+            recent_faults: RecentFaults::default(),
             durable: BTreeMap::new(),
             commands: 0,
             answered: 0,
@@ -214,13 +256,13 @@ impl Workload {
             burst_until_us: 0,
             wakes_at_us: 0,
             finished: false,
-            became: Vec::new(),
+            call_events: Vec::new(),
             told: Vec::new(),
             watchers: Watchers::default(),
             lease_clients: LeaseClients::default(),
             first: VecDeque::new(),
-            administers: Choices::of_seed(0),
-            purse: Purse::default(),
+            admin_choices: Choices::of_seed(0),
+            token_cache: TokenCache::default(),
             logging_in: BTreeSet::new(),
             standing: Vec::new(),
         }
@@ -232,7 +274,7 @@ impl Workload {
         &self.coverage
     }
 
-    /// Alarms raised for lack of space.
+    /// How many alarms servers have raised for lack of space.
     #[must_use]
     pub fn alarms_raised(&self) -> u64 {
         self.alarms_raised
@@ -249,15 +291,16 @@ impl Workload {
         world.set_timer(after, place);
     }
 
+    /// Schedules a client's next request after a response.
     fn think(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if place == NO_CLIENT {
             return;
         }
         let bursts = world.now_us() < self.burst_until_us;
-        if self.options.clients <= place {
+        if place >= self.options.clients {
             let hurries = !self.first.is_empty();
-            let longest = if hurries { HURRIES_US_MAX } else { ADMINISTERS_US_MAX };
-            let after = self.administers.below(longest);
+            let longest = if hurries { SETUP_THINK_US_MAX } else { ADMIN_THINK_US_MAX };
+            let after = self.admin_choices.below(longest);
             return world.set_timer(after, place);
         }
         let longest = if bursts { BURST_THINK_US } else { self.options.think_us_max };
@@ -273,6 +316,7 @@ impl Workload {
         }
     }
 
+    /// Sends a client's next request: a login if it needs one, else a retry or a new request.
     fn ask(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if self.finished {
             return;
@@ -284,30 +328,31 @@ impl Workload {
             client.member = choices.below(members.len() as u64) as usize;
         }
         let member = members[client.member % members.len()];
-        let turned_away = std::mem::take(&mut client.turned_away);
-        if let Some(name) = client.name.filter(|_| turned_away)
-            && self.purse.lacks(name)
+        let needs_login = std::mem::take(&mut client.needs_login);
+        if let Some(name) = client.name.filter(|_| needs_login)
+            && self.token_cache.lacks(name)
             && !self.logging_in.contains(name)
         {
             return self.log_in(world, place, member, name);
         }
         let (request, attempts) = match client.again.take() {
             Some((request, attempts)) => (request, attempts + 1),
-            None if self.options.clients <= place => {
+            None if place >= self.options.clients => {
                 let change = self.first.pop_front();
-                let change = change.unwrap_or_else(|| Change::draw(&mut self.administers));
+                let change = change.unwrap_or_else(|| Change::draw(&mut self.admin_choices));
                 (Arc::new(Request::Auth(change)), 1)
             }
             None => (Arc::new(self.grammar.next(choices)), 1),
         };
         let credential = match client.name {
             None => Credential::Nothing,
-            Some(name) if client.logs_in => self.purse.take(choices, name),
+            Some(name) if client.logs_in => self.token_cache.take(choices, name),
             Some(name) => Credential::Certificate(name),
         };
         self.call(world, place, member, request, attempts, credential);
     }
 
+    /// Requests a token for a client, usually with the right password.
     fn log_in(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -318,13 +363,14 @@ impl Workload {
         let model = self.oracle.model();
         let user = model.users_at(model.now()).users.get(name);
         let right = user.and_then(|user| user.password);
-        let any = *self.administers.pick(&PASSWORDS);
-        let password = right.filter(|_| self.administers.below(8) != 0).unwrap_or(any);
+        let any = *self.admin_choices.pick(&PASSWORDS);
+        let password = right.filter(|_| self.admin_choices.below(8) != 0).unwrap_or(any);
         self.logging_in.insert(name);
         let request = Arc::new(Request::Login(name, password));
         self.call(world, place, member, request, ATTEMPTS_MAX, Credential::Nothing);
     }
 
+    /// Sends a request to a member, and registers it with the oracle and the coverage tables.
     fn call(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -344,16 +390,20 @@ impl Workload {
             features.add(Feature::Retried);
         }
         let now_us = world.now_us();
-        self.weather.look(world.counts(), now_us);
-        self.coverage.asked(kind, Workload::role(world, member), self.weather.about(now_us));
+        self.recent_faults.update(world.counts(), now_us);
+        self.coverage.asked(
+            kind,
+            Workload::role(world, member),
+            self.recent_faults.present(now_us),
+        );
         self.calls += 1;
         let id = CallId(self.calls);
         if !self.service.call(world, id, member, &request, demands_leader, &credential) {
             self.coverage.ended(kind, features, Outcome::Unreachable);
-            return self.ask_again(world, place, request, attempts);
+            return self.retry(world, place, request, attempts);
         }
         self.oracle.asked(id, member, Arc::clone(&request), demands_leader);
-        self.oracle.shows(id, credential.clone(), world.process(member));
+        self.oracle.set_credential(id, credential.clone(), world.process(member));
         if self.choices.below(IMPATIENT) == 0 {
             let after = self.choices.between(PATIENCE_US.0, PATIENCE_US.1);
             world.set_timer(after, PATIENCE_TOKENS + id.0);
@@ -365,7 +415,8 @@ impl Workload {
         self.pending.insert(id, pending);
     }
 
-    fn ask_again(
+    /// Repeats the request at another member, unless the client has tried often enough.
+    fn retry(
         &mut self,
         world: &mut World<StoreApplication>,
         place: u64,
@@ -381,13 +432,14 @@ impl Workload {
         let client = &mut self.clients[place as usize];
         client.member = (client.member + 1) % world.members().len();
         if request.kind() == Kind::Login {
-            client.turned_away = true;
+            client.needs_login = true;
         } else {
             client.again = (attempts < ATTEMPTS_MAX).then_some((request, attempts));
         }
         self.pause(world, place, BACK_OFF_US);
     }
 
+    /// Handles a call that failed or whose outcome is in doubt.
     fn failed(&mut self, world: &mut World<StoreApplication>, pending: Pending, outcome: Outcome) {
         let Pending { place, request, kind, features, attempts, .. } = pending;
         self.coverage.ended(kind, features, outcome);
@@ -397,8 +449,9 @@ impl Workload {
                 ApiError::NoLeader | ApiError::NotProposed | ApiError::TooManyRequests
             )
         );
+        // After a write in doubt most clients move on, and some repeat it.
         if !kind.is_logged() || promised_nothing || self.choices.below(3) == 0 {
-            return self.ask_again(world, place, request, attempts);
+            return self.retry(world, place, request, attempts);
         }
         self.pause(world, place, BACK_OFF_US);
     }
@@ -409,6 +462,7 @@ impl Workload {
         self.failed(world, pending, outcome);
     }
 
+    /// Has the oracle check a response, and then lets the client log in, retry or continue.
     fn answered(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -439,16 +493,16 @@ impl Workload {
         if let Request::Login(name, _) = &*pending.request {
             self.logging_in.remove(name);
         }
-        learned.token.into_iter().for_each(|token| self.purse.put(token));
+        learned.token.into_iter().for_each(|token| self.token_cache.put(token));
         let unavailable = ApiError::NoLeader.code();
         match learned.outcome {
             Outcome::Refused(ApiError::InvalidAuthToken | ApiError::UserEmpty)
                 if pending.place != NO_CLIENT && self.clients[pending.place as usize].logs_in =>
             {
                 self.coverage.ended(pending.kind, pending.features, learned.outcome);
-                self.purse.refused(&pending.credential);
+                self.token_cache.refused(&pending.credential);
                 let client = &mut self.clients[pending.place as usize];
-                client.turned_away = true;
+                client.needs_login = true;
                 client.again = Some((pending.request, pending.attempts));
                 self.pause(world, pending.place, BACK_OFF_US);
             }
@@ -466,7 +520,8 @@ impl Workload {
         Ok(())
     }
 
-    fn follow(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
+    /// Applies new commands of the log to the oracle.
+    fn apply_new_commands(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         while let Some(command) = world.new_command() {
             let leased = self.oracle.applied(&command)?;
             self.lease_clients.leased(&leased, &self.oracle, world.now_us())?;
@@ -490,7 +545,7 @@ impl Workload {
         match token {
             BURST_TOKEN => self.draw_burst(world),
             CLOCK_TOKEN => self.wakes_at_us = 0,
-            SPACE_TOKEN => self.look_at_space(world),
+            SPACE_TOKEN => self.check_space(world),
             KEEP_TOKENS.. => {
                 let place = (token - KEEP_TOKENS) as usize;
                 let Workload { service, oracle, calls, lease_clients, .. } = self;
@@ -509,29 +564,35 @@ impl Workload {
         }
     }
 
+    /// Lets a watching client act. If its token was rejected, a new one is requested first.
     fn watch(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if let Some((name, credential)) = self.watchers.needs_token(place as usize) {
-            self.purse.refused(credential);
+            self.token_cache.refused(credential);
             let members = world.standing_members();
-            if self.purse.lacks(name) && !self.logging_in.contains(name) && !members.is_empty() {
-                let member = *self.administers.pick(&members);
+            if self.token_cache.lacks(name)
+                && !self.logging_in.contains(name)
+                && !members.is_empty()
+            {
+                let member = *self.admin_choices.pick(&members);
                 self.log_in(world, NO_CLIENT, member, name);
             }
         }
-        let Workload { service, oracle, grammar, calls, watchers, purse, .. } = self;
-        let mut around = Around { world, service, oracle, grammar, calls, purse };
-        watchers.act(&mut around, place as usize);
+        let Workload { service, oracle, grammar, calls, watchers, token_cache, .. } = self;
+        let mut context = WatchContext { world, service, oracle, grammar, calls, token_cache };
+        watchers.act(&mut context, place as usize);
         world.set_timer(self.watchers.pause(), WATCH_TOKENS + place);
     }
 
+    /// Enables authentication: clients get users, and some of them change permissions.
     fn begin_users(&mut self, world: &mut World<StoreApplication>, choices: Choices) {
-        self.administers = choices;
+        self.admin_choices = choices;
         self.first = Change::first().into();
         self.grammar.has_users = true;
-        self.watchers.have_names(&mut self.administers);
+        self.watchers.enable_auth(&mut self.admin_choices);
         for place in 0..self.options.clients {
             let client = &mut self.clients[place as usize];
-            client.name = users::at_place(place);
+            client.name = users::user_of_slot(place);
+            // Of each ten clients with the same user, every other one logs in.
             client.logs_in = client.name.is_some() && place / 10 % 2 == 1;
         }
         for place in self.options.clients..self.options.clients + ADMINISTRATORS {
@@ -541,19 +602,24 @@ impl Workload {
         }
     }
 
-    fn look_at_space(&mut self, world: &mut World<StoreApplication>) {
+    /// Lets every server check the free space on its disk, and raise or clear the alarm.
+    fn check_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_PERIOD_US, SPACE_TOKEN);
         for member in world.standing_members() {
-            let looked = self.service.looks_at_space(world, member);
+            let looked = self.service.alarm_for_space(world, member);
             let Some((request, command)) = looked else { continue };
             let (request, kind, features) =
                 (Arc::new(request), Kind::AlarmChange, Features::default());
             let now_us = world.now_us();
-            self.weather.look(world.counts(), now_us);
-            self.coverage.asked(kind, Workload::role(world, member), self.weather.about(now_us));
+            self.recent_faults.update(world.counts(), now_us);
+            self.coverage.asked(
+                kind,
+                Workload::role(world, member),
+                self.recent_faults.present(now_us),
+            );
             self.calls += 1;
             let id = CallId(self.calls);
-            let asked = Workload::asked_for_space(world, member);
+            let asked = Workload::alarm_proposer(world, member);
             if !self.service.propose(world, id, asked, command) {
                 continue;
             }
@@ -565,8 +631,9 @@ impl Workload {
         }
     }
 
-    /// The API rejects requests at a learner, so its leader stands in.
-    fn asked_for_space(world: &World<StoreApplication>, member: NodeId) -> NodeId {
+    /// The member through which a server's alarm is proposed. A real server proposes it internally,
+    /// even as a learner, but the API rejects requests at a learner, so its leader stands in.
+    fn alarm_proposer(world: &World<StoreApplication>, member: NodeId) -> NodeId {
         let Some(status) = world.status(member) else { return member };
         let Configuration { voters, outgoing, .. } = &*status.configuration;
         let votes = voters.contains(&member) || outgoing.contains(&member);
@@ -605,11 +672,11 @@ impl Clients<StoreApplication> for Workload {
         for place in 0..self.watchers.len() as u64 {
             world.set_timer(self.watchers.pause(), WATCH_TOKENS + place);
         }
-        self.service.decide_lessors(world.choices().apart(LESSOR_LABEL));
+        self.service.set_lessor_choices(world.choices().apart(LESSOR_LABEL));
         if self.grammar.uses_leases {
             self.lease_clients = LeaseClients::draw(world.choices().apart(KEEP_LABEL));
             if self.grammar.has_users {
-                self.lease_clients.have_names();
+                self.lease_clients.enable_auth();
             }
         }
         for place in 0..self.lease_clients.len() {
@@ -618,7 +685,7 @@ impl Clients<StoreApplication> for Workload {
     }
 
     fn turn(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
-        self.follow(world)?;
+        self.apply_new_commands(world)?;
         if self.finished {
             self.standing = world.standing_members();
         }
@@ -636,10 +703,10 @@ impl Clients<StoreApplication> for Workload {
             }
             token.into_iter().for_each(|token| self.timer(world, token));
         }
-        let mut became = std::mem::take(&mut self.became);
+        let mut call_events = std::mem::take(&mut self.call_events);
         let mut told = std::mem::take(&mut self.told);
-        let wake_us = self.service.turn(world, &mut self.choices, &mut became, &mut told);
-        for ordered in self.service.take_ordered() {
+        let wake_us = self.service.turn(world, &mut self.choices, &mut call_events, &mut told);
+        for ordered in self.service.take_lessor_proposals() {
             self.lease_clients.ordered(&mut self.service, &ordered.command, world.now_us());
             self.oracle.ordered(ordered);
         }
@@ -648,26 +715,26 @@ impl Clients<StoreApplication> for Workload {
             self.watchers.told(id, told, &mut self.grammar, &mut self.oracle)?;
         }
         self.told = told;
-        for (id, became) in became.drain(..) {
-            match became {
-                Became::Proposed(proposal_id) => self.oracle.proposed(id, proposal_id)?,
-                Became::Answered(answered) => {
+        for (id, call_events) in call_events.drain(..) {
+            match call_events {
+                CallEvent::Proposed(proposal_id) => self.oracle.proposed(id, proposal_id)?,
+                CallEvent::Answered(answered) => {
                     let now_us = world.now_us();
                     if !self.lease_clients.answered(id, &answered, &self.oracle, now_us)? {
                         self.answered(world, id, &answered)?;
                     }
                 }
-                Became::Lost => {
+                CallEvent::Lost => {
                     self.lease_clients.lost(id);
                     self.unanswered(world, id, Outcome::Lost);
                 }
             }
         }
-        self.became = became;
-        for (proposal_id, caller) in self.service.take_enclosed() {
-            self.oracle.enclosed(proposal_id, caller)?;
+        self.call_events = call_events;
+        for (proposal_id, caller) in self.service.take_callers() {
+            self.oracle.check_caller(proposal_id, caller)?;
         }
-        self.lease_clients.look(world, &self.service)?;
+        self.lease_clients.check_expiry(world, &self.service)?;
         if let Some(wake_us) = wake_us
             && (self.wakes_at_us == 0 || wake_us < self.wakes_at_us)
         {
@@ -687,6 +754,7 @@ impl Clients<StoreApplication> for Workload {
         self.lease_clients.finish(&mut self.service);
     }
 
+    /// Whether no request is in flight, no alarm is raised, and watchers have received all events.
     fn is_idle(&self) -> bool {
         self.service.is_idle()
             && !self.oracle.model().is_alarmed()
@@ -705,12 +773,14 @@ impl Clients<StoreApplication> for Workload {
         waits.collect::<Vec<_>>().join(" and ")
     }
 
+    /// Includes requests that the API rejected.
     fn requests(&self) -> u64 {
         self.answered
     }
 
+    /// Checks that all members equal the model, now and at past revisions.
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
-        self.follow(world)?;
+        self.apply_new_commands(world)?;
         self.coverage.saw(self.watchers.counts());
         self.coverage.saw(self.lease_clients.counts());
         compare_members(world, self.oracle.model())

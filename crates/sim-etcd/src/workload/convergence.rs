@@ -1,4 +1,4 @@
-//! Checks at the end of a run that all members equal the model.
+//! Checks at the end of a run that all members equal the model, now and at past revisions.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,10 @@ use super::model::{HeldLease, Model};
 use super::users::{Grant, User, Users};
 use crate::store::StoreApplication;
 
+/// About how many past revisions are compared, evenly spaced since the last compaction.
 const PAST_REVISIONS: i64 = 16;
 
+/// Checks that the members' hashes agree, and that their leases, users and keys are the model's.
 pub(super) fn compare_members(
     world: &World<StoreApplication>,
     model: &Model,
@@ -30,7 +32,8 @@ pub(super) fn compare_members(
     for member in world.standing_members() {
         let machine = world.machine(member).expect("all have settled, so all live");
         let reader = machine.reader().clone();
-        // A corrupted member may report an error, but must not invent contents.
+        // A member with a corrupted storage engine reports an unreadable row as an error. It must
+        // not invent its contents.
         let corrupted = world.ledger().is_marked(member);
         let hash = reader.hash_kv(0);
         let unreadable = corrupted && hash == Err(KvError::Corrupt);
@@ -81,6 +84,8 @@ fn held(lease: &Lease) -> (i64, HeldLease) {
     (uid.id, HeldLease { granted: Index(uid.granted), ttl, remaining })
 }
 
+/// The users without the data that members do not reveal: passwords, and how often authentication
+/// was enabled.
 fn without_secrets(users: &Users) -> Users {
     let mut users = Users { uses: 0, ..users.clone() };
     users.users.values_mut().for_each(|user| user.password = user.password.map(|_| ""));
@@ -110,6 +115,7 @@ fn users_of(auth: &Auth) -> Users {
     }
 }
 
+/// A member's contents at a revision; 0 for the newest.
 fn contents(reader: &ReadHandle, revision: i64) -> Result<(i64, Vec<KeyValue>), KvError> {
     let all = RangeRequest {
         key: Bytes::from_static(b"\0"),

@@ -1,4 +1,5 @@
-//! Counts requests by member role, fault and result, to reveal gaps in the workload.
+//! Counts requests by member role, fault and result. Combinations that never occurred reveal a
+//! workload that is too simple.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +14,7 @@ use pb::request_op::Request as Op;
 use super::request::{KINDS, Kind, Request};
 use super::users::Change;
 
-/// The receiving member's role.
+/// The role of the member that receives the request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(usize)]
 pub enum Role {
@@ -21,9 +22,9 @@ pub enum Role {
     Leader,
     /// A follower that knows its leader.
     Follower,
-    /// A member that knows no leader.
+    /// A member that knows no leader, and may be a candidate.
     NoLeader,
-    /// A stopped member.
+    /// A member whose process does not run.
     Down,
 }
 
@@ -46,7 +47,7 @@ impl Role {
 /// The result of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Success.
+    /// A response without an error.
     Ok,
     /// One of the API's errors.
     Refused(ApiError),
@@ -62,6 +63,7 @@ pub enum Outcome {
     Unreachable,
 }
 
+/// The outcomes other than the API's errors. Their positions follow those of the errors.
 const OTHERS: [(Outcome, &str); 6] = [
     (Outcome::Ok, "ok"),
     (Outcome::Unimplemented, "unimplemented"),
@@ -71,6 +73,7 @@ const OTHERS: [(Outcome, &str); 6] = [
     (Outcome::Unreachable, "unreachable"),
 ];
 
+/// The number of the API's errors.
 const ERRORS: usize = ApiError::DeadlineExceeded as usize + 1;
 
 impl Outcome {
@@ -418,9 +421,11 @@ impl Features {
     }
 }
 
+/// The number of outcomes, which is the number of columns in the tables of results.
 const OUTCOMES: usize = ERRORS + OTHERS.len();
 
-const WEATHERS: usize = FAULTS.len() + 1;
+/// The number of conditions under which a request is counted: one for each fault, and one for none.
+const FAULT_COLUMNS: usize = FAULTS.len() + 1;
 
 /// Counts of calls.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -430,7 +435,8 @@ pub struct Coverage {
     /// By kind and outcome.
     kinds: Vec<[u64; OUTCOMES]>,
     /// By request type, fault and role.
-    places: Vec<[[u64; ROLES.len()]; WEATHERS]>,
+    places: Vec<[[u64; ROLES.len()]; FAULT_COLUMNS]>,
+    /// Counts of watch and lease events, by name.
     seen: BTreeMap<&'static str, u64>,
 }
 
@@ -439,14 +445,14 @@ impl Default for Coverage {
         Coverage {
             features: vec![[0; OUTCOMES]; FEATURES.len()],
             kinds: vec![[0; OUTCOMES]; KINDS.len()],
-            places: vec![[[0; ROLES.len()]; WEATHERS]; KINDS.len()],
+            places: vec![[[0; ROLES.len()]; FAULT_COLUMNS]; KINDS.len()],
             seen: BTreeMap::new(),
         }
     }
 }
 
 impl Coverage {
-    /// Counts a call during these faults.
+    /// Counts a call and the faults that are present.
     pub fn asked(&mut self, kind: Kind, role: Role, faults: impl IntoIterator<Item = Fault>) {
         let places = &mut self.places[kind as usize];
         let mut quiet = true;
@@ -466,7 +472,7 @@ impl Coverage {
         }
     }
 
-    /// Other counts, by name.
+    /// Other counts, by name, such as those of streams.
     #[must_use]
     pub fn seen(&self) -> &BTreeMap<&'static str, u64> {
         &self.seen
@@ -496,6 +502,7 @@ impl Coverage {
         }
     }
 
+    /// Visits every count except those in `seen`, with the names of its table, row and column.
     fn each(&mut self, mut visit: impl FnMut([&'static str; 3], &mut u64)) {
         for outcome in Outcome::all() {
             let (column, place) = (outcome.name(), outcome.place());
@@ -508,8 +515,8 @@ impl Coverage {
             }
         }
         for kind in KINDS {
-            for (weather, counts) in self.places[kind as usize].iter_mut().enumerate() {
-                let column = FAULTS.get(weather).map_or("nothing", |fault| fault.name());
+            for (fault_column, counts) in self.places[kind as usize].iter_mut().enumerate() {
+                let column = FAULTS.get(fault_column).map_or("nothing", |fault| fault.name());
                 for role in ROLES {
                     visit([role.name(), kind.name(), column], &mut counts[role as usize]);
                 }
@@ -517,7 +524,7 @@ impl Coverage {
         }
     }
 
-    /// The counts by name, for sweeps to add up.
+    /// The counts by name, so that sweeps can add them. [`Coverage::from`] converts them back.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let mut counts: Counts =
@@ -536,32 +543,33 @@ impl Coverage {
         self.kinds.iter().flatten().sum()
     }
 
-    /// Calls of this kind and outcome.
+    /// How many calls of this type had this outcome.
     #[must_use]
     pub fn of_kind(&self, kind: Kind, outcome: Outcome) -> u64 {
         self.kinds[kind as usize][outcome.place()]
     }
 
-    /// Calls with this feature and outcome.
+    /// How many calls with this feature had this outcome.
     #[must_use]
     pub fn of_feature(&self, feature: Feature, outcome: Outcome) -> u64 {
         self.features[feature as usize][outcome.place()]
     }
 
-    /// Calls with this outcome.
+    /// How many calls had this outcome.
     #[must_use]
     pub fn of_outcome(&self, outcome: Outcome) -> u64 {
         self.kinds.iter().map(|counts| counts[outcome.place()]).sum()
     }
 
-    /// Calls of this kind to this role during this fault, or during none.
+    /// How many calls of this type a member in this role received during this fault; `None` for no
+    /// fault.
     #[must_use]
     pub fn of_place(&self, kind: Kind, fault: Option<Fault>, role: Role) -> u64 {
-        let weather = fault.map_or(FAULTS.len(), |fault| fault as usize);
-        self.places[kind as usize][weather][role as usize]
+        let fault_column = fault.map_or(FAULTS.len(), |fault| fault as usize);
+        self.places[kind as usize][fault_column][role as usize]
     }
 
-    /// The outcomes of each request kind and feature, by name.
+    /// The outcomes that occurred, by name, for each type of request and then for each feature.
     pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Vec<(&'static str, u64)>)> + '_ {
         let happened = |counts: &[u64; OUTCOMES]| -> Vec<(&'static str, u64)> {
             let all = Outcome::all().map(|outcome| (outcome.name(), counts[outcome.place()]));
@@ -574,7 +582,8 @@ impl Coverage {
         calls.chain(self.seen.iter().map(|(name, count)| (*name, vec![("seen", *count)])))
     }
 
-    /// Lists the features, and the combinations of request, role and fault, that were not covered.
+    /// Lists features that never succeeded (or were never rejected, if they cannot succeed), and
+    /// request types that a role never received during a fault that happened.
     #[must_use]
     pub fn blind_spots(&self) -> Vec<String> {
         let mut spots = Vec::new();
@@ -618,13 +627,14 @@ impl From<&Counts> for Coverage {
     }
 }
 
+/// The counts of one fault over all types and roles.
 trait OfFault<'a> {
     fn flatten_place(self, fault: Fault) -> impl Iterator<Item = u64> + 'a;
 }
 
 impl<'a, I> OfFault<'a> for I
 where
-    I: Iterator<Item = &'a [[u64; ROLES.len()]; WEATHERS]> + 'a,
+    I: Iterator<Item = &'a [[u64; ROLES.len()]; FAULT_COLUMNS]> + 'a,
 {
     fn flatten_place(self, fault: Fault) -> impl Iterator<Item = u64> + 'a {
         self.flat_map(move |places| places[fault as usize].iter().copied())
@@ -656,11 +666,11 @@ impl fmt::Display for Coverage {
         writeln!(f, "\nrequests to leader/follower/no leader/down during each fault:")?;
         for kind in KINDS {
             write!(f, "{}:", kind.name())?;
-            for (weather, counts) in self.places[kind as usize].iter().enumerate() {
+            for (fault_column, counts) in self.places[kind as usize].iter().enumerate() {
                 if counts.iter().sum::<u64>() == 0 {
                     continue;
                 }
-                let name = FAULTS.get(weather).map_or("nothing", |fault| fault.name());
+                let name = FAULTS.get(fault_column).map_or("nothing", |fault| fault.name());
                 let [leader, follower, none, down] = counts;
                 write!(f, " {name} {leader}/{follower}/{none}/{down}")?;
             }

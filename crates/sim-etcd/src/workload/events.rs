@@ -1,6 +1,7 @@
-//! The events that watchers should receive.
+//! The events of each revision, as watchers should receive them.
 //!
-//! All are kept, because a watch may start at any revision that some member still has.
+//! The model keeps all events of a run, because a watch may start at any revision that some member
+//! still has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ pub struct Events {
     compacted: BTreeSet<i64>,
 }
 
-/// A revision, and an offset into its events.
+/// A position among the events: a revision, and the number of its events before the position.
 pub type EventPosition = (i64, usize);
 
 impl Events {
@@ -34,7 +35,7 @@ impl Events {
         self.by_revision.entry(revision).or_default().push(event);
     }
 
-    /// Records a compaction.
+    /// Records a compaction up to a revision.
     pub fn compact(&mut self, revision: i64) {
         self.compacted.insert(revision);
     }
@@ -45,7 +46,7 @@ impl Events {
         self.compacted.contains(&revision)
     }
 
-    /// The events from a position through a revision, in order.
+    /// The events from a position on, up to a revision, in order and with their positions.
     pub fn between(
         &self,
         from: EventPosition,

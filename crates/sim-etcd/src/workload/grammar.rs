@@ -1,6 +1,7 @@
-//! Generates valid and invalid requests.
+//! Generates valid and invalid requests of the whole API.
 //!
-//! Options are drawn independently, so that all combinations occur.
+//! Options are drawn independently, so that all combinations occur. Most requests are valid,
+//! because rejections prove little. The caller passes on the revisions of the last responses.
 
 use bytes::Bytes;
 use jangada_api::methods::Method;
@@ -13,7 +14,7 @@ use super::request::Request;
 use super::rules::{LEASE_TTL_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use super::users::Look;
 
-/// Prefixes of one another, the lowest and highest bytes, and invalid UTF-8.
+/// Unusual keys: prefixes of one another, the lowest and highest bytes, and invalid UTF-8.
 const ODD_KEYS: [&[u8]; 12] = [
     b"a",
     b"aa",
@@ -29,15 +30,18 @@ const ODD_KEYS: [&[u8]; 12] = [
     b"\xc3(",
 ];
 
+/// The deepest nesting of generated transactions.
 const DEPTH_MAX: u64 = 3;
 
+/// Streaming methods, which do not support unary calls.
 const UNSERVED: [Method; 5] =
     [Method::Watch, Method::LeaseKeepAlive, Method::Observe, Method::Snapshot, Method::HealthWatch];
 
+/// The methods that are also sent malformed messages.
 const GARBLED: [Method; 5] =
     [Method::Range, Method::Put, Method::DeleteRange, Method::Txn, Method::Compact];
 
-/// Request frequencies, in parts per thousand. The rest are transactions.
+/// The frequency of each request, in parts per thousand. The rest are transactions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mixture {
     /// Writes of one key.
@@ -48,13 +52,13 @@ pub struct Mixture {
     pub deletes: u64,
     /// Compactions.
     pub compactions: u64,
-    /// Lease requests.
+    /// Requests that grant, revoke and list leases, if clients use any.
     pub leases: u64,
-    /// Reads of users and roles.
+    /// Reads of users and roles, if authentication is enabled.
     pub looks: u64,
-    /// Maintenance, unsupported and malformed requests.
+    /// Maintenance requests, unsupported methods and malformed messages.
     pub others: u64,
-    /// Huge requests, in parts per hundred thousand.
+    /// Requests of several megabytes, in parts per hundred thousand.
     pub oversized: u64,
 }
 
@@ -78,7 +82,7 @@ impl Default for Mixture {
 pub struct Grammar {
     mixture: Mixture,
     plain_keys: u64,
-    /// The last response's revision.
+    /// The store's revision in the last response.
     pub revision: i64,
     /// The last compacted revision.
     pub compacted: i64,
@@ -89,10 +93,11 @@ pub struct Grammar {
     pub has_users: bool,
 }
 
+/// The IDs of leases. There are few, so that each is granted and revoked often.
 pub(super) const LEASES: [i64; 5] = [1, 2, 3, -1, 0x1234_5678];
 
 impl Grammar {
-    /// Uses `plain_keys` ordinary keys and a dozen unusual ones.
+    /// Generates requests for this many ordinary keys and a dozen unusual ones.
     #[must_use]
     pub fn new(mixture: Mixture, plain_keys: u64) -> Grammar {
         let (uses_leases, has_users) = (false, false);
@@ -121,7 +126,7 @@ impl Grammar {
             }
             left -= parts;
         }
-        Request::Txn(sparing(self.txn(choices, 0)))
+        Request::Txn(without_undefined_puts(self.txn(choices, 0)))
     }
 
     fn any_put(&mut self, choices: &mut Choices) -> Request {
@@ -149,6 +154,8 @@ impl Grammar {
             1 => self.revision,
             2 => self.compacted,
             3 => self.revision + 1 + choices.below(1000) as i64,
+            // Keeps some distance from the newest revision, so that reads of past revisions
+            // succeed.
             _ => self.compacted + (self.revision - self.compacted) / 4,
         };
         Request::Compact(pb::CompactionRequest { revision, physical: choices.below(2) == 0 })
@@ -178,6 +185,8 @@ impl Grammar {
             }
             3..6 => {
                 let member_id = choices.below(3);
+                // A request without an alarm type has no effect. The simulated servers raise the
+                // real alarms.
                 let (action, kind) = (choices.below(10) / 8, choices.below(3));
                 let alarm = if action == 0 { kind as i32 } else { 0 };
                 let action = action as i32;
@@ -189,6 +198,7 @@ impl Grammar {
         }
     }
 
+    /// A large put, or a request close to a limit on bytes or operations, on either side of it.
     fn oversized(&mut self, choices: &mut Choices) -> Request {
         match choices.below(8) {
             0 => {
@@ -241,6 +251,7 @@ impl Grammar {
         }
     }
 
+    /// A revision to read: usually a valid one, but also compacted, future and negative ones.
     fn any_revision(&mut self, choices: &mut Choices) -> i64 {
         let newest = self.revision;
         let kept = self.compacted.clamp(1, newest);
@@ -305,7 +316,7 @@ impl Grammar {
 
     fn delete_range(&mut self, choices: &mut Choices) -> pb::DeleteRangeRequest {
         let key = self.key(choices);
-        // Wide deletions would keep the store almost empty.
+        // Usually deletes one key. Otherwise the store would be almost empty all the time.
         let wide = one_in(choices, 5);
         let range_end = if wide { self.range_end(choices, &key) } else { Bytes::new() };
         pb::DeleteRangeRequest { range_end, key, prev_kv: choices.below(2) == 0 }
@@ -347,6 +358,8 @@ impl Grammar {
         pb::RequestOp { request }
     }
 
+    /// A range for a transaction. It usually reads the newest revision, because one invalid
+    /// revision makes the whole transaction fail.
     fn range_within(&mut self, choices: &mut Choices) -> pb::RangeRequest {
         let range = self.range(choices);
         if one_in(choices, 6) { range } else { pb::RangeRequest { revision: 0, ..range } }
@@ -365,6 +378,7 @@ impl Grammar {
         pb::TxnRequest { compare, success, failure }
     }
 
+    /// A read-only transaction, which needs no log entry. Half of them are serializable.
     fn reading_txn(&mut self, choices: &mut Choices, compare: Vec<pb::Compare>) -> pb::TxnRequest {
         let serializable = choices.below(2) == 0;
         let mut branch = |choices: &mut Choices| -> Vec<pb::RequestOp> {
@@ -380,6 +394,7 @@ impl Grammar {
         pb::TxnRequest { compare, success, failure }
     }
 
+    /// A transaction with about as many operations as the limit allows, flat or nested.
     fn crowded_txn(&mut self, choices: &mut Choices) -> pb::TxnRequest {
         let count = TXN_OPS_MAX - 1 + choices.below(3) as usize;
         let puts = |count: usize| -> Vec<pb::RequestOp> {
@@ -413,6 +428,7 @@ fn below(choices: &mut Choices, count: u64) -> i32 {
     choices.below(count) as i32
 }
 
+/// A value outside an enum that has `count` variants.
 fn unknown(choices: &mut Choices, count: i32) -> i32 {
     *choices.pick(&[count, -1, 77, i32::MAX])
 }
@@ -428,9 +444,9 @@ fn prefix_end(key: &Bytes) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// Avoids transactions that crash etcd: a deletion without an end can remove a key that a put with
-/// `ignore_value` or `ignore_lease` needs.
-fn sparing(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+/// Clears `ignore_value` and `ignore_lease` in transactions for which etcd defines no result that
+/// the model could follow.
+fn without_undefined_puts(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     fn deletes_without_end(txn: &pb::TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
             Some(Op::RequestDeleteRange(delete)) => delete.range_end == b"\0"[..],

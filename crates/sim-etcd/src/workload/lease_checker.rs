@@ -1,13 +1,13 @@
 //! Checks how long leases live.
 //!
-//! A client may rely on a response's remaining time, counted from its request. The checks allow for
-//! clock drift.
+//! A client may rely on the remaining time in a response, counted from its request. Times are
+//! simulated times. The checks allow for the drift of the lessor's clock.
 //!
 //! 1. A lease does not expire before the time promised by a grant, a renewal or a query.
 //! 2. Only an existing lease can be renewed, and it then has its granted TTL.
-//! 3. A reported remaining time is no less than what was promised before.
-//! 4. Once faults stop, a lease expires within its TTL, an election timeout and two seconds after
-//!    the last election or renewal.
+//! 3. The remaining time in a response is no less than what was promised before.
+//! 4. Once faults stop, a lease expires within its TTL plus an election timeout plus two seconds.
+//!    This time starts when a member leads, or at the last renewal.
 
 use std::collections::BTreeMap;
 
@@ -16,51 +16,59 @@ use jangada_raft::Index;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::DRIFT;
 
+/// The name of invariant 1 in reports.
 const EARLY: &str = "leases never end early";
+/// The name of invariants 2 and 3 in reports.
 const FENCED: &str = "leases are renewed while they are there";
+/// The name of invariant 4 in reports.
 const LATE: &str = "leases without keep-alives expire";
 
-/// Covers a step of the lessor, a retry and a commit.
+/// The time to remove an expired lease: a step of the lessor, a retry after half a second, and a
+/// round of the log.
 const SLACK_US: u64 = 2_000_000;
 
+/// A new leader extends leases by this much.
 const ELECTION_TIMEOUT_US: u64 = 1_000_000;
 
 const SECOND_US: u64 = 1_000_000;
 
+/// One lease from its grant to its end. An ID can be granted again, so it may have several lives.
 #[derive(Clone, Debug)]
 struct Life {
     granted: Index,
     ttl: i64,
     begun_us: u64,
     ended: Option<End>,
+    /// The latest time until which a client may rely on the lease.
     promised_us: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct End {
     at_us: u64,
+    /// Whether it expired, and was not revoked by a client.
     expired: bool,
 }
 
-/// A lease's remaining time.
+/// The response to a query of the remaining time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TimeToLive {
     /// The lease.
     pub id: i64,
     /// The remaining seconds; -1 if the lease does not exist.
     pub ttl: i64,
-    /// The granted TTL, in seconds.
+    /// The TTL with which it was granted, in seconds.
     pub granted_ttl: i64,
-    /// Its keys, if requested.
+    /// Its keys, if the request asked for them.
     pub keys: Vec<Bytes>,
 }
 
 /// The times of a request and its response.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
-    /// The time of the request.
+    /// The time of the request, in microseconds.
     pub asked_us: u64,
-    /// The time of the response.
+    /// The time of the response, in microseconds.
     pub told_us: u64,
 }
 
@@ -88,14 +96,17 @@ fn violated(invariant: &'static str, seen: String) -> Violation {
 }
 
 impl Life {
+    /// Whether it existed at some moment of the span.
     fn meets(&self, span: Span) -> bool {
         self.begun_us <= span.told_us && self.ended.is_none_or(|end| span.asked_us <= end.at_us)
     }
 
+    /// Whether it existed during the whole span.
     fn fills(&self, span: Span) -> bool {
         self.begun_us < span.asked_us && self.ended.is_none_or(|end| span.told_us < end.at_us)
     }
 
+    /// Whether it has not expired before `until_us`. A revocation breaks no promise.
     fn keeps(&self, until_us: u64) -> bool {
         self.ended.is_none_or(|end| !end.expired || until_us <= end.at_us)
     }
@@ -130,7 +141,7 @@ impl LeaseChecker {
         Ok(())
     }
 
-    /// Checks a keep-alive's TTL; 0 means that the lease does not exist.
+    /// Checks the response to a keep-alive: a TTL in seconds, or 0 if the lease does not exist.
     ///
     /// # Errors
     /// Invariant 2.
@@ -141,14 +152,15 @@ impl LeaseChecker {
         self.promise(id, ttl, ttl, span)
     }
 
-    /// Until when the lease was promised to live.
+    /// Until when the lease was promised to live, for [`LeaseChecker::remains`].
     #[must_use]
     pub fn promised_us(&self, id: i64) -> u64 {
         let life = self.lives.get(&id).and_then(|lives| lives.last());
         life.map_or(0, |life| life.promised_us)
     }
 
-    /// Checks a remaining time. `promised_us` is the promise at the time of the request.
+    /// Checks a response with the remaining time. `promised_us` is the promise at the time of the
+    /// request.
     ///
     /// # Errors
     /// Invariants 2 and 3.
@@ -183,6 +195,8 @@ impl LeaseChecker {
         self.promise(id, granted_ttl, ttl, span)
     }
 
+    /// Records that a response promised `seconds` more for a lease granted with `ttl`. Fails if no
+    /// such lease can have existed during the request and kept that promise.
     fn promise(&mut self, id: i64, ttl: i64, seconds: i64, span: Span) -> Result<(), Violation> {
         let until_us = span.asked_us.saturating_add(least_us(seconds));
         let lives = self.lives.entry(id).or_default();
@@ -197,17 +211,20 @@ impl LeaseChecker {
                 life.promised_us = life.promised_us.max(until_us);
                 Ok(())
             }
+            // The response may refer to any of several leases with this ID.
             _ => Ok(()),
         }
     }
 
+    /// Checks a response that reports a lease as missing: none may have existed throughout.
     fn gone(&self, id: i64, span: Span) -> Result<(), Violation> {
         let life = self.lives.get(&id).into_iter().flatten().find(|life| life.fills(span));
         let Some(life) = life else { return Ok(()) };
         Err(violated(FENCED, format!("lease {id} is reported as gone: {span:?}, {life:?}")))
     }
 
-    /// Checks expiry, given a leader and no faults or renewals since `since_us`.
+    /// Checks the calm phase. Since `since_us` there have been no faults and no renewals, and a
+    /// member leads.
     ///
     /// # Errors
     /// Invariant 4.
@@ -257,6 +274,7 @@ mod tests {
 
     #[test]
     fn a_lease_ends_when_its_time_is_over_and_not_before() {
+        // The fastest clock counts two seconds in 1.904761 simulated ones.
         assert_eq!(checker_of_one_lease().ended(ID, true, 2_904_761), Ok(()));
         assert_eq!(broken(checker_of_one_lease().ended(ID, true, 2_904_760)), EARLY);
         assert_eq!(checker_of_one_lease().ended(ID, false, 1_000_001), Ok(()));
@@ -268,7 +286,9 @@ mod tests {
         checker.renewed(ID, 2, span(2_000_000, 2_800_000)).expect("it is there");
         assert_eq!(broken(checker.clone().ended(ID, true, 3_904_760)), EARLY);
         assert_eq!(checker.ended(ID, true, 3_904_761), Ok(()));
+        // A response from a time when the lease no longer existed.
         assert_eq!(broken(checker.clone().renewed(ID, 2, span(3_904_762, 3_904_800))), FENCED);
+        // The lease existed at the time of the request, but not as long as the response promises.
         assert_eq!(broken(checker.clone().renewed(ID, 2, span(3_000_000, 3_904_800))), FENCED);
         assert_eq!(checker.renewed(ID, 0, span(3_000_000, 3_904_800)), Ok(()));
     }

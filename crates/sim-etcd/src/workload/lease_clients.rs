@@ -1,4 +1,5 @@
-//! Clients that keep leases alive and query remaining times.
+//! Clients that keep leases alive and query remaining times. [`super::lease_checker`] checks the
+//! responses.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,31 +17,42 @@ use prost::Message;
 use super::credentials::Credential;
 use super::grammar::LEASES;
 use super::lease_checker::{LeaseChecker, Span, TimeToLive};
-use super::oracle::{Leased, Oracle};
+use super::oracle::{LeaseEffect, Oracle};
 use super::service::{Answered, CLUSTER_ID, CallId, Ending, Refusal, Service, StreamUpdate};
 use super::users;
 use crate::store::StoreApplication;
 
+/// The most lease clients in a run.
 const LEASE_CLIENTS_MAX: u64 = 4;
 
-/// The first delay keeps a lease alive, and the last usually loses it.
+/// The longest delays between a client's actions, of which each client has one. With the first it
+/// keeps its lease alive, and with the last it usually loses it.
 const ACT_US_MAX: [u64; 3] = [400_000, 1_200_000, 4_000_000];
 
+/// The longest TTL, in seconds, whose expiry the end of a run waits for. Waiting for longer leases
+/// would take too long.
 const AWAITED_TTL_MAX: i64 = 3;
 
-const LOOK_US: u64 = 100_000;
+/// How often the calm phase checks that leases expire.
+const EXPIRY_CHECK_US: u64 = 100_000;
 
+/// A client with one keep-alive stream.
 #[derive(Clone, Debug, Default)]
 struct LeaseClient {
     act_us_max: u64,
+    /// The lease that it usually renews.
     favourite: i64,
+    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
+    /// Its pending keep-alive requests with their times, in order.
     asked: VecDeque<(i64, u64)>,
+    /// Whether it has stopped reading responses until its next action.
     stalls: bool,
 }
 
 impl LeaseClient {
+    /// Sends a keep-alive, if the client has an open stream.
     fn renew(&mut self, service: &mut Service, lease: i64, now_us: u64) {
         let Some((id, _)) = self.call else { return };
         self.asked.push_back((lease, now_us));
@@ -48,6 +60,7 @@ impl LeaseClient {
     }
 }
 
+/// A query of the remaining time, with what was known when it was sent.
 #[derive(Clone, Debug)]
 struct SentRequest {
     member: NodeId,
@@ -57,6 +70,7 @@ struct SentRequest {
     asked_us: u64,
     promised_us: u64,
     acknowledged: Index,
+    /// The last entry whose effects the process had shown.
     shown: Index,
 }
 
@@ -65,14 +79,17 @@ struct SentRequest {
 pub struct LeaseClients {
     choices: Choices,
     lease_clients: Vec<LeaseClient>,
-    have_names: bool,
+    uses_auth: bool,
     asked: BTreeMap<CallId, SentRequest>,
     checker: LeaseChecker,
     counts: BTreeMap<&'static str, u64>,
     finished_us: Option<u64>,
-    looked_us: u64,
+    checked_us: u64,
+    /// The leader with its term, and since when it is known.
     leads: (Option<(NodeId, u64)>, u64),
+    /// The leader's applied index at the last check.
     applied: Index,
+    /// When a check last found that index unchanged although the leader's log held more.
     stuck_us: u64,
 }
 
@@ -81,12 +98,12 @@ impl Default for LeaseClients {
         LeaseClients {
             choices: Choices::of_seed(0),
             lease_clients: Vec::new(),
-            have_names: false,
+            uses_auth: false,
             asked: BTreeMap::new(),
             checker: LeaseChecker::default(),
             counts: BTreeMap::new(),
             finished_us: None,
-            looked_us: 0,
+            checked_us: 0,
             leads: (None, 0),
             applied: Index(0),
             stuck_us: 0,
@@ -95,7 +112,9 @@ impl Default for LeaseClients {
 }
 
 impl SentRequest {
-    /// Whether any state from `since` to `last` justifies the verdict.
+    /// Whether the member may have judged the client's permission in this way. It may have used any
+    /// state since what the process had shown, or since everything known at the time, up to its
+    /// last applied entry.
     fn could_be(
         &self,
         oracle: &Oracle,
@@ -120,7 +139,8 @@ fn wrong(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-const JUDGED: [Option<ApiError>; 4] = [
+/// The errors of the permission check.
+const PERMISSION_ERRORS: [Option<ApiError>; 4] = [
     Some(ApiError::UserEmpty),
     Some(ApiError::UserNotFound),
     Some(ApiError::PermissionDenied),
@@ -168,11 +188,11 @@ impl LeaseClients {
     }
 
     /// Makes clients authenticate.
-    pub fn have_names(&mut self) {
-        self.have_names = true;
+    pub fn enable_auth(&mut self) {
+        self.uses_auth = true;
     }
 
-    /// Microseconds until a client's next action.
+    /// The delay until a client's next action, in microseconds.
     pub fn pause(&mut self, at: usize) -> u64 {
         self.choices.below(self.lease_clients[at].act_us_max)
     }
@@ -188,28 +208,28 @@ impl LeaseClients {
         }
     }
 
-    /// Records an entry's effect on leases.
+    /// Records the effect of an entry on leases.
     ///
     /// # Errors
     /// If it breaks a promise.
     pub fn leased(
         &mut self,
-        leased: &Leased,
+        leased: &LeaseEffect,
         oracle: &Oracle,
         now_us: u64,
     ) -> Result<(), Violation> {
         match leased {
-            Leased::Nothing => {}
-            Leased::Granted(id) => {
+            LeaseEffect::Nothing => {}
+            LeaseEffect::Granted(id) => {
                 let lease = oracle.model().leases()[id];
                 self.checker.granted(*id, lease.granted, lease.ttl, now_us);
                 self.count("leases granted", 1);
             }
-            Leased::Revoked(id) => {
+            LeaseEffect::Revoked(id) => {
                 self.checker.ended(*id, false, now_us)?;
                 self.count("leases revoked", 1);
             }
-            Leased::Carried(carried) => {
+            LeaseEffect::LessorEffects(carried) => {
                 for (id, lease) in &carried.ended {
                     self.checker.ended(*id, true, now_us)?;
                     self.count("leases expired", 1);
@@ -249,7 +269,7 @@ impl LeaseClients {
             }
             1 if self.choices.below(3) == 0 => {
                 service.close(id);
-                self.loses(at);
+                self.drop_stream(at);
             }
             2..4 => self.ask(world, service, oracle, calls, &members),
             _ => {
@@ -264,7 +284,8 @@ impl LeaseClients {
         }
     }
 
-    /// Renews a lease just as its expiry is proposed, which chance would rarely do.
+    /// Lets a client renew a lease just as a lessor proposes its expiry. Clients would rarely hit
+    /// these milliseconds by chance.
     pub fn ordered(&mut self, service: &mut Service, command: &LeaseCommand, now_us: u64) {
         let LeaseCommand::Expire { leases, .. } = command else { return };
         if !self.is_empty() && self.choices.below(2) == 0 {
@@ -311,7 +332,7 @@ impl LeaseClients {
         let call = CallId(*calls);
         let message = pb::LeaseTimeToLiveRequest { id, keys }.encode_to_vec();
         let request = (Method::LeaseTimeToLive, message.into());
-        let name = if self.have_names { users::at_place(self.choices.below(10)) } else { None };
+        let name = if self.uses_auth { users::user_of_slot(self.choices.below(10)) } else { None };
         let credential = name.map_or(Credential::Nothing, Credential::Certificate);
         if !service.call_method(world, call, member, request, false, &credential) {
             return;
@@ -336,7 +357,7 @@ impl LeaseClients {
             .position(|lease_client| lease_client.call.is_some_and(|(call, _)| call == id))
     }
 
-    fn loses(&mut self, at: usize) {
+    fn drop_stream(&mut self, at: usize) {
         let lease_client = &mut self.lease_clients[at];
         lease_client.call = None;
         lease_client.asked.clear();
@@ -345,10 +366,10 @@ impl LeaseClients {
         self.count("keep-alive streams lost", 1);
     }
 
-    /// Records the loss of a call or stream.
+    /// Records that a call or a stream has ended with its process.
     pub fn lost(&mut self, id: CallId) {
         if let Some(at) = self.place_of(id) {
-            self.loses(at);
+            self.drop_stream(at);
         }
         self.asked.remove(&id);
     }
@@ -359,7 +380,8 @@ impl LeaseClients {
     /// The first wrong one.
     pub fn told(&mut self, id: CallId, told: &StreamUpdate, now_us: u64) -> Result<(), Violation> {
         let Some(at) = self.place_of(id) else { return Ok(()) };
-        let (_, member) = self.lease_clients[at].call.expect("it has just been found");
+        let (_, member) =
+            self.lease_clients[at].call.expect("a client is found by its open stream");
         for message in &told.messages {
             let answer = pb::LeaseKeepAliveResponse::decode(message.clone())
                 .map_err(|error| wrong(ANSWER, error.to_string()))?;
@@ -378,19 +400,20 @@ impl LeaseClients {
         }
         if let Some(ending) = &told.ended {
             if let Ending::Refused(refusal) = ending {
-                // These streams are anonymous, which authentication forbids.
+                // These streams are anonymous. While authentication is enabled, anonymous clients
+                // cannot renew leases.
                 let is_anonymous = ApiError::of_text(&refusal.text) == Some(ApiError::UserEmpty);
-                if !is_anonymous || !self.have_names {
+                if !is_anonymous || !self.uses_auth {
                     self.may_refuse(refusal, told.is_faulty, told.is_removed)?;
                 }
                 self.count("keep-alive streams refused or ended", 1);
             }
-            self.loses(at);
+            self.drop_stream(at);
         }
         Ok(())
     }
 
-    /// Checks a response. Returns whether the call was one of these clients'.
+    /// Checks the response to a call, if one of these clients made it.
     ///
     /// # Errors
     /// If it is wrong.
@@ -404,8 +427,9 @@ impl LeaseClients {
         let Some(asked) = self.asked.remove(&call) else { return Ok(false) };
         let bytes = match &answered.result {
             Ok(bytes) => bytes.clone(),
-            Err(refusal) if JUDGED.contains(&ApiError::of_text(&refusal.text)) => {
-                let error = ApiError::of_text(&refusal.text).expect("it is one of those");
+            Err(refusal) if PERMISSION_ERRORS.contains(&ApiError::of_text(&refusal.text)) => {
+                let error =
+                    ApiError::of_text(&refusal.text).expect("the text is a permission error");
                 if !asked.could_be(oracle, Err(error), asked.shown, answered.applied.1) {
                     return Err(wrong(ANSWER, format!("{asked:?} is refused: {error}")));
                 }
@@ -439,6 +463,7 @@ impl LeaseClients {
                 format!("{told:?} is shown to {asked:?}, who may not see it"),
             ));
         }
+        // The keys are those at some moment since everything known at the time of the request.
         let (_, last) = answered.applied;
         if ttl >= 0
             && let Some(moments) = oracle.model().moments(asked.acknowledged, last)
@@ -457,6 +482,7 @@ impl LeaseClients {
         Ok(true)
     }
 
+    /// Checks that the state of the member justifies the error of a lease request.
     fn may_refuse(
         &self,
         refusal: &Refusal,
@@ -482,11 +508,11 @@ impl LeaseClients {
         }
     }
 
-    /// Checks that leases expire in the calm phase.
+    /// Checks during the calm phase that leases without keep-alives expire.
     ///
     /// # Errors
     /// If a lease does not.
-    pub fn look(
+    pub fn check_expiry(
         &mut self,
         world: &World<StoreApplication>,
         service: &Service,
@@ -496,10 +522,10 @@ impl LeaseClients {
         if *finished_us == 0 {
             *finished_us = now_us;
         }
-        if now_us < self.looked_us + LOOK_US {
+        if now_us < self.checked_us + EXPIRY_CHECK_US {
             return Ok(());
         }
-        self.looked_us = now_us;
+        self.checked_us = now_us;
         let finished_us = *finished_us;
         let leader = world.standing_members().into_iter().find_map(|member| {
             let status = world.status(member)?;
@@ -509,7 +535,7 @@ impl LeaseClients {
                 && status.quarantine.is_none();
             leads.then_some((member, soft_state.term.0, applied.index, status.last))
         });
-        // A leader commits nothing while its majority needs a snapshot.
+        // A leader whose majority first needs a snapshot commits nothing meanwhile.
         if let Some((.., applied, last)) = leader
             && self.applied == applied
             && applied < last
@@ -525,11 +551,11 @@ impl LeaseClients {
             return Ok(());
         }
         let since_us =
-            finished_us.max(self.leads.1).max(self.stuck_us).max(service.counselled_us());
+            finished_us.max(self.leads.1).max(self.stuck_us).max(service.lessor_responded_us());
         self.checker.calm(since_us, now_us)
     }
 
-    /// Whether no query or short lease is left.
+    /// Whether no query is pending, and all leases with short TTLs are gone.
     #[must_use]
     pub fn are_done(&self) -> bool {
         self.asked.is_empty() && self.checker.are_gone(AWAITED_TTL_MAX)

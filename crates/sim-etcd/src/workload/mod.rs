@@ -1,7 +1,9 @@
-//! Clients that use the whole API and check every response.
+//! The workload: clients that use the whole API and check every response.
 //!
-//! Requests and responses take the same path as in the server. Only sockets and HTTP are missing,
-//! and the clock is simulated.
+//! A request starts as a message and takes the same path as in the server. The server's code
+//! decodes its bytes, validates it, and converts it to a command or a read. The production handle
+//! proposes it, and the encoded response returns the same way. Only sockets and HTTP are missing,
+//! and the simulator supplies the clock.
 //!
 //! | part | responsible for |
 //! |---|---|

@@ -1,6 +1,8 @@
-//! A second, much simpler store that gives the expected responses.
+//! The expected responses of the store: a second, much simpler implementation.
 //!
-//! It follows etcd's documentation and shares no code with `jangada_kv`.
+//! It follows etcd's documentation and shares no code with `jangada_kv`. Each key has one list of
+//! versions. [`super::rules`] rejects requests that are invalid for any store, and
+//! [`super::oracle`] decides which moments a response may show.
 //!
 //! 1. The moments have ascending indexes and revisions.
 //! 2. The lists contain all data that a stored moment needs.
@@ -23,9 +25,10 @@ use super::credentials::Credential;
 use super::events::{Event, Events};
 use super::request::Request;
 use super::users::{Caller, Change, Needs, Users};
-use permissions::{Judge, looked_at};
+use permissions::{PermissionChecker, auth_read_response};
 use view::View;
 
+/// One change of a key.
 #[derive(Clone, PartialEq, Debug)]
 struct Version {
     revision: i64,
@@ -33,24 +36,24 @@ struct Version {
     kept: Option<KeyValue>,
 }
 
-/// The store's counters after an entry.
+/// The store's counters after an entry of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Moment {
-    /// The entry that begins the moment.
+    /// The entry. The moment lasts until the next one's entry.
     pub index: Index,
     /// The store's revision.
     pub revision: i64,
     /// The last compacted revision; -1 if none.
     pub compacted: i64,
-    /// Index into `Model::alarms`.
+    /// How often the set of alarms had changed.
     alarms: usize,
-    /// Index into `Model::leases`.
+    /// How often the set of leases had changed.
     leases: usize,
-    /// Index into `Model::users`.
+    /// How often the users had changed.
     users: usize,
 }
 
-/// A response whose header has only the revision.
+/// The API's response to a request. Its header contains only the revision.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(missing_docs, reason = "each is the answer to the request of its name")]
 pub enum ApiResponse {
@@ -105,11 +108,17 @@ pub type Expected = Result<ApiResponse, ApiError>;
 /// The model of the store.
 #[derive(Clone, Debug)]
 pub struct Model {
+    /// The versions of each key, oldest first.
     keys: BTreeMap<Bytes, Vec<Version>>,
+    /// The store's counters after each entry that has changed them, oldest first.
     moments: VecDeque<Moment>,
+    /// The active alarms, after each change.
     alarms: Vec<Alarms>,
+    /// The IDs of the existing leases, after each change.
     leases: Vec<BTreeSet<i64>>,
+    /// The leases that exist now.
     held: BTreeMap<i64, HeldLease>,
+    /// The users, after each change.
     users: Vec<Users>,
     events: Events,
 }
@@ -125,16 +134,16 @@ pub struct HeldLease {
     pub remaining: i64,
 }
 
-/// The effects of a lessor's entry.
+/// The effects of an entry that a lessor has proposed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Carried {
+pub struct LessorEffects {
     /// The leases that expired.
     pub ended: Vec<(i64, HeldLease)>,
-    /// The number of leases checkpointed.
+    /// The number of leases whose remaining time it stored.
     pub noted: u64,
 }
 
-/// The minimum TTL, in seconds.
+/// The minimum TTL of the simulated servers, in seconds.
 pub const LEASE_TTL_MIN: i64 = 2;
 
 /// In the API's order: by type, then by member.
@@ -186,19 +195,19 @@ impl Model {
         *self.moments.back().expect("there is always a moment")
     }
 
-    /// The expected events.
+    /// The events that watchers should receive.
     #[must_use]
     pub fn events(&self) -> &Events {
         &self.events
     }
 
-    /// The revision after an entry, if still stored.
+    /// The store's revision after an entry; `None` if it is no longer stored.
     #[must_use]
     pub fn revision_at(&self, index: Index) -> Option<i64> {
         self.moments(index, index)?.next().map(|moment| moment.revision)
     }
 
-    /// The entry that created a revision, if still stored.
+    /// The entry that created a revision; `None` if it is no longer stored.
     #[must_use]
     pub fn index_of(&self, revision: i64) -> Option<Index> {
         let at = self.moments.partition_point(|moment| moment.revision < revision);
@@ -206,7 +215,8 @@ impl Model {
         (moment.revision == revision || at > 0).then_some(moment.index)
     }
 
-    /// The moments visible at applied indexes `first..=last`, if still stored.
+    /// The moments that a reader may see whose applied index is somewhere in `first..=last`; `None`
+    /// if they are no longer stored.
     pub fn moments(&self, first: Index, last: Index) -> Option<impl Iterator<Item = Moment>> {
         let from = self.moments.partition_point(|moment| moment.index <= first).checked_sub(1)?;
         Some(self.moments.range(from..).take_while(move |moment| moment.index <= last).copied())
@@ -233,7 +243,7 @@ impl Model {
         }
     }
 
-    /// All keys of a revision, read at a moment.
+    /// All keys of a past revision, as a range request at a moment returns them.
     ///
     /// # Errors
     /// As the store's.
@@ -243,7 +253,7 @@ impl Model {
         self.view(moment).range(&range).map(|response| response.kvs)
     }
 
-    /// The response to a request that needs no log entry.
+    /// The response at a moment to a request that needs no log entry.
     ///
     /// # Panics
     /// If the request needs one.
@@ -276,6 +286,7 @@ impl Model {
                 }))
             }
             Request::Alarm(alarm) => {
+                // Requests without effect need the same permissions as those that change something.
                 let needs = if alarm.action == 0 { Needs::Known } else { Needs::Root };
                 users.admit(&caller, needs)?;
                 let wanted = |(kind, member): &&(i32, u64)| {
@@ -295,13 +306,13 @@ impl Model {
             }
             Request::Look(look) => {
                 users.check_look(&caller, look)?;
-                looked_at(users, look, header(moment.revision))
+                auth_read_response(users, look, header(moment.revision))
             }
             other => panic!("{other:?} is no read of the store"),
         }
     }
 
-    /// Whether a client may watch a range.
+    /// Whether a client may watch a range at a moment.
     ///
     /// # Errors
     /// As the API's.
@@ -316,11 +327,11 @@ impl Model {
         users.check_range(&users.identify(credential)?, false, key, range_end)
     }
 
-    /// Whether an existing watcher may continue.
+    /// Whether an existing watcher may continue at a moment.
     ///
     /// # Errors
     /// As the API's.
-    pub fn may_go_on(
+    pub fn may_keep_watching(
         &self,
         moment: Moment,
         credential: &Credential,
@@ -331,7 +342,7 @@ impl Model {
         users.check_range(&users.recognise(credential)?, false, key, range_end)
     }
 
-    /// Whether a client may query a lease, and its keys if requested.
+    /// Whether a client may query a lease's remaining time at a moment, and its keys if requested.
     ///
     /// # Errors
     /// As the API's.
@@ -348,6 +359,7 @@ impl Model {
         if keys { judge.keys_of(&caller, id, false) } else { Ok(()) }
     }
 
+    /// Whether a client has the permission for a logged request at a moment.
     pub(super) fn may_write(
         &self,
         moment: Moment,
@@ -364,8 +376,8 @@ impl Model {
         &self.users[moment.users]
     }
 
-    fn judge(&self, moment: Moment) -> Judge<'_> {
-        Judge { view: self.view(moment), users: self.users_at(moment) }
+    fn judge(&self, moment: Moment) -> PermissionChecker<'_> {
+        PermissionChecker { view: self.view(moment), users: self.users_at(moment) }
     }
 
     fn apply_auth(&mut self, after: &mut Moment, change: &Change) -> Expected {
@@ -378,7 +390,8 @@ impl Model {
         Ok(ApiResponse::Auth(pb::AuthEnableResponse { header: header(after.revision) }))
     }
 
-    /// Applies the next entry. `caller` is `None` for a member's own proposals.
+    /// Applies the request in the next entry of the log and returns its response. `caller` is the
+    /// user that sent it; `None` for a member's own proposals.
     ///
     /// # Panics
     /// If the request needs no log entry.
@@ -425,7 +438,7 @@ impl Model {
         self.alarms[self.now().alarms].iter().any(|(kind, _)| *kind == nospace)
     }
 
-    /// Member ID 0 stands for all members.
+    /// Raises or clears an alarm. When one is cleared, member ID 0 stands for all members.
     fn apply_alarm(&mut self, after: &mut Moment, alarm: &pb::AlarmRequest) -> ApiResponse {
         let mut alarms = self.alarms[after.alarms].clone();
         let named: Vec<(i32, u64)> = match alarm.action() {
@@ -455,21 +468,21 @@ impl Model {
         &self.held
     }
 
-    /// A lease's keys in order; `None` if it did not exist.
+    /// The keys of a lease at a moment, in order; `None` if the lease did not exist.
     #[must_use]
     pub fn lease_keys(&self, moment: Moment, id: i64) -> Option<Vec<Bytes>> {
         let view = self.view(moment);
         view.leases.contains(&id).then(|| view.keys_with(id))
     }
 
-    /// Applies a lessor's entry.
+    /// Applies a lessor's proposal as the next entry of the log.
     ///
     /// # Panics
     /// If clients can request it.
-    pub fn carry_out(&mut self, index: Index, command: &LeaseCommand) -> Carried {
+    pub fn apply_lessor_command(&mut self, index: Index, command: &LeaseCommand) -> LessorEffects {
         let before = self.now();
         assert!(before.index < index, "model invariant 1");
-        let (mut after, mut carried) = (Moment { index, ..before }, Carried::default());
+        let (mut after, mut carried) = (Moment { index, ..before }, LessorEffects::default());
         let is_held = |held: &BTreeMap<i64, HeldLease>, uid: &LeaseUid| {
             held.get(&uid.id).is_some_and(|lease| lease.granted.0 == uid.granted)
         };
@@ -525,6 +538,7 @@ impl Model {
         }))
     }
 
+    /// Removes a lease, and deletes the keys whose last put named it.
     fn revoke_lease(&mut self, after: &mut Moment, id: i64) -> Option<HeldLease> {
         let before = *after;
         let mut leases = self.leases[after.leases].clone();
@@ -577,7 +591,8 @@ impl Model {
         Ok(ApiResponse::Txn(pb::TxnResponse { header: header(after.revision), ..response }))
     }
 
-    /// Even nested conditions use the state `before` the transaction.
+    /// Runs the chosen branch of a transaction. All conditions, including nested ones, use the
+    /// state `before` the whole transaction.
     fn run(&mut self, before: Moment, txn: &pb::TxnRequest, changed: &mut bool) -> pb::TxnResponse {
         let succeeded = self.view(before).all_hold(txn);
         let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -658,7 +673,7 @@ impl Model {
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    /// Drops the state before an entry.
+    /// Drops the state before an entry, which no pending request can see any more.
     pub fn forget(&mut self, before: Index) {
         let keep = self.moments.partition_point(|moment| moment.index <= before).max(1) - 1;
         self.moments.drain(..keep);

@@ -1,4 +1,6 @@
-//! A simple load while an operator changes the membership.
+//! Clients with a simple load while an operator changes the membership through the API.
+//!
+//! The work on servers is in `world/staff.rs`, and the rule of service in `world/service.rs`.
 //!
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.
@@ -28,27 +30,36 @@ use jangada_sim::world::{Happened, World};
 use prost::Message;
 
 use super::credentials::Credential;
-use super::service::{Answered, Became, CallId, Refusal, Service};
+use super::service::{Answered, CallEvent, CallId, Refusal, Service};
 use crate::store::StoreApplication;
 use backups::Backup;
 use tokens::Tokens;
 
+/// The number of writing clients, each with one request in flight at a time.
 const WRITERS: u64 = 8;
 
+/// The longest delay between a response and the writer's next put.
 const THINK_US: u64 = 400_000;
 
+/// The least and the greatest delay before a writer tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
+/// The longest delay between two probes of a member.
 const STATUS_US: u64 = 200_000;
 
+/// The delay before a server publishes its name again.
 const PUBLISH_US: u64 = 500_000;
 
+/// The interval of free space checks.
 const SPACE_US: u64 = 1_000_000;
 
+/// A pending move of a server happens in one of this many fault periods: after some seconds.
 const MOVE_ONE_IN: u64 = 30;
 
+/// A backup is taken in one of this many fault periods: every ten seconds.
 const BACKUP_ONE_IN: u64 = 100;
 
+/// The timer of the probes. A token below all of these constants is the slot of a writer.
 const STATUS_TOKEN: u64 = 1 << 40;
 const CLOCK_TOKEN: u64 = STATUS_TOKEN + 1;
 const SPACE_TOKEN: u64 = STATUS_TOKEN + 2;
@@ -56,38 +67,54 @@ const CHANGE_TOKEN: u64 = STATUS_TOKEN + 3;
 const TOKEN_TOKEN: u64 = STATUS_TOKEN + 4;
 const PUBLISH_TOKENS: u64 = 1 << 41;
 
+/// One run in this many enables authentication and tests auth tokens.
 const TOKENS_ONE_IN: u64 = 3;
 
+/// The label of this workload's random stream.
 const LABEL: u64 = 0x6f70_6572_6174;
 
+/// What a call in flight has asked for, with what is needed to check its response.
 #[derive(Clone, Debug)]
 enum SentRequest {
-    Put { place: u64, key: Bytes, number: u64 },
+    Put {
+        place: u64,
+        key: Bytes,
+        number: u64,
+    },
     Status,
     Read,
     Publish,
     Alarm,
     Change(Change),
-    Load { sent_us: u64 },
+    Load {
+        sent_us: u64,
+    },
+    /// A step towards enabling authentication.
     Step(Method),
     Token,
-    WithToken { given_us: u64 },
+    WithToken {
+        given_us: u64,
+    },
 }
 
+/// A requested change of the membership.
 #[derive(Clone, Debug)]
 enum Change {
     Move {
         member: NodeId,
         address: String,
     },
-    /// A new member's server starts once it is listed, even if the response is lost.
+    /// An addition, a removal or a promotion. The server of a new member starts once the cluster
+    /// lists it, even if the response is lost.
     Other,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
+    /// A position among all members.
     member: usize,
-    /// After each write in doubt it changes the key, because that write may still take effect.
+    /// How many of its writes are in doubt. After each it writes under another key, because that
+    /// write may still take effect later.
     doubts: u64,
     written: u64,
 }
@@ -97,28 +124,33 @@ pub struct Operations {
     choices: Choices,
     service: Service,
     calls: u64,
-    /// The last element is the highest revision that the member had shown.
+    /// Each call's member, its request, and the highest revision that the member had shown.
     pending: BTreeMap<CallId, (NodeId, SentRequest, i64)>,
     writers: Vec<Writer>,
     proposed: BTreeMap<CallId, ProposalId>,
-    /// The acknowledged numbers, by key and entry.
+    /// The acknowledged numbers of each key, by the entries that hold them.
     acknowledged: BTreeMap<Bytes, BTreeMap<Index, u64>>,
+    /// What survived the last forced cluster or restored backup.
     remains: Option<Remains>,
-    /// Listed addresses that the servers have not moved to yet.
+    /// Members whose new address is already listed, while their server has not restarted there.
     moves: Vec<(NodeId, String)>,
     backup: Option<Backup>,
     restored: u64,
+    /// The highest revision that each member has shown (rule 1).
     shown: BTreeMap<NodeId, i64>,
+    /// The boot IDs of the processes whose names the cluster knows.
     published: BTreeSet<u64>,
     servers: u64,
     answered: u64,
     wakes_at_us: u64,
     finished: bool,
     tokens: Tokens,
+    /// A watch that a member without a leader has not answered yet.
     watch: Option<(CallId, NodeId)>,
     frozen_until_us: u64,
+    /// Whether a member had the alarm CORRUPT at the last check.
     is_frozen: bool,
-    became: Vec<(CallId, Became)>,
+    call_events: Vec<(CallId, CallEvent)>,
 }
 
 impl std::fmt::Debug for Operations {
@@ -151,7 +183,7 @@ impl Default for Operations {
             watch: None,
             frozen_until_us: 0,
             is_frozen: false,
-            became: Vec::new(),
+            call_events: Vec::new(),
         }
     }
 }
@@ -226,6 +258,7 @@ impl Operations {
         }
         let members = world.members();
         let writer = &mut self.writers[place as usize];
+        // Every member receives writes all the time, because each of them must serve.
         if self.choices.below(2) == 0 {
             writer.member = self.choices.below(members.len() as u64) as usize;
         }
@@ -238,17 +271,19 @@ impl Operations {
         if self.call(world, member, message, SentRequest::Put { place, key, number }) {
             return world.write_asked(member);
         }
-        self.elsewhere(world, place);
+        self.fail_over(world, place);
     }
 
-    fn elsewhere(&mut self, world: &mut World<StoreApplication>, place: u64) {
+    /// Moves a writer to the next member and to a new key, because its last put is in doubt.
+    fn fail_over(&mut self, world: &mut World<StoreApplication>, place: u64) {
         let writer = &mut self.writers[place as usize];
         writer.member += 1;
         writer.doubts += 1;
         self.pause(world, place, BACK_OFF_US);
     }
 
-    fn look(&mut self, world: &mut World<StoreApplication>) {
+    /// Probes a random member with a status request, or with a read and a watch.
+    fn probe(&mut self, world: &mut World<StoreApplication>) {
         if self.finished {
             return;
         }
@@ -264,10 +299,12 @@ impl Operations {
         self.watch(world, member);
     }
 
+    /// Publishes a server's name after a start, until the cluster knows it.
     fn publish(&mut self, world: &mut World<StoreApplication>, member: NodeId) {
         let Some(boot_id) = world.process(member).filter(|it| !self.published.contains(it)) else {
             return;
         };
+        // A disconnected member cannot succeed.
         if self.finished && !world.standing_members().contains(&member) {
             return;
         }
@@ -282,18 +319,19 @@ impl Operations {
         world.set_timer(PUBLISH_US, PUBLISH_TOKENS + boot_id);
     }
 
-    fn look_at_space(&mut self, world: &mut World<StoreApplication>) {
+    fn check_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_US, SPACE_TOKEN);
         world.start_listed_servers();
         self.thaw(world);
         for member in world.standing_members() {
-            if let Some((_, command)) = self.service.looks_at_space(world, member) {
+            if let Some((_, command)) = self.service.alarm_for_space(world, member) {
                 self.propose(world, member, command, SentRequest::Alarm);
             }
         }
     }
 
-    /// Drops expectations that only a forced cluster's lost members could meet.
+    /// Drops the expectations that only the lost members of a forced cluster could meet. The
+    /// revision may decrease.
     fn forget_lost(&mut self, remains: Remains) {
         for numbers in self.acknowledged.values_mut() {
             numbers.retain(|index, _| *index <= remains.last);
@@ -302,6 +340,7 @@ impl Operations {
         self.pending.values_mut().for_each(|(_, _, before)| *before = 0);
     }
 
+    /// Sometimes takes a backup, and sometimes restores the last one in place of the cluster.
     fn back_up(&mut self, world: &mut World<StoreApplication>) {
         if !world.is_possible(Fault::BackupRestored) {
             return;
@@ -320,6 +359,7 @@ impl Operations {
             world.restore_backup(backup.restore(self.restored));
             self.remains = world.remains();
             self.forget_lost(Remains { number: 0, last });
+            // The new cluster has a new log, and the data of the backup precedes its first entry.
             for numbers in self.acknowledged.values_mut() {
                 let newest = numbers.last_key_value().map(|(_, number)| (Index(0), *number));
                 *numbers = newest.into_iter().collect();
@@ -327,6 +367,7 @@ impl Operations {
         }
     }
 
+    /// Draws the operator's actions for one fault period.
     fn may_change(&mut self, world: &mut World<StoreApplication>) {
         if self.finished {
             return;
@@ -341,6 +382,7 @@ impl Operations {
         }
         self.migrate(world);
         if world.should_inject(Fault::MembershipRequested) {
+            // Sometimes two operators act independently.
             for _ in 0..=u64::from(self.choices.below(4) == 0) {
                 self.change(world);
             }
@@ -351,10 +393,12 @@ impl Operations {
         }
     }
 
+    /// Asks a random member to add, promote, update or remove a member.
     fn change(&mut self, world: &mut World<StoreApplication>) {
         let members = world.members();
-        // A corrupted majority cannot be repaired, so repairs come first.
-        if members.iter().any(|member| world.ledger().is_struck(*member)) {
+        // The operator repairs corrupted members first, because a corrupted majority cannot be
+        // repaired.
+        if members.iter().any(|member| world.ledger().is_affected(*member)) {
             return;
         }
         let sent_request = *self.choices.pick(&members);
@@ -390,7 +434,7 @@ impl Operations {
             }
         };
         world.count(Fault::MembershipRequested);
-        world.tell(
+        world.record(
             Who::Member(sent_request),
             format_args!("is asked for {method:?} of member {member}"),
         );
@@ -413,7 +457,7 @@ impl Operations {
         match sent_request {
             SentRequest::Put { place, key, number } => {
                 let response = pb::PutResponse::decode(answer.clone()).map_err(garbled)?;
-                self.shows(world, member, before, revision_of(response.header))?;
+                self.check_revision(world, member, before, revision_of(response.header))?;
                 if let Some(index) =
                     proposed.and_then(|proposal_id| world.invariants().place_of(proposal_id))
                 {
@@ -424,19 +468,21 @@ impl Operations {
             }
             SentRequest::Status => {
                 let response = pb::StatusResponse::decode(answer.clone()).map_err(garbled)?;
-                self.shows(world, member, before, revision_of(response.header))?;
+                self.check_revision(world, member, before, revision_of(response.header))?;
             }
             SentRequest::Read => {
                 let response = pb::RangeResponse::decode(answer.clone()).map_err(garbled)?;
-                self.shows(world, member, before, revision_of(response.header))?;
+                self.check_revision(world, member, before, revision_of(response.header))?;
             }
             SentRequest::Publish => {
                 self.published.insert(answered.boot_id);
             }
             SentRequest::Step(method) => self.tokens.advance(method),
-            SentRequest::Token => self.shows_token(world, answer)?,
+            SentRequest::Token => self.use_token(world, answer)?,
             SentRequest::Alarm | SentRequest::Load { .. } | SentRequest::WithToken { .. } => {}
             SentRequest::Change(Change::Move { member, address }) => match self.choices.below(3) {
+                // The member first restarts with its old flags. It must not list its old address
+                // again.
                 0 => {
                     world.restart(member);
                     self.moves.push((member, address));
@@ -459,27 +505,27 @@ impl Operations {
     ) -> Result<(), Violation> {
         match sent_request {
             SentRequest::Put { place, .. } => {
-                Operations::refuses_put(world, member);
-                self.elsewhere(world, place);
+                Operations::excuse_frozen_put(world, member);
+                self.fail_over(world, place);
             }
-            SentRequest::Read => self.refuses_read(member, answered, text)?,
+            SentRequest::Read => self.check_refused_read(member, answered, text)?,
             SentRequest::Load { sent_us } => {
-                Operations::refuses_load(member, world.now_us() - sent_us, text)?;
+                Operations::check_refused_load(member, world.now_us() - sent_us, text)?;
             }
             SentRequest::Step(method) if text.contains("exist") => self.tokens.advance(method),
             SentRequest::WithToken { given_us } => {
-                self.refuses_token(world, member, given_us, text)?;
+                self.check_refused_token(world, member, given_us, text)?;
             }
             SentRequest::Change(_) => {
-                world.tell(Who::Member(member), format_args!("refuses: {text}"))
+                world.record(Who::Member(member), format_args!("refuses: {text}"))
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Rule 1.
-    fn shows(
+    /// Checks and records a revision that a member has shown (rule 1).
+    fn check_revision(
         &mut self,
         world: &World<StoreApplication>,
         member: NodeId,
@@ -500,15 +546,15 @@ impl Operations {
     fn unanswered(&mut self, world: &mut World<StoreApplication>, id: CallId) {
         self.proposed.remove(&id);
         if let Some((_, SentRequest::Put { place, .. }, _)) = self.pending.remove(&id) {
-            self.elsewhere(world, place);
+            self.fail_over(world, place);
         }
     }
 
     fn timer(&mut self, world: &mut World<StoreApplication>, token: u64) {
         match token {
             CLOCK_TOKEN => self.wakes_at_us = 0,
-            STATUS_TOKEN => self.look(world),
-            SPACE_TOKEN => self.look_at_space(world),
+            STATUS_TOKEN => self.probe(world),
+            SPACE_TOKEN => self.check_space(world),
             CHANGE_TOKEN => self.may_change(world),
             TOKEN_TOKEN => self.tick_tokens(world),
             PUBLISH_TOKENS.. => {
@@ -560,22 +606,22 @@ impl Clients<StoreApplication> for Operations {
             ended.drain(..).for_each(|id| self.unanswered(world, id));
             token.into_iter().for_each(|token| self.timer(world, token));
         }
-        let mut became = std::mem::take(&mut self.became);
+        let mut call_events = std::mem::take(&mut self.call_events);
         let mut updates = Vec::new();
-        let wake_us = self.service.turn(world, &mut self.choices, &mut became, &mut updates);
-        self.look_at_watch(world, &updates)?;
-        self.service.take_ordered();
-        self.service.take_enclosed();
-        for (id, became) in became.drain(..) {
-            match became {
-                Became::Proposed(proposal_id) => {
+        let wake_us = self.service.turn(world, &mut self.choices, &mut call_events, &mut updates);
+        self.check_watch(world, &updates)?;
+        self.service.take_lessor_proposals();
+        self.service.take_callers();
+        for (id, call_events) in call_events.drain(..) {
+            match call_events {
+                CallEvent::Proposed(proposal_id) => {
                     self.proposed.insert(id, proposal_id);
                 }
-                Became::Answered(answered) => self.answered(world, id, &answered)?,
-                Became::Lost => self.unanswered(world, id),
+                CallEvent::Answered(answered) => self.answered(world, id, &answered)?,
+                CallEvent::Lost => self.unanswered(world, id),
             }
         }
-        self.became = became;
+        self.call_events = call_events;
         if let Some(wake_us) = wake_us
             && (self.wakes_at_us == 0 || wake_us < self.wakes_at_us)
         {
@@ -612,7 +658,7 @@ impl Clients<StoreApplication> for Operations {
                 let Ok(response) = reader.range(&request).1 else { continue };
                 let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<u64>().ok();
                 let held = response.kvs.first().and_then(|kv| number(&kv.value));
-                if held < Some(*acknowledged) {
+                if held.is_none_or(|held| held < *acknowledged) {
                     return Err(Violation {
                         invariant: "no acknowledged write is lost",
                         seen: format!("{member} holds {held:?} of {key:?}, not {acknowledged}"),

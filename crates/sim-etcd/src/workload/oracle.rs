@@ -1,16 +1,18 @@
-//! Checks every response against a model that applies the log.
+//! Checks every response on arrival against a model that applies the log's commands.
 //!
 //! 1. The response to a write equals the model's result for its entry. The entry occurs once, was
 //!    requested, and follows everything acknowledged before the request.
 //! 2. The response to a read equals the model's at an index that the member had applied. A
 //!    linearizable read shows everything acknowledged before the request. A serializable one shows
 //!    everything that this member has shown or acknowledged, even before a crash.
-//! 3. A request never takes effect if it was rejected before its proposal, or with an error that
+//! 3. A request never takes effect if it was rejected before it was proposed, or with an error that
 //!    guarantees this.
 //! 4. A request that is invalid for any store is rejected and has no effect.
-//! 5. A logged request runs with its client's permissions, in some state that the member may have
-//!    had. A credential that is invalid when sent has no effect.
-//! 6. The work per response does not grow with the history.
+//! 5. A logged request runs with its client's permissions. The entry names the user according to
+//!    some state that the member may have had. A credential that is invalid at the time of the
+//!    request has no effect.
+//! 6. The work per response does not grow with the history. State that no pending request can see
+//!    is dropped.
 
 mod answers;
 
@@ -26,35 +28,41 @@ use jangada_sim::invariants::{AppliedCommand, Violation};
 
 use super::coverage::{Features, Outcome};
 use super::credentials::{Credential, Token};
-use super::model::{ApiResponse, Carried, Expected, Model, Moment};
+use super::model::{ApiResponse, Expected, LessorEffects, Model, Moment};
 use super::request::{Kind, Request};
 use super::rules;
-use super::service::{Answered, CLUSTER_ID, CallId, Ordered, Refusal};
+use super::service::{Answered, CLUSTER_ID, CallId, LessorProposal, Refusal};
 use super::users::Caller;
 use answers::{decode, members_are_right, names_no_member, shown, without_full_disks};
 
-/// Without credentials, a larger one is rejected undecoded, even if invalid (`docs/security.md`).
+/// The largest transaction that a member decodes for a client without credentials. A larger one is
+/// rejected for the lack of them, even if it is invalid (`docs/security.md`).
 const ANONYMOUS_TXN_BYTES_MAX: usize = 4 << 10;
 
+/// The name of the oracle's invariant in reports and regression files.
 const NAME: &str = "every answer is the model's";
 
+/// A call that has no response yet, with what was known when it was sent.
 struct Open {
     member: NodeId,
     request: Arc<Request>,
     demands_leader: bool,
+    /// The error if the request is invalid for any store.
     rule: Result<(), ApiError>,
-    /// The last entry acknowledged before the request.
+    /// The last acknowledged entry at the time of the request.
     acknowledged: Index,
-    /// An entry that every member had passed then.
+    /// An entry that every member had passed at that time.
     passed: Index,
     /// `None` for a member's own proposals.
     credential: Option<Credential>,
     /// The last entry that the process had shown.
     shown: Index,
+    /// The entry of its command and the expected result, once it is applied.
     applied: Option<(Index, Expected)>,
     proposal_id: Option<ProposalId>,
 }
 
+/// A proposal of a call that no member has applied yet. It outlives a call that is given up.
 struct Proposal {
     call: CallId,
     request: Arc<Request>,
@@ -69,9 +77,9 @@ struct Proposal {
 pub struct Learned {
     /// The outcome of the call.
     pub outcome: Outcome,
-    /// Features that only the response shows.
+    /// The features that the response shows and the request does not.
     pub shown: Features,
-    /// The store's revision, if shown.
+    /// The store's revision, if the response contains it.
     pub revision: Option<i64>,
     /// The issued token.
     pub token: Option<Token>,
@@ -85,7 +93,7 @@ impl Learned {
 
 /// The effect of an entry on leases.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Leased {
+pub enum LeaseEffect {
     /// Nothing.
     Nothing,
     /// A client was granted this lease.
@@ -93,28 +101,32 @@ pub enum Leased {
     /// A client revoked this lease.
     Revoked(i64),
     /// The effects of a lessor's proposal.
-    Carried(Carried),
+    LessorEffects(LessorEffects),
 }
 
 /// Knows the correct response to every request.
 #[derive(Default)]
 pub struct Oracle {
-    /// Requests rejected for lack of space while only one other member's disk was full.
+    /// Requests rejected for lack of space while a single disk was full, and not that of the
+    /// member.
     pub refused_for_one_disk: u64,
     model: Model,
     open: BTreeMap<CallId, Open>,
     proposals: BTreeMap<(u64, u64), Proposal>,
+    /// The proposals that were rejected, and so must never be applied (invariant 3).
     refused: BTreeSet<(u64, u64)>,
-    ordered: BTreeMap<(u64, u64), Ordered>,
-    /// The highest entry that a linearizable response has shown.
+    /// Proposals of lessors that no member has applied yet.
+    ordered: BTreeMap<(u64, u64), LessorProposal>,
+    /// The highest entry whose effects a linearizable response has shown.
     acknowledged: Index,
     /// An entry that every member has passed.
     passed: Index,
-    /// The highest entry that each member has shown.
+    /// The highest entry whose effects each member has shown or acknowledged, in any of its
+    /// processes.
     shown: BTreeMap<u64, Index>,
-    /// The same per process, which checks users against its own state.
+    /// The same for each process. A new process checks users against its own state.
     shown_by_process: BTreeMap<u64, Index>,
-    happened_unknown: u64,
+    applied_without_response: u64,
 }
 
 impl std::fmt::Debug for Oracle {
@@ -123,6 +135,7 @@ impl std::fmt::Debug for Oracle {
     }
 }
 
+/// The member of a process. The simulator puts its ID into the upper half of the boot ID.
 fn member_of(boot_id: u64) -> u64 {
     boot_id >> 32
 }
@@ -144,10 +157,10 @@ impl Oracle {
         &self.model
     }
 
-    /// Commands that took effect without a response.
+    /// How many commands took effect although their client received no response.
     #[must_use]
-    pub fn happened_unknown(&self) -> u64 {
-        self.happened_unknown
+    pub fn applied_without_response(&self) -> u64 {
+        self.applied_without_response
     }
 
     /// The number of stored versions, moments, calls and proposals.
@@ -182,8 +195,8 @@ impl Oracle {
         self.open.insert(id, open);
     }
 
-    /// Records a call's credential and receiving process.
-    pub fn shows(&mut self, id: CallId, credential: Credential, boot_id: Option<u64>) {
+    /// Records the client's credential, and the process that receives the call.
+    pub fn set_credential(&mut self, id: CallId, credential: Credential, boot_id: Option<u64>) {
         let shown = boot_id.and_then(|boot_id| self.shown_by_process.get(&boot_id));
         let shown = shown.copied().unwrap_or_default();
         if let Some(open) = self.open.get_mut(&id) {
@@ -191,7 +204,7 @@ impl Oracle {
         }
     }
 
-    /// The last entry that a process's member has shown.
+    /// The last entry that the member of a process has shown or acknowledged.
     #[must_use]
     pub fn shown_by(&self, boot_id: u64) -> Index {
         self.shown.get(&member_of(boot_id)).copied().unwrap_or_default()
@@ -200,8 +213,12 @@ impl Oracle {
     /// Checks the user in a proposal.
     ///
     /// # Errors
-    /// Invariant 5.
-    pub fn enclosed(&mut self, proposal_id: ProposalId, caller: Caller) -> Result<(), Violation> {
+    /// If no state that the member may have had assigns it to the credential (invariant 5).
+    pub fn check_caller(
+        &mut self,
+        proposal_id: ProposalId,
+        caller: Caller,
+    ) -> Result<(), Violation> {
         let proposal = self.proposals.get_mut(&(proposal_id.boot_id, proposal_id.sequence));
         let Some(proposal) = proposal else { return Ok(()) };
         let credential = proposal.credential.clone().unwrap_or_default();
@@ -209,9 +226,11 @@ impl Oracle {
         let right = match self.model.moments(proposal.shown, now.index) {
             Some(mut moments) => moments.any(|moment| {
                 let users = self.model.users_at(moment);
+                // While authentication is disabled, every request is anonymous.
                 users.identify(&credential).as_ref() == Ok(&caller)
             }),
-            // The member may have used a dropped state, with authentication disabled.
+            // The state that the member may have used is no longer stored. Authentication may have
+            // been disabled in it.
             None => caller.name.is_empty() || caller.name == credential.name(),
         };
         require(right, || {
@@ -242,31 +261,34 @@ impl Oracle {
     }
 
     /// Records the proposal of a lessor.
-    pub fn ordered(&mut self, ordered: Ordered) {
+    pub fn ordered(&mut self, ordered: LessorProposal) {
         let ProposalId { boot_id: incarnation, sequence } = ordered.proposal_id;
         self.ordered.insert((incarnation, sequence), ordered);
     }
 
-    /// Applies the log's next command.
+    /// Applies the next command of the log. Returns its effect on leases.
     ///
     /// # Errors
-    /// If it matches no request, or is out of order.
-    pub fn applied(&mut self, command: &AppliedCommand) -> Result<Leased, Violation> {
+    /// If no request matches it, or if it must not be at this index.
+    pub fn applied(&mut self, command: &AppliedCommand) -> Result<LeaseEffect, Violation> {
         let index = command.log_id.index;
         let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);
         require(!self.refused.contains(&origin), || {
             format!("entry {index} is a command of {origin:?}, which was rejected")
         })?;
         if let Some(ordered) = self.ordered.remove(&origin) {
+            // The proposal is valid only in the lessor's own term.
             require(ordered.term == command.log_id.term, || {
                 format!("{:?} of term {} stands at {index}", ordered.command, ordered.term)
             })?;
-            return Ok(Leased::Carried(self.model.carry_out(index, &ordered.command)));
+            return Ok(LeaseEffect::LessorEffects(
+                self.model.apply_lessor_command(index, &ordered.command),
+            ));
         }
         let proposal = self.proposals.remove(&origin);
         let Some(proposal) = proposal else {
             return require(false, || format!("entry {index} is a command without a request"))
-                .map(|()| Leased::Nothing);
+                .map(|()| LeaseEffect::Nothing);
         };
         let Proposal { call, request, acknowledged, credential, caller, .. } = proposal;
         require(acknowledged < index, || {
@@ -274,53 +296,54 @@ impl Oracle {
         })?;
         let caller = credential.as_ref().map(|_| caller.unwrap_or_default());
         let void =
-            credential.is_some_and(|credential| self.is_void_since(acknowledged, &credential));
+            credential.is_some_and(|credential| self.is_invalid_since(acknowledged, &credential));
         let expected = self.model.apply(index, &request, caller.as_ref());
         require(!void || expected.is_err(), || {
             format!("entry {index}, {request:?}, is asked for with a token that was void by then")
         })?;
         let leased = match (&*request, &expected) {
-            (_, Err(_)) => Leased::Nothing,
-            (Request::LeaseGrant(grant), _) => Leased::Granted(grant.id),
-            (Request::LeaseRevoke(revoke), _) => Leased::Revoked(revoke.id),
-            _ => Leased::Nothing,
+            (_, Err(_)) => LeaseEffect::Nothing,
+            (Request::LeaseGrant(grant), _) => LeaseEffect::Granted(grant.id),
+            (Request::LeaseRevoke(revoke), _) => LeaseEffect::Revoked(revoke.id),
+            _ => LeaseEffect::Nothing,
         };
         match self.open.get_mut(&call) {
             Some(open) => open.applied = Some((index, expected)),
-            None => self.happened_unknown += 1,
+            None => self.applied_without_response += 1,
         }
         Ok(leased)
     }
 
-    fn is_void_since(&self, index: Index, credential: &Credential) -> bool {
+    /// Whether a credential has been invalid at every moment since an entry.
+    fn is_invalid_since(&self, index: Index, credential: &Credential) -> bool {
         let moments = self.model.moments(index, self.model.now().index);
         moments.is_some_and(|mut moments| {
-            moments.all(|moment| self.model.users_at(moment).disown(credential))
+            moments.all(|moment| self.model.users_at(moment).has_revoked(credential))
         })
     }
 
-    /// The entry that new linearizable reads must see.
+    /// The highest entry that every new linearizable read must see.
     #[must_use]
     pub fn acknowledged(&self) -> Index {
         self.acknowledged
     }
 
-    /// Records a call in doubt.
+    /// Records a call that ended without a response. Its outcome is in doubt.
     pub fn gave_up(&mut self, id: CallId) {
         if let Some(open) = self.open.remove(&id) {
-            self.happened_unknown += u64::from(open.applied.is_some());
+            self.applied_without_response += u64::from(open.applied.is_some());
         }
     }
 
-    /// Drops the state before an entry that all members have passed, unless a pending read may have
-    /// taken it.
+    /// Drops the state before this entry, which no member has any more. A pending read may have
+    /// taken an older state before it waited for the disk, so that state stays.
     pub fn forget(&mut self, before: Index) {
         self.passed = before;
         let reads = self.open.values().filter(|open| !open.request.kind().is_logged());
         self.model.forget(reads.map(|open| open.passed).fold(before, Index::min));
     }
 
-    /// Records events shown up to a revision, which later reads must see.
+    /// Records that a process has shown events up to a revision. Later reads must see them.
     pub fn saw(&mut self, boot_id: u64, revision: i64) {
         if let Some(index) = self.model.index_of(revision) {
             self.acknowledged = self.acknowledged.max(index);
@@ -328,7 +351,7 @@ impl Oracle {
         }
     }
 
-    /// The revision that a process has shown; 0 if unknown.
+    /// The revision that a process has shown or acknowledged; 0 if it is unknown.
     #[must_use]
     pub fn shown_revision(&self, boot_id: u64) -> i64 {
         self.model.revision_at(self.shown_by(boot_id)).unwrap_or_default()
@@ -385,6 +408,8 @@ impl Oracle {
         Ok(Learned::of(Outcome::Refused(error)))
     }
 
+    /// Checks that the state of the member or of the cluster justifies an error, and that the
+    /// request has no effect if the error promises that.
     fn check_error(
         &mut self,
         open: &Open,
@@ -393,46 +418,56 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let kind = open.request.kind();
         match error {
-            // A restarted member needs the leader's time for tokens.
+            // The request had no effect. A restarted member also needs the leader, for the time,
+            // before it issues or checks a token.
             ApiError::NoLeader => {
                 let reads_clock = matches!(&*open.request, Request::Login(..))
                     || matches!(open.credential, Some(Credential::Token(_)));
                 let needs_leader = open.demands_leader || kind.is_logged() || reads_clock;
                 require(needs_leader, || "the call needs no leader".to_owned())?;
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
             ApiError::NotProposed => {
                 require(kind.is_logged(), || "the call proposes nothing".to_owned())?;
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
+            // A member that has crashed rejects reads that it would serve from its local state.
             ApiError::Crashed => {
                 require(!kind.is_logged() && !kind.is_linearizable_read(), || {
                     "a leader would have confirmed it".to_owned()
                 })?;
             }
-            ApiError::NotSupportedForLearner => self.never_happened(open)?,
-            ApiError::Stopped if answered.removed => self.never_happened(open)?,
-            // A quarantined member serves nothing, even if its state is correct.
-            ApiError::Corrupt if answered.quarantined => self.never_happened(open)?,
+            // The member rejected it at once. It may have become a voter since.
+            ApiError::NotSupportedForLearner => self.require_not_applied(open)?,
+            ApiError::Stopped if answered.removed => self.require_not_applied(open)?,
+            // A quarantined member serves no requests until its state was checked, even if that is
+            // already correct.
+            ApiError::Corrupt if answered.quarantined => self.require_not_applied(open)?,
+            // The requested version exists only in the corrupted storage engine. A read changes
+            // nothing.
             ApiError::Corrupt if answered.corrupted => {
                 require(!kind.is_logged(), || "a write is answered as a read".to_owned())?;
             }
+            // An active alarm has made the command fail.
             ApiError::NoSpace if open.applied.is_some() => {
-                self.refused_for_a_reason(open, error, answered)?;
+                self.check_request_error(open, error, answered)?;
             }
-            // No quorum has space, a full leader finds no successor, or this disk is full.
+            // Too few members have space for a quorum, a leader with a full disk finds no
+            // successor, or this member's own disk is full.
             ApiError::NoSpace | ApiError::DiskFull => {
                 require(kind.is_logged(), || "a read is refused for want of space".to_owned())?;
                 require(!answered.full.is_empty(), || "every disk has space".to_owned())?;
                 let has_space = !answered.full.contains(&open.member);
                 self.refused_for_one_disk += u64::from(has_space && answered.full.len() == 1);
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
             ApiError::TooManyRequests => {
                 require(kind.is_logged(), || "a read is refused as too much".to_owned())?;
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
+            // The outcome is in doubt. A read has no effect either way.
             ApiError::Timeout => {}
+            // The member knows that it cannot follow for lack of space.
             ApiError::TimeoutWaitingApplied => {
                 require(answered.full.contains(&open.member), || "it has space".to_owned())?;
             }
@@ -444,6 +479,8 @@ impl Oracle {
         Ok(())
     }
 
+    /// Checks that the users or the keys, at some moment that the member may have seen, justify an
+    /// error.
     fn check_auth_or_store_error(
         &mut self,
         open: &Open,
@@ -454,12 +491,12 @@ impl Oracle {
         let is_large_txn = matches!(*open.request, Request::Txn(_))
             && open.request.encoded_bytes() > ANONYMOUS_TXN_BYTES_MAX;
         match error {
-            // Rejected early, according to the users that the member knew.
+            // The member rejected the request early, according to the users that it knew.
             ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied
                 if open.proposal_id.is_none() && open.request.needs().is_some() =>
             {
                 require(self.could_be(open, answered, Err(error)), || "he may".to_owned())?;
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
             ApiError::UserEmpty
                 if open.proposal_id.is_none() && (kind.is_logged() || is_large_txn) =>
@@ -470,37 +507,39 @@ impl Oracle {
                     let caller = users.identify(&credential);
                     users.enabled && caller.is_ok_and(|caller| caller.is_anonymous())
                 };
-                let right = self.was(open.acknowledged, answered, is_stranger);
+                let right = self.held_at_some_moment(open.acknowledged, answered, is_stranger);
                 require(right, || "it has credentials, or needs none".to_owned())?;
             }
-            // Transactions and deletions are authorised before keys are examined.
+            // Transactions and deletions are authorised before keys are examined for them.
             ApiError::PermissionDenied | ApiError::UserNotFound | ApiError::AuthOldRevision
                 if open.proposal_id.is_none() && kind.is_logged() =>
             {
                 let credential = open.credential.clone().unwrap_or_default();
                 let is_denied =
                     |moment| self.model.may_write(moment, &credential, &open.request) == Err(error);
-                let right = self.was(open.acknowledged, answered, is_denied);
+                let right = self.held_at_some_moment(open.acknowledged, answered, is_denied);
                 require(right, || "the user has the permission".to_owned())?;
             }
+            // The member must first know everything that was acknowledged.
             ApiError::InvalidAuthToken => {
                 let credential = open.credential.clone().unwrap_or_default();
                 let is_void = |moment| self.model.users_at(moment).identify(&credential).is_err();
-                let right = credential.may_be_over(answered.time_ms)
-                    || self.was(open.acknowledged, answered, is_void);
+                let right = credential.may_be_expired(answered.time_ms)
+                    || self.held_at_some_moment(open.acknowledged, answered, is_void);
                 require(right, || "the token is good".to_owned())?;
-                self.never_happened(open)?;
+                self.require_not_applied(open)?;
             }
-            // The user is read before and after the hash.
+            // The member reads the user before and after it hashes the password.
             ApiError::AuthFailed | ApiError::AuthNotEnabled => {
                 let Request::Login(name, password) = &*open.request else {
                     return require(false, || "it is no login".to_owned()).map(|()| unreachable!());
                 };
                 let fails =
                     |moment| self.model.users_at(moment).log_in(name, password) == Err(error);
-                let right = self.was(open.acknowledged, answered, fails);
+                let right = self.held_at_some_moment(open.acknowledged, answered, fails);
                 require(right, || "name and password are right".to_owned())?;
             }
+            // The permissions changed during the read.
             ApiError::AuthOldRevision if !kind.is_logged() => {
                 let (first, last) = (earliest(open, answered), answered.applied.1);
                 let moments = self.model.moments(first, last).into_iter().flatten();
@@ -513,19 +552,25 @@ impl Oracle {
             _ => {
                 let is_call = !matches!(*open.request, Request::Unserved(_) | Request::Garbage(_));
                 require(is_call, || "an error that cannot be".to_owned())?;
-                self.refused_for_a_reason(open, error, answered)?;
+                self.check_request_error(open, error, answered)?;
             }
         }
         Ok(())
     }
 
-    fn was(&self, since: Index, answered: &Answered, so: impl Fn(Moment) -> bool) -> bool {
+    /// Whether a condition held at some moment since an entry, up to the member's last applied one.
+    fn held_at_some_moment(
+        &self,
+        since: Index,
+        answered: &Answered,
+        so: impl Fn(Moment) -> bool,
+    ) -> bool {
         let (_, last) = answered.applied;
         self.model.moments(since, last).is_none_or(|mut moments| moments.any(so))
     }
 
-    /// Invariant 3.
-    fn never_happened(&mut self, open: &Open) -> Result<(), Violation> {
+    /// Checks that a rejected request has not been applied, and forbids that later (invariant 3).
+    fn require_not_applied(&mut self, open: &Open) -> Result<(), Violation> {
         require(open.applied.is_none(), || "it happened, and is refused".to_owned())?;
         if let Some(ProposalId { boot_id: incarnation, sequence }) = open.proposal_id {
             self.proposals.remove(&(incarnation, sequence));
@@ -534,7 +579,8 @@ impl Oracle {
         Ok(())
     }
 
-    fn refused_for_a_reason(
+    /// Checks an error that the request or the store causes, and not the state of the cluster.
+    fn check_request_error(
         &mut self,
         open: &Open,
         error: ApiError,
@@ -550,12 +596,13 @@ impl Oracle {
             let expected = open.applied.as_ref();
             let right = expected.is_some_and(|(_, expected)| *expected == Err(error));
             require(right, || format!("the model has {}", brief(&expected)))?;
-            let (index, _) = open.applied.as_ref().expect("just seen");
+            let (index, _) = open.applied.as_ref().expect("the entry was checked above");
             return self.acknowledge(open, *index, answered);
         }
         self.read(open, answered, &Err(error)).map(drop)
     }
 
+    /// Checks a successful response: its header, and its content against the model.
     fn succeeded(
         &mut self,
         open: &Open,
@@ -566,13 +613,14 @@ impl Oracle {
         require(open.rule.is_ok(), || "it is refused by rule".to_owned())?;
         require(self.could_be(open, answered, Ok(())), || "he may not".to_owned())?;
         let Some(mut answer) = decode(request, bytes)? else {
+            // The status of the member itself, which the model does not have.
             return Ok(Learned::of(Outcome::Ok));
         };
         let header = answer.header().take().ok_or_else(|| Violation {
             invariant: NAME,
             seen: "an answer without a header".to_owned(),
         })?;
-        // A large response gets its header before it is offloaded.
+        // A large response gets its header before another thread encodes it.
         let term_min = answered.offloaded_since.map_or(answered.term, |(_, term)| term);
         let term = header.raft_term.max(term_min).min(answered.term);
         let wanted = (CLUSTER_ID, open.member.0, term);
@@ -582,6 +630,8 @@ impl Oracle {
         let shown = shown(&answer);
         let revision = header.revision;
         if request.kind() == Kind::MemberList || request.kind() == Kind::LinearizableMemberList {
+            // A server that has just joined does not know the members yet. It may return an empty
+            // list to a serializable read.
             let unknown = request.kind() == Kind::MemberList && names_no_member(&answer);
             let right = (unknown || members_are_right(&answer)) && revision == 0;
             require(right, || "another list of members".to_owned())?;
@@ -593,7 +643,8 @@ impl Oracle {
         if let ApiResponse::Alarm(answer) = &mut answer {
             without_full_disks(answer, &answered.full)?;
         }
-        let token = self.given(open, &mut answer, answered)?;
+        let token = self.take_token(open, &mut answer, answered)?;
+        // The model's header contains only the revision.
         *answer.header() = Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });
         if request.kind().is_logged() {
             let Some((index, expected)) = &open.applied else {
@@ -608,7 +659,8 @@ impl Oracle {
         Ok(Learned { shown, revision: Some(revision), token, ..Learned::of(Outcome::Ok) })
     }
 
-    fn given(
+    /// The token in the response to a login. It is valid for the member's applied state.
+    fn take_token(
         &self,
         open: &Open,
         answer: &mut ApiResponse,
@@ -629,16 +681,20 @@ impl Oracle {
         Ok(Some(Token { text, name, since, uses, made_ms }))
     }
 
+    /// Whether any state between the request and the response lets the member judge the client in
+    /// this way.
     fn could_be(&self, open: &Open, answered: &Answered, judged: Result<(), ApiError>) -> bool {
         let (Some(needs), Some(credential)) = (open.request.needs(), &open.credential) else {
             return true;
         };
-        self.was(open.shown, answered, |moment| {
+        self.held_at_some_moment(open.shown, answered, |moment| {
             let users = self.model.users_at(moment);
             users.identify(credential).and_then(|caller| users.admit(&caller, needs)) == judged
         })
     }
 
+    /// Records an acknowledged write, which every later linearizable read must see. Checks that the
+    /// responding member has applied it.
     fn acknowledge(
         &mut self,
         open: &Open,
@@ -662,7 +718,7 @@ impl Oracle {
         }
     }
 
-    /// The order part of invariant 2.
+    /// The order part of invariant 2, for a response that shows the entry `first`.
     fn is_not_stale(
         &mut self,
         open: &Open,
@@ -683,19 +739,21 @@ impl Oracle {
         Ok(())
     }
 
-    /// Invariant 2.
+    /// Checks the result of a read against the model at the entry that it must show (invariant 2).
     fn read(&mut self, open: &Open, answered: &Answered, seen: &Expected) -> Result<(), Violation> {
         let (first, last) = (self.entry_shown(open, answered, seen), answered.applied.1);
         self.is_not_stale(open, answered, first)?;
         let Some(moments) = self.model.moments(first, last) else {
-            // A new server may return a state that the model has dropped.
+            // A server that has just joined may return, to a serializable read, a state that the
+            // model has already dropped.
             if !open.request.kind().is_linearizable_read() {
                 return Ok(());
             }
             return require(false, || format!("entry {first} lies before what may be shown"));
         };
         let moments: Vec<Moment> = moments.collect();
-        // A sliced response shows the first slice's state, unless a compaction ends it.
+        // A response that is built in several slices shows the state of the first one. A compaction
+        // during that time ends it with an error.
         let begun = moments[0];
         let credential = open.credential.clone().unwrap_or_default();
         let expected = self.model.read(&open.request, begun, &credential);
@@ -714,7 +772,7 @@ impl Oracle {
         if open.request.kind().is_linearizable_read() {
             oldest = oldest.max(open.acknowledged);
         }
-        // The read may precede a new member's first snapshot.
+        // The read may have arrived at a new member before its first snapshot.
         oldest = oldest.max(self.model.oldest());
         if resumed <= oldest {
             return resumed;
@@ -730,13 +788,16 @@ impl Oracle {
     }
 }
 
+/// The applied index at the earliest moment at which the response may have begun.
 fn earliest(open: &Open, answered: &Answered) -> Index {
     let reads_keys = matches!(*open.request, Request::Range(_) | Request::Txn(_))
         && !open.request.kind().is_logged();
     answered.offloaded_since.filter(|_| reads_keys).map_or(answered.applied.0, |(index, _)| index)
 }
 
+/// The gRPC code for a method that is not served.
 const UNIMPLEMENTED: i32 = 12;
+/// The gRPC code for a message that cannot be decoded.
 const INTERNAL: i32 = 13;
 
 fn brief(what: &impl std::fmt::Debug) -> String {

@@ -1,4 +1,4 @@
-//! Tests of the oracle.
+//! Tests that the oracle accepts correct responses and detects wrong ones.
 
 use jangada_api::methods::Method;
 use jangada_api::proto::mvccpb::KeyValue;
@@ -189,6 +189,7 @@ fn a_stale_read_is_caught() {
     let early = bench.ask(get("a", false));
     bench.put("b", "two");
     let late = bench.ask(get("b", false));
+    // The request preceded the acknowledgement of the second put, so both values are correct.
     let answer = get_answer(2, vec![kv("a", "one", 2)]);
     let result = bench.oracle.answered(
         early,
@@ -211,7 +212,7 @@ fn a_stale_read_is_caught() {
 }
 
 #[test]
-fn a_member_that_goes_back_is_caught() {
+fn a_member_that_shows_an_older_state_is_caught() {
     let mut bench = Bench::new();
     bench.put("a", "one");
     bench.put("b", "two");
@@ -243,7 +244,7 @@ fn a_write_of_unknown_outcome_may_happen_late_or_never() {
     bench.refuse(late, ApiError::TimeoutLeaderFailed).expect("it may be in doubt");
     bench.put("b", "three");
     bench.apply(proposal_id).expect("it may still happen");
-    assert_eq!(bench.oracle.happened_unknown(), 1);
+    assert_eq!(bench.oracle.applied_without_response(), 1);
     let id = bench.ask(get("a", false));
     bench.answer(id, get_answer(3, vec![kv("a", "two", 3)])).expect("it has happened");
 }
@@ -269,7 +270,7 @@ fn a_write_is_not_refused_early_without_a_reason() {
 }
 
 #[test]
-fn only_a_member_that_was_set_aside_calls_the_cluster_corrupt() {
+fn only_a_quarantined_member_may_answer_corrupt() {
     let mut bench = Bench::new();
     let (early, _) = bench.propose(put("a", "one"));
     caught(bench.refuse(early, ApiError::Corrupt), "the model has None");
@@ -280,7 +281,7 @@ fn only_a_member_that_was_set_aside_calls_the_cluster_corrupt() {
 }
 
 #[test]
-fn a_write_before_what_it_followed_is_caught() {
+fn a_write_ordered_before_an_acknowledged_one_is_caught() {
     let mut bench = Bench::new();
     let (first, proposal_id) = bench.propose(put("a", "one"));
     bench.index = 5;
@@ -308,9 +309,9 @@ fn a_refusal_without_a_reason_is_caught() {
     caught(bench.answer(id, put_answer(4, None)), "it is refused by rule");
 }
 
-/// The leader is checked before the method (seed 1091 of `store`).
+/// The member checks for a leader before it checks the method (seed 1091 of the scenario `store`).
 #[test]
-fn a_method_that_is_not_served_may_miss_the_leader_it_demands() {
+fn an_unserved_method_that_requires_a_leader_may_fail_with_no_leader() {
     let mut bench = Bench::new();
     for (demands_leader, error) in
         [(true, ApiError::NoLeader), (false, ApiError::NoLeader), (true, ApiError::Compacted)]
@@ -366,6 +367,7 @@ fn unreachable_revisions_are_forgotten() {
     let answer = pb::CompactionResponse { header: header(51) };
     bench.answer(id, answer.encode_to_vec()).expect("the answer is right");
     assert_eq!(bench.oracle.model().kept(), (50, 52));
+    // A member that has not applied the compaction may still show all revisions.
     bench.oracle.forget(Index(50));
     assert_eq!(bench.oracle.model().kept(), (50, 2));
     bench.oracle.forget(Index(51));

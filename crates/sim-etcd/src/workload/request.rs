@@ -1,4 +1,7 @@
 //! Every request that the server supports.
+//!
+//! A request's type and features follow from its message alone, so coverage does not depend on the
+//! generator's intentions.
 
 use bytes::Bytes;
 use jangada_api::methods::Method;
@@ -44,7 +47,7 @@ pub enum Request {
     Garbage(Method),
 }
 
-/// Request types that the server processes differently.
+/// The types of requests that the server processes differently.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(usize)]
 #[allow(missing_docs, reason = "each is named as what it is")]
@@ -126,7 +129,7 @@ impl Kind {
         }
     }
 
-    /// Whether a valid request needs a log entry.
+    /// Whether a valid request of this type needs a log entry.
     #[must_use]
     pub fn is_logged(self) -> bool {
         matches!(
@@ -142,7 +145,7 @@ impl Kind {
         )
     }
 
-    /// Whether it is a linearizable read.
+    /// Whether the response must show everything that was acknowledged before the request.
     #[must_use]
     pub fn is_linearizable_read(self) -> bool {
         matches!(
@@ -188,6 +191,7 @@ impl Request {
             Request::Compact(_) => Kind::Compact,
             Request::MemberList(list) if list.linearizable => Kind::LinearizableMemberList,
             Request::MemberList(_) => Kind::MemberList,
+            // A request without an alarm type has no effect.
             Request::Alarm(alarm) if alarm.action != 0 && alarm.alarm != 0 => Kind::AlarmChange,
             Request::Alarm(_) => Kind::Alarm,
             Request::LeaseGrant(_) => Kind::LeaseGrant,
@@ -202,7 +206,7 @@ impl Request {
         }
     }
 
-    /// The permission that is checked first.
+    /// The permission that the member checks before it processes the request.
     #[must_use]
     pub fn needs(&self) -> Option<Needs> {
         match self {
@@ -269,6 +273,7 @@ impl Request {
                 pb::AuthenticateRequest { name, password }.encode_to_vec()
             }
             Request::LeaseLeases | Request::Status | Request::Unserved(_) => Vec::new(),
+            // Announces a first field of 100 bytes, but contains none of them.
             Request::Garbage(_) => vec![0x0a, 100],
         };
         bytes.into()

@@ -1,4 +1,5 @@
-//! etcd's checks of requests, in its order. No code is shared with the server.
+//! Checks whether a request is invalid for any store. The errors and their order follow etcd, and
+//! no code is shared with the server.
 
 use bytes::Bytes;
 use jangada_api::errors::ApiError;
@@ -13,13 +14,13 @@ pub const TXN_OPS_MAX: usize = 128;
 /// etcd's default of `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
 
-/// etcd's longest TTL, in seconds.
+/// The longest TTL of a lease in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
 /// Checks a request without the store's state.
 ///
 /// # Errors
-/// As the API's.
+/// The API's error if the request is invalid.
 pub fn check(request: &Request) -> Result<(), ApiError> {
     match request {
         Request::Range(range) => check_range(range),
@@ -69,7 +70,9 @@ fn check_put(put: &pb::PutRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// etcd measures the log entry: a 13-byte header, then the request with its tag and length.
+/// Checks the size of a request as etcd does, which measures the log entry that it would create.
+/// The entry's header consists of a two-byte tag, a one-byte length and a ten-byte ID. The request
+/// follows with its own tag and length.
 fn check_size(request: &Request) -> Result<(), ApiError> {
     let bytes = request.encoded_bytes();
     let length_bytes = (1..).find(|count| bytes >> (7 * count) == 0).unwrap_or(10);
@@ -77,7 +80,8 @@ fn check_size(request: &Request) -> Result<(), ApiError> {
     if logged > REQUEST_BYTES_MAX { Err(ApiError::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Nested levels share what remains of `budget`.
+/// `budget` is the number of operations that this level may have. Nested levels share the remaining
+/// ones.
 fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if count > budget {
@@ -93,16 +97,19 @@ fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError>
     })
 }
 
-/// As in etcd, the marker for no end gives an empty interval.
+/// As in etcd, an interval is empty unless its end is above its start. This includes the marker for
+/// no end.
 fn deletes(interval: &(Bytes, Bytes), key: &Bytes) -> bool {
     let (start, end) = interval;
     if end.is_empty() { key == start } else { start <= key && key < end }
 }
 
+/// The keys that a branch may put, and the intervals that it may delete.
 type Written = (Vec<Bytes>, Vec<(Bytes, Bytes)>);
 
-/// Checks that a branch writes no key twice, in etcd's order. The two branches of a nested
-/// transaction may put the same keys.
+/// Checks that a branch writes no key twice. Its own deletions count first, then each nested
+/// transaction, then its own puts. The two branches of a nested transaction exclude each other, so
+/// both may put the same keys. Its deletions apply to everything after it.
 fn written_by(branch: &[pb::RequestOp]) -> Result<Written, ApiError> {
     fn put(written: &mut Written, key: &Bytes) -> Result<(), ApiError> {
         if written.0.contains(key) || written.1.iter().any(|interval| deletes(interval, key)) {

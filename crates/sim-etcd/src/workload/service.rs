@@ -1,7 +1,8 @@
-//! The API and lessor of every simulated process, with manually polled futures.
+//! The server side of every simulated process: the API and the lessor on top of the production
+//! handle, with manually polled futures.
 //!
 //! 1. A process that is paused, or whose disk has failed, does not respond.
-//! 2. A cancelled request's proposal stays valid.
+//! 2. If a client cancels a request, its future is dropped, but its proposal stays valid.
 
 mod lessors;
 mod streams;
@@ -39,45 +40,55 @@ use super::model::LEASE_TTL_MIN;
 use super::request::Request;
 use super::users::Caller;
 use crate::store::StoreApplication;
-use lessors::LessorOf;
-pub use lessors::Ordered;
+pub use lessors::LessorProposal;
+use lessors::ProcessLessor;
 use streams::Stream;
 pub use streams::{Ending, StreamUpdate};
 
 /// The cluster ID in responses.
 pub const CLUSTER_ID: u64 = 0x6a61_6e67_6164_6121;
 
-/// 5 s plus two election timeouts, as in etcd.
+/// The time limit of a request: 5 s plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a disk may still be reported as full after it has space.
+/// How long a disk may still be reported as full after it has space again. Reports last five
+/// seconds, members check every second, and clocks differ.
 pub(super) const REPORTED_US: u64 = 8_000_000;
 
 /// Alarms of an older build may name a removed member.
 pub(super) const GONE: u64 = 0x60_6e65;
 
+/// The member that raises this alarm while its disk is full.
 const FIRST: NodeId = NodeId(1);
 
+/// How long a disk must have space before the alarm ends. The default of a minute is too long for a
+/// run.
 const SPACE_CALM: Duration = Duration::from_secs(2);
 
+/// The interval of a watcher's progress notifications. No run reaches the default of ten minutes.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 
+/// The sizes of watch responses. They are far below the default of a megabyte, so that runs contain
+/// many responses and fragments.
 const WATCH_RESPONSE_LIMITS: WatchResponseLimits =
     WatchResponseLimits { response_bytes: 600, fragment_bytes: Some(300) };
 
-/// Hashes take simulated time, so that other events happen meanwhile.
+/// How many password hashes a member computes concurrently.
 const HASHES_AT_ONCE: usize = 2;
+/// The longest simulated duration of work on another thread. A password hash thus costs as much as
+/// in production, and other events happen meanwhile.
 const HASH_US_MAX: u64 = 80_000;
 
-/// One iteration in this many delays a ready request.
+/// One in this many iterations delays a ready request, so that events can happen between its
+/// wake-up and its next step.
 const LATE_TURNS: u64 = 8;
 
 /// Identifies a client's call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CallId(pub u64);
 
-/// An error as the client receives it.
+/// An error's code and text as the client receives them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     /// The gRPC code.
@@ -88,7 +99,7 @@ pub struct Refusal {
 
 /// An event of a call.
 #[derive(Debug)]
-pub enum Became {
+pub enum CallEvent {
     /// It made a proposal.
     Proposed(ProposalId),
     /// It received a response.
@@ -97,59 +108,66 @@ pub enum Became {
     Lost,
 }
 
-/// A response, with the member's state.
+/// A response, with the state of the member at that time.
 #[derive(Debug)]
 pub struct Answered {
     /// The encoded response.
     pub result: Result<Bytes, Refusal>,
     /// The process that responded.
     pub boot_id: u64,
-    /// The term when the response began.
+    /// The member's term when it began the response.
     pub term: u64,
-    /// The applied index when the response began and ended.
+    /// The last applied entry when the member began the response, and when it finished it.
     pub applied: (Index, Index),
-    /// The applied index and term at the arrival of an offloaded call. A read may take its state
-    /// before or after the wait.
+    /// If the call has waited for another thread: the last applied entry and the term when it
+    /// arrived. A read of keys may take its state before that wait, or after it.
     pub offloaded_since: Option<(Index, u64)>,
-    /// Whether it took several iterations.
+    /// Whether building the response took more than one iteration.
     pub slices: bool,
-    /// Whether the member's disk is corrupted.
+    /// Whether the disk of the responding member is corrupted.
     pub corrupted: bool,
-    /// Whether the member is quarantined.
+    /// Whether the responding member is quarantined.
     pub quarantined: bool,
-    /// Whether the member has applied its removal.
+    /// Whether the responding member has applied its own removal.
     pub removed: bool,
-    /// Members whose disk is or just was full.
+    /// The members whose disk is full, or was a moment ago.
     pub full: Vec<NodeId>,
-    /// The time of the last applied entry.
+    /// The cluster time of the last applied entry, in milliseconds.
     pub time_ms: u64,
 }
 
 type Answering = Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>>;
 
+/// A unary call in progress.
 struct Call {
     member: NodeId,
     boot_id: u64,
     future: Answering,
     waker: Waker,
-    /// The applied index and term when the call last resumed.
+    /// The applied index and the term when the call last continued after waiting.
     begun: Option<(Index, u64)>,
+    /// The same when it was first polled.
     arrived: Option<(Index, u64)>,
     is_offloaded: bool,
+    /// Whether it yielded while it built its response.
     slices: bool,
 }
 
+/// The server side of one running process of a member.
 struct Process {
+    /// The boot ID.
     number: u64,
     pending: PendingRequests<KvMachine>,
     service: ApiService<LocalMember<SimTimer>>,
     api: LocalMember<SimTimer>,
-    untold: bool,
+    /// Whether there are results that the waiting requests have not received yet.
+    has_new_results: bool,
     space: Space,
-    lessor: LessorOf,
+    lessor: ProcessLessor,
 }
 
 impl Process {
+    /// Whether it may record a clean shutdown.
     fn has_persisted_all(&self) -> bool {
         let store = self.api.store();
         let has_served_more = self.api.status().startup == Startup::Crashed;
@@ -157,6 +175,7 @@ impl Process {
     }
 }
 
+/// The calls and the lessors (by boot ID) that have been woken since the last turn.
 #[derive(Debug, Default)]
 struct Ready {
     calls: Mutex<Vec<CallId>>,
@@ -182,26 +201,33 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The pending timers, and the number of all timers so far.
 #[derive(Debug, Default)]
 struct Sleepers {
     queue: BTreeMap<(u64, u64), Waker>,
     count: u64,
 }
 
+/// The API's clock and worker threads, in simulated time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimTimer {
     now_us: Arc<AtomicU64>,
+    /// The wakers in the order of time, then of creation.
     sleepers: Arc<Mutex<Sleepers>>,
     drawn: Arc<AtomicU64>,
+    /// Whether work was offloaded since this was last cleared.
     has_offloaded: Arc<AtomicBool>,
+    /// Whether a stream is being polled.
     polls_stream: Arc<AtomicBool>,
 }
 
 impl SimTimer {
+    /// A new unique number. No behaviour depends on its value, so it does not use the seed.
     fn draw(&self) -> u64 {
         mix(self.drawn.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Wakes the expired timers. Returns the time of the next one.
     fn advance(&self, now_us: u64) -> Option<u64> {
         self.now_us.store(now_us, Ordering::Relaxed);
         let mut sleepers = lock(&self.sleepers);
@@ -219,7 +245,7 @@ impl SimTimer {
 impl Timer for SimTimer {
     async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
         self.has_offloaded.store(true, Ordering::Relaxed);
-        // A waiting stream counts as idle, so its work must take no time.
+        // A stream that waits counts as idle, so its own work must take no time.
         if !self.polls_stream.load(Ordering::Relaxed) {
             let lasts = Duration::from_micros(self.draw() % HASH_US_MAX);
             self.within(lasts, std::future::pending::<()>()).await;
@@ -269,19 +295,25 @@ impl Timer for SimTimer {
 /// The server side of all processes.
 pub struct Service {
     processes: BTreeMap<NodeId, Process>,
-    /// Absent for a new member.
+    /// How the present or next process of each member starts. Absent for a new member.
     startups: BTreeMap<NodeId, Startup>,
+    /// Whether a process whose store has persisted everything counts as stopped cleanly.
     stops_cleanly: bool,
     calls: BTreeMap<CallId, Call>,
     streams: BTreeMap<CallId, Stream>,
     ready: Arc<Ready>,
+    /// Woken calls that wait for the next iteration.
     late: Vec<CallId>,
     timer: SimTimer,
+    /// The boot IDs of the woken lessors that wait for the next iteration.
     late_lessors: Vec<u64>,
     lessor_choices: Choices,
-    ordered: Vec<Ordered>,
+    /// Proposals of lessors that the oracle has not received yet.
+    ordered: Vec<LessorProposal>,
+    /// Users in proposals that the oracle has not received yet.
     enclosed: Vec<(ProposalId, Caller)>,
-    counselled_us: u64,
+    /// When a lessor last responded to a leader call.
+    lessor_responded_us: u64,
     metrics: Arc<Metrics>,
     settings: Settings,
     with_leader: HeaderMap,
@@ -319,7 +351,7 @@ impl Service {
             lessor_choices: Choices::of_seed(0),
             ordered: Vec::new(),
             enclosed: Vec::new(),
-            counselled_us: 0,
+            lessor_responded_us: 0,
             metrics: Arc::default(),
             settings: Settings {
                 watch_progress_interval: PROGRESS_INTERVAL,
@@ -337,7 +369,7 @@ impl Service {
         }
     }
 
-    /// A service with this token lifetime and clean shutdowns.
+    /// As [`Service::new`], with this lifetime of unused tokens, and with clean shutdowns.
     #[must_use]
     pub fn of_operator(ttl: Duration) -> Service {
         let mut service = Service { stops_cleanly: true, ..Service::new() };
@@ -345,7 +377,7 @@ impl Service {
         service
     }
 
-    /// How the member's process started.
+    /// What the member's process may have lacked when it started.
     #[must_use]
     pub fn startup_of(&self, member: NodeId) -> Option<Startup> {
         self.startups.get(&member).copied()
@@ -357,7 +389,7 @@ impl Service {
         self.calls.is_empty()
     }
 
-    /// Sends a request. Returns false if the member is down.
+    /// Sends a request to a member. Returns false if its process does not run.
     pub fn call(
         &mut self,
         world: &World<StoreApplication>,
@@ -371,7 +403,8 @@ impl Service {
         self.call_method(world, id, member, message, demands_leader, credential)
     }
 
-    /// Proposes a member's own command as a call. Returns false if the member is down.
+    /// Lets a member propose a command internally. The result arrives like that of a client's call.
+    /// Returns false if its process does not run.
     pub fn propose(
         &mut self,
         world: &World<StoreApplication>,
@@ -432,7 +465,8 @@ impl Service {
         lock(&self.ready.calls).push(id);
     }
 
-    /// Sends an encoded message. Returns false if the member is down.
+    /// Calls a method of a member with an encoded message. Returns false if its process does not
+    /// run.
     pub fn call_method(
         &mut self,
         world: &World<StoreApplication>,
@@ -461,9 +495,9 @@ impl Service {
         true
     }
 
-    /// The NOSPACE change that a member requests. Without a quota, it stands for an older build's
-    /// full-disk alarm.
-    pub fn looks_at_space(
+    /// The change of the NOSPACE alarm that a member requests, if its process runs. Simulated
+    /// stores have no quota, so the alarm stands for an older build's alarm for a full disk.
+    pub fn alarm_for_space(
         &mut self,
         world: &World<StoreApplication>,
         member: NodeId,
@@ -476,6 +510,7 @@ impl Service {
         let alarms = world.machine(member)?.reader().read().alarms();
         let raised = alarms.into_iter().filter(|alarm| alarm.kind == AlarmKind::NoSpace);
         let raised: Vec<u64> = raised.map(|alarm| alarm.member).collect();
+        // Only members count: a removed server that does not know of its removal may still connect.
         let others = status.configuration.members();
         let connected = others.filter(|other| world.are_connected(member, *other));
         let observed = SpaceObservation {
@@ -506,8 +541,8 @@ impl Service {
         Some((request, command))
     }
 
-    /// Takes the users of new proposals.
-    pub fn take_enclosed(&mut self) -> Vec<(ProposalId, Caller)> {
+    /// The users in proposals since the last call.
+    pub fn take_callers(&mut self) -> Vec<(ProposalId, Caller)> {
         std::mem::take(&mut self.enclosed)
     }
 
@@ -516,6 +551,7 @@ impl Service {
         self.calls.remove(&id);
     }
 
+    /// The server side of a member's running process, which is created at its first use.
     fn process(&mut self, world: &World<StoreApplication>, member: NodeId) -> Option<&mut Process> {
         let number = world.process(member)?;
         let known = self.processes.get(&member).is_some_and(|process| process.number == number);
@@ -533,12 +569,12 @@ impl Service {
                 election_timeout: ELECTION_TIMEOUT,
                 request_timeout: REQUEST_TIMEOUT,
                 quota_bytes: 0,
-                // The history allows one proposal per call.
+                // A call must make at most one proposal, because the history relies on it.
                 retry_bytes_max: 0,
                 lease_ttl_min: LEASE_TTL_MIN,
             };
             let api = LocalMember::new(served, self.timer.clone());
-            let lessor = LessorOf::new(&api, &self.metrics, number, &self.ready);
+            let lessor = ProcessLessor::new(&api, &self.metrics, number, &self.ready);
             let service =
                 ApiService::new(api.clone(), self.settings.clone(), Arc::clone(&self.metrics));
             self.processes.insert(
@@ -548,7 +584,7 @@ impl Service {
                     pending,
                     service,
                     api,
-                    untold: false,
+                    has_new_results: false,
                     space: Space::new(SPACE_CALM),
                     lessor,
                 },
@@ -557,8 +593,8 @@ impl Service {
         self.processes.get_mut(&member)
     }
 
-    /// Processes an event, and collects lost calls. Returns the caller's timer, if the event is
-    /// one.
+    /// Processes an event of the world. Collects the calls that ended with their process, and
+    /// returns the caller's timer if the event is one.
     pub fn happened(
         &mut self,
         happened: Happened<jangada_kv::Reply>,
@@ -606,7 +642,7 @@ impl Service {
         if let Some(process) = process {
             let left = process.pending.keep(effect);
             assert!(left.is_none(), "what concerns clients is kept for them");
-            process.untold = true;
+            process.has_new_results = true;
         }
         None
     }
@@ -615,20 +651,21 @@ impl Service {
         self.processes.get(&member).map_or(0, |process| process.number)
     }
 
-    /// Polls the ready calls. Returns when the next timer is due.
+    /// Polls every call that is ready, and stores their events in `call_events`. Returns when to
+    /// poll again at the latest; `None` if no call waits for a timer.
     pub fn turn(
         &mut self,
         world: &mut World<StoreApplication>,
         choices: &mut Choices,
-        became: &mut Vec<(CallId, Became)>,
+        call_events: &mut Vec<(CallId, CallEvent)>,
         updates: &mut Vec<(CallId, StreamUpdate)>,
     ) -> Option<u64> {
         self.end_diverged(world, updates);
         let next_us = self.timer.advance(world.now_us());
-        self.wind_lessors(world);
+        self.advance_lessor_clocks(world);
         for (member, process) in &mut self.processes {
-            if process.untold {
-                Service::tell(world, *member, process);
+            if process.has_new_results {
+                Service::deliver_results(world, *member, process);
             }
         }
         let mut calls = std::mem::take(&mut self.late);
@@ -638,7 +675,7 @@ impl Service {
             return earlier(next_us, self.lessors_next_us());
         }
         for (member, process) in &mut self.processes {
-            Service::tell(world, *member, process);
+            Service::deliver_results(world, *member, process);
         }
         for id in calls {
             let call = self.calls.get(&id).map(|call| call.member);
@@ -649,7 +686,7 @@ impl Service {
                 continue;
             }
             match call {
-                Some(_) => self.poll(world, id, became),
+                Some(_) => self.poll(world, id, call_events),
                 None => self.poll_stream(world, id, updates),
             }
         }
@@ -659,8 +696,9 @@ impl Service {
             for event in self.events.drain(..) {
                 match &event {
                     Event::ProposeInTerm { builder, term } => {
-                        self.ordered.push(Ordered::of(builder, *term));
+                        self.ordered.push(LessorProposal::of(builder, *term));
                     }
+                    // Most proposals name no user.
                     Event::Propose(builder) if RequestHeader::is_first_of(builder.payload()) => {
                         let bytes = Bytes::copy_from_slice(builder.payload());
                         if let Ok(Command::Authenticated(caller, _)) =
@@ -670,7 +708,7 @@ impl Service {
                             self.enclosed.push((builder.proposal_id(), caller));
                         }
                     }
-                    Event::RespondToCall { .. } => self.counselled_us = world.now_us(),
+                    Event::RespondToCall { .. } => self.lessor_responded_us = world.now_us(),
                     _ => {}
                 }
                 world.submit(*member, event);
@@ -679,24 +717,27 @@ impl Service {
         earlier(next_us, self.lessors_next_us())
     }
 
-    fn tell(world: &World<StoreApplication>, member: NodeId, process: &mut Process) {
-        process.untold = false;
+    /// Passes the member's results and status to the requests that wait for them.
+    fn deliver_results(world: &World<StoreApplication>, member: NodeId, process: &mut Process) {
+        process.has_new_results = false;
         if let (Some(machine), Some(status)) = (world.machine_itself(member), world.status(member))
         {
             process.pending.answer(machine, status);
         }
     }
 
+    /// Polls one call. Reports its proposal, and its response together with the state of the
+    /// member, which the oracle needs to know what the response may show.
     fn poll(
         &mut self,
         world: &World<StoreApplication>,
         id: CallId,
-        became: &mut Vec<(CallId, Became)>,
+        call_events: &mut Vec<(CallId, CallEvent)>,
     ) {
         let call = self.calls.get_mut(&id).expect("the call is in progress");
         let process = self.processes.get_mut(&call.member).expect("calls end with their process");
         let status = world.status(call.member).expect("calls end with their process");
-        // Readers can see a snapshot before it is reported.
+        // Readers can see a new snapshot before the member has reported it.
         let applied = status.applied_state.applied.index.max(status.machine_durable);
         let proposed_before = process.pending.proposed_last();
         self.timer.has_offloaded.store(false, Ordering::Relaxed);
@@ -705,7 +746,7 @@ impl Service {
         let sequence = process.pending.proposed_last();
         if proposed_before < sequence {
             let proposal_id = ProposalId { boot_id: process.number, sequence };
-            became.push((id, Became::Proposed(proposal_id)));
+            call_events.push((id, CallEvent::Proposed(proposal_id)));
         }
         let begun = *call.begun.get_or_insert((applied, status.soft_state.term.0));
         let offloaded_since =
@@ -720,9 +761,9 @@ impl Service {
         let (member, number, slices) = (call.member, process.number, call.slices);
         self.calls.remove(&id);
         let disk = world.disk(member);
-        // A diverged member's responses do not count either.
+        // Responses of a diverged state machine do not count either.
         if disk.is_dead() || disk.failure().is_some() || world.has_diverged(member) {
-            became.push((id, Became::Lost)); // invariant 1
+            call_events.push((id, CallEvent::Lost)); // invariant 1
             return;
         }
         let (begun, term) = begun;
@@ -744,6 +785,6 @@ impl Service {
             full,
             time_ms,
         };
-        became.push((id, Became::Answered(answered)));
+        call_events.push((id, CallEvent::Answered(answered)));
     }
 }

@@ -1,6 +1,7 @@
 //! The model of users, roles and permissions.
 //!
-//! It follows etcd's rules and shares no code with `jangada_kv::auth`.
+//! It follows etcd's rules and shares no code with `jangada_kv::auth`. [`super::model`] decides
+//! which parts of a request to check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +16,18 @@ use prost::Message;
 use super::credentials::{Credential, Token};
 use super::key_range::contains;
 
-/// The administrator's user and role name.
+/// The user that must exist before authentication can be enabled, and the role with all
+/// permissions.
 pub const ROOT: &str = "root";
 
+/// The ordinary users. There are few users and roles, so that each is created and removed often.
 const NAMES: [&str; 2] = ["ann", "bob"];
 const ROLES: [&str; 2] = ["readers", "writers"];
 
-/// The passwords.
+/// The passwords. One of them is empty.
 pub const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
+/// The key ranges of permissions, some of which overlap or adjoin.
 const RANGES: [(&[u8], &[u8]); 6] = [
     (b"key-", b"key."),
     (b"key-00", b"key-10"),
@@ -39,7 +43,7 @@ const RANGES: [(&[u8], &[u8]); 6] = [
 pub enum Change {
     Enable,
     Disable,
-    /// `None` for a user without a password.
+    /// The password is `None` for a user that authenticates only with certificates.
     UserAdd(String, Option<&'static str>),
     UserDelete(String),
     UserChangePassword(String, &'static str),
@@ -56,25 +60,25 @@ pub enum Change {
 pub struct Grant {
     /// The first key.
     pub key: Bytes,
-    /// The range end, as in the API.
+    /// The end of the range in the API's form.
     pub range_end: Bytes,
     /// 0 for reading, 1 for writing, 2 for both.
     pub kind: i32,
 }
 
-/// The user of a request.
+/// The user of a request, with the auth revision at which its permissions are checked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Caller {
-    /// The name; empty if anonymous.
+    /// The name; empty for an anonymous request.
     pub name: String,
-    /// The auth revision; 0 if anonymous.
+    /// The auth revision; 0 for an anonymous request.
     pub revision: u64,
 }
 
 /// A read of users or roles.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Look {
-    /// The auth status.
+    /// Whether authentication is enabled, and the auth revision.
     Status,
     /// All users.
     Users,
@@ -91,13 +95,14 @@ pub enum Look {
 pub struct User {
     /// The roles.
     pub roles: BTreeSet<String>,
-    /// The password, if any.
+    /// The password, if there is one.
     pub password: Option<&'static str>,
-    /// The auth revision of its creation or last password.
+    /// The auth revision at which the user was created or last got a password. Earlier tokens are
+    /// invalid.
     pub since: u64,
 }
 
-/// A request's precondition.
+/// What a request needs before it is processed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Needs {
     /// An authenticated user.
@@ -106,7 +111,7 @@ pub enum Needs {
     Root,
 }
 
-/// The auth state.
+/// The users, their roles, and whether authentication is enabled.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Users {
     /// Whether authentication is enabled.
@@ -135,14 +140,14 @@ impl Caller {
 }
 
 impl Users {
-    /// The user of a credential.
+    /// The user of a credential, according to a member with this state.
     ///
     /// # Errors
     /// If the token is invalid.
     pub fn identify(&self, credential: &Credential) -> Result<Caller, ApiError> {
         match credential {
             _ if !self.enabled => Ok(Caller::default()),
-            Credential::Token(token) if !self.takes(token) => Err(ApiError::InvalidAuthToken),
+            Credential::Token(token) if !self.accepts(token) => Err(ApiError::InvalidAuthToken),
             Credential::Nothing => Ok(Caller::default()),
             Credential::Certificate(_) | Credential::Token(_) => {
                 Ok(Caller { name: credential.name().to_owned(), revision: self.revision })
@@ -152,15 +157,16 @@ impl Users {
 
     /// Whether a token is valid, apart from its age.
     #[must_use]
-    pub fn takes(&self, token: &Token) -> bool {
+    pub fn accepts(&self, token: &Token) -> bool {
         let user = self.users.get(&token.name);
         let same = user.is_some_and(|user| user.since == token.since);
         self.enabled && self.uses == token.uses && same
     }
 
-    /// Whether a token was never issued, or its user was changed or deleted.
+    /// Whether a token no longer identifies its user: the password was changed, the user was
+    /// deleted, or the token was never issued.
     #[must_use]
-    pub fn disown(&self, credential: &Credential) -> bool {
+    pub fn has_revoked(&self, credential: &Credential) -> bool {
         let Credential::Token(token) = credential else { return false };
         let same = self.users.get(&token.name).is_some_and(|user| user.since == token.since);
         self.enabled && (!same || self.uses < token.uses)
@@ -212,7 +218,8 @@ impl Users {
         }
     }
 
-    /// As [`Users::check`], but the user must also exist.
+    /// As [`Users::check`], for the check before a request is proposed or answered. It also
+    /// requires that the user exists.
     ///
     /// # Errors
     /// As the API's.
@@ -222,7 +229,8 @@ impl Users {
         if is_user { Ok(()) } else { Err(ApiError::UserNotFound) }
     }
 
-    /// The user of an existing stream, even if the token has expired.
+    /// The user of an existing stream. The token may have expired, as long as the user has the same
+    /// password.
     ///
     /// # Errors
     /// If the user was changed or deleted.
@@ -237,7 +245,7 @@ impl Users {
         }
     }
 
-    /// Checks access to a range.
+    /// Checks whether a user may read a range, or write it.
     ///
     /// # Errors
     /// As the API's.
@@ -268,7 +276,7 @@ impl Users {
     /// Applies a change, without a permission check.
     ///
     /// # Errors
-    /// As the API's.
+    /// As the API's; nothing has changed.
     pub fn change(&mut self, change: &Change) -> Result<(), ApiError> {
         let known = |there: bool, error| if there { Ok(()) } else { Err(error) };
         let next = self.revision + 1;
@@ -287,6 +295,7 @@ impl Users {
             }
             Change::UserChangePassword(name, password) => {
                 let user = self.users.get_mut(name).ok_or(ApiError::UserNotFound)?;
+                // A user without a password stays without one.
                 user.password = user.password.map(|_| *password);
                 user.since = next;
                 true
@@ -344,6 +353,7 @@ impl Users {
         if !root.roles.contains(ROOT) {
             return Err(ApiError::RootRoleNotExist);
         }
+        // The auth revision does not change.
         self.enabled = true;
         self.uses += 1;
         Ok(())
@@ -356,7 +366,7 @@ impl Grant {
     }
 
     /// The first key after the range; `None` if it has no end.
-    fn behind(&self) -> Option<Bytes> {
+    fn exclusive_end(&self) -> Option<Bytes> {
         match self.range_end.as_ref() {
             b"" => Some([&self.key[..], b"\0"].concat().into()),
             b"\0" => None,
@@ -365,7 +375,7 @@ impl Grant {
     }
 }
 
-/// An empty range counts as its first key.
+/// Whether the grants together cover a range. An empty range counts as its first key.
 fn covers(grants: &[&Grant], key: &Bytes, range_end: &Bytes) -> bool {
     let holds = |at: &Bytes| -> Vec<&&Grant> {
         grants.iter().filter(|grant| contains(&grant.key, &grant.range_end, at)).collect()
@@ -378,7 +388,7 @@ fn covers(grants: &[&Grant], key: &Bytes, range_end: &Bytes) -> bool {
     loop {
         let mut behind = Vec::new();
         for grant in holds(&at) {
-            let Some(end) = grant.behind() else { return true };
+            let Some(end) = grant.exclusive_end() else { return true };
             behind.push(end);
         }
         let Some(furthest) = behind.into_iter().max() else { return false };
@@ -408,7 +418,7 @@ impl Change {
         }
     }
 
-    /// Whether the request needs a password hash.
+    /// Whether the request needs a password hash. The server computes one only for the user `root`.
     #[must_use]
     pub fn has_password(&self) -> bool {
         matches!(self, Change::UserAdd(_, Some(_)) | Change::UserChangePassword(..))
@@ -552,9 +562,9 @@ fn grant((key, end): (&'static [u8], &'static [u8]), kind: i32) -> Grant {
     Grant { key, range_end, kind }
 }
 
-/// A slot's user: usually `root`.
+/// The user of the client in this slot: usually `root`.
 #[must_use]
-pub fn at_place(place: u64) -> Option<&'static str> {
+pub fn user_of_slot(place: u64) -> Option<&'static str> {
     match place % 10 {
         0..6 => Some(ROOT),
         6 | 7 => Some(NAMES[0]),
@@ -574,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_covered_from_grant_to_grant() {
+    fn adjoining_grants_cover_a_range_together() {
         assert!(covered(&[(b"a", b"c"), (b"c", b""), (b"c\0", b"f")], b"b", b"e"));
         assert!(!covered(&[(b"a", b"c"), (b"c\0", b"f")], b"b", b"e"));
         assert!(covered(&[(b"a", b"\0")], b"b", b"\0"));
@@ -610,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_until_its_password_or_its_time_of_use_is_over() {
+    fn a_token_is_valid_until_the_password_changes_or_auth_is_disabled() {
         let mut users = Users::default();
         assert_eq!(users.log_in("ann", "two"), Err(ApiError::AuthNotEnabled));
         Change::first().iter().for_each(|change| users.change(change).expect("they go in order"));
@@ -626,7 +636,7 @@ mod tests {
         let after = |changes: &[Change]| {
             let mut users = users.clone();
             changes.iter().for_each(|change| users.change(change).expect("they go in order"));
-            users.takes(&token)
+            users.accepts(&token)
         };
         let (ann, role) = (|| "ann".to_owned(), || "readers".to_owned());
         assert!(after(&[]) && after(&[Change::UserGrantRole(ann(), role())]));

@@ -1,15 +1,16 @@
-//! Checks watch streams against the model's events.
+//! Checks every message of every watch stream against the model's events.
 //!
 //! 1. A watcher receives each matching event from its start on: once, in revision order, and with
 //!    the correct values.
 //! 2. All events of a revision are in one response, unless the client has requested fragments.
 //! 3. Progress notifications and header revisions cover only events that the watcher has received.
+//!    They say nothing about watchers that start later.
 //! 4. A watcher is cancelled for a compaction only if that removed events that it still needs.
 //! 5. An idle stream has delivered all events that its member has applied, and has responded to all
 //!    requests.
-//! 6. A watcher is created only if some state since the request lets the client read its keys. It
-//!    is cancelled when it loses this permission, and not before. A change of the user ends the
-//!    stream.
+//! 6. A watcher is created only if the client may read its keys in some state that the member may
+//!    have had since the request. It is cancelled when the client loses this permission, and not
+//!    before. If the client's user was changed, the stream ends.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,16 +28,18 @@ use super::key_range::contains;
 use super::model::{Model, Moment};
 use super::service::{CLUSTER_ID, CallId};
 
+/// The name of these invariants in reports and regression files.
 const NAME: &str = "watchers receive every event once and in order";
 
+/// The watcher ID that means no watcher, or all watchers of a stream.
 const NO_WATCHER: i64 = -1;
 
-/// A watcher's slot; `None` for a request that should fail.
+/// The client's slot for a watcher; `None` for a request that is expected to fail.
 pub type Slot = Option<usize>;
 
 /// The information in a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum News {
+pub enum WatchOutcome {
     /// A watcher was made.
     Created {
         /// Its slot.
@@ -50,7 +53,7 @@ pub enum News {
     Refused {
         /// Its slot.
         slot: Slot,
-        /// Whether a token is missing or invalid.
+        /// Whether the reason is a missing or invalid token.
         unknown: bool,
     },
     /// Events.
@@ -61,22 +64,23 @@ pub enum News {
         count: usize,
         /// Whether more fragments follow.
         fragment: bool,
-        /// Two resume points: after the last event, and after the covered revision.
+        /// Where the client can resume: after the last event, or after the revision that the
+        /// response covers.
         next: (i64, i64),
     },
-    /// These watchers are complete up to a revision.
+    /// These watchers have received all events up to a revision.
     Progress {
         /// Their slots.
         slots: Vec<usize>,
         /// The revision.
         revision: i64,
     },
-    /// A watcher lost its permission.
+    /// A watcher was cancelled because its client may no longer read its keys.
     Revoked {
         /// Its slot.
         slot: Slot,
     },
-    /// A watcher was cancelled or compacted.
+    /// A watcher was cancelled, by the client or for a compaction.
     Ended {
         /// Its slot.
         slot: Slot,
@@ -85,6 +89,7 @@ pub enum News {
     },
 }
 
+/// A watcher that exists. `at` is the position of the first event that it has not passed yet.
 #[derive(Clone, Debug)]
 struct Watcher {
     slot: Slot,
@@ -92,21 +97,23 @@ struct Watcher {
     at: EventPosition,
 }
 
+/// A request for a watcher that has no response yet.
 #[derive(Clone, Debug)]
 struct Creating {
     slot: Slot,
     wanted: pb::WatchCreateRequest,
+    /// The revision and the last entry that the process had shown at the time of the request.
     shown: (i64, Index),
 }
 
-/// The state that a sending member may have.
+/// The state that a member may have when it sends a message.
 #[derive(Clone, Copy, Debug)]
-pub struct Sight<'a> {
+pub struct MemberView<'a> {
     /// The model of the store.
     pub model: &'a Model,
-    /// The last entry that it may have shown.
+    /// The last entry whose effects the member may have shown.
     pub last: Index,
-    /// The time of its last applied entry.
+    /// The cluster time of the last applied entry, in milliseconds.
     pub time_ms: u64,
 }
 
@@ -114,14 +121,16 @@ pub struct Sight<'a> {
 struct Stream {
     member: NodeId,
     credential: Credential,
+    /// The last entry that the process had shown when the stream was opened.
     opened: Index,
     creating: VecDeque<Creating>,
-    /// Watchers cancelled since the stream was last idle. IDs may repeat.
+    /// Watchers cancelled since the stream was last idle. An ID repeats if its watcher was created
+    /// again.
     cancelling: Vec<i64>,
-    /// Those that existed. They must end before the stream is next idle.
+    /// Those of them that existed. They must have ended when the stream is next idle.
     ending: BTreeSet<i64>,
     watchers: BTreeMap<i64, Watcher>,
-    /// Whether the server owes a requested progress response.
+    /// The client has requested progress, and no event since then permits the server to ignore it.
     progress_due: bool,
 }
 
@@ -147,7 +156,8 @@ impl Watcher {
         events.between(self.at, through).find(|(_, event)| self.wants(event))
     }
 
-    fn knows_all(&self, events: &Events, through: i64, why: &str) -> Result<(), Violation> {
+    /// Checks that the watcher has received all its events up to the revision `through`.
+    fn require_delivered(&self, events: &Events, through: i64, why: &str) -> Result<(), Violation> {
         match self.next(events, through) {
             None => Ok(()),
             Some(((revision, _), event)) => require(false, || {
@@ -168,6 +178,7 @@ pub(super) fn first_key(wanted: &pb::WatchCreateRequest) -> bytes::Bytes {
     if wanted.key.is_empty() { bytes::Bytes::from_static(b"\0") } else { wanted.key.clone() }
 }
 
+/// The error if a watch request is invalid for any store. Does not check for duplicate IDs.
 fn rule(wanted: &pb::WatchCreateRequest) -> Result<(), &'static str> {
     if wanted.start_revision < 0 {
         return Err(ApiError::Compacted.text());
@@ -199,14 +210,18 @@ impl Stream {
         Ok(header)
     }
 
-    fn take(&mut self, response: &pb::WatchResponse, sight: Sight<'_>) -> Result<News, Violation> {
-        let (events, now) = (sight.model.events(), sight.model.now());
+    fn take(
+        &mut self,
+        response: &pb::WatchResponse,
+        view: MemberView<'_>,
+    ) -> Result<WatchOutcome, Violation> {
+        let (events, now) = (view.model.events(), view.model.now());
         let header = self.header(response, now)?;
         if response.created {
-            return self.take_created(response, header.revision, sight);
+            return self.take_created(response, header.revision, view);
         }
         if response.canceled {
-            return self.take_ended(response, sight);
+            return self.take_ended(response, view);
         }
         if response.events.is_empty() {
             return self.take_progress(response, events, header.revision);
@@ -221,20 +236,21 @@ impl Stream {
         let (count, fragment) = (response.events.len(), response.fragment);
         if fragment {
             require(watcher.wanted.fragment, || "a fragment without a request".to_owned())?;
-            return Ok(News::Events { slot, count, fragment, next: (told, told) });
+            return Ok(WatchOutcome::Events { slot, count, fragment, next: (told, told) });
         }
         require(told <= header.revision, || format!("its header names a revision before {told}"))?;
-        watcher.knows_all(events, header.revision, "it receives events")?;
+        watcher.require_delivered(events, header.revision, "it receives events")?;
         watcher.pass(header.revision);
-        Ok(News::Events { slot, count, fragment, next: (told + 1, header.revision + 1) })
+        Ok(WatchOutcome::Events { slot, count, fragment, next: (told + 1, header.revision + 1) })
     }
 
+    /// Checks the response to a create request, which makes or refuses a watcher.
     fn take_created(
         &mut self,
         response: &pb::WatchResponse,
         revision: i64,
-        sight: Sight<'_>,
-    ) -> Result<News, Violation> {
+        view: MemberView<'_>,
+    ) -> Result<WatchOutcome, Violation> {
         let Some(creating) = self.creating.pop_front() else {
             return require(false, || "a watcher without a request".to_owned())
                 .map(|()| unreachable!("just refused"));
@@ -243,19 +259,19 @@ impl Stream {
         let Creating { slot, wanted, shown } = creating;
         let is_used = wanted.watch_id != 0 && self.watchers.contains_key(&wanted.watch_id);
         let rule = rule(&wanted).and(if is_used { Err(WATCH_DUPLICATE_ID) } else { Ok(()) });
-        let judged = self.judged(&wanted, shown.1, sight);
+        let judged = self.judged(&wanted, shown.1, view);
         if response.canceled {
             let reason = response.cancel_reason.as_str();
             let refused = judged.iter().filter_map(|judged| judged.err());
             let denied = refused.clone().find(|error| status_text(*error) == reason);
-            // Only a negative start revision is checked before the permission.
+            // The server checks the permission first, except for a negative start revision.
             let by_rule = rule == Err(reason) && judged.contains(&Ok(()));
             require(denied.is_some() || by_rule, || {
                 format!("{wanted:?} is refused, by rule {rule:?}, judged {judged:?}")
             })?;
             require(response.watch_id == NO_WATCHER, || "a watcher that is none".to_owned())?;
             let unknown = [ApiError::InvalidAuthToken, ApiError::UserEmpty];
-            return Ok(News::Refused {
+            return Ok(WatchOutcome::Refused {
                 slot,
                 unknown: denied.is_some_and(|e| unknown.contains(&e)),
             });
@@ -276,7 +292,7 @@ impl Stream {
         })?;
         let start = if wanted.start_revision == 0 { revision + 1 } else { wanted.start_revision };
         self.watchers.insert(id, Watcher { slot, wanted, at: (start, 0) });
-        Ok(News::Created { slot, id, start })
+        Ok(WatchOutcome::Created { slot, id, start })
     }
 
     /// The possible results of the permission check (invariant 6).
@@ -284,30 +300,34 @@ impl Stream {
         &self,
         wanted: &pb::WatchCreateRequest,
         since: Index,
-        sight: Sight<'_>,
+        view: MemberView<'_>,
     ) -> Vec<Result<(), ApiError>> {
+        // The server rejects these requests before any other check.
         if wanted.start_revision < 0 {
             return vec![Ok(())];
         }
         let (credential, key) = (&self.credential, first_key(wanted));
-        let over = credential.may_be_over(sight.time_ms).then_some(Err(ApiError::InvalidAuthToken));
-        let Some(moments) = sight.model.moments(since, sight.last) else {
+        let over =
+            credential.may_be_expired(view.time_ms).then_some(Err(ApiError::InvalidAuthToken));
+        let Some(moments) = view.model.moments(since, view.last) else {
             let all = [ApiError::UserEmpty, ApiError::PermissionDenied, ApiError::InvalidAuthToken];
             return all.map(Err).into_iter().chain([Ok(())]).collect();
         };
-        let judged = moments
-            .map(|moment| sight.model.may_watch(moment, credential, &key, &wanted.range_end));
+        let judged =
+            moments.map(|moment| view.model.may_watch(moment, credential, &key, &wanted.range_end));
         let mut judged: Vec<_> = judged.chain(over).collect();
         judged.dedup();
         judged
     }
 
+    /// Checks that a watcher was cancelled by its client, for a compaction, or for a lost
+    /// permission.
     fn take_ended(
         &mut self,
         response: &pb::WatchResponse,
-        sight: Sight<'_>,
-    ) -> Result<News, Violation> {
-        let (events, now) = (sight.model.events(), sight.model.now());
+        view: MemberView<'_>,
+    ) -> Result<WatchOutcome, Violation> {
+        let (events, now) = (view.model.events(), view.model.now());
         let (id, compacted) = (response.watch_id, response.compact_revision);
         self.progress_due = false;
         let Some(watcher) = self.watchers.remove(&id) else {
@@ -320,10 +340,11 @@ impl Stream {
             let reason = status_text(ApiError::PermissionDenied);
             let denied = Err(ApiError::PermissionDenied);
             let right = response.cancel_reason == reason
-                && self
-                    .was(sight, |moment| self.judged_at(&watcher, moment, sight.model) == denied);
+                && self.held_at_some_moment(view, |moment| {
+                    self.judged_at(&watcher, moment, view.model) == denied
+                });
             require(right, || "the client may read what it watches".to_owned())?;
-            return Ok(News::Revoked { slot });
+            return Ok(WatchOutcome::Revoked { slot });
         }
         if compacted == 0 {
             let asked = self.cancelling.iter().position(|asked| *asked == id);
@@ -331,7 +352,7 @@ impl Stream {
             asked.into_iter().for_each(|at| {
                 self.cancelling.remove(at);
             });
-            return Ok(News::Ended { slot, compacted });
+            return Ok(WatchOutcome::Ended { slot, compacted });
         }
         // Invariant 4.
         let was = events.was_compacted(compacted) && compacted <= now.compacted;
@@ -339,26 +360,28 @@ impl Stream {
         require(watcher.at.0 < compacted, || {
             format!("it has received everything below {}", watcher.at.0)
         })?;
-        Ok(News::Ended { slot, compacted })
+        Ok(WatchOutcome::Ended { slot, compacted })
     }
 
-    /// Invariant 6.
+    /// The result of a watcher's permission check at a moment (invariant 6).
     fn judged_at(&self, watcher: &Watcher, at: Moment, model: &Model) -> Result<(), ApiError> {
         let wanted = &watcher.wanted;
-        model.may_go_on(at, &self.credential, &first_key(wanted), &wanted.range_end)
+        model.may_keep_watching(at, &self.credential, &first_key(wanted), &wanted.range_end)
     }
 
-    fn was(&self, sight: Sight<'_>, so: impl Fn(Moment) -> bool) -> bool {
-        sight.model.moments(self.opened, sight.last).is_none_or(|mut moments| moments.any(so))
+    /// Whether a condition held in some state that the member may have had since the stream was
+    /// opened.
+    fn held_at_some_moment(&self, view: MemberView<'_>, so: impl Fn(Moment) -> bool) -> bool {
+        view.model.moments(self.opened, view.last).is_none_or(|mut moments| moments.any(so))
     }
 
-    /// Invariant 3.
+    /// Checks that a progress notification covers only events that were received (invariant 3).
     fn take_progress(
         &mut self,
         response: &pb::WatchResponse,
         events: &Events,
         revision: i64,
-    ) -> Result<News, Violation> {
+    ) -> Result<WatchOutcome, Violation> {
         let id = response.watch_id;
         let all = id == NO_WATCHER;
         if all {
@@ -372,15 +395,16 @@ impl Stream {
             require(watcher.wanted.start_revision <= revision, || {
                 format!("progress up to {revision} of {:?}", watcher.wanted)
             })?;
-            watcher.knows_all(events, revision, "it receives progress")?;
+            watcher.require_delivered(events, revision, "it receives progress")?;
             watcher.pass(revision);
             slots.extend(watcher.slot);
         }
-        Ok(News::Progress { slots, revision })
+        Ok(WatchOutcome::Progress { slots, revision })
     }
 }
 
-/// Invariant 1. Returns the revision of the last event.
+/// Checks that a response has the watcher's next events (invariants 1 and 2). Returns the revision
+/// of the last one.
 fn watcher_events(
     watcher: &mut Watcher,
     response: &pb::WatchResponse,
@@ -394,6 +418,7 @@ fn watcher_events(
                 .map(|()| unreachable!("just refused"));
         };
         let expected = event.as_message(place.0, with_replaced);
+        // The previous value may already be compacted.
         let is_whole = *told == expected;
         let right = is_whole
             || place.0 <= now.compacted
@@ -424,23 +449,24 @@ impl WatchChecker {
         self.streams.insert(id, stream);
     }
 
-    /// Whether invariant 6 lets a stream end.
+    /// Whether a stream may end because the client's user was changed (invariant 6).
     #[must_use]
-    pub fn may_end(&self, id: CallId, sight: Sight<'_>) -> bool {
+    pub fn may_end(&self, id: CallId, view: MemberView<'_>) -> bool {
         let Some(stream) = self.streams.get(&id) else { return false };
-        stream.was(sight, |moment| {
-            let users = sight.model.users_at(moment);
+        stream.held_at_some_moment(view, |moment| {
+            let users = view.model.users_at(moment);
             let is_void = users
                 .recognise(&stream.credential)
                 .and(users.identify(&stream.credential))
                 .is_err();
             let is_anonymous = stream.credential == Credential::Nothing;
             users.enabled
-                && (is_void || is_anonymous || stream.credential.may_be_over(sight.time_ms))
+                && (is_void || is_anonymous || stream.credential.may_be_expired(view.time_ms))
         })
     }
 
-    /// Records a request for a watcher, with the revision and entry that the process has shown.
+    /// Records a request for a watcher. `shown` contains the revision and the last entry that the
+    /// member's process has shown.
     pub fn create(
         &mut self,
         id: CallId,
@@ -454,7 +480,7 @@ impl WatchChecker {
         }
     }
 
-    /// Records a cancellation.
+    /// Records that a client cancels a watcher.
     pub fn cancel(&mut self, id: CallId, watcher: i64) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.progress_due = false;
@@ -465,7 +491,7 @@ impl WatchChecker {
         }
     }
 
-    /// Records a progress request, with the revision that the process has shown.
+    /// Records a request for progress. `shown` is the revision that the process has shown.
     pub fn ask_progress(&mut self, id: CallId, shown: i64) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let begun = |watcher: &Watcher| watcher.wanted.start_revision <= shown;
@@ -488,14 +514,14 @@ impl WatchChecker {
         &mut self,
         id: CallId,
         message: bytes::Bytes,
-        sight: Sight<'_>,
-    ) -> Result<News, Violation> {
+        view: MemberView<'_>,
+    ) -> Result<WatchOutcome, Violation> {
         let stream = self.streams.get_mut(&id).expect("a stream that is read is open");
         let response = pb::WatchResponse::decode(message).map_err(|error| Violation {
             invariant: NAME,
             seen: format!("a response that cannot be decoded: {error}"),
         })?;
-        stream.take(&response, sight).map_err(|violation| {
+        stream.take(&response, view).map_err(|violation| {
             let (member, watcher) = (stream.member, stream.watchers.get(&response.watch_id));
             let said = format!("{response:?}").chars().take(2_000).collect::<String>();
             let seen = format!("{}; told by {member} to {watcher:?}: {said}", violation.seen);
@@ -503,21 +529,22 @@ impl WatchChecker {
         })
     }
 
-    /// Checks an idle stream (invariants 5 and 6).
+    /// Checks an idle stream. Its member has applied everything up to an entry, and so up to a
+    /// revision (invariants 5 and 6).
     ///
     /// # Errors
     /// If a message is missing.
     pub fn waits(
         &mut self,
         id: CallId,
-        sight: Sight<'_>,
+        view: MemberView<'_>,
         (applied, revision): (Index, i64),
     ) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return Ok(()) };
-        let (member, events) = (stream.member, sight.model.events());
+        let (member, events) = (stream.member, view.model.events());
         for watcher in stream.watchers.values() {
-            let goes_on = |at| stream.judged_at(watcher, at, sight.model).is_ok();
-            let moments = sight.model.moments(applied, sight.last);
+            let goes_on = |at| stream.judged_at(watcher, at, view.model).is_ok();
+            let moments = view.model.moments(applied, view.last);
             require(moments.is_none_or(|mut moments| moments.any(goes_on)), || {
                 format!(
                     "{member} goes on with {watcher:?} for {:?}, who may not",
@@ -532,13 +559,13 @@ impl WatchChecker {
         require(!stream.progress_due, || format!("{member} does not tell of progress"))?;
         for (watcher_id, watcher) in &mut stream.watchers {
             let why = format!("{member} waits with watcher {watcher_id}");
-            watcher.knows_all(events, revision, &why)?;
+            watcher.require_delivered(events, revision, &why)?;
             watcher.pass(revision);
         }
         Ok(())
     }
 
-    /// Whether a stream's watchers have all events.
+    /// Whether every watcher of a stream has received all events.
     #[must_use]
     pub fn has_all_events(&self, id: CallId, events: &Events) -> bool {
         let Some(stream) = self.streams.get(&id) else { return false };

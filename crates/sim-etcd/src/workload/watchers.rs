@@ -1,4 +1,10 @@
-//! Clients that watch, and resume lost watchers.
+//! Clients that watch. [`super::watch_checker`] checks the responses.
+//!
+//! They also request progress, cancel watchers, send invalid requests, read late and disconnect.
+//! They retry after a rejected token or a missing permission.
+//!
+//! A client that has lost a watcher resumes after the last event, as etcd's client does, or after
+//! the revision that a response covers.
 
 use std::collections::BTreeMap;
 
@@ -15,36 +21,45 @@ use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
-use super::credentials::{Credential, Purse};
+use super::credentials::{Credential, TokenCache};
 use super::grammar::Grammar;
 use super::model::Model;
 use super::oracle::Oracle;
 use super::service::{CallId, Ending, Service, StreamUpdate};
 use super::users::{self, Caller};
-use super::watch_checker::{News, Sight, Slot, WatchChecker, first_key};
+use super::watch_checker::{MemberView, Slot, WatchChecker, WatchOutcome, first_key};
 use crate::store::StoreApplication;
 
+/// One run in this many has no watching clients.
 const WITHOUT_WATCHERS_ONE_IN: u64 = 4;
 
+/// The most watching clients in a run. Each has one stream.
 const STREAMS_MAX: u64 = 6;
+/// The most watchers that a client keeps on its stream.
 const WATCHERS_MAX: u64 = 5;
 
+/// The longest delay between a client's actions.
 const ACT_US_MAX: u64 = 700_000;
+/// The longest such delay in the calm phase, in which clients only resume lost watchers.
 const CALM_ACT_US: u64 = 150_000;
 
+/// How many revisions in the future a watcher may start.
 const AHEAD_MAX: u64 = 25;
 
+/// A client with one watch stream.
 #[derive(Clone, Debug, Default)]
 struct StreamClient {
     name: Option<&'static str>,
     credential: Credential,
-    turned_away: bool,
+    needs_login: bool,
+    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
     slots: Vec<Want>,
     stalls: bool,
 }
 
+/// A watcher that a client wants to have. Its request starts where the client would resume.
 #[derive(Clone, Debug)]
 struct Want {
     request: pb::WatchCreateRequest,
@@ -79,23 +94,23 @@ pub struct Watchers {
     finished: bool,
 }
 
-/// What the watching clients use.
-pub struct Around<'a> {
+/// The modules that the watching clients use.
+pub struct WatchContext<'a> {
     /// The simulated world.
     pub world: &'a mut World<StoreApplication>,
     /// The server side.
     pub service: &'a mut Service,
     /// The checker of all other responses.
     pub oracle: &'a mut Oracle,
-    /// The source of keys and revisions.
+    /// Generates keys, and knows the store's revisions.
     pub grammar: &'a mut Grammar,
     /// The number of calls so far.
     pub calls: &'a mut u64,
     /// The clients' tokens.
-    pub purse: &'a Purse,
+    pub token_cache: &'a TokenCache,
 }
 
-impl std::fmt::Debug for Around<'_> {
+impl std::fmt::Debug for WatchContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Around").finish_non_exhaustive()
     }
@@ -114,7 +129,7 @@ impl Default for Watchers {
 }
 
 impl Watchers {
-    /// Draws a run's clients, if any.
+    /// Draws the clients of a run; some runs have none.
     #[must_use]
     pub fn draw(mut choices: Choices) -> Watchers {
         if choices.below(WITHOUT_WATCHERS_ONE_IN) == 0 {
@@ -150,17 +165,18 @@ impl Watchers {
     }
 
     /// Makes the clients authenticate.
-    pub fn have_names(&mut self, choices: &mut Choices) {
+    pub fn enable_auth(&mut self, choices: &mut Choices) {
         for place in &mut self.places {
-            place.name = users::at_place(choices.below(10));
+            place.name = users::user_of_slot(choices.below(10));
         }
     }
 
-    /// The user that needs a new token, with the rejected credential.
+    /// The user that needs a new token, with the rejected credential; `None` if the client can
+    /// continue.
     #[must_use]
     pub fn needs_token(&self, at: usize) -> Option<(&'static str, &Credential)> {
-        let StreamClient { name, credential, turned_away, .. } = &self.places[at];
-        name.filter(|_| *turned_away).map(|name| (name, credential))
+        let StreamClient { name, credential, needs_login, .. } = &self.places[at];
+        name.filter(|_| *needs_login).map(|name| (name, credential))
     }
 
     /// Draws the watchers of all clients.
@@ -171,7 +187,7 @@ impl Watchers {
         }
     }
 
-    /// Microseconds until a client's next action.
+    /// The delay until a client's next action, in microseconds.
     pub fn pause(&mut self) -> u64 {
         self.choices.below(if self.finished { CALM_ACT_US } else { ACT_US_MAX })
     }
@@ -181,13 +197,13 @@ impl Watchers {
         self.finished = true;
     }
 
-    /// Whether a stream belongs to these clients.
+    /// Whether a stream belongs to one of these clients.
     #[must_use]
     pub fn owns(&self, id: CallId) -> bool {
         self.place_of(id).is_some()
     }
 
-    /// Whether every watcher is on an expected member and has all events.
+    /// Whether every watcher is active on an expected member and has received all events.
     #[must_use]
     pub fn have_all_events(&self, standing: &[NodeId], oracle: &Oracle) -> bool {
         let events = oracle.model().events();
@@ -215,28 +231,28 @@ impl Watchers {
     }
 
     /// Lets a client act.
-    pub fn act(&mut self, around: &mut Around<'_>, at: usize) {
-        let standing = around.world.standing_members();
+    pub fn act(&mut self, context: &mut WatchContext<'_>, at: usize) {
+        let standing = context.world.standing_members();
         if let Some((id, member)) = self.places[at].call {
             if self.places[at].stalls {
                 self.places[at].stalls = false;
-                around.service.reads(id, true);
+                context.service.reads(id, true);
             }
-            let token = self.needs_token(at).filter(|(name, _)| !around.purse.lacks(name));
+            let token = self.needs_token(at).filter(|(name, _)| !context.token_cache.lacks(name));
             if token.is_some() || self.finished && !standing.contains(&member) {
-                around.service.close(id);
-                self.leaves(at);
+                context.service.close(id);
+                self.drop_stream(at);
             } else {
-                return self.go_on(around, at, id);
+                return self.act_on_stream(context, at, id);
             }
         }
-        self.open(around, at);
+        self.open(context, at);
     }
 
-    fn open(&mut self, around: &mut Around<'_>, at: usize) {
+    fn open(&mut self, context: &mut WatchContext<'_>, at: usize) {
         let members = match self.finished {
-            true => around.world.standing_members(),
-            false => around.world.members(),
+            true => context.world.standing_members(),
+            false => context.world.members(),
         };
         let place = &mut self.places[at];
         let Some(member) = members.get(place.member % members.len().max(1)).copied() else {
@@ -247,106 +263,111 @@ impl Watchers {
             metadata.insert("hasleader", HeaderValue::from_static("true"));
         }
         let credential = match place.name {
-            Some(name) => around.purse.take(&mut self.choices, name),
+            Some(name) => context.token_cache.take(&mut self.choices, name),
             None => Credential::Nothing,
         };
         credential.show(&mut metadata);
-        *around.calls += 1;
-        let id = CallId(*around.calls);
+        *context.calls += 1;
+        let id = CallId(*context.calls);
         let frames_max = *self.choices.pick(&[1, 64]);
-        let service = &mut *around.service;
-        if !service.open(around.world, id, member, Method::Watch, metadata, frames_max) {
+        let service = &mut *context.service;
+        if !service.open(context.world, id, member, Method::Watch, metadata, frames_max) {
             place.member += 1;
             return;
         }
         place.call = Some((id, member));
-        (place.credential, place.turned_away) = (credential.clone(), false);
-        let (_, shown) = self.shown(around, id);
+        (place.credential, place.needs_login) = (credential.clone(), false);
+        let (_, shown) = self.shown(context, id);
         self.checker.opened(id, member, credential, shown);
         self.count("watch streams", 1);
-        self.want_lost(around, at, id);
+        self.resume_lost(context, at, id);
     }
 
-    fn want_lost(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
+    /// Requests each of a client's watchers that is lost.
+    fn resume_lost(&mut self, context: &mut WatchContext<'_>, at: usize, id: CallId) {
         for slot in 0..self.places[at].slots.len() {
             let place = &self.places[at];
-            let asks = !self.finished || place.may_watch(&place.slots[slot], around.oracle.model());
+            let asks =
+                !self.finished || place.may_watch(&place.slots[slot], context.oracle.model());
             let want = &mut self.places[at].slots[slot];
             if want.state != State::Lost || !asks {
                 continue;
             }
             if want.request.start_revision < 0 {
-                let (newest, kept) = (around.grammar.revision, around.grammar.compacted);
+                let (newest, kept) = (context.grammar.revision, context.grammar.compacted);
                 want.request.start_revision = start(&mut self.choices, newest, kept);
             }
             want.state = State::Requested;
             let request = want.request.clone();
-            self.create(around, id, Some(slot), request);
+            self.create(context, id, Some(slot), request);
         }
     }
 
     fn create(
         &mut self,
-        around: &mut Around<'_>,
+        context: &mut WatchContext<'_>,
         id: CallId,
         slot: Slot,
         request: pb::WatchCreateRequest,
     ) {
-        let shown = self.shown(around, id);
+        let shown = self.shown(context, id);
         self.checker.create(id, slot, request.clone(), shown);
-        send(around.service, id, RequestUnion::CreateRequest(request));
+        send(context.service, id, RequestUnion::CreateRequest(request));
     }
 
-    fn shown(&self, around: &Around<'_>, id: CallId) -> (i64, Index) {
-        let Some(boot_id) = around.service.process_of(id) else { return Default::default() };
-        (around.oracle.shown_revision(boot_id), around.oracle.shown_by(boot_id))
+    /// The revision and the last entry that the process of a stream has shown.
+    fn shown(&self, context: &WatchContext<'_>, id: CallId) -> (i64, Index) {
+        let Some(boot_id) = context.service.process_of(id) else { return Default::default() };
+        (context.oracle.shown_revision(boot_id), context.oracle.shown_by(boot_id))
     }
 
-    fn go_on(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
-        self.want_lost(around, at, id);
+    /// Resumes lost watchers, and then draws one action on an open stream.
+    fn act_on_stream(&mut self, context: &mut WatchContext<'_>, at: usize, id: CallId) {
+        self.resume_lost(context, at, id);
         if self.finished {
             return;
         }
         match self.choices.below(14) {
             0..3 => {
-                let (shown, _) = self.shown(around, id);
+                let (shown, _) = self.shown(context, id);
                 self.checker.ask_progress(id, shown);
                 let asks = pb::WatchProgressRequest::default();
-                send(around.service, id, RequestUnion::ProgressRequest(asks));
+                send(context.service, id, RequestUnion::ProgressRequest(asks));
             }
             3 => {
                 self.places[at].stalls = true;
-                around.service.reads(id, false);
+                context.service.reads(id, false);
             }
-            4 | 5 => self.end_one(around, at, id),
+            4 | 5 => self.cancel_one(context, at, id),
             6 | 7 => {
-                let request = refused(&mut self.choices, around.grammar, &self.places[at].slots);
-                self.create(around, id, None, request);
+                let request = refused(&mut self.choices, context.grammar, &self.places[at].slots);
+                self.create(context, id, None, request);
             }
             8 if self.choices.below(3) == 0 => {
-                around.service.close(id);
-                self.leaves(at);
+                context.service.close(id);
+                self.drop_stream(at);
                 self.places[at].member += self.choices.below(2) as usize;
             }
             _ => {}
         }
     }
 
-    fn end_one(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
+    fn cancel_one(&mut self, context: &mut WatchContext<'_>, at: usize, id: CallId) {
         let place = &self.places[at];
         let live = place.slots.iter().filter_map(|want| match want.state {
             State::Lives(id) => Some(id),
             _ => None,
         });
+        // Sometimes cancels an unknown watcher.
         let mut known: Vec<i64> = live.collect();
         known.push(77);
         let watch_id = *self.choices.pick(&known);
         self.checker.cancel(id, watch_id);
         let ends = pb::WatchCancelRequest { watch_id };
-        send(around.service, id, RequestUnion::CancelRequest(ends));
+        send(context.service, id, RequestUnion::CancelRequest(ends));
     }
 
-    fn leaves(&mut self, at: usize) {
+    fn drop_stream(&mut self, at: usize) {
         let place = &mut self.places[at];
         if let Some((id, _)) = place.call.take() {
             self.checker.closed(id);
@@ -356,10 +377,10 @@ impl Watchers {
         self.count("watch streams lost", 1);
     }
 
-    /// Records the loss of a stream.
+    /// Records that a stream has ended with its process.
     pub fn lost(&mut self, id: CallId) {
         if let Some(at) = self.place_of(id) {
-            self.leaves(at);
+            self.drop_stream(at);
             self.places[at].member += 1;
         }
     }
@@ -378,24 +399,25 @@ impl Watchers {
         let Some(at) = self.place_of(id) else { return Ok(()) };
         let (last, time_ms) = (told.shown, told.time_ms);
         for message in told.messages {
-            let sight = Sight { model: oracle.model(), last, time_ms };
-            let news = self.checker.take(id, message, sight)?;
+            let view = MemberView { model: oracle.model(), last, time_ms };
+            let news = self.checker.take(id, message, view)?;
             let revision = self.learn(at, news, grammar);
             oracle.saw(told.boot_id, revision);
         }
         if let Some(ending) = told.ended {
             if let Ending::Refused(refusal) = &ending {
                 let error = ApiError::of_text(&refusal.text);
-                let sight = Sight { model: oracle.model(), last, time_ms };
+                let view = MemberView { model: oracle.model(), last, time_ms };
                 let may = match error {
                     Some(ApiError::InvalidAuthToken | ApiError::UserEmpty) => {
-                        self.places[at].turned_away = true;
-                        self.checker.may_end(id, sight)
+                        self.places[at].needs_login = true;
+                        self.checker.may_end(id, view)
                     }
                     Some(ApiError::NoLeader | ApiError::NotSupportedForLearner) => true,
                     Some(ApiError::Unhealthy | ApiError::Timeout) => true,
                     Some(ApiError::Stopped) => told.is_removed,
                     Some(ApiError::Corrupt) => told.is_faulty,
+                    // A restarted member cannot catch up for lack of space.
                     Some(ApiError::TimeoutWaitingApplied) => told.is_full,
                     _ => false,
                 };
@@ -413,33 +435,35 @@ impl Watchers {
         if told.is_idle
             && let Some(revision) = oracle.model().revision_at(told.applied)
         {
-            let sight = Sight { model: oracle.model(), last, time_ms };
-            self.checker.waits(id, sight, (told.applied, revision))?;
+            let view = MemberView { model: oracle.model(), last, time_ms };
+            self.checker.waits(id, view, (told.applied, revision))?;
         }
         Ok(())
     }
 
-    /// Returns the revision shown, or 0.
-    fn learn(&mut self, at: usize, news: News, grammar: &mut Grammar) -> i64 {
+    /// Updates a client's watchers after a message. Returns the revision that the message shows; 0
+    /// if none.
+    fn learn(&mut self, at: usize, news: WatchOutcome, grammar: &mut Grammar) -> i64 {
         let mut choices = self.choices.clone();
-        let StreamClient { slots, turned_away, .. } = &mut self.places[at];
+        let StreamClient { slots, needs_login, .. } = &mut self.places[at];
         let (name, number, seen) = match news {
-            News::Created { slot, id, start } => {
+            WatchOutcome::Created { slot, id, start } => {
                 if let Some(slot) = slot {
                     slots[slot].state = State::Lives(id);
                     slots[slot].request.start_revision = start;
                 }
                 ("watchers", 1, 0)
             }
-            News::Refused { slot, unknown } => {
-                *turned_away |= unknown;
+            WatchOutcome::Refused { slot, unknown } => {
+                *needs_login |= unknown;
                 slot.into_iter().for_each(|slot| slots[slot].state = State::Lost);
                 if let Some(slot) = slot {
+                    // Another watcher has this ID.
                     slots[slot].request.watch_id = 0;
                 }
                 ("watchers refused", 1, 0)
             }
-            News::Events { slot, count, fragment, next: (behind, through) } => {
+            WatchOutcome::Events { slot, count, fragment, next: (behind, through) } => {
                 if !fragment && let Some(slot) = slot {
                     let next = if choices.below(2) == 0 { behind } else { through };
                     let start = &mut slots[slot].request.start_revision;
@@ -448,25 +472,25 @@ impl Watchers {
                 let name = if fragment { "events in fragments" } else { "events" };
                 (name, count as u64, behind - 1)
             }
-            News::Progress { slots: told, revision } => {
+            WatchOutcome::Progress { slots: told, revision } => {
                 for slot in told {
                     let start = &mut slots[slot].request.start_revision;
                     *start = (revision + 1).max(*start);
                 }
                 ("progress", 1, revision)
             }
-            News::Revoked { slot } => {
+            WatchOutcome::Revoked { slot } => {
                 slot.into_iter().for_each(|slot| slots[slot].state = State::Lost);
                 ("watchers ended for want of a permission", 1, 0)
             }
-            News::Ended { slot, compacted: 0 } => {
+            WatchOutcome::Ended { slot, compacted: 0 } => {
                 if let Some(slot) = slot {
                     let request = wanted(&mut choices, grammar);
                     slots[slot] = Want { request, state: State::Lost };
                 }
                 ("watchers ended", 1, 0)
             }
-            News::Ended { slot, compacted } => {
+            WatchOutcome::Ended { slot, compacted } => {
                 if let Some(slot) = slot {
                     slots[slot].request.start_revision = compacted;
                     slots[slot].state = State::Lost;
@@ -485,7 +509,8 @@ fn send(service: &mut Service, id: CallId, request: RequestUnion) {
     service.send(id, &request.encode_to_vec());
 }
 
-/// A negative start revision stands for one to be drawn later.
+/// Draws a watcher's request. Its start revision is -1 until the request is sent, because the start
+/// depends on the store's state at that time.
 fn wanted(choices: &mut Choices, grammar: &mut Grammar) -> pb::WatchCreateRequest {
     let (key, range_end) = match choices.below(4) {
         0 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -522,6 +547,7 @@ fn start(choices: &mut Choices, newest: i64, compacted: i64) -> i64 {
     }
 }
 
+/// A watch request that is, or once was, invalid.
 fn refused(choices: &mut Choices, grammar: &mut Grammar, slots: &[Want]) -> pb::WatchCreateRequest {
     let mut request = wanted(choices, grammar);
     request.start_revision = 0;

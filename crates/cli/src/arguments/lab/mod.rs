@@ -21,7 +21,7 @@ mod tests {
     use crate::arguments::Arguments;
 
     #[test]
-    fn mistakes_are_of_usage() {
+    fn invalid_arguments_are_usage_errors() {
         for line in ["bench failover", "bench put --total 1 --duration 1s"] {
             let words = std::iter::once("jangada").chain(line.split_whitespace());
             let error = Arguments::try_parse_from(words).expect_err(line);

@@ -12,6 +12,7 @@ use jangada_sim_etcd::WORLDS;
 
 use super::sim_check::{Check, SIM_CHECK_AFTER_HELP};
 
+/// The bound for random seeds, which keeps them short enough to read out.
 const RANDOM_BOUND: u64 = 1_000_000_000_000;
 
 pub(crate) const SIM_AFTER_HELP: &str = "\
@@ -47,9 +48,12 @@ pub(crate) struct Sim {
     pub(crate) sweep: Sweep,
 }
 
+/// The first seed of a sweep.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FirstSeed {
+    /// The seed.
     pub(crate) seed: Seed,
+    /// Whether it was drawn at random, so that it must be printed before the run.
     pub(crate) is_random: bool,
 }
 
@@ -125,7 +129,7 @@ fn worlds() -> impl Iterator<Item = PossibleValue> {
 
 fn seed(text: &str) -> Result<FirstSeed, String> {
     if text == "random" {
-        // `RandomState` is seeded by the system.
+        // The standard library seeds its hash maps from the system's randomness.
         let number = RandomState::new().build_hasher().finish() % RANDOM_BOUND;
         return Ok(FirstSeed { seed: Seed::Number(number), is_random: true });
     }

@@ -54,6 +54,7 @@ pub(crate) enum CheckPreset {
 }
 
 impl Check {
+    /// The requested preset.
     pub(crate) fn preset(&self) -> Preset {
         match self.preset {
             _ if self.nightly => Preset::Nightly,

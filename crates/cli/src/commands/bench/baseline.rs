@@ -1,4 +1,5 @@
-//! `bench baseline`: the host's limits, and a put for comparison.
+//! `bench baseline`: measures what the host's disk and network allow at best, so that the latency
+//! of a put can be given as a ratio that means the same on another host.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -18,14 +19,18 @@ use crate::dev::cluster_file::ClusterFile;
 use crate::failure::Failure;
 use crate::output;
 
+/// The measurements of one run.
 #[derive(Serialize)]
 struct Round {
     baseline: Baseline,
     processes: PutBaseline,
+    /// The latency of one client's puts on a cluster's leader.
     put: Option<Latency>,
-    /// Calls per second: empty, with read-sized responses, and real serializable reads.
+    /// Empty calls per second, with many clients.
     calls: f64,
+    /// Calls per second whose responses are as large as a read's.
     answers: f64,
+    /// Serializable reads per second on a cluster's leader.
     gets: Option<f64>,
 }
 
@@ -43,7 +48,7 @@ pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(
     for _ in 0..bench.runs {
         let baseline = baseline::measure(&bench.baseline_dir)?;
         let processes = cluster.measure(bench.duration)?;
-        // Follows the baseline at once, since a host's speed drifts.
+        // Measured right after the baseline, since a busy host stays slower for a while.
         let leader = leader.as_ref().map(std::slice::from_ref);
         let put = leader.map(|leader| load(leader, (Operation::Put, 1), bench)).transpose()?;
         let put = put.map(|report| report.latency);
@@ -151,6 +156,7 @@ fn print(rounds: &[Round], clients: usize) -> io::Result<()> {
     Ok(())
 }
 
+/// The median, the minimum and the maximum of the runs' ratios.
 fn spread(ratios: impl Iterator<Item = Option<f64>>) -> Option<String> {
     let mut ratios = ratios.collect::<Option<Vec<f64>>>()?;
     ratios.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! `bench snapshot`: a new member catches up under load.
+//! `bench snapshot`: the cost of a snapshot for a new member while clients write.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -21,12 +21,18 @@ use crate::dev::health;
 use crate::failure::Failure;
 use crate::output;
 
+/// The number of members, including the new one.
 const MEMBERS: u16 = 4;
-const STALL: Duration = Duration::from_secs(20);
-const FILLERS: usize = 256;
+/// A load is given up if no request is answered for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of concurrent clients that fill the store before the measurement.
+const FILL_CLIENTS: usize = 256;
+/// The length of a run while the new member catches up. After each run, its health is checked.
 const STRETCH: Duration = Duration::from_secs(1);
+/// What a member logs after it has installed a snapshot.
 const APPLIED: &str = "applied snapshot";
 
+/// The combined results of consecutive runs of the write load.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Stretch {
     seconds: f64,
@@ -37,7 +43,7 @@ struct Stretch {
     max_us: u64,
     errors: u64,
     errors_by_kind: BTreeMap<String, u64>,
-    /// Of the first three members together.
+    /// The highest memory use of the first three members together.
     resident_peak_bytes: u64,
 }
 
@@ -57,6 +63,7 @@ impl Stretch {
     }
 }
 
+/// The new member's process, which is killed on drop.
 pub(super) struct Newcomer {
     process: Child,
     log: PathBuf,
@@ -120,7 +127,7 @@ pub(super) fn join(
     mut meanwhile: impl FnMut() -> Result<(), Failure>,
 ) -> Result<(Newcomer, Duration), Failure> {
     let plan = compare::plan(MEMBERS, cluster.plan.members[0].port)?;
-    let new = plan.members.last().expect("there are four");
+    let new = plan.members.last().expect("the plan has four members");
     let peer_urls = vec![format!("http://{}", new.peer())];
     Client::block_on(add(cluster.endpoints[0].clone(), peer_urls, patience))?;
     let home = cluster.folder.join(format!("member-{}", new.name));
@@ -134,7 +141,7 @@ pub(super) fn join(
         if Client::block_on(health::check(&new.endpoint())).is_ok() {
             return Ok((newcomer, begin.elapsed()));
         }
-        if patience <= begin.elapsed() {
+        if begin.elapsed() >= patience {
             return Err(Failure::Failed(format!(
                 "the new member has not caught up within {patience:?}; its log ends with: {}",
                 newcomer.log().lines().last().unwrap_or_default()
@@ -143,7 +150,7 @@ pub(super) fn join(
     }
 }
 
-/// Retries, because new members are rejected until the others have been connected for a while.
+/// The cluster rejects a new member until its members have been connected for some time.
 async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Result<(), Failure> {
     let client = Client::new(&arguments::Client::of(vec![endpoint], patience));
     let begin = Instant::now();
@@ -164,15 +171,15 @@ async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Re
     }
 }
 
-/// Writes each key once. Returns the number of retries.
+/// Writes each key once. Returns how many writes were rejected as busy and retried.
 pub(super) fn fill(cluster: &Contestant, keys: u64, value_bytes: usize) -> Result<u64, Failure> {
     tell!("writing {keys} keys of {value_bytes} bytes");
     let report = load::run(
         &load::Options {
-            clients: FILLERS,
+            clients: FILL_CLIENTS,
             stop: Stop::Total(keys),
             key_order: KeyOrder::Sequential,
-            busy: Busy::AskedAgain,
+            busy: Busy::Retried,
             ..puts(cluster, keys, value_bytes)
         },
         &|_| {},
@@ -204,6 +211,7 @@ fn measure(
     Ok(load::run(&puts, &|_| {})?)
 }
 
+/// Options for puts to random keys, which callers adapt to their load.
 pub(super) fn puts(cluster: &Contestant, keys: u64, value_bytes: usize) -> load::Options {
     load::Options {
         endpoints: cluster.endpoints.clone(),
@@ -217,7 +225,7 @@ pub(super) fn puts(cluster: &Contestant, keys: u64, value_bytes: usize) -> load:
         key_order: KeyOrder::Random,
         value_bytes,
         busy: Busy::Fails,
-        stall: STALL,
+        stall: STALL_TIMEOUT,
         pids: cluster.pids(),
         disk: None,
         seed: 1,

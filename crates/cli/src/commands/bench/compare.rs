@@ -1,6 +1,7 @@
-//! `bench compare`: Jangada against etcd on one host.
+//! `bench compare`: compares Jangada with a real etcd on the same host, with the same flags.
 //!
-//! Runs alternate between the clusters, so that drift in the host's speed affects both.
+//! Both clusters run all the time. Each scenario measures one right after the other, so that slow
+//! changes of the host's speed affect both.
 
 use std::fs::File;
 use std::io;
@@ -22,11 +23,16 @@ use crate::dev::plan::{Member, Plan};
 use crate::failure::Failure;
 use crate::output;
 
+/// The distance between the base ports of Jangada's cluster and etcd's, which run side by side.
 pub(super) const PORT_STEP: u16 = 1000;
-const READY: Duration = Duration::from_secs(30);
+/// The default time limit for a cluster to serve after a start.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval of the readiness checks when their duration is not measured.
 const POLL: Duration = Duration::from_millis(50);
+/// Interval of the readiness checks while their duration is measured.
 const POLL_CLOSELY: Duration = Duration::from_millis(2);
-const STALL: Duration = Duration::from_secs(20);
+/// A load is given up if no request is answered for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(client: &arguments::Client, compare: &Compare) -> Result<(), Failure> {
     let folder = Workspace::make(&compare.dir)?;
@@ -55,6 +61,7 @@ pub(crate) fn run(client: &arguments::Client, compare: &Compare) -> Result<(), F
     Ok(side_by_side::print(&scenarios, Some(&baseline))?)
 }
 
+/// Starts a cluster of Jangada, after one of etcd if that program exists.
 pub(super) fn contestants(
     folder: &Path,
     etcd: Option<&Path>,
@@ -103,6 +110,7 @@ fn operation_of(measurable: Measurable) -> Operation {
     }
 }
 
+/// The first line of `--version`; `None` if the program does not exist.
 pub(super) fn version_of(program: &Path) -> Option<String> {
     let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -110,6 +118,7 @@ pub(super) fn version_of(program: &Path) -> Option<String> {
     Some(first.trim_start_matches("etcd Version: ").to_owned())
 }
 
+/// A new folder, deleted on drop.
 pub(super) struct Workspace {
     pub(super) path: PathBuf,
 }
@@ -131,6 +140,7 @@ impl Drop for Workspace {
     }
 }
 
+/// The size and the settings of a temporary cluster.
 pub(super) struct Setup {
     pub(super) members: u16,
     pub(super) flags: Vec<String>,
@@ -153,13 +163,15 @@ impl Setup {
     }
 }
 
+/// A temporary cluster of etcd or of Jangada. Its processes are killed on drop.
 pub(super) struct Contestant {
     name: String,
     pub(super) program: PathBuf,
     pub(super) plan: Plan,
     pub(super) folder: PathBuf,
     processes: Vec<Child>,
-    /// The leader comes first, so a single connection goes to it.
+    /// The leader's endpoint comes first, so that a single connection goes to the leader on both
+    /// sides.
     pub(super) endpoints: Vec<String>,
     pub(super) setup: Setup,
     /// The time limit for a start.
@@ -169,6 +181,8 @@ pub(super) struct Contestant {
 impl Drop for Contestant {
     fn drop(&mut self) {
         for process in &mut self.processes {
+            // The data is deleted, so no graceful shutdown is needed. Errors mean that the process
+            // has exited.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -196,7 +210,7 @@ impl Contestant {
         let endpoints = plan.members.iter().map(|member| setup.endpoint(member)).collect();
         let folder = folder.to_path_buf();
         let (name, program) = (name.to_owned(), program.to_path_buf());
-        let (processes, patience) = (Vec::new(), READY);
+        let (processes, patience) = (Vec::new(), READY_TIMEOUT);
         let mut contestant =
             Contestant { name, program, plan, folder, processes, endpoints, setup, patience };
         for member in 0..contestant.plan.members.len() {
@@ -230,18 +244,20 @@ impl Contestant {
         self.plan.members.iter().map(last).collect::<Vec<_>>().join("\n")
     }
 
-    /// Kills and restarts a follower, or the only member.
+    /// Kills and restarts a follower, or the only member. Returns the time from the restart until
+    /// all members are ready.
     pub(super) fn restart(&mut self) -> Result<Duration, Failure> {
         let leader = &self.endpoints[0];
         let follower =
             self.plan.members.iter().position(|member| self.setup.endpoint(member) != *leader);
         let follower = follower.unwrap_or(0);
         self.processes[follower].kill().map_err(unkillable)?;
-        self.revive(follower)
+        self.restart_killed(follower)
     }
 
-    /// Returns the time until all members serve reads again.
-    pub(super) fn revive(&mut self, member: usize) -> Result<Duration, Failure> {
+    /// Restarts a killed member. Returns how long it takes until all members serve a linearizable
+    /// read.
+    pub(super) fn restart_killed(&mut self, member: usize) -> Result<Duration, Failure> {
         self.processes[member].wait().map_err(unkillable)?;
         let begin = Instant::now();
         self.processes[member] = self.spawn(member)?;
@@ -267,7 +283,7 @@ impl Contestant {
         let begin = Instant::now();
         for member in &self.plan.members {
             while let Err(reason) = self.check(member).await {
-                if patience <= begin.elapsed() {
+                if begin.elapsed() >= patience {
                     return Err(Failure::Failed(format!(
                         "{name} does not serve on {} after {patience:?}: {reason}; other \
                          --base-port may be free; the members' logs end with:\n{}",
@@ -286,8 +302,9 @@ impl Contestant {
         if self.setup.access.dialer.is_none() {
             return health::check(&member.endpoint()).await;
         }
-        let standing = status::standing(&self.setup.url(member), &self.setup.access).await;
-        match standing.map_err(|error| error.to_string())?.leader {
+        let member_status =
+            status::member_status(&self.setup.url(member), &self.setup.access).await;
+        match member_status.map_err(|error| error.to_string())?.leader {
             0 => Err("it has no leader".to_owned()),
             _ => Ok(()),
         }
@@ -312,7 +329,7 @@ impl Contestant {
             key_order: load::KeyOrder::Random,
             busy: load::Busy::Fails,
             value_bytes: compare.val_size,
-            stall: STALL,
+            stall: STALL_TIMEOUT,
             pids: self.pids(),
             disk: Some(self.folder.clone()),
             seed: 1,
@@ -321,8 +338,9 @@ impl Contestant {
     }
 }
 
-/// Uses consecutive ports. Those of [`Plan::new`] reach into the ephemeral range, where closed
-/// connections block a restart for a minute.
+/// Consecutive ports, for clusters that are restarted repeatedly. The ports of [`Plan::new`] reach
+/// into the range of outgoing connections, where a closed connection occupies its port for a
+/// minute.
 pub(super) fn plan(count: u16, base_port: u16) -> Result<Plan, Failure> {
     let port = |number: u16| base_port.checked_add(2 * number).filter(|port| *port < u16::MAX);
     let member = |number| Some(Member { name: format!("m{}", number + 1), port: port(number)? });
@@ -336,6 +354,7 @@ fn unkillable(error: io::Error) -> Failure {
     Failure::Failed(format!("a member cannot be killed: {error}"))
 }
 
+/// `state` is `new` or `existing`. etcd and Jangada take the same flags.
 pub(super) fn spawn(
     program: &Path,
     plan: &Plan,

@@ -1,4 +1,4 @@
-//! The servers under test: existing or temporary clusters.
+//! The servers that a benchmark measures: existing ones, or temporary clusters of Jangada and etcd.
 
 use std::io;
 
@@ -13,6 +13,7 @@ use crate::dev::cluster_file::ClusterFile;
 use crate::failure::Failure;
 use crate::output;
 
+/// One cluster to measure.
 pub(super) struct Target {
     pub(super) name: String,
     pub(super) endpoints: Vec<String>,
@@ -20,9 +21,11 @@ pub(super) struct Target {
     pub(super) pids: Vec<u32>,
 }
 
+/// The clusters to measure. Temporary ones run until this value is dropped.
 pub(super) struct Targets {
+    /// Jangada comes last if etcd is measured, too.
     pub(super) all: Vec<Target>,
-    /// Must drop before the folder.
+    /// Fields drop in this order: the clusters before their folder.
     _contestants: Vec<Contestant>,
     _folder: Option<Workspace>,
 }
@@ -94,6 +97,7 @@ pub(super) fn print<R: Serialize>(
     }
 }
 
+/// One row per server; with two servers, also a row with their ratios.
 pub(super) fn rows<R>(
     reports: &Reports<R>,
     row: fn(&str, &R) -> Vec<String>,

@@ -1,4 +1,5 @@
-//! `bench failover`: the outage after the leader is killed.
+//! `bench failover`: how long writes fail after the leader was killed, and whether acknowledged
+//! writes are lost.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -34,6 +35,7 @@ pub(crate) fn run(client: &arguments::Client, bench: &Failover) -> Result<(), Fa
     check([&report])
 }
 
+/// The endpoints of a `jangada dev`, and the leader's process ID.
 fn leader_of(folder: &Path) -> Result<((Vec<String>, Access), u32), Failure> {
     let file = ClusterFile::read(folder)?;
     let endpoints = file.endpoints();
@@ -80,7 +82,7 @@ fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<
             let (leader, pid) = cluster.leader()?;
             let options = options(bench, cluster.endpoints.clone(), Access::default(), pid);
             killed.reports.push(failover::run(&options, |_| {})?);
-            cluster.revive(leader)?;
+            cluster.restart_killed(leader)?;
         }
     }
     if client.output == Some(Format::Json) {

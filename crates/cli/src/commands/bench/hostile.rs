@@ -1,4 +1,4 @@
-//! `bench hostile`: writes under attack.
+//! `bench hostile`: the effect of hostile connections on writing clients.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! `bench leases`: many leases expire together.
+//! `bench leases`: many leases that expire together while clients write.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,4 @@
-//! The `bench` commands.
+//! The `bench` commands: their options and tables. The loads are in the crate `jangada_bench`.
 
 mod baseline;
 mod catch_up;
@@ -29,10 +29,12 @@ use crate::failure::Failure;
 use crate::output;
 use side_by_side::{Runs, Scenario};
 
+/// The length of a run that has neither `--total` nor `--duration`.
 const DURATION: Duration = Duration::from_secs(10);
-/// As in most published benchmarks.
+/// The default number of connections, as in most published benchmarks.
 const CONNECTIONS: usize = 16;
-const STALL: Duration = Duration::from_secs(20);
+/// A load is given up if no request is answered for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Failure> {
     match &bench.command {
@@ -76,6 +78,8 @@ pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Fail
     }
 }
 
+/// Runs one kind of request against each named cluster, and prints the results. Fails if any
+/// request has failed.
 fn drive(client: &arguments::Client, load: &Load, operation: Operation) -> Result<(), Failure> {
     let (mut endpoints, mut access) = (Vec::new(), Access::default());
     let mut pids = load.pids.clone();
@@ -145,7 +149,8 @@ impl From<BenchError> for Failure {
     }
 }
 
-fn is_here(endpoints: &[String]) -> bool {
+/// Whether all members run on this host.
+fn is_local(endpoints: &[String]) -> bool {
     let local = ["127.", "localhost:", "[::1]:"];
     endpoints.iter().all(|endpoint| {
         let authority = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest);
@@ -182,9 +187,9 @@ fn measure(
             },
             busy: load::Busy::Fails,
             value_bytes: load.val_size,
-            stall: STALL,
+            stall: STALL_TIMEOUT,
             pids: pids.to_vec(),
-            disk: (!load.no_baseline && is_here(endpoints)).then(|| load.baseline_dir.clone()),
+            disk: (!load.no_baseline && is_local(endpoints)).then(|| load.baseline_dir.clone()),
             seed: load.seed,
         },
         &|progress| advance(&bar, stop, progress),

@@ -24,19 +24,30 @@ use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 use crate::output;
 
+/// Both servers' `--quota-backend-bytes`, set high so that the quota does not end a scenario.
 const QUOTA_BYTES: u64 = 64 << 30;
+/// The most keys that the scenarios with repeated writes choose from.
 const OVERWRITTEN_KEYS: u64 = 100_000;
+/// The most keys in one response of the scenario `list`.
 const LISTED_KEYS: u64 = 10_000;
+/// The most keys in the store that a new member receives in the scenario `join`.
 const JOINED_KEYS: u64 = 200_000;
-/// etcd 3.5 otherwise keeps its log for 100,000 entries. The check delays a new member by 5 s.
+/// Flags for the scenario `join`. Without the first, etcd 3.5 keeps its log for 100,000 entries.
+/// Without the second, the check of the members' health delays a new member by 5 s.
 const JOIN_FLAGS: [&str; 2] = ["--snapshot-count=10000", "--strict-reconfig-check=false"];
+/// The longest time between compactions in the scenario `overwrite`.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest time between compactions in the scenario `kubernetes`: kube-apiserver's default.
 const KUBERNETES_COMPACT_INTERVAL: Duration = Duration::from_secs(300);
+/// The length of the load that precedes the scenario `paced`, and whose latency is not reported.
 const WARM_UP: Duration = Duration::from_secs(1);
+/// How often the members' memory is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause before a refused compaction, or the check of a new member, is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-const STALL: Duration = Duration::from_secs(120);
-/// For a restart, a snapshot or a new member.
+/// A load is given up if no request is answered for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time limit for a restart, for saving a snapshot, or for a new member to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 type Metrics = Vec<(&'static str, f64)>;
@@ -121,6 +132,7 @@ fn measure(
     }
 }
 
+/// Measures kube-apiserver's mix of requests and watches.
 fn kubernetes(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let compact_interval = KUBERNETES_COMPACT_INTERVAL.min(options.duration / 2);
     let operation = Operation::Kubernetes { compact_interval };
@@ -140,6 +152,8 @@ fn kubernetes(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure
     Ok(with_errors(metrics, &[report]))
 }
 
+/// Overwrites keys as fast as possible, with periodic compactions. The memory of the two halves of
+/// the run shows whether it keeps growing.
 fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let interval = COMPACT_INTERVAL.min(options.duration / 3);
     let compactor = || {
@@ -165,6 +179,7 @@ fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure>
     Ok(with_errors(metrics, &[report]))
 }
 
+/// Measures the tail latency of puts at fixed low rates.
 fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let stop = Stop::Duration(options.duration / 5);
     let at = |rate: f64| load::Options { stop, rate: Some(rate), ..puts(&cluster, options) };
@@ -181,6 +196,8 @@ fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     Ok(with_errors(metrics, &[warm_up, slow, fast]))
 }
 
+/// Fills an empty store while other clients read and renew leases, and then measures a restart and
+/// a snapshot of the full store.
 fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Metrics, Failure> {
     let writes = load::Options {
         clients: 128,
@@ -227,6 +244,7 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
     Ok(with_errors(metrics, &[report, read, renewed, updated]))
 }
 
+/// Measures large range reads, and their effect on concurrent puts.
 fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let keys = LISTED_KEYS.min(options.keys);
     catch_up::fill(&cluster, keys, options.val_size)?;
@@ -255,6 +273,7 @@ fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     Ok(with_errors(metrics, &[listed, written]))
 }
 
+/// Measures how long a new member takes to catch up while clients write.
 fn join(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let key_space = JOINED_KEYS.min(options.keys);
     catch_up::fill(&cluster, key_space, options.val_size)?;
@@ -272,7 +291,8 @@ fn join(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     Ok(with_errors(metrics, &[report]))
 }
 
-/// etcd's `--auto-tls` uses the curve P-521, which the default build cannot verify.
+/// A setup with TLS for clients. It makes its own certificate, because etcd's `--auto-tls` uses the
+/// curve P-521, which the default build cannot verify.
 fn secured(members: u16, folder: &Path) -> Result<Setup, Failure> {
     let pair = jangada_tls::self_signed(&folder.join("tls"), &["127.0.0.1".to_owned()], 1)
         .map_err(|error| Failure::Failed(error.to_string()))?;
@@ -288,8 +308,8 @@ fn puts(cluster: &Contestant, options: &Objects) -> load::Options {
     load::Options {
         clients: 256,
         stop: Stop::Duration(options.duration),
-        busy: Busy::AskedAgain,
-        stall: STALL,
+        busy: Busy::Retried,
+        stall: STALL_TIMEOUT,
         ..catch_up::puts(cluster, OVERWRITTEN_KEYS.min(options.keys), options.val_size)
     }
 }
@@ -317,11 +337,11 @@ fn checked(report: Report) -> Result<Report, Failure> {
 }
 
 fn term(cluster: &Contestant) -> Result<u64, Failure> {
-    Ok(Client::block_on(status::standing(&cluster.endpoints[0], &cluster.setup.access))?.term)
+    Ok(Client::block_on(status::member_status(&cluster.endpoints[0], &cluster.setup.access))?.term)
 }
 
 async fn compact(endpoint: &str) -> Result<(), String> {
-    let client = Client::new(&arguments::Client::of(vec![endpoint.to_owned()], STALL));
+    let client = Client::new(&arguments::Client::of(vec![endpoint.to_owned()], STALL_TIMEOUT));
     let compacted = client.ask(endpoint, async |channel| {
         let mut kv = kv_client(channel);
         let read = RangeRequest { key: "any".into(), serializable: true, ..Default::default() };
@@ -361,7 +381,7 @@ fn tenths(samples: &[Progress], keys: u64) -> (f64, f64) {
     (first, rate(samples[after(keys - keys / 10) - 1], samples[end]))
 }
 
-/// Also returns samples of the members' combined `RssAnon`, in MB.
+/// Runs `work`, and returns its result with samples of the members' combined `RssAnon`, in MB.
 fn with_memory<T>(cluster: &Contestant, work: impl FnOnce() -> T) -> (T, Vec<f64>) {
     let pids = cluster.pids();
     let sample = || process::usage_of_all(&pids).unwrap_or_default().anonymous_bytes as f64 / 1e6;

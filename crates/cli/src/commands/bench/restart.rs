@@ -1,4 +1,4 @@
-//! `bench restart`: the time to the first linearizable read.
+//! `bench restart`: how long a member takes from its start to its first linearizable read.
 
 use serde::Serialize;
 use serde_json::json;
@@ -10,6 +10,7 @@ use crate::arguments::{self, Format, Restart};
 use crate::failure::Failure;
 use crate::output;
 
+/// The durations of a server's runs, in seconds.
 #[derive(Serialize)]
 struct Measured {
     server: String,

@@ -1,4 +1,7 @@
 //! Compares the results of two servers.
+//!
+//! A ratio compares the k-th runs of both, which follow each other. So slow changes of the host's
+//! speed affect both.
 
 use std::io::{self, Write};
 
@@ -16,7 +19,7 @@ pub(super) struct Runs {
     pub(super) reports: Vec<Report>,
 }
 
-/// Ratios divide the last server's results by the first one's.
+/// With two servers, ratios divide the last one's results by the first one's.
 #[derive(Serialize)]
 pub(super) struct Scenario(pub(super) Vec<Runs>);
 
@@ -57,6 +60,7 @@ fn size(bytes: f64) -> String {
     output::bytes_text(bytes as u64)
 }
 
+/// Prints a table for each scenario, with a column for each server.
 pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::Result<()> {
     for Scenario(servers) in scenarios {
         let Report { operation, clients, .. } = &servers[0].reports[0];
@@ -97,6 +101,7 @@ fn name(runs: &Runs) -> String {
     }
 }
 
+/// `None` if the metric is unknown for a server.
 fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
     let values = servers.iter().map(|runs| runs.reports.iter().map(metric.of).collect());
     let values: Vec<Vec<f64>> = values.collect::<Option<_>>()?;
@@ -118,6 +123,7 @@ pub(super) fn ratios(ours: &[f64], theirs: &[f64]) -> String {
     }
 }
 
+/// Prints the median, minimum and maximum of each server's results, and of their ratios.
 pub(super) fn print_spreads(
     what: &str,
     unit: &str,

@@ -1,4 +1,4 @@
-//! `bench watch`: event throughput.
+//! `bench watch`: watchers while clients write, with and without stalled streams.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -11,12 +11,14 @@ use crate::arguments::{self, WatchBench};
 use crate::failure::Failure;
 use crate::output;
 
-const STALL: Duration = Duration::from_secs(20);
+/// A run stops waiting for the remaining events if none arrives for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), Failure> {
     let targets = Targets::of(client, &bench.measured)?;
     let mut reports = Vec::new();
     let runs = if bench.stalled == 0 { vec![0] } else { vec![0, bench.stalled] };
+    // The servers alternate, so that slow changes of the host's speed affect both.
     for stalled in runs {
         for target in &targets.all {
             let report = watch::run(&watch::Options {
@@ -30,7 +32,7 @@ pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), 
                 duration: bench.duration,
                 key_space: bench.key_space,
                 value_bytes: bench.val_size,
-                stall: STALL,
+                stall: STALL_TIMEOUT,
                 pids: target.pids.clone(),
                 seed: bench.seed,
             })?;

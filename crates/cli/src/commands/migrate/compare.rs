@@ -1,4 +1,4 @@
-//! Compares hashes, keys and users, read-only.
+//! Compares the two sides, without changing either: hashes, keys, users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,12 +18,13 @@ use crate::client::{Channel, Client};
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// Enough for etcd's largest store on a slow disk.
+/// A hash reads the whole store. This is enough for etcd's largest on a slow disk.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Keys in one page; the number that Kubernetes lists at a time.
 const PAGE_KEYS: i64 = 500;
 
-/// `None` if the revision is compacted.
+/// The hash of a side's history up to a revision; `None` if that is compacted.
 pub(super) async fn hash(
     side: &Side,
     revision: i64,
@@ -40,6 +41,7 @@ async fn member_hash(
     unless(ApiError::Compacted, hashed)
 }
 
+/// Fails if two of the named members have different histories. Those that are down do not count.
 pub(super) async fn members(side: &Side) -> Result<(), Failure> {
     let client = Client::new(&side.options);
     if client.endpoints().len() < 2 {
@@ -61,7 +63,7 @@ pub(super) async fn members(side: &Side) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns `false` if the revision is compacted.
+/// Fails if any key differs at a revision. Returns `false` if that is compacted.
 pub(super) async fn keys(source: &Side, target: &Side, revision: i64) -> Result<bool, Failure> {
     let mut key = Bytes::from("\0");
     loop {
@@ -84,9 +86,11 @@ pub(super) async fn keys(source: &Side, target: &Side, revision: i64) -> Result<
     }
 }
 
+/// What the API shows of a side's users and roles.
 pub(super) struct Users {
-    /// The auth revision, which also counts password changes. etcd 3.4 lacks it.
+    /// The auth revision, which also counts changes of passwords. etcd 3.4 does not report it.
     pub(super) revision: Option<u64>,
+    /// Descriptions, by the names that a message uses.
     items: BTreeMap<String, String>,
 }
 
@@ -98,6 +102,7 @@ impl Users {
         Ok(Users { revision, items })
     }
 
+    /// Fails if the side's users have changed since. This takes one request, except with etcd 3.4.
     pub(super) async fn check_unchanged(&self, side: &Side) -> Result<(), Failure> {
         if self.revision.is_some() {
             let (revision, is_enabled) = side.call(auth_status).await?;
@@ -133,12 +138,13 @@ impl Users {
 
 const ENABLED: &str = "whether authentication is enabled";
 
+/// Returns the auth revision, which etcd 3.4 lacks, and whether authentication is enabled.
 async fn auth_status(channel: Channel) -> Result<(Option<u64>, bool), Status> {
     let mut client = AuthClient::new(channel);
     if let Some(status) = if_supported(client.auth_status(pb::AuthStatusRequest {}).await)? {
         return Ok((Some(status.auth_revision), status.enabled));
     }
-    // The error of an empty login shows whether auth is enabled.
+    // A login without a name fails in one of two ways.
     match client.authenticate(pb::AuthenticateRequest::default()).await {
         Err(status) if status.message() == ApiError::AuthNotEnabled.text() => Ok((None, false)),
         login => unless(ApiError::AuthFailed, login).map(|_| (None, true)),
@@ -155,7 +161,7 @@ async fn users_and_roles(channel: Channel) -> Result<BTreeMap<String, String>, S
         Ok::<_, Status>((item, format!("{:?}", BTreeSet::from_iter(roles))))
     });
     let mut roles = client().role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles;
-    // Versions show different permissions for root, which have no effect.
+    // Versions differ in the permissions that they show for it, which have no effect.
     roles.retain(|role| role != "root");
     let roles = stream::iter(roles).map(async |role| {
         let item = format!("role {role:?}");

@@ -1,7 +1,7 @@
-//! An etcd as the target: one transaction per revision.
+//! An etcd as the target: one transaction for each revision.
 //!
-//! etcd has no standby mode, so this module renews all leases and checks for foreign writes after
-//! each transaction.
+//! etcd has no standby mode. It accepts other clients' writes and lets leases expire. So this
+//! module renews all leases, and checks the revision after each transaction.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,30 +23,35 @@ use super::start_again;
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// A lease that excludes a second command. Unlike a key, it takes no revision.
+/// A lease with this ID keeps a second command from writing the same revisions. Unlike a key, it
+/// takes no revision.
 const LOCK: i64 = i64::from_be_bytes(*b"\0migrate");
 
-/// In seconds.
+/// How long the lock outlasts a killed command, in seconds.
 const LOCK_TTL: i64 = 5;
 
-/// The TTL of leases that have already ended at the source.
+/// The TTL of a lease that has already ended at the source. The deletions of its keys follow.
 const ENDED_TTL: i64 = 3600;
 
-/// A quarter of etcd's default minimum TTL.
+/// How often to look for leases to renew: a quarter of etcd's shortest TTL by default.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Per nesting level. etcd's default of 128 limits the sum over the levels, so four levels hold a
-/// million.
+/// The most operations on one level of a transaction. etcd's default of 128 limits the sum over
+/// the levels, so four levels hold a million.
 const OPERATIONS_MAX: usize = 32;
 
+/// A target that is an etcd, as when a cluster moves back from Jangada.
 pub(super) struct Etcd<'a> {
     pub(super) source: &'a Side,
     pub(super) target: &'a Side,
+    /// Whether this command holds [`LOCK`]. The renewal task must not renew another command's lock.
     pub(super) holds_lock: &'a Cell<bool>,
+    /// The target's leases, as far as they are known.
     pub(super) leases: Leases,
 }
 
 impl Etcd<'_> {
+    /// Waits until no other command writes to the target.
     pub(super) async fn lock(&self) -> Result<(), Failure> {
         if !self.grant(LOCK, LOCK_TTL).await? {
             tell!("waiting for another 'jangada migrate' that writes to this etcd; stop it now");
@@ -63,10 +68,13 @@ impl Etcd<'_> {
 
     pub(super) async fn unlock(&self) {
         if self.holds_lock.replace(false) {
+            // After a failure the lock expires.
             let _ = tokio::time::timeout(self.target.options.timeout, self.revoke(LOCK)).await;
         }
     }
 
+    /// Writes consecutive revisions, of which the first has the number `first`. Fails if one gets
+    /// another number at the target, because something else has then written there.
     pub(super) async fn replay(
         &mut self,
         first: i64,
@@ -107,6 +115,7 @@ impl Etcd<'_> {
         Ok(())
     }
 
+    /// Fails unless the target's newest revision is `expected`.
     pub(super) async fn check_revision(&self, expected: i64) -> Result<(), Failure> {
         if self.target.revision().await? == expected {
             Ok(())
@@ -162,6 +171,8 @@ impl Etcd<'_> {
         Ok(keys)
     }
 
+    /// Grants the wanted leases that the target lacks, and revokes other leases that have no keys.
+    /// Revoking a lease with keys would make a revision that the source does not have.
     pub(super) async fn set_leases(&mut self, wanted: &Leases) -> Result<(), Failure> {
         self.target.update_leases(&mut self.leases).await?;
         for (id, ttl) in self.leases.clone() {
@@ -202,21 +213,23 @@ impl Etcd<'_> {
     }
 }
 
+/// Renews each lease of the target after a quarter of its TTL.
 pub(super) async fn renew_leases(target: &Side, holds_lock: &Cell<bool>) -> Infallible {
     let mut renewed = BTreeMap::new();
     loop {
-        // An expired lease shows up as a foreign write.
+        // A lease that expires after a failure shows as a foreign write.
         let _ = renew_due(target, holds_lock, &mut renewed).await;
         tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
 }
 
+/// Renews the leases that are due. `renewed` holds the time of each lease's next renewal.
 async fn renew_due(
     target: &Side,
     holds_lock: &Cell<bool>,
     renewed: &mut BTreeMap<i64, Instant>,
 ) -> Result<(), Failure> {
-    /// Keeps each stream well within `--timeout`.
+    /// The most renewals on one stream, so that they take much less than `--timeout`.
     const RENEWALS_MAX: usize = 256;
     let (mut ids, now) = (target.lease_ids().await?, Instant::now());
     renewed.retain(|id, next| now < *next && ids.remove(id));
@@ -247,8 +260,9 @@ async fn first_change(side: &Side, revision: i64) -> Result<Option<Change>, Fail
     Ok(batch.into_iter().flat_map(|revision| revision.changes).next())
 }
 
+/// The transaction that makes revision `number`.
 fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
-    // etcd allows deleting a key put by the same transaction only in a later sibling.
+    // etcd accepts the deletion of a key that the transaction has put only in a later sibling.
     let (mut success, mut group, mut keys) = (Vec::new(), Vec::new(), BTreeSet::new());
     for change in changes {
         if group.len() == OPERATIONS_MAX || keys.contains(&change.key) {

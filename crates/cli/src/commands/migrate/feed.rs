@@ -1,8 +1,8 @@
 //! The source's revisions, from a watch on all keys.
 //!
 //! Invariants:
-//! 1. Revisions are never fragmented.
-//! 2. Every revision has an event, so a gap is an error.
+//! 1. Revisions are whole, since the watch does not ask for fragments.
+//! 2. No revision is skipped: each has an event, so a gap is an error.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -18,15 +18,19 @@ use super::start_again;
 use crate::commands::watch::open;
 use crate::failure::Failure;
 
-/// Every server accepts this size, whatever its `--max-request-bytes`.
+/// The most bytes in a batch of several revisions. Every server accepts a message of this size,
+/// whatever its `--max-request-bytes`.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// The most that encoding adds.
+/// The most that the encoding adds to a change's key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 32;
 
+/// A position in the source's history.
 pub(super) struct Feed {
     stream: Option<Streaming<pb::WatchResponse>>,
+    /// The last revision that was received.
     received: i64,
+    /// At most a batch and one response. Flow control holds back the rest.
     waiting: VecDeque<Revision>,
     waiting_bytes: usize,
 }
@@ -36,15 +40,17 @@ impl Feed {
         Feed { stream: None, received: revision, waiting: VecDeque::new(), waiting_bytes: 0 }
     }
 
+    /// The last revision that [`Feed::next`] has returned.
     pub(super) fn position(&self) -> i64 {
         self.received - self.waiting.len() as i64
     }
 
-    /// Drops a silent watch, whose member may be partitioned.
+    /// Gives up a silent watch, whose member may be cut off from its cluster.
     pub(super) fn reopen(&mut self) {
         self.stream = None;
     }
 
+    /// The next batch of revisions; empty if none arrives before the deadline.
     pub(super) async fn next(
         &mut self,
         source: &Side,
@@ -90,7 +96,7 @@ impl Feed {
                 let reason = response.cancel_reason;
                 return Err(Failure::Failed(format!("the source refuses the watch: {reason}")));
             }
-            // A lasting problem recurs on reopening.
+            // A lasting problem shows when the watch is opened again.
             _ => {
                 self.reopen();
                 return Ok(());
@@ -119,6 +125,7 @@ impl Feed {
     }
 }
 
+/// The most bytes that a revision takes in a request.
 pub(super) fn bytes_of(revision: &Revision) -> usize {
     revision.changes.iter().map(change_bytes).sum()
 }
@@ -134,7 +141,7 @@ async fn watch(
     let (key, range_end) = ("\0".into(), "\0".into());
     let request = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
     let opened = source.call(async |channel| {
-        // Unlike a watch, this fails without a leader or with an expired token.
+        // Unlike a watch, this fails on a member without a leader, and with an expired token.
         read_barrier(channel.clone()).await?;
         open(channel, request.clone()).await
     });

@@ -1,8 +1,8 @@
 //! `migrate`: moves a running cluster's data to another one, with every revision
 //! (`docs/migration.md`, `docs/adr/010-migration.md`).
 //!
-//! The command keeps no state. Its position is the target's revision. The *freeze* is an alarm at
-//! the source that names the target and its epoch.
+//! The command keeps no state. Its position is the target's revision, and the *freeze* is an alarm
+//! at the source that names the target and its epoch.
 //!
 //! Invariants:
 //! 1. Keys and compactions are written only to a target that was found equal to the source.
@@ -25,7 +25,7 @@ use pb::alarm_request::AlarmAction;
 use serde_json::{Value, json};
 
 use super::mirror::interrupted;
-use super::user::typed;
+use super::user::prompt_password;
 use crate::arguments::{self, Format, Migrate};
 use crate::failure::Failure;
 use crate::{client::Client, output};
@@ -35,24 +35,26 @@ use feed::Feed;
 use side::{Leases, Role, Side, read_barrier};
 use target::{Target, not_a_standby};
 
-/// The lag to aim for before the freeze.
+/// A lag that adds little to the pause. `--finish` tries to reach it before the freeze.
 const LAG_WANTED: Duration = Duration::from_millis(20);
 
-/// Catch-up rounds before settling for a greater lag.
+/// How often `--finish` catches up with the source before it settles for a greater lag.
 const ROUNDS_MAX: usize = 8;
 
-/// The lag may take this part of `--max-pause`.
+/// The lag may be this part of `--max-pause`; the rest is for the comparison and for retries.
 const LAG_DIVISOR: u32 = 10;
 
 /// The longest wait for one message of the source's watch: gRPC's 2 GiB at 4 MB/s.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 
-/// A freeze's member ID holds the epoch in these bits, and the target in the others.
+/// The bits of a freeze's member ID that hold the epoch. The others identify the target.
 const EPOCH_MASK: u64 = 0xffff_ffff;
 
+/// Connects to both clusters, and then follows the source, finishes the move, or undoes it.
 pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), Failure> {
     let mut from = migrate.source(options);
-    from.login.complete(|prompt| typed(prompt, "give it as --from-user NAME:PASSWORD"))?;
+    from.login
+        .complete(|prompt| prompt_password(prompt, "give it as --from-user NAME:PASSWORD"))?;
     Client::block_on(Box::pin(async {
         let source = &Side::connect(Role::Source, from).await?;
         let target = &Side::connect(Role::Target, options.clone()).await?;
@@ -80,15 +82,19 @@ pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), 
     }))
 }
 
+/// A running command.
 struct Migration<'a> {
     options: &'a Migrate,
     source: &'a Side,
     target: Target<'a>,
-    /// Without the epoch. Never 0, which means all members.
+    /// The member ID of a freeze, without the epoch. It is never 0, which means all members.
     freeze_id: u64,
     feed: Feed,
+    /// The source's leases, as last seen.
     leases: Leases,
+    /// The last revision at which both sides were found equal.
     equal_at: Option<i64>,
+    /// Whether a failure must lift the freeze, so that the source accepts writes again.
     thaws_on_failure: bool,
 }
 
@@ -128,6 +134,7 @@ impl Migration<'_> {
         ended
     }
 
+    /// Says what is not carried, and checks both sides (invariant 1).
     async fn begin(&mut self) -> Result<(), Failure> {
         tell!(
             "not carried: member and cluster IDs, auth tokens, the elapsed time of leases, and\n\
@@ -150,7 +157,7 @@ impl Migration<'_> {
         }
         self.check_alarms().await?;
         compare::members(self.source).await?;
-        // Another command may advance and compact the target meanwhile.
+        // Another command may move the target on, and compact it, during a comparison.
         while self.equal_at.is_none() {
             let revision = self.target.side.revision().await?;
             if revision == self.feed.position() {
@@ -176,6 +183,7 @@ impl Migration<'_> {
         self.compare().await.map(drop)
     }
 
+    /// Follows the source until another command has opened the target.
     async fn follow(&mut self) -> Result<(), Failure> {
         let mut compared = Instant::now();
         let mut users = self.users().await?;
@@ -192,7 +200,7 @@ impl Migration<'_> {
                 etcd.check_revision(self.feed.position()).await?;
                 self.copy_leases(0).await?;
             }
-            if self.options.compare_every <= compared.elapsed() {
+            if compared.elapsed() >= self.options.compare_every {
                 self.compare().await?;
                 users = self.users().await?;
                 compared = Instant::now();
@@ -201,7 +209,9 @@ impl Migration<'_> {
         self.report_open()
     }
 
+    /// Catches up, and then switches from the source to the target within `--max-pause`.
     async fn finish(&mut self) -> Result<(), Failure> {
+        // Everything that can be done before the freeze shortens it.
         let (users, at_target) = self.users().await?;
         users.check_equal(&at_target)?;
         let newest = self.source.revision().await?;
@@ -213,7 +223,7 @@ impl Migration<'_> {
         let epoch = self.target.fence().await?;
         // After an earlier --finish, the operator may have opened an etcd to its clients.
         let may_thaw = self.target.etcd.is_none() || self.freezes().await?.is_empty();
-        self.close_in().await?;
+        self.reduce_lag().await?;
         self.thaws_on_failure = may_thaw;
         let (began, limit) = (Instant::now(), self.options.max_pause);
         let switched = tokio::time::timeout(limit, Box::pin(self.switch(epoch, &users))).await;
@@ -233,7 +243,8 @@ impl Migration<'_> {
         )
     }
 
-    async fn close_in(&mut self) -> Result<(), Failure> {
+    /// Catches up until little is left for the pause.
+    async fn reduce_lag(&mut self) -> Result<(), Failure> {
         let (mut lag, lag_max) = (Duration::MAX, self.options.max_pause / LAG_DIVISOR);
         for _ in 0..ROUNDS_MAX {
             let newest = self.source.revision().await?;
@@ -257,7 +268,7 @@ impl Migration<'_> {
         )))
     }
 
-    /// Freezes, drains, compares and opens (invariant 2).
+    /// The pause: freezes, drains, compares, opens (invariant 2).
     async fn switch(&mut self, epoch: u64, users: &Users) -> Result<(), Failure> {
         self.source.set_freeze(AlarmAction::Activate, self.freeze_id | epoch).await?;
         let leases = self.source.update_leases(&mut self.leases);
@@ -276,6 +287,7 @@ impl Migration<'_> {
         self.target.open(epoch, last).await
     }
 
+    /// After a failure: lets the source continue, unless the target was opened after all.
     async fn recover(&self, failure: Failure) -> Result<(), Failure> {
         if self.thaws_on_failure {
             tell!("unfreezing the source");
@@ -292,16 +304,17 @@ impl Migration<'_> {
         }
     }
 
+    /// Lifts the freeze, unless the target has accepted writes that would then be lost.
     async fn undo(&self) -> Result<(), Failure> {
         let mut is_open = self.is_open().await?;
         let (to_etcd, is_frozen) = (self.target.etcd.is_some(), !self.freezes().await?.is_empty());
         if !is_open && to_etcd && is_frozen {
-            // Clients may reach this etcd already, so it needs its own freeze.
+            // Clients may reach this etcd already. Only a freeze of its own keeps them out.
             self.target.side.set_freeze(AlarmAction::Activate, self.freeze_id).await?;
             is_open = self.is_open().await?;
         }
         if is_open {
-            // Also needed after an interrupted --undo.
+            // Also after an earlier --undo that was interrupted here.
             if to_etcd {
                 self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
             }
@@ -331,7 +344,7 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Returns whether a batch arrived before the deadline.
+    /// Copies one batch. Returns whether there was one before the deadline.
     async fn copy(&mut self, deadline: Instant) -> Result<bool, Failure> {
         let first = self.feed.position() + 1;
         let revisions = self.feed.next(self.source, deadline).await?;
@@ -341,6 +354,7 @@ impl Migration<'_> {
         self.target.replay(first, revisions).await.map(|()| true)
     }
 
+    /// Copies at least up to a revision that the source has.
     async fn catch_up(&mut self, revision: i64) -> Result<(), Failure> {
         let mut patience = self.source.options.timeout;
         while self.feed.position() < revision {
@@ -359,8 +373,8 @@ impl Migration<'_> {
         self.target.set_leases(epoch, &self.leases).await
     }
 
-    /// Mirrors the source's compaction, then compares. Returns `false` if the last copied revision
-    /// is compacted.
+    /// Repeats the source's compaction, and fails if the sides differ at the last copied revision.
+    /// Returns `false` if that is compacted already.
     async fn compare(&mut self) -> Result<bool, Failure> {
         let (source, target, revision) = (self.source, self.target.side, self.feed.position());
         let (wanted, mut found) =
@@ -395,7 +409,7 @@ impl Migration<'_> {
         tokio::try_join!(Users::of(self.source), Users::of(self.target.side))
     }
 
-    /// An etcd shows that it is open only by a write after the freeze.
+    /// Whether the target accepts writes. An etcd shows it only by a write after the freeze.
     async fn is_open(&self) -> Result<bool, Failure> {
         if self.target.etcd.is_none() {
             return Ok(target::state(self.target.side)
@@ -406,15 +420,18 @@ impl Migration<'_> {
         Ok(is_ahead && !self.freezes().await?.is_empty())
     }
 
+    /// The epoch of an alarm that is a freeze for this target.
     fn epoch_of(&self, alarm: &pb::AlarmMember) -> Option<u64> {
         let is_own = alarm.member_id & !EPOCH_MASK == self.freeze_id;
         (is_own && alarm.alarm() == pb::AlarmType::Corrupt).then_some(alarm.member_id & EPOCH_MASK)
     }
 
+    /// The epochs of the freezes in force.
     async fn freezes(&self) -> Result<Vec<u64>, Failure> {
         Ok(self.source.alarms().await?.iter().filter_map(|alarm| self.epoch_of(alarm)).collect())
     }
 
+    /// As [`Migration::freezes`], but fails at any other alarm, such as another target's freeze.
     async fn check_alarms(&self) -> Result<Vec<u64>, Failure> {
         let alarms = self.source.alarms().await?;
         alarms
@@ -423,10 +440,11 @@ impl Migration<'_> {
             .collect()
     }
 
-    /// Does not ask the source, which may be stopped by now, or replaced by a gateway to the
-    /// target. A standby that has opened implies the freeze (invariant 2).
+    /// Reports that the target accepts writes. It does not ask the source, which may be stopped by
+    /// now, or replaced by a gateway to the target. An open standby implies the freeze
+    /// (invariant 2).
     fn report_open(&self) -> Result<(), Failure> {
-        // A finished move is indistinguishable from a write before the last comparison.
+        // No mark tells a finished move from a write that came before the last comparison.
         if self.target.etcd.is_some() {
             let sentence = "the source is frozen and the target has later writes; unless --finish \
                             has reported success, stop the target and disarm the source's alarm";

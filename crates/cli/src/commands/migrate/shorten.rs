@@ -23,7 +23,8 @@ use crate::failure::Failure;
 /// Keys read at once. With keys of the usual 100 bytes, a page has 1 MB.
 const PAGE_KEYS: usize = 8192;
 
-/// `before` is the number of the previous revision.
+/// Rewrites the changes of a revision in their shortest form. `before` is the number of the
+/// previous revision.
 pub(super) async fn shorten(
     target: &Target<'_>,
     before: i64,

@@ -1,4 +1,4 @@
-//! A connection to one cluster, with failover.
+//! One of the two clusters: a connection that moves to another member when a request fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,15 +20,16 @@ use crate::client::{Channel, Client, is_transient};
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// Enough for an election, or for a restart of all members.
+/// How long a request is repeated: enough for an election, or for a restart of all members.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-/// Short, because the source may be frozen.
+/// The pause before a retry. It is short, because the source may be frozen meanwhile.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// The most small requests in flight, far below the servers' limits for one connection.
 pub(super) const REQUESTS_MAX: usize = 64;
 
-/// Granted TTLs, by lease ID.
+/// The granted TTLs of leases, by ID.
 pub(super) type Leases = BTreeMap<i64, i64>;
 
 /// The connection flags of the target, and those that take their place for the source.
@@ -74,6 +75,7 @@ impl fmt::Display for Role {
     }
 }
 
+/// The source or the target.
 pub(super) struct Side {
     pub(super) role: Role,
     pub(super) options: arguments::Client,
@@ -82,11 +84,12 @@ pub(super) struct Side {
 
 struct Connection {
     endpoint: String,
+    /// `None` after a failure.
     channel: Option<Channel>,
 }
 
 impl Side {
-    /// Does not retry, so that a wrong address fails at once.
+    /// Connects without retries, so that a wrong address is reported at once.
     pub(super) async fn connect(role: Role, options: arguments::Client) -> Result<Side, Failure> {
         let connected = Client::new(&options).connect_any().await;
         let (endpoint, channel) =
@@ -95,7 +98,7 @@ impl Side {
         Ok(Side { role, options, connection })
     }
 
-    /// `call` must be safe to repeat.
+    /// Sends requests to one member. They must be safe to repeat.
     pub(super) async fn call<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -103,6 +106,7 @@ impl Side {
         self.call_within(self.options.timeout, call).await
     }
 
+    /// As [`Side::call`], with another time limit for each attempt.
     pub(super) async fn call_within<T>(
         &self,
         limit: Duration,
@@ -154,6 +158,7 @@ impl Side {
         Failure::Failed(self.role.describe(&format!("{}{remedy}", status.message())))
     }
 
+    /// The newest revision.
     pub(super) async fn revision(&self) -> Result<i64, Failure> {
         Ok(self.call(read_barrier).await?.revision)
     }
@@ -182,6 +187,7 @@ impl Side {
         Ok(listed.await?.into_inner().alarms)
     }
 
+    /// Raises or disarms the alarm CORRUPT under a member ID.
     pub(super) async fn set_freeze(&self, action: AlarmAction, id: u64) -> Result<(), Failure> {
         let alarm = pb::AlarmType::Corrupt.into();
         let request = pb::AlarmRequest { action: action.into(), member_id: id, alarm };
@@ -198,19 +204,21 @@ impl Side {
         Ok(listed.await?.into_inner().leases.iter().map(|lease| lease.id).collect())
     }
 
+    /// The granted TTL of a lease, if it exists.
     pub(super) async fn lease_ttl(&self, id: i64) -> Result<Option<i64>, Failure> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         loop {
             let asked =
                 self.call(async |channel| lease_client(channel).lease_time_to_live(request).await);
             match asked.await?.into_inner().granted_ttl {
-                // An older etcd's leader responds before it has applied the grant.
+                // The leader of an older etcd responds before it has applied the grant.
                 0 if self.lease_ids().await?.contains(&id) => tokio::time::sleep(RETRY_PAUSE).await,
                 ttl => return Ok((ttl > 0).then_some(ttl)),
             }
         }
     }
 
+    /// Brings a list of this side's leases up to date. Asks for the TTLs of new ones only.
     pub(super) async fn update_leases(&self, known: &mut Leases) -> Result<(), Failure> {
         let mut ids = self.lease_ids().await?;
         known.retain(|id, _| ids.remove(id));
@@ -221,7 +229,7 @@ impl Side {
     }
 }
 
-/// Waits until the member has applied all acknowledged writes.
+/// A linearizable read, after which the member has applied everything that was acknowledged.
 pub(super) async fn read_barrier(channel: Channel) -> Result<pb::ResponseHeader, Status> {
     let request = pb::RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
     Ok(kv_client(channel).range(request).await?.into_inner().header.unwrap_or_default())
@@ -231,6 +239,7 @@ pub(super) fn lease_client(channel: Channel) -> LeaseClient<Channel> {
     LeaseClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
+/// The response, or `None` for an expected error.
 pub(super) fn unless<T>(
     expected: ApiError,
     result: Result<Response<T>, Status>,
@@ -241,6 +250,7 @@ pub(super) fn unless<T>(
     }
 }
 
+/// The response, or `None` if the server lacks the method.
 pub(super) fn if_supported<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
     match result {
         Err(status) if status.code() == Code::Unimplemented => Ok(None),

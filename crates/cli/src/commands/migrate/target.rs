@@ -1,4 +1,5 @@
-//! Writes to the target: a standby or an etcd.
+//! Writes to the target. A Jangada standby takes the steps of its `Standby` service; for an etcd,
+//! `etcd.rs` achieves the same with ordinary requests.
 
 use std::time::SystemTime;
 
@@ -19,22 +20,24 @@ use super::start_again;
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// Keeps a step below [`BATCH_BYTES_MAX`].
+/// The most leases in one step, which keeps it below [`BATCH_BYTES_MAX`].
 const LEASES_MAX: usize = 8192;
 
+/// The cluster that follows the source.
 pub(super) struct Target<'a> {
     pub(super) side: &'a Side,
     /// `None` for a standby.
     pub(super) etcd: Option<Etcd<'a>>,
 }
 
-/// `None` for an etcd.
+/// The state of a Jangada cluster; `None` for an etcd.
 pub(super) async fn state(side: &Side) -> Result<Option<StepResponse>, Failure> {
     let ask = async |channel| StandbyClient::new(channel).step(StepRequest::default()).await;
     side.call(async |channel| if_supported(ask(channel).await)).await
 }
 
 impl Target<'_> {
+    /// Repeats consecutive revisions.
     pub(super) async fn replay(
         &mut self,
         first: i64,
@@ -91,7 +94,8 @@ impl Target<'_> {
         self.side.call(compact).await.map(drop)
     }
 
-    /// Begins a new epoch, so that requests in flight can no longer open the standby.
+    /// Begins a new epoch, and returns it. Requests in flight can no longer open the standby. An
+    /// etcd has no epochs: the operator opens it.
     pub(super) async fn fence(&self) -> Result<u64, Failure> {
         if self.etcd.is_some() {
             return Ok(0);
@@ -102,7 +106,7 @@ impl Target<'_> {
         }
     }
 
-    /// Also removes other leases that have no keys.
+    /// Gives the target these leases, and removes others that have no keys.
     pub(super) async fn set_leases(&mut self, epoch: u64, wanted: &Leases) -> Result<(), Failure> {
         if let Some(etcd) = &mut self.etcd {
             return etcd.set_leases(wanted).await;
@@ -122,7 +126,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Succeeds only in this epoch and at this revision.
+    /// Lets the target accept writes, if it is still in this epoch and at this revision.
     pub(super) async fn open(&self, epoch: u64, revision: i64) -> Result<(), Failure> {
         if let Some(etcd) = &self.etcd {
             return etcd.check_revision(revision).await;

@@ -1,4 +1,4 @@
-//! `jangada sim check`: the model checker.
+//! `jangada sim check`: model-checks the consensus module within small bounds.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use crate::arguments::{Check, Client, Format};
 use crate::failure::Failure;
 use crate::output;
 
+/// The result of searching one scope.
 struct Searched {
     scope: Scope,
     report: Report,
@@ -26,7 +27,7 @@ pub(super) fn run(client: &Client, check: &Check) -> Result<(), Failure> {
     let interrupt = Interrupt::watch();
     let begin = Instant::now();
     let until = check.minutes.map(|minutes| begin + Duration::from_secs(60 * minutes));
-    let is_over = || interrupt.is_pressed() || until.is_some_and(|until| until <= Instant::now());
+    let is_over = || interrupt.is_pressed() || until.is_some_and(|until| Instant::now() >= until);
     let mut searched = Vec::new();
     for scope in scopes {
         if is_over() {

@@ -1,4 +1,4 @@
-//! Shrinks, reports and replays a failed run.
+//! Reports a failed run: prints its timeline, shrinks it, and writes a file that replays it.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use jangada_play::record_seed;
-use jangada_sim::run::explore::{FailureReport, dissect, tell};
+use jangada_sim::run::explore::{FailureReport, explain_and_shrink, replay_with_timeline};
 use jangada_sim::run::regression::Regression;
 use jangada_sim::run::shrink::Attempts;
 use jangada_sim::run::sweep::{FailedSeed, Next};
@@ -20,25 +20,27 @@ use crate::commands::play;
 use crate::failure::Failure;
 use crate::output;
 
+/// Reports a failed seed.
 pub(super) fn seed(
     client: &Client,
-    wish: &Sweep,
+    flags: &Sweep,
     worlds: &[&dyn Scenario],
     failed: &FailedSeed,
     interrupt: &Interrupt,
 ) -> Result<(), Failure> {
     let world = worlds.iter().find(|world| world.name() == failed.world);
     let world = world.expect("a seed fails in one of the worlds that were run");
-    let bar = progress_bar(wish.shrink);
-    let found = dissect(*world, &failed.plan, &failed.failure, wish.shrink, |attempts| {
-        bar.set_position(u64::from(attempts.runs));
-        bar.set_message(attempts_text(attempts));
-        if interrupt.is_pressed() { Next::Stop } else { Next::Seed }
-    });
+    let bar = progress_bar(flags.shrink);
+    let found =
+        explain_and_shrink(*world, &failed.plan, &failed.failure, flags.shrink, |attempts| {
+            bar.set_position(u64::from(attempts.runs));
+            bar.set_message(attempts_text(attempts));
+            if interrupt.is_pressed() { Next::Stop } else { Next::Seed }
+        });
     bar.finish_and_clear();
     let regression = found.smallest.regression();
     let file =
-        wish.save.clone().unwrap_or_else(|| format!("{}.regression", regression.name).into());
+        flags.save.clone().unwrap_or_else(|| format!("{}.regression", regression.name).into());
     std::fs::write(&file, regression.to_string()).map_err(|error| {
         Failure::Failed(format!("{} cannot be written: {error}", file.display()))
     })?;
@@ -53,13 +55,14 @@ pub(super) fn seed(
         Format::Json => output::print_json(&report.json())?,
         Format::Simple | Format::Table => {
             let mut out = io::stdout().lock();
-            writeln!(out, "{}", report.text(wish.trace, out.is_terminal()))?;
+            writeln!(out, "{}", report.text(flags.trace, out.is_terminal()))?;
         }
     }
     Err(Failure::Failed(format!("{failed}")))
 }
 
-pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), Failure> {
+/// Replays the file of a failed run.
+pub(super) fn replay(client: &Client, flags: &Sweep, file: &Path) -> Result<(), Failure> {
     let unreadable = |error: String| Failure::Failed(format!("{}: {error}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| unreadable(error.to_string()))?;
     let regression: Regression = text.parse().map_err(unreadable)?;
@@ -69,11 +72,13 @@ pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), F
             regression.world
         )));
     };
-    if wish.play {
+    if flags.play {
         return play::show(&record_seed(&regression.name, world, &regression.plan));
     }
-    let failure_report =
-        world.run(&regression.plan).err().map(|failure| tell(world, &regression.plan, &failure));
+    let failure_report = world
+        .run(&regression.plan)
+        .err()
+        .map(|failure| replay_with_timeline(world, &regression.plan, &failure));
     if client.output == Some(Format::Json) {
         let violated =
             failure_report.as_ref().map(|failure_report| failure_report.failure.invariant.clone());
@@ -93,7 +98,7 @@ pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), F
     };
     if client.output != Some(Format::Json) {
         let mut out = io::stdout().lock();
-        writeln!(out, "{}", story(&failure_report, wish.trace, out.is_terminal()))?;
+        writeln!(out, "{}", story(&failure_report, flags.trace, out.is_terminal()))?;
     }
     Err(Failure::Failed(format!(
         "{} does not hold: {}",
@@ -101,6 +106,7 @@ pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), F
     )))
 }
 
+/// The report about a failed seed.
 struct Report<'a> {
     failure_report: &'a FailureReport,
     first: &'a FailureReport,
@@ -117,7 +123,8 @@ impl Report<'_> {
         let mut text = story(self.failure_report, events, colours);
         text.push('\n');
         let file = self.file.display();
-        let mut line = |line: String| writeln!(text, "{line}").expect("text grows");
+        let mut line =
+            |line: String| writeln!(text, "{line}").expect("writing to a string cannot fail");
         line(String::new());
         line(format!("{} seeds held before it.", self.seeds));
         if self.runs > 0 {
@@ -154,11 +161,12 @@ fn seconds(failure_report: &FailureReport) -> f64 {
     failure_report.plan.duration_us as f64 / 1e6
 }
 
+/// The timeline, after the last raw events if they were requested.
 fn story(failure_report: &FailureReport, events: usize, colours: bool) -> String {
     let lines = &failure_report.failure.lines;
     let mut text = String::new();
     for line in &lines[lines.len().saturating_sub(events)..] {
-        writeln!(text, "{line}").expect("text grows");
+        writeln!(text, "{line}").expect("writing to a string cannot fail");
     }
     let said = failure_report.to_string();
     if colours {
@@ -175,6 +183,7 @@ fn red(text: &str) -> String {
     format!("\u{1b}[1;31m{text}\u{1b}[0m")
 }
 
+/// The command that repeats the run.
 fn command(failure_report: &FailureReport) -> String {
     let Plan { seed, members, clients, duration_us, faults, .. } = &failure_report.plan;
     let seconds = duration_us / 1_000_000;
@@ -256,7 +265,7 @@ mod tests {
         let faults: FaultPlan = "paused,power-lost=0.01".parse().expect("known faults");
         let plan = Plan { duration_us: 1_000_000, members: 1, faults, ..Plan::default() };
         let failure = simulation.run(&plan).expect_err("pigs do not fly");
-        let failure_report = tell(&simulation, &plan, &failure);
+        let failure_report = replay_with_timeline(&simulation, &plan, &failure);
         let file = Path::new("a.regression");
         let report = Report {
             failure_report: &failure_report,

@@ -1,9 +1,11 @@
-//! The first Ctrl-C ends a command with partial results, the second at once.
+//! Handles Ctrl-C during a long command: the first one ends it with partial results, the second one
+//! immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+/// The exit status that shells use for SIGINT.
 const INTERRUPTED: i32 = 130;
 
 #[derive(Clone, Debug, Default)]
@@ -12,6 +14,7 @@ pub(crate) struct Interrupt {
 }
 
 impl Interrupt {
+    /// Handles Ctrl-C from now on, where the system has signals.
     pub(crate) fn watch() -> Interrupt {
         let interrupt = Interrupt::default();
         let pressed = Arc::clone(&interrupt.pressed);

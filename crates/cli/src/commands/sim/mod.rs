@@ -1,4 +1,6 @@
 //! `jangada sim`: runs seeds and reports the results.
+//!
+//! Responsible for options, progress and output. The simulator defines scenarios and invariants.
 
 mod check;
 mod failed;
@@ -23,10 +25,13 @@ use crate::output;
 use interrupt::Interrupt;
 use summary::Summary;
 
+/// The default number of seeds, which takes some seconds.
 const SEEDS: u64 = 100;
 
+/// The number of steps of the progress bar, whether it shows time, simulated hours or seeds.
 const BAR_STEPS: f64 = 1_000_000.0;
 
+/// Runs the requested command.
 pub(crate) fn run(client: &Client, sim: &Sim) -> Result<(), Failure> {
     match &sim.command {
         Some(SimCommand::Faults) => Ok(list_faults(client)?),
@@ -38,17 +43,18 @@ pub(crate) fn run(client: &Client, sim: &Sim) -> Result<(), Failure> {
     }
 }
 
-fn run_seeds(client: &Client, wish: &Sweep) -> Result<(), Failure> {
-    let options = sweep_options(wish);
-    if wish.seed.is_random {
-        tell!("the first seed is {}", wish.seed.seed);
+/// Runs seeds until one fails or the requested amount has passed.
+fn run_seeds(client: &Client, flags: &Sweep) -> Result<(), Failure> {
+    let options = sweep_options(flags);
+    if flags.seed.is_random {
+        tell!("the first seed is {}", flags.seed.seed);
     }
     let interrupt = Interrupt::watch();
-    let bar = progress_bar(wish);
+    let bar = progress_bar(flags);
     let begin = Instant::now();
     let swept = sweep(&options, |progress| {
         let elapsed = begin.elapsed();
-        let part = part_done(wish, &options, progress, elapsed);
+        let part = part_done(flags, &options, progress, elapsed);
         bar.set_position((part.min(1.0) * BAR_STEPS) as u64);
         bar.set_message(progress_text(progress, elapsed));
         if part >= 1.0 || interrupt.is_pressed() { Next::Stop } else { Next::Seed }
@@ -64,45 +70,47 @@ fn run_seeds(client: &Client, wish: &Sweep) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Err(failed) => failed::seed(client, wish, &options.worlds, &failed, &interrupt),
+        Err(failed) => failed::seed(client, flags, &options.worlds, &failed, &interrupt),
     }
 }
 
-fn sweep_options(wish: &Sweep) -> SweepOptions<'static> {
-    let bounded = wish.until_failure || wish.minutes.is_some() || wish.hours.is_some();
+fn sweep_options(flags: &Sweep) -> SweepOptions<'static> {
+    let bounded = flags.until_failure || flags.minutes.is_some() || flags.hours.is_some();
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let mut worlds: Vec<_> = wish.world.iter().filter_map(|name| scenario(name)).collect();
+    let mut worlds: Vec<_> = flags.world.iter().filter_map(|name| scenario(name)).collect();
     if worlds.is_empty() {
         worlds = SCENARIOS.to_vec();
     }
     SweepOptions {
         plan: Plan {
-            seed: wish.seed.seed.clone(),
-            members: wish.members,
-            clients: wish.clients,
-            duration_us: wish.seconds * 1_000_000,
-            faults: wish.faults.clone(),
+            seed: flags.seed.seed.clone(),
+            members: flags.members,
+            clients: flags.clients,
+            duration_us: flags.seconds * 1_000_000,
+            faults: flags.faults.clone(),
             ..Plan::default()
         },
-        seeds_max: match wish.seeds {
+        seeds_max: match flags.seeds {
             Some(seeds) => seeds,
             None if bounded => u64::MAX,
             None => SEEDS,
         },
         worlds,
-        threads: wish.threads.map_or(cores, usize::from),
+        threads: flags.threads.map_or(cores, usize::from),
     }
 }
 
+/// The completed part of the requested amount; 1 for all.
 fn part_done(
-    wish: &Sweep,
+    flags: &Sweep,
     options: &SweepOptions<'_>,
     progress: &Progress,
     elapsed: Duration,
 ) -> f64 {
     let seeds = progress.seeds as f64 / options.seeds_max as f64;
-    let minutes = wish.minutes.map_or(0.0, |minutes| elapsed.as_secs_f64() / 60.0 / minutes as f64);
-    let hours = wish.hours.map_or(0.0, |hours| progress.simulated_us as f64 / 3.6e9 / hours);
+    let minutes =
+        flags.minutes.map_or(0.0, |minutes| elapsed.as_secs_f64() / 60.0 / minutes as f64);
+    let hours = flags.hours.map_or(0.0, |hours| progress.simulated_us as f64 / 3.6e9 / hours);
     seeds.max(minutes).max(hours)
 }
 
@@ -116,16 +124,18 @@ fn progress_text(progress: &Progress, elapsed: Duration) -> String {
     )
 }
 
-fn progress_bar(wish: &Sweep) -> ProgressBar {
+/// A progress bar, or a line if the end is unknown; hidden if standard error is no terminal.
+fn progress_bar(flags: &Sweep) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let endless = wish.until_failure && wish.minutes.is_none() && wish.hours.is_none();
+    let endless = flags.until_failure && flags.minutes.is_none() && flags.hours.is_none();
     let template = if endless { "{spinner} {msg}" } else { "{bar:24} {percent:>3} %  {msg}" };
     let style = ProgressStyle::with_template(template).expect("the template is a constant");
     ProgressBar::new(BAR_STEPS as u64).with_style(style)
 }
 
+/// Lists all faults.
 fn list_faults(client: &Client) -> io::Result<()> {
     let errors = FAULTS.iter().map(|error| {
         let rate = f64::from(error.rate_max()) / f64::from(MILLION);
@@ -147,7 +157,7 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    fn wish(line: &str) -> Sweep {
+    fn flags(line: &str) -> Sweep {
         use crate::arguments::{Arguments, Command};
         let words = ["jangada", "sim"].into_iter().chain(line.split_whitespace());
         match Arguments::try_parse_from(words).expect("a good line").command {
@@ -159,9 +169,9 @@ mod tests {
     #[test]
     fn a_sweep_ends_at_its_limits() {
         let check = |line: &str, progress: Progress, seconds: u64, done: bool| {
-            let wish = wish(line);
-            let options = sweep_options(&wish);
-            let part = part_done(&wish, &options, &progress, Duration::from_secs(seconds));
+            let flags = flags(line);
+            let options = sweep_options(&flags);
+            let part = part_done(&flags, &options, &progress, Duration::from_secs(seconds));
             assert_eq!(part >= 1.0, done, "{line}: {part}");
         };
         let held = |seeds, hours: u64| Progress {
@@ -181,6 +191,6 @@ mod tests {
 
     #[test]
     fn a_random_seed_differs() {
-        assert_ne!(wish("--seed random").seed, wish("--seed random").seed);
+        assert_ne!(flags("--seed random").seed, flags("--seed random").seed);
     }
 }

@@ -1,4 +1,4 @@
-//! A sweep's summary.
+//! The summary of a sweep, as a table or as JSON.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -65,11 +65,11 @@ impl Summary<'_> {
                 "harmless": corruption.harmless,
             },
             "deeds": {
-                "changes": progress.deeds.changes,
-                "transfers": progress.deeds.transfers,
-                "removed": progress.deeds.removed,
-                "snapshots": progress.deeds.snapshots,
-                "recovered": progress.deeds.recovered,
+                "changes": progress.operator_actions.changes,
+                "transfers": progress.operator_actions.transfers,
+                "removed": progress.operator_actions.removed,
+                "snapshots": progress.operator_actions.snapshots,
+                "recovered": progress.operator_actions.recovered,
             },
             "coverage": coverage,
             "never_met": never_met,
@@ -103,7 +103,7 @@ impl Summary<'_> {
         writeln!(out, "calm: {}", progress.rest)?;
         writeln!(out, "highest: {}", progress.bounds)?;
         writeln!(out, "corruption: {}", progress.corruption)?;
-        writeln!(out, "deeds: {}", progress.deeds)?;
+        writeln!(out, "deeds: {}", progress.operator_actions)?;
         writeln!(out, "trace hash: {:016x}", progress.trace_hash)
     }
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_by_name() {
+    fn the_summary_names_the_range_of_seeds() {
         assert_eq!(seeds_text(&Seed::Number(5), 0), "0");
         assert_eq!(seeds_text(&Seed::Number(5), 1), "1 (5)");
         assert_eq!(seeds_text(&Seed::Number(5), 3), "3 (5 to 7)");

@@ -1,7 +1,7 @@
 //! `support`: collects the facts for a bug report in one JSON file.
 //!
 //! Invariants:
-//! 1. A failed part becomes an error in the report, and does not abort it.
+//! 1. A part that fails becomes an error in the report: broken clusters need the report most.
 //! 2. The command reads no stored key, and no file in a data directory.
 //! 3. Settings and logs enter the report only through [`redact`].
 
@@ -23,11 +23,13 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
+/// About a megabyte of a log, which keeps the report small enough to attach.
 const LOG_LINES_MAX: usize = 5000;
-/// Bounds the memory if a file is not a log.
+/// Bounds the memory if a file is not a log. Longer lines are omitted.
 const LINE_BYTES_MAX: u64 = 16 * 1024;
-/// Bounds the report if the path is wrong.
+/// Far more than a data directory has. Bounds the report if the path names another directory.
 const FILES_MAX: usize = 2000;
+/// The kernel's view of what slows a member down.
 const HOST_FILES: [&str; 7] = [
     "/proc/version",
     "/proc/loadavg",
@@ -38,6 +40,7 @@ const HOST_FILES: [&str; 7] = [
     "/proc/pressure/memory",
 ];
 
+/// Writes the report, and prints what it lacks.
 pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), Failure> {
     let path = support.file.display().to_string();
     let unwritable =
@@ -71,10 +74,12 @@ pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), 
     Ok(writeln!(io::stdout(), "Report saved at {path}; read it before you share it")?)
 }
 
+/// The parts that could not be collected, each with its error.
 #[derive(Default)]
 struct Missing(Vec<String>);
 
 impl Missing {
+    /// Returns the part, or its error in its place.
     fn note(&mut self, name: impl Display, part: Result<Value, impl Display>) -> Value {
         part.unwrap_or_else(|error| {
             self.0.push(format!("{name}: {error}"));
@@ -85,7 +90,7 @@ impl Missing {
 
 async fn cluster(options: &arguments::Client, support: &Support, missing: &mut Missing) -> Value {
     let client = Client::new(options);
-    let members = member::known_to_one(&client).await.map(|listed| listed.members);
+    let members = member::list_serializable(&client).await.map(|listed| listed.members);
     let known = members.as_deref().unwrap_or_default();
     let names = status::Names::of(known);
     let mut endpoints = client.endpoints().to_vec();
@@ -96,7 +101,7 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
     endpoints.dedup();
 
     let members = members.map(|members| members.iter().map(member::member_json).collect());
-    // The member list may have used up the first client's time limit.
+    // A client of its own, since the member list may have used up the time limit.
     let alarms = alarm::list(&Client::new(options)).await.map(|listed| {
         let alarms = listed.alarms.iter();
         alarms.map(|a| json!({"memberID": a.member_id, "alarm": a.alarm().as_str_name()})).collect()
@@ -125,16 +130,19 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
     report
 }
 
+/// The command line in a response of `/debug/vars`.
 fn flags(variables: &str) -> Result<Value, String> {
     let variables: Value = serde_json::from_str(variables).unwrap_or_default();
     let words = variables["cmdline"].as_array().ok_or("/debug/vars has no command line")?;
     Ok(redact::flags(words.iter().filter_map(Value::as_str)))
 }
 
+/// Describes the host of this command, which need not be a member's.
 fn host() -> Value {
     let cores = std::thread::available_parallelism().ok();
     let mut host = json!({"architecture": std::env::consts::ARCH, "cores": cores});
     for path in HOST_FILES {
+        // Not every kernel has all of them.
         if let Ok(text) = fs::read_to_string(path) {
             host[path] = text.lines().collect();
         }
@@ -161,12 +169,13 @@ fn log_tail(path: &Path) -> io::Result<Value> {
     Ok(json!({"omitted_lines": tail.len() - lines.len(), "lines": lines}))
 }
 
+/// The files below a directory, and the space on its file system.
 fn listing(root: &Path) -> io::Result<Value> {
     let (mut files, mut directories) = (Map::new(), vec![root.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)?.take(FILES_MAX - files.len()) {
             let path = entry?.path();
-            // A running member may remove the file.
+            // A running member removes log segments at any time.
             let Ok(file) = path.symlink_metadata() else { continue };
             let facts = json!({
                 "bytes": file.len(),

@@ -1,14 +1,15 @@
-//! Removes secrets and stored keys from settings and logs. Unknown text is dropped.
+//! Removes secrets and stored keys from settings and logs. Text of an unknown form is dropped.
 
 use jangada_server::config::{Kind, Setting, table, variable_of};
 use serde_json::{Map, Value};
 
 const HIDDEN: &str = "***";
-/// Log fields that quote keys.
+/// The fields of a log line that quote a request, and so its keys.
 const REQUEST_FIELDS: [&str; 2] = ["request", "request content"];
-/// These words mark log fields with credentials.
+/// Parts of the names of log fields that may hold credentials.
 const SECRET_WORDS: [&str; 2] = ["token", "password"];
 
+/// The known settings in a server's command line.
 pub(super) fn flags<'a>(mut words: impl Iterator<Item = &'a str>) -> Value {
     let mut found = Map::new();
     while let Some(word) = words.next() {
@@ -25,6 +26,7 @@ pub(super) fn flags<'a>(mut words: impl Iterator<Item = &'a str>) -> Value {
     found.into()
 }
 
+/// The known settings in an environment file.
 pub(super) fn variables(text: &str) -> Value {
     let known = text.lines().filter_map(|line| {
         let (name, value) = line.trim().split_once('=')?;
@@ -34,6 +36,7 @@ pub(super) fn variables(text: &str) -> Value {
     known.collect()
 }
 
+/// A JSON line without its sensitive fields, or the line that says where a thread has panicked.
 pub(super) fn log_line(line: &[u8]) -> Option<Value> {
     let line = str::from_utf8(line).ok()?.trim_end();
     if line.starts_with("thread '") && line.contains(" panicked at ") {
@@ -50,7 +53,7 @@ pub(super) fn log_line(line: &[u8]) -> Option<Value> {
 }
 
 fn shown<'a>(setting: &Setting, value: &'a str) -> &'a str {
-    // A discovery URL ends in a token, and any URL may contain a password.
+    // A discovery URL ends in a token, and any URL can have a password before an `@`.
     let is_token = ["initial-cluster-token", "discovery"].contains(&setting.name);
     if setting.kind == Kind::Secret || is_token || value.contains('@') { HIDDEN } else { value }
 }

@@ -11,14 +11,15 @@ use super::{ApiResponse, Expected};
 use crate::workload::request::Request;
 use crate::workload::users::{Caller, Look, Needs, Users};
 
+/// Checks permissions against the users and keys of one moment.
 #[derive(Clone, Copy)]
-pub(super) struct Judge<'a> {
+pub(super) struct PermissionChecker<'a> {
     pub(super) view: View<'a>,
     pub(super) users: &'a Users,
 }
 
-impl Judge<'_> {
-    /// Entries without a caller are a member's own proposals.
+impl PermissionChecker<'_> {
+    /// Checks a logged request. An entry without a caller is a member's own proposal.
     pub(super) fn entry(self, caller: Option<&Caller>, request: &Request) -> Result<(), ApiError> {
         if !self.users.enabled {
             return Ok(());
@@ -60,6 +61,7 @@ impl Judge<'_> {
         Ok(())
     }
 
+    /// Ending a lease, or attaching a key to it, needs write permission for all its keys.
     fn lease(self, caller: &Caller, id: i64) -> Result<(), ApiError> {
         self.keys_of(caller, id, true)
     }
@@ -74,6 +76,7 @@ impl Judge<'_> {
         keys.iter().try_for_each(|key| self.users.check_range(caller, writes, key, &none))
     }
 
+    /// Checks both branches, regardless of which one is taken.
     pub(super) fn txn(self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), ApiError> {
         for compare in &txn.compare {
             self.users.check_range(caller, false, &compare.key, &compare.range_end)?;
@@ -88,7 +91,8 @@ impl Judge<'_> {
     }
 }
 
-pub(super) fn looked_at(
+/// The response to a read of users or roles.
+pub(super) fn auth_read_response(
     users: &Users,
     look: &Look,
     header: Option<pb::ResponseHeader>,

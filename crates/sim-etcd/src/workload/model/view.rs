@@ -11,6 +11,7 @@ use pb::request_op::Request as Op;
 use super::{Version, header};
 use crate::workload::key_range::contains;
 
+/// Read access to the model as it was at one revision.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     pub(super) keys: &'a BTreeMap<Bytes, Vec<Version>>,
@@ -41,6 +42,7 @@ impl<'a> View<'a> {
         found.filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
     }
 
+    /// The response to a range request, with etcd's order of limit, filters and sorting.
     pub(super) fn range(self, range: &pb::RangeRequest) -> Result<pb::RangeResponse, ApiError> {
         let revision = if range.revision <= 0 { self.revision } else { range.revision };
         if self.revision < revision {
@@ -61,7 +63,8 @@ impl<'a> View<'a> {
             (range.min_create_revision, range.max_create_revision),
         ];
         let filtered = bounds != [(0, 0); 2];
-        // Without filters or an order, etcd fetches only the limit plus one, and sorts only those.
+        // Without filters and a sort order etcd fetches only one key more than the limit. A sort
+        // target without an order then sorts only those.
         if let Some(limit) = limit
             && range.sort_order == 0
             && !filtered
@@ -84,7 +87,8 @@ impl<'a> View<'a> {
         Ok(pb::RangeResponse { header, kvs, more, count })
     }
 
-    /// An empty interval counts as one absent key.
+    /// A condition must hold for every key of its interval. An empty interval counts as one absent
+    /// key.
     fn holds(self, compare: &pb::Compare) -> bool {
         let kvs = self.interval(&compare.key, &compare.range_end, self.revision);
         if kvs.is_empty() {
@@ -102,6 +106,7 @@ impl<'a> View<'a> {
         if self.all_hold(txn) { &txn.success } else { &txn.failure }
     }
 
+    /// Checks that the keys and leases exist that the puts of the chosen branch rely on.
     pub(super) fn check_puts(self, txn: &pb::TxnRequest) -> Result<(), ApiError> {
         self.branch(txn).iter().try_for_each(|op| match &op.request {
             Some(Op::RequestPut(put)) => {
@@ -150,7 +155,7 @@ impl Numbers for KeyValue {
     }
 }
 
-/// The sort is stable.
+/// Keys that are equal according to the sort target keep their order.
 fn sort(range: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     use pb::range_request::{SortOrder, SortTarget};
     match range.sort_target() {
@@ -172,8 +177,8 @@ fn sort(range: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     }
 }
 
-/// A mismatched operand counts as zero or empty. An unknown target compares equal, and an unknown
-/// relation holds.
+/// An operand of another type than the target counts as zero or empty. An unknown target equals
+/// every operand, and an unknown relation always holds.
 fn relation(compare: &pb::Compare, kv: &KeyValue) -> bool {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let operand = compare.target_union.as_ref();

@@ -1,6 +1,7 @@
-//! Takes and restores backups.
+//! Backups: taken from any member, and restored in place of all members.
 //!
-//! The production restore writes real files, which are then copied to simulated disks.
+//! The production restore writes real files, so they are copied from a temporary directory to
+//! simulated disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +19,17 @@ use jangada_wal::{Disk, File};
 
 use crate::store::{ENGINE_FILE, VALUES_PREFIX};
 
+/// The number of members of a restored cluster.
 const SERVERS: u64 = 3;
 
+/// A snapshot file, and the last entry that it contains.
 pub(super) struct Backup {
     file: Vec<u8>,
     pub(super) last: Index,
 }
 
 impl Backup {
+    /// Exports a member's store; `None` if its disk returns an error.
     pub(super) fn take(machine: &KvMachine) -> Option<Backup> {
         let state = machine.reader().export().ok()?;
         let applied_state = AppliedState::decode(state.record()).ok()?;
@@ -34,6 +38,8 @@ impl Backup {
         Some(Backup { file: etcd_file::file_of(&exported).ok()?, last })
     }
 
+    /// Restores the backup for each server of a new cluster. `number` distinguishes the restores of
+    /// a run.
     pub(super) fn restore(&self, number: u64) -> Vec<RestoredServer> {
         let folder = Folder::new().expect("the simulator can write into a temporary directory");
         let snapshot = folder.0.join("snapshot.db");
@@ -94,6 +100,7 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
     Ok(disk)
 }
 
+/// A temporary directory, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -108,6 +115,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
+        // If this fails, a small directory remains for the operating system to clean up.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

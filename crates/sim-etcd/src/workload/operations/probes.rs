@@ -28,8 +28,8 @@ impl Operations {
         self.call(world, member, (Method::Range, range.encode_to_vec().into()), SentRequest::Read);
     }
 
-    /// Rules 1 and 3.
-    pub(super) fn refuses_read(
+    /// Checks the error for a serializable read (rules 1 and 3).
+    pub(super) fn check_refused_read(
         &self,
         member: NodeId,
         answered: &Answered,
@@ -53,6 +53,7 @@ impl Operations {
         Err(Violation { invariant, seen: format!("member {member} refuses one: {text}") })
     }
 
+    /// Opens a watch that requires a leader, if the member has none.
     pub(super) fn watch(&mut self, world: &World<StoreApplication>, member: NodeId) {
         if self.watch.is_some() || !lacks_a_leader(world, member) {
             return;
@@ -65,8 +66,8 @@ impl Operations {
         self.watch = is_open.then_some((id, member));
     }
 
-    /// Rule 2. The watch proves nothing once its member has had a leader.
-    pub(super) fn look_at_watch(
+    /// Checks that the watch is refused (rule 2). It proves nothing once its member has a leader.
+    pub(super) fn check_watch(
         &mut self,
         world: &World<StoreApplication>,
         updates: &[(CallId, StreamUpdate)],

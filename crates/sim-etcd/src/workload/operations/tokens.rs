@@ -1,6 +1,7 @@
-//! A token from one member must be accepted at once by another.
+//! Tests tokens that one member issues and another must accept at once.
 //!
-//! Idle periods outlast a token, to catch a member that takes the time only from the log.
+//! Periods without writes outlast a token's lifetime. A member that derives the time only from the
+//! log would then issue expired tokens.
 
 use bytes::Bytes;
 use jangada_api::errors::ApiError;
@@ -16,11 +17,15 @@ use super::super::credentials::{Credential, Token};
 use super::{Operations, SentRequest, garbled};
 use crate::store::StoreApplication;
 
+/// The lifetime of an unused token.
 pub(super) const TTL_MS: u64 = 8_000;
 
+/// The least and the greatest length of a period without writes. Both exceed [`TTL_MS`].
 const QUIET_US: (u64, u64) = (9_000_000, 20_000_000);
+/// The upper bound for the drawn time between the starts of such periods.
 const BUSY_US: u64 = 30_000_000;
 
+/// The longest delay between two logins.
 pub(super) const RENEWS_US: u64 = 1_500_000;
 
 const ROOT: &str = "root";
@@ -28,6 +33,7 @@ const PASSWORD: &str = "secret";
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tokens {
+    /// The remaining requests that enable authentication, with the next one last.
     steps: Vec<(Method, Bytes)>,
     are_used: bool,
     quiet_from_us: u64,
@@ -63,6 +69,7 @@ impl Tokens {
 }
 
 impl Operations {
+    /// Sends the next request that enables authentication or, once that is done, logs in.
     pub(super) fn tick_tokens(&mut self, world: &mut World<StoreApplication>) {
         if !self.tokens.are_used || self.finished {
             return;
@@ -75,7 +82,7 @@ impl Operations {
             return;
         }
         let now_us = world.now_us();
-        if self.tokens.quiet_from_us <= now_us {
+        if now_us >= self.tokens.quiet_from_us {
             let from_us = now_us.max(self.tokens.quiet_until_us) + self.choices.below(BUSY_US);
             self.tokens.quiet_until_us = now_us + self.choices.between(QUIET_US.0, QUIET_US.1);
             self.tokens.quiet_from_us = from_us.max(self.tokens.quiet_until_us);
@@ -87,7 +94,8 @@ impl Operations {
         self.call(world, member, message, SentRequest::Token);
     }
 
-    pub(super) fn shows_token(
+    /// Uses a token that has just been issued at a random member.
+    pub(super) fn use_token(
         &mut self,
         world: &mut World<StoreApplication>,
         answer: &Bytes,
@@ -104,7 +112,8 @@ impl Operations {
         Ok(())
     }
 
-    pub(super) fn refuses_token(
+    /// Checks the error for a request with a new token, which must not count as invalid.
+    pub(super) fn check_refused_token(
         &self,
         world: &World<StoreApplication>,
         member: NodeId,

@@ -1,4 +1,4 @@
-//! Decodes and checks responses.
+//! Decodes responses, and checks those that need no model.
 
 use bytes::Bytes;
 use jangada_api::proto::etcdserverpb as pb;
@@ -13,6 +13,7 @@ use crate::workload::request::Request;
 use crate::workload::service::GONE;
 use crate::workload::users::Look;
 
+/// Decodes the response to a request; `None` if the model does not cover the request.
 pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiResponse>, Violation> {
     fn message<M: Message + Default>(bytes: &Bytes) -> Result<M, Violation> {
         M::decode(bytes.clone()).map_err(|error| Violation {
@@ -31,11 +32,12 @@ pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiRespo
         Request::LeaseGrant(_) => ApiResponse::LeaseGrant(message(bytes)?),
         Request::LeaseRevoke(_) => ApiResponse::LeaseRevoke(message(bytes)?),
         Request::LeaseLeases => {
-            // Sorted by ID, because the model lacks the leader's clock.
+            // The order follows the leader's clock, which the model does not have.
             let mut listed: pb::LeaseLeasesResponse = message(bytes)?;
             listed.leases.sort_by_key(|lease| lease.id);
             ApiResponse::LeaseLeases(listed)
         }
+        // All these responses contain only a header.
         Request::Auth(_) => ApiResponse::Auth(message(bytes)?),
         Request::Look(Look::Status) => ApiResponse::AuthStatus(message(bytes)?),
         Request::Look(Look::Users) => ApiResponse::Users(message(bytes)?),
@@ -54,7 +56,8 @@ pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiRespo
     }))
 }
 
-/// Removes alarms for full disks, which are not in the log. All others name `GONE`.
+/// Removes alarms for full disks from a list, because the log does not contain them. All other
+/// alarms belong to a member that does not exist.
 pub(super) fn without_full_disks(
     answer: &mut pb::AlarmResponse,
     full: &[NodeId],
@@ -67,6 +70,7 @@ pub(super) fn without_full_disks(
     Ok(())
 }
 
+/// The features that only the response reveals.
 pub(super) fn shown(answer: &ApiResponse) -> Features {
     let mut shown = Features::default();
     match answer {
@@ -85,6 +89,8 @@ pub(super) fn names_no_member(answer: &ApiResponse) -> bool {
 
 pub(super) fn members_are_right(answer: &ApiResponse) -> bool {
     let ApiResponse::MemberList(list) = answer else { return false };
+    // Only checks that there is a voter and no duplicate. Other modules check the members
+    // themselves.
     let rise = list.members.windows(2).all(|pair| pair[0].id < pair[1].id);
     rise && list.members.iter().any(|member| !member.is_learner)
 }

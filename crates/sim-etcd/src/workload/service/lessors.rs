@@ -1,7 +1,7 @@
-//! Polls the lessor of every simulated process.
+//! Polls the production lessor of every simulated process and reports its proposals to the oracle.
 //!
 //! 1. The lessor of a paused process does nothing.
-//! 2. It uses only its own member's clock, which may drift.
+//! 2. It uses only its own member's clock, which may drift from simulated time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,36 +19,39 @@ use jangada_sim::world::World;
 use super::{ELECTION_TIMEOUT, LATE_TURNS, Ready, Service, SimTimer, lock};
 use crate::store::StoreApplication;
 
-/// Used by half the processes. No run reaches the default.
+/// The interval of lease checkpoints in every other process. The rest keep the default of five
+/// minutes, which no run reaches.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// A proposal of a lessor.
 #[derive(Clone, Debug)]
-pub struct Ordered {
+pub struct LessorProposal {
     /// The proposal.
     pub proposal_id: ProposalId,
-    /// The lessor's term.
+    /// The term in which the lessor is active.
     pub term: Term,
     /// The proposed command.
     pub command: LeaseCommand,
 }
 
-impl Ordered {
-    pub(super) fn of(builder: &EntryBuilder, term: Term) -> Ordered {
+impl LessorProposal {
+    pub(super) fn of(builder: &EntryBuilder, term: Term) -> LessorProposal {
         let bytes = bytes::Bytes::copy_from_slice(builder.payload());
         let command = match Command::decode(&bytes, COMMAND_VERSION) {
             Ok(Command::Lease(command)) => command,
             other => panic!("lessors alone propose in a term, and not {other:?}"),
         };
-        Ordered { proposal_id: builder.proposal_id(), term, command }
+        LessorProposal { proposal_id: builder.proposal_id(), term, command }
     }
 }
 
-pub(super) struct LessorOf {
+/// The lessor of one process, with its tasks and its own clock.
+pub(super) struct ProcessLessor {
     timer: SimTimer,
     tasks: Vec<BackgroundTask>,
     spawned: Rc<RefCell<Vec<BackgroundTask>>>,
     waker: Waker,
+    /// When its next timer expires, in simulated time.
     due_us: u64,
 }
 
@@ -63,13 +66,13 @@ impl Wake for LessorWaker {
     }
 }
 
-impl LessorOf {
+impl ProcessLessor {
     pub(super) fn new(
         api: &LocalMember<SimTimer>,
         metrics: &Arc<Metrics>,
         boot_id: u64,
         ready: &Arc<Ready>,
-    ) -> LessorOf {
+    ) -> ProcessLessor {
         let spawned: Rc<RefCell<Vec<BackgroundTask>>> = Rc::default();
         let other = Rc::clone(&spawned);
         let spawn = Box::new(move |task| other.borrow_mut().push(task));
@@ -82,10 +85,11 @@ impl LessorOf {
         let desk = LessorDriver::new(api, Arc::clone(metrics), lessor, timer.clone(), spawn);
         let waker = Waker::from(Arc::new(LessorWaker { boot_id, ready: Arc::clone(ready) }));
         waker.wake_by_ref();
-        LessorOf { timer, tasks: vec![Box::pin(desk.run())], spawned, waker, due_us: 0 }
+        ProcessLessor { timer, tasks: vec![Box::pin(desk.run())], spawned, waker, due_us: 0 }
     }
 
-    fn wind(&mut self, world: &World<StoreApplication>, member: NodeId) {
+    /// Advances its clock (invariant 2).
+    fn advance_clock(&mut self, world: &World<StoreApplication>, member: NodeId) {
         let next_us = self.timer.advance(world.own_clock_us(member));
         self.due_us = next_us.map_or(u64::MAX, |own_us| world.when_own_clock(member, own_us));
     }
@@ -104,8 +108,8 @@ impl LessorOf {
 }
 
 impl Service {
-    /// Sets the choices that delay lessors.
-    pub fn decide_lessors(&mut self, choices: Choices) {
+    /// Sets the source of the decisions when lessors are late.
+    pub fn set_lessor_choices(&mut self, choices: Choices) {
         self.lessor_choices = choices;
     }
 
@@ -114,21 +118,21 @@ impl Service {
         self.process(world, member);
     }
 
-    /// Takes the lessors' new proposals.
-    pub fn take_ordered(&mut self) -> Vec<Ordered> {
+    /// The proposals of lessors since the last call.
+    pub fn take_lessor_proposals(&mut self) -> Vec<LessorProposal> {
         std::mem::take(&mut self.ordered)
     }
 
-    /// When a lessor last responded to a call.
+    /// When a lessor last responded to a call. No lease was renewed after that.
     #[must_use]
-    pub fn counselled_us(&self) -> u64 {
-        self.counselled_us
+    pub fn lessor_responded_us(&self) -> u64 {
+        self.lessor_responded_us
     }
 
-    pub(super) fn wind_lessors(&mut self, world: &World<StoreApplication>) {
+    pub(super) fn advance_lessor_clocks(&mut self, world: &World<StoreApplication>) {
         for (member, process) in &mut self.processes {
             if process.lessor.due_us <= world.now_us() {
-                process.lessor.wind(world, *member);
+                process.lessor.advance_clock(world, *member);
             }
         }
     }
@@ -157,9 +161,9 @@ impl Service {
                 self.late_lessors.push(number); // invariant 1
                 continue;
             }
-            process.lessor.wind(world, *member);
+            process.lessor.advance_clock(world, *member);
             process.lessor.poll();
-            process.lessor.wind(world, *member);
+            process.lessor.advance_clock(world, *member);
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Manually polled bidirectional streams.
+//! Bidirectional gRPC streams, whose bodies are polled manually as a connection would.
 //!
-//! 1. The server produces nothing for a client that does not read.
+//! 1. The server produces nothing for a client that does not read, because its stream is not
+//!    polled.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,38 +21,38 @@ use jangada_sim::world::World;
 use super::{CallId, CallWaker, REPORTED_US, Refusal, Service, lock};
 use crate::store::StoreApplication;
 
-/// A compression flag and the length.
+/// The size of a gRPC message's prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// A stream's output in one iteration.
+/// What a client has received from a stream in one iteration.
 #[derive(Debug)]
 pub struct StreamUpdate {
     /// The messages, in order.
     pub messages: Vec<Bytes>,
-    /// How it has ended, if it has.
+    /// How the stream has ended, if it has.
     pub ended: Option<Ending>,
-    /// Whether the server has no more messages for now.
+    /// Whether the client has read everything and the server has no more messages for now.
     pub is_idle: bool,
-    /// The serving process.
+    /// The process that serves the stream.
     pub boot_id: u64,
-    /// The last entry that must be visible.
+    /// The member's last applied entry. Its effects are certain to be visible.
     pub applied: Index,
-    /// The last entry that may be visible.
+    /// The last entry whose effects may already be visible.
     pub shown: Index,
-    /// The time of the last applied entry.
+    /// The cluster time of the last applied entry, in milliseconds.
     pub time_ms: u64,
-    /// Whether the member is quarantined or corrupted.
+    /// Whether the member is quarantined or its disk is corrupted.
     pub is_faulty: bool,
     /// Whether the member has applied its own removal.
     pub is_removed: bool,
-    /// Whether its disk is or just was full.
+    /// Whether the member's disk is full, or was a moment ago.
     pub is_full: bool,
 }
 
 /// How a stream has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ending {
-    /// Its process ended, or its responses no longer count.
+    /// Its process ended, or the member's responses no longer count.
     Lost,
     /// The server returned this status.
     Refused(Refusal),
@@ -59,14 +60,18 @@ pub enum Ending {
 
 type Opening = Pin<Box<dyn Future<Output = Result<StreamBody, Refusal>> + Send>>;
 
+/// A streaming call in progress.
 pub(super) struct Stream {
     member: NodeId,
     pub(super) boot_id: u64,
     work: Work,
     waker: Waker,
     inbox: Inbox,
+    /// Received bytes that are not yet a whole message.
     gathered: BytesMut,
+    /// Whether the client reads. Otherwise the stream is not polled (invariant 1).
     reads: bool,
+    /// The most frames that the client reads in one iteration.
     frames_max: usize,
 }
 
@@ -75,6 +80,7 @@ enum Work {
     Open(StreamBody),
 }
 
+/// The request body of a stream: the client's unread messages, and the server's waker.
 #[derive(Clone, Debug, Default)]
 struct Inbox {
     inner: Arc<Mutex<(VecDeque<Bytes>, Option<Waker>)>>,
@@ -126,7 +132,8 @@ impl Stream {
                 Poll::Ready(Some(Ok(entry))) => match entry.into_data() {
                     Ok(data) => self.gathered.extend_from_slice(&data),
                     Err(entry) => {
-                        let trailers = entry.into_trailers().expect("it is no data");
+                        let trailers =
+                            entry.into_trailers().expect("a frame without data holds trailers");
                         return Polled::Ended(Ending::Refused(refusal_of(&trailers)));
                     }
                 },
@@ -139,8 +146,10 @@ impl Stream {
     }
 }
 
+/// Removes the first message from the buffer, if it is complete.
 fn take(gathered: &mut BytesMut) -> Option<Bytes> {
-    let length: [u8; 4] = gathered.get(1..PREFIX_BYTES)?.try_into().expect("there are four");
+    let length: [u8; 4] =
+        gathered.get(1..PREFIX_BYTES)?.try_into().expect("the slice has four bytes");
     let length = u32::from_be_bytes(length) as usize;
     if gathered.len() < PREFIX_BYTES + length {
         return None;
@@ -157,6 +166,7 @@ fn refusal_of(trailers: &HeaderMap) -> Refusal {
     Refusal { code: text("grpc-status").parse().unwrap_or(-1), text: text("grpc-message") }
 }
 
+/// Undoes the percent-encoding of a gRPC trailer.
 fn unescaped(text: &[u8]) -> Vec<u8> {
     let (mut plain, mut at) = (Vec::with_capacity(text.len()), 0);
     while at < text.len() {
@@ -177,7 +187,7 @@ fn unescaped(text: &[u8]) -> Vec<u8> {
 }
 
 impl Service {
-    /// Opens a stream. Returns false if the member is down.
+    /// Opens a stream on a member. Returns false if its process does not run.
     pub fn open(
         &mut self,
         world: &World<StoreApplication>,
@@ -248,6 +258,8 @@ impl Service {
         self.streams.remove(&id);
     }
 
+    /// Ends the streams of members whose state machine has diverged, as their messages do not
+    /// count.
     pub(super) fn end_diverged(
         &mut self,
         world: &World<StoreApplication>,
@@ -262,6 +274,7 @@ impl Service {
         }
     }
 
+    /// Polls a stream whose client reads, and reports its messages with the state of the member.
     pub(super) fn poll_stream(
         &mut self,
         world: &World<StoreApplication>,
