@@ -57,7 +57,8 @@ bench:
         done; \
         target/release/jangada bench failover --dir target/bench-cluster
 
-# Benchmarks the consensus module and the log alone, with their baselines (docs/benchmarks.md).
+# Benchmarks the consensus module and the log alone, with their baselines
+# (docs/internals/benchmarks.md).
 bench-parts:
     cargo bench -p jangada-measure
 

@@ -273,7 +273,7 @@ class Image(unittest.TestCase):
             running[name] = self.pod(pod, namespace, name)
             until(lambda: self.probe(pod, address, "readinessProbe"))
 
-        # The last pod loses its volume, and returns as docs/install.md describes.
+        # The last pod loses its volume, and returns as docs/getting-started/install.md describes.
         stop(running[name])
         sh(f"rm -r {namespace}/{name}")
         variables = {entry["name"]: entry for entry in pod["containers"][0]["env"]}

@@ -1,4 +1,4 @@
-# A cluster of three members. Clients connect to jangada:2379. See docs/install.md.
+# A cluster of three members. Clients connect to jangada:2379. See docs/getting-started/install.md.
 apiVersion: v1
 kind: Service
 metadata:

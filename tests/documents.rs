@@ -92,7 +92,7 @@ fn crates() -> impl Iterator<Item = (String, PathBuf)> {
 
 #[test]
 fn the_architecture_names_items_that_exist() {
-    let text = read(&root().join("docs/architecture.md"));
+    let text = read(&root().join("docs/internals/architecture.md"));
     let mut gone = quoted(&text);
     gone.retain(|name| {
         name.contains(char::is_uppercase)
@@ -105,7 +105,7 @@ fn the_architecture_names_items_that_exist() {
             gone.retain(|item| !item.split("::").all(|part| known.contains(part)));
         }
     }
-    assert!(gone.is_empty(), "docs/architecture.md names items that do not exist: {gone:?}");
+    assert!(gone.is_empty(), "architecture.md names items that do not exist: {gone:?}");
 }
 
 fn imports(sources: &Path) -> BTreeMap<String, BTreeSet<String>> {

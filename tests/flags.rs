@@ -1,4 +1,4 @@
-//! Checks `docs/flags.md` and the printed settings.
+//! Checks `docs/reference/flags.md` and the printed settings.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -7,7 +7,7 @@ use jangada_server::config::State;
 use jangada_server::config::table;
 
 fn documented() -> BTreeMap<String, (String, String)> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/flags.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/flags.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `--"));
     rows.filter_map(|row| {

@@ -1,4 +1,4 @@
-//! `/metrics` serves what etcd's dashboard needs and `docs/metrics.md` lists.
+//! `/metrics` serves what etcd's dashboard needs and `docs/reference/metrics.md` lists.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn all_that_etcds_dashboard_and_alerts_read_is_served_with_true_values() {
 }
 
 fn documented(part: &str) -> BTreeMap<String, String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
     let (_, rest) = text.split_once(&format!("## {part}\n")).expect("the document has this part");
     let part = rest.split("\n## ").next().unwrap_or(rest);
@@ -120,7 +120,7 @@ fn served_metrics_are_documented() {
         let served = exposition(&cluster, 0).await.kinds;
         let documented = documented("Served");
         for (name, kind) in &served {
-            assert_eq!(documented.get(name), Some(kind), "{name} in docs/metrics.md");
+            assert_eq!(documented.get(name), Some(kind), "{name} in docs/reference/metrics.md");
         }
         for name in documented.keys() {
             assert!(served.contains_key(name), "{name} is documented and not served");
@@ -145,7 +145,7 @@ fn metrics_of_etcd_are_served_or_listed_as_omitted() {
                     continue;
                 }
                 let ours = known.get(&name).or(left_out.get(&name));
-                assert_eq!(ours, Some(&kind), "{name} of etcd {version} in docs/metrics.md");
+                assert_eq!(ours, Some(&kind), "{name} of etcd {version} in metrics.md");
             }
         }
     });

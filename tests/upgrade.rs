@@ -77,7 +77,7 @@ fn a_rolling_upgrade_and_downgrade_lose_no_write() {
         let steps = async {
             cluster.program = Program::Jangada;
             roll(&mut cluster, &[], &mut written).await;
-            // The way back that `docs/operations.md` describes.
+            // The way back that `docs/operating/upgrade.md` describes.
             roll(&mut cluster, &["--peer-proof=false"], &mut written).await;
             cluster.program = earlier;
             roll(&mut cluster, &[], &mut written).await;

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	guidePath    = "../../docs/kubernetes-and-patroni.md"
+	guidePath    = "../../docs/operating/kubernetes-and-patroni.md"
 	guideHeading = "\n## Move Kubernetes from etcd\n"
 )
 

@@ -80,7 +80,7 @@ const ACTIONS: [Action; 26] = {
 };
 
 impl Operator {
-    /// A disk's copy may run only while a quorum knows the member (`docs/operations.md`).
+    /// A disk's copy may run only while a quorum knows the member (`docs/operating/recovery.md`).
     fn may(&self, action: Action) -> bool {
         let count = self.members.len();
         let learns = self.members.values().any(|standing| standing.role == Role::Learner);

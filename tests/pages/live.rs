@@ -507,7 +507,7 @@ fn the_page_is_read_only_closed_to_other_origins_and_can_be_switched_off() {
     });
 }
 
-/// The numbers for `docs/ui.md`. `JANGADA_BINARY` is the build's absolute path, and
+/// The numbers for `docs/operating/ui.md`. `JANGADA_BINARY` is the build's absolute path, and
 /// `JANGADA_SECONDS` the duration of each measurement.
 #[test]
 #[ignore = "a benchmark"]

@@ -2,7 +2,7 @@
 //!
 //! [`plan`] and [`write()`] create a file, and [`Reader`] reads an untrusted one.
 //!
-//! `docs/snapshot-file.md` describes the format. All numbers are little-endian.
+//! `docs/internals/snapshot-file.md` describes the format. All numbers are little-endian.
 
 mod format;
 mod read;

@@ -1,4 +1,4 @@
-//! Tunes glibc's allocator for a member (`docs/performance.md`).
+//! Tunes glibc's allocator for a member.
 //!
 //! The allocator reads its settings from an environment variable before the program starts. So the
 //! program executes itself once more.

@@ -1,5 +1,5 @@
 //! The encoding of a cluster configuration, in entries of type [`crate::EntryType::Configuration`]
-//! and in the WAL's segment headers. `docs/log-format.md` describes the layout.
+//! and in the WAL's segment headers. `docs/internals/log-format.md` describes the layout.
 //!
 //! Invariants: (1) Decoded bytes encode to themselves. (2) Each list is sorted and without
 //! duplicates. (3) No list is longer than [`CONFIGURATION_MEMBERS_MAX`].

@@ -1,4 +1,4 @@
-//! The codec of log entries. `docs/log-format.md` describes the layout.
+//! The codec of log entries. `docs/internals/log-format.md` describes the layout.
 //!
 //! Memory, disk, network and state machine all use the same bytes, which are encoded once, when the
 //! command is proposed. [`Entry::decode`] checks them whenever they come from a disk or a peer.

@@ -32,12 +32,12 @@ fn sample() -> Entry {
     entry(b"a command", EntryType::Command, (3, 7, 12, 5, 1_700_000_000_000, 9, 4))
 }
 
-/// The checksum of a header, as `docs/log-format.md` defines it.
+/// The checksum of a header, as `docs/internals/log-format.md` defines it.
 fn header_crc(header: &[u8]) -> u32 {
     crc32c::crc32c(&[&header[0..4], &header[8..64]].concat())
 }
 
-/// The bytes that `docs/log-format.md` specifies.
+/// The bytes that `docs/internals/log-format.md` specifies.
 #[test]
 fn entry_layout_matches_the_documented_format() {
     let entry = sample();

@@ -4,7 +4,7 @@
 //! [`ReadHandle`]. The crate knows neither consensus nor the network. It does know two parts of
 //! etcd's wire format: a row is etcd's `mvccpb.KeyValue`, and watch events and the keys of a list
 //! are encoded here as fields of etcd's responses. So stored bytes reach clients without being
-//! decoded and encoded again. `docs/store-format.md` specifies the commands and the rows.
+//! decoded and encoded again. `docs/internals/store-format.md` specifies the commands and the rows.
 //!
 //! ```text
 //!  CommittedCommand ─ command.rs: decode ─ apply.rs: execute ─┬─ ApplyResult (reply, digest)

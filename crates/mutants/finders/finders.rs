@@ -49,8 +49,8 @@ pub(crate) const FINDERS: [(&str, Finder); 16] = [
     ("store histories", Finder::States(store_histories)),
     ("store watchers", Finder::Seeds(store_watchers)),
     ("store copies", Finder::Seeds(store_copies)),
-    ("counter world", Finder::Seeds(counter_world)),
-    ("session world", Finder::Seeds(session_world)),
+    ("tally world", Finder::Seeds(tally_world)),
+    ("sessions world", Finder::Seeds(sessions_world)),
     ("store world", Finder::Seeds(store_world)),
     ("request world", Finder::Seeds(request_world)),
 ];
@@ -141,11 +141,11 @@ fn store_copies(seed: u64) -> Option<String> {
     catch_panic(|| store_harness::histories::run(seed))
 }
 
-fn counter_world(seed: u64) -> Option<String> {
+fn tally_world(seed: u64) -> Option<String> {
     world(&TallyScenario, if seed % 8 == 7 { 5 } else { 3 }, seed)
 }
 
-fn session_world(seed: u64) -> Option<String> {
+fn sessions_world(seed: u64) -> Option<String> {
     world(&SessionsScenario, 3, seed)
 }
 

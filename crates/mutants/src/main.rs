@@ -36,7 +36,7 @@ struct Arguments {
     /// Only check that the mutants fit the sources
     #[arg(long, exclusive = true)]
     check: bool,
-    /// Write the results to docs/mutants.md
+    /// Write the results to docs/internals/mutants.md
     #[arg(long, conflicts_with_all = ["names", "quick"])]
     write: bool,
     /// Write the recordings of known bugs that `jangada play` shows
@@ -69,7 +69,9 @@ fn run(arguments: &Arguments) -> Result<bool, String> {
     let mut sources = Sources::read(&root())?;
     let mutants = Mutant::all(&sources)?;
     if let Some(unknown) = names.iter().find(|name| mutants.iter().all(|it| it.name != **name)) {
-        return Err(format!("there is no mutant {unknown:?}; docs/mutants.md lists them"));
+        return Err(format!(
+            "there is no mutant {unknown:?}; docs/internals/mutants.md lists them"
+        ));
     }
     // All of them, so that one build is enough for any selection.
     insert::insert(&mutants, &mut sources)?;

@@ -39,7 +39,7 @@ use crate::sources::Sources;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {
     pub(crate) name: String,
-    /// What goes wrong, in a sentence for `docs/mutants.md`.
+    /// What goes wrong, in a sentence for `docs/internals/mutants.md`.
     pub(crate) bug: String,
     /// The systems or papers that had it; empty for a bug of this project's own.
     #[serde(default)]

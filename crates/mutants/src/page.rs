@@ -1,10 +1,10 @@
-//! Writes the page `docs/mutants.md`.
+//! Writes the page `docs/internals/mutants.md`.
 
 use crate::hunt::Hunt;
 use crate::root;
 
 pub(crate) fn write(hunts: &[Hunt<'_>]) -> Result<(), String> {
-    let path = root().join("docs/mutants.md");
+    let path = root().join("docs/internals/mutants.md");
     std::fs::write(&path, page(hunts)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
@@ -67,7 +67,7 @@ These *finders* (`crates/mutants/finders`) look for them:
 | `member histories`, `snapshot transfers` | one member: its log, its clock and its peers (`crates/node/tests`) |
 | `store copies` | the store alone, with crashes, lost chunks and compactions (`crates/kv/tests/harness`) |
 | `store watchers`, `store histories` | the store's watches; its leases and users |
-| `counter world`, `session world`, `store world`, `request world` | whole members on simulated disks and networks |
+| `tally world`, `sessions world`, `store world`, `request world` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator); `request world` also runs the world `store` |
 
 Where seeds decide, results are medians of three starts. Seconds are CPU time of one thread.
 Assertions in the code also count as checks. \"Not found by\" names cheaper finders that searched for

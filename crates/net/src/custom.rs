@@ -2,7 +2,8 @@
 //!
 //! The application implements [`PeerTransport`], which only moves bytes. [`CustomTransport`] adds
 //! what the handshake and TCP provide otherwise: identities, order, and the detection of loss and
-//! of failed peers. `docs/wire-format.md` describes the envelope that it puts around each message.
+//! of failed peers. `docs/internals/wire-format.md` describes the envelope that it puts around each
+//! message.
 //!
 //! Invariants:
 //! 1. A message is delivered at most once, and only to the process for which it was sent. A

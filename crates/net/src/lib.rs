@@ -1,4 +1,4 @@
-//! The transport between members: framed messages over TCP (`docs/wire-format.md`).
+//! The transport between members: framed messages over TCP (`docs/internals/wire-format.md`).
 //!
 //! Each member dials each peer once per [`ConnectionClass`], and sends only on the connections that
 //! it dialled. A broken connection thus affects one direction of one class. Messages on one

@@ -1,4 +1,4 @@
-//! The codec of messages between members (`docs/wire-format.md`).
+//! The codec of messages between members (`docs/internals/wire-format.md`).
 //!
 //! A message has a header, a fixed part and payloads. The header's checksum covers header and fixed
 //! part, and payloads have their own. Nothing is thus checked twice, and entries are never copied.

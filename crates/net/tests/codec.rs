@@ -451,7 +451,7 @@ fn the_largest_messages_round_trip() {
     assert_eq!(wire::decode(GROUP, whole(GROUP, &message)), Ok(message));
 }
 
-/// The bytes from `docs/wire-format.md`. A change here breaks running clusters.
+/// The bytes from `docs/internals/wire-format.md`. A change here breaks running clusters.
 #[test]
 fn the_bytes_are_the_documented_ones() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

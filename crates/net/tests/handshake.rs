@@ -251,7 +251,7 @@ fn the_addresses_in_a_hello_are_bounded() {
     assert_eq!(spoilt, Err(RecordError::Addresses));
 }
 
-/// The bytes from `docs/wire-format.md`. A change here disconnects all other versions.
+/// The bytes from `docs/internals/wire-format.md`. A change here disconnects all other versions.
 #[test]
 fn the_bytes_are_the_documented_ones() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

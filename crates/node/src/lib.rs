@@ -55,7 +55,7 @@
 //!
 //! A [`DurableStateMachine`] keeps its state in SQLite, RocksDB or its own files.
 //! [`Handle::backup`] and [`restore`] copy it into a new cluster. [`StateMachine::COMMAND_VERSION`]
-//! holds new commands back until all members are upgraded. See `docs/library.md`.
+//! holds new commands back until all members are upgraded. See `docs/library/production.md`.
 //!
 //! # Exactly once
 //!

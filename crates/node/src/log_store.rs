@@ -2,7 +2,7 @@
 //!
 //! The application implements [`LogStore`], a map from indexes to bytes with one record next to it.
 //! [`StoredLog`] keeps the rules of the Raft log on top of that, so that the application need not
-//! know them. `docs/log-format.md` describes the record.
+//! know them. `docs/internals/log-format.md` describes the record.
 //!
 //! Invariants:
 //! 1. The store holds exactly the entries that its record names.

@@ -1,5 +1,5 @@
 # Known bugs of a member and its sessions. `crates/mutants/src/mutant.rs` describes the form.
-finders: [counter world, store world, request world]
+finders: [tally world, store world, request world]
 mutants:
 
 - name: gated_message_is_sent_at_once
@@ -209,7 +209,7 @@ mutants:
 - name: session_duplicate_is_applied_again
   bug: A command that a client retries in its session is applied again
   seen: etcd client class of bugs
-  finders: [session world]
+  finders: [sessions world]
   edits:
   - file: crates/node/src/sessions/mod.rs
     before: Verdict::Apply => {
@@ -223,7 +223,7 @@ mutants:
 - name: command_of_an_ended_session_is_applied
   bug: A command whose session has ended is applied, perhaps a second time
   seen: LogCabin, by its design
-  finders: [session world]
+  finders: [sessions world]
   edits:
   - file: crates/node/src/sessions/mod.rs
     before: Verdict::Apply => {
@@ -236,7 +236,7 @@ mutants:
 
 - name: session_table_is_left_out_of_snapshots
   bug: A snapshot holds the state without the sessions
-  finders: [session world]
+  finders: [sessions world]
   edits:
   - file: crates/node/src/sessions/mod.rs
     before: self.table.encode(&mut table);
@@ -250,7 +250,7 @@ mutants:
 
 - name: busy_worker_receives_the_batch_again
   bug: A batch that a worker is still applying is given to it again
-  finders: [counter world]
+  finders: [tally world]
   edits:
   - file: crates/node/src/member/applying.rs
     before: if self.applier.is_busy() {

@@ -1,4 +1,5 @@
-//! `jangada play`: a page on which to watch Raft and to break it. `docs/play.md` is its guide.
+//! `jangada play`: a page on which to watch Raft and to break it. `docs/internals/play.md` is its
+//! guide.
 //!
 //! The page decides nothing. It shows a [`Recording`] of the shipped members, made in one of two
 //! ways:

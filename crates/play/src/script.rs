@@ -1,4 +1,4 @@
-//! The text of a story: one command a line. `docs/play.md` lists the commands.
+//! The text of a story: one command a line. `docs/internals/play.md` lists the commands.
 //!
 //! A line that starts with a space continues the previous one, and `#` starts a comment line.
 
@@ -141,7 +141,7 @@ fn action(name: &str, words: &[&str]) -> Result<Action, String> {
         ("batch", [entries]) => Action::Batch(number(entries)?),
         _ => {
             let text = [&[name], words].concat().join(" ");
-            return Err(format!("{text:?} is not a command; docs/play.md lists them"));
+            return Err(format!("{text:?} is not a command; docs/internals/play.md lists them"));
         }
     })
 }
@@ -150,7 +150,7 @@ fn condition(text: &str) -> Result<Condition, String> {
     if let Some(said) = text.strip_prefix("said ") {
         return Ok(Condition::Said(said.to_owned()));
     }
-    let unknown = || format!("{text:?} is not a condition; docs/play.md lists them");
+    let unknown = || format!("{text:?} is not a condition; docs/internals/play.md lists them");
     let words: Vec<&str> = text.split_whitespace().collect();
     let (id, words) = words.split_first().ok_or_else(unknown)?;
     let property = match words {

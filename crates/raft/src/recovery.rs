@@ -55,7 +55,7 @@
 //! Recovery needs a quorum without the member, so it stalls in a cluster of two, or of three with
 //! another member down or recovering. The leader rejects voter changes that would cause this
 //! ([`Raft::can_confirm_with`]). If the others are gone for good, an operator must step in
-//! (`docs/operations.md`).
+//! (`docs/operating/recovery.md`).
 //!
 //! Each recovery has a new nonce, so that a delayed response to an earlier one cannot end it.
 //!

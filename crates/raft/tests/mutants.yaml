@@ -1,5 +1,5 @@
 # Known bugs of the consensus module. `crates/mutants/src/mutant.rs` describes the form.
-finders: [random schedules, core world, model checker, counter world, store world]
+finders: [random schedules, core world, model checker, tally world, store world]
 mutants:
 
 - name: older_term_commits_by_counting
@@ -13,7 +13,7 @@ mutants:
 - name: older_term_commits_by_counting_unseen
   bug: The same, without the assertion next to it
   seen: as above
-  finders: [core world, model checker, counter world, store world]
+  finders: [core world, model checker, tally world, store world]
   edits:
   - file: crates/raft/src/replication.rs
     before: durable < *term_start
@@ -493,7 +493,7 @@ mutants:
 - name: round_of_an_older_term_counts
   bug: A response of an earlier term confirms a read round
   seen: "etcd #20418 in kind"
-  finders: [core world, model checker, counter world, store world]
+  finders: [core world, model checker, tally world, store world]
   slow: true
   edits:
   - file: crates/raft/src/step.rs
@@ -511,7 +511,7 @@ mutants:
 
 - name: refusal_names_a_round_of_another_term
   bug: The response to a heartbeat of an earlier term names its read round
-  finders: [core world, model checker, counter world, store world]
+  finders: [core world, model checker, tally world, store world]
   slow: true
   edits:
   - file: crates/raft/src/step.rs

@@ -1,4 +1,5 @@
-//! One test for each rule of figure 2 and each property of figure 3. See also `docs/divergence.md`.
+//! One test for each rule of figure 2 and each property of figure 3. See also
+//! `docs/internals/divergence.md`.
 
 use crate::harness::{Cluster, Disk};
 use jangada_raft::{

@@ -1,5 +1,5 @@
-//! Tests the claims of `docs/partitions.md` about which partitions Raft survives. The cluster must
-//! recover after each one heals.
+//! Tests the claims of `docs/internals/partitions.md` about which partitions Raft survives. The
+//! cluster must recover after each one heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,8 @@
 //! It stores what a member must find again after a crash (figure 2, "persistent state"): term,
 //! vote, the log, the configuration at the log's start, and a small opaque metadata record. It does
 //! not interpret entries, decide when to write, or use threads: the owner of a [`Wal`] calls it.
-//! `docs/log-format.md` describes the bytes, the disk model and the argument for every crash point.
+//! `docs/internals/log-format.md` describes the bytes, the disk model and the argument for every
+//! crash point.
 //!
 //! The asserts use the numbers of these invariants:
 //!

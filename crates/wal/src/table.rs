@@ -1,5 +1,5 @@
 //! The recovery decision: what to do with the next batch, given the observations.
-//! `docs/log-format.md` explains each row, in the section "The recovery table".
+//! `docs/internals/log-format.md` explains each row, in the section "The recovery table".
 //!
 //! An invalid batch may be a torn write, which was never acknowledged and can be dropped, or
 //! corruption, where dropping it would lose acknowledged entries. The decision depends on eight
@@ -161,7 +161,7 @@ mod tests {
         }
     }
 
-    /// The rules of `docs/log-format.md`, each expressed without the table.
+    /// The rules of `docs/internals/log-format.md`, each expressed without the table.
     #[test]
     fn the_table_matches_the_documented_rules() {
         for observed in all() {

@@ -1,5 +1,5 @@
 # Known bugs of the log. `crates/mutants/src/mutant.rs` describes the form.
-finders: [crash points, corruption points, counter world, store world]
+finders: [crash points, corruption points, tally world, store world]
 mutants:
 
 - name: directory_is_not_synced
@@ -13,7 +13,7 @@ mutants:
 - name: corruption_counts_as_a_torn_write
   bug: Corruption in the middle of the log is truncated as a torn write
   seen: FAST 2018
-  finders: [corruption points, crash points, counter world, store world]
+  finders: [corruption points, crash points, tally world, store world]
   edits:
   - file: crates/wal/src/reader.rs
     before: |
@@ -38,7 +38,7 @@ mutants:
 - name: failed_sync_is_tried_again
   bug: A failed sync is tried again
   seen: ATC 2020, PostgreSQL
-  finders: [counter world, failing syncs, store world]
+  finders: [tally world, failing syncs, store world]
   edits:
   - file: crates/wal/src/wal.rs
     before: |
@@ -112,7 +112,7 @@ mutants:
 - name: old_bytes_of_a_recycled_segment_pass
   bug: Old batches of a recycled segment pass as new ones
   seen: raft-engine, classic
-  finders: [recycled segments, crash points, counter world, store world]
+  finders: [recycled segments, crash points, tally world, store world]
   edits:
   - file: crates/wal/src/verify.rs
     before: |

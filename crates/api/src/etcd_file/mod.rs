@@ -1,5 +1,5 @@
 //! Snapshots in etcd's file format, which etcd and Jangada can both restore.
-//! `docs/snapshot-file.md` describes the layout.
+//! `docs/internals/snapshot-file.md` describes the layout.
 
 mod auth;
 pub mod buckets;

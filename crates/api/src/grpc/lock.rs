@@ -2,7 +2,7 @@
 //!
 //! A lock can end without its holder's knowledge, when the lease expires. Operations that need
 //! strict mutual exclusion must use the key's create revision as a fencing token
-//! (`docs/locks-and-elections.md`).
+//! (`docs/reference/locks-and-elections.md`).
 
 use bytes::Bytes;
 use jangada_kv::{Command, CommandResponse, DeleteRangeRequest};

@@ -1,4 +1,4 @@
-//! Encoding of leader calls about leases and time (`docs/wire-format.md`).
+//! Encoding of leader calls about leases and time (`docs/internals/wire-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

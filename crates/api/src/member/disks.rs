@@ -28,7 +28,8 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 /// The time between attempts to transfer leadership. A failed attempt takes an election timeout.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The first byte of a disk report, which tells it from other leader calls (`docs/wire-format.md`).
+/// The first byte of a disk report, which tells it from other leader calls
+/// (`docs/internals/wire-format.md`).
 const TAG_DISK: u8 = 5;
 
 /// A member's report to the leader.

@@ -1,4 +1,4 @@
-//! The leader call for the connections between members (`docs/wire-format.md`).
+//! The leader call for the connections between members (`docs/internals/wire-format.md`).
 //!
 //! Membership checks use the leader's view, because followers exchange no messages with each other,
 //! and the member that receives the change may have just started.

@@ -1,4 +1,4 @@
-//! The leader call for reports (`docs/wire-format.md`).
+//! The leader call for reports (`docs/internals/wire-format.md`).
 //!
 //! Messages are JSON, so that versions may differ: unknown fields are ignored, and missing ones are
 //! zero.

@@ -1,7 +1,7 @@
 //! Leases, locks and elections for the web page.
 //!
 //! A key `NAME/LEASE` attached to that lease marks `NAME` as a lock
-//! (`docs/locks-and-elections.md`).
+//! (`docs/reference/locks-and-elections.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

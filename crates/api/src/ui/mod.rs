@@ -1,4 +1,4 @@
-//! A member's web page (`docs/ui.md`).
+//! A member's web page (`docs/operating/ui.md`).
 //!
 //! | path | response |
 //! |-|-|

@@ -1,4 +1,4 @@
-// The page of a member (docs/ui.md).
+// The page of a member (docs/operating/ui.md).
 //
 // Two loops load data into `state`: one the cluster, one what the current view shows. `render`
 // builds the whole page from `state`, and changes only the nodes that differ.
@@ -560,7 +560,7 @@ function problemsOf(cluster) {
     `Start ${needed - reached < gone.length ? `at least ${needed - reached} of ` : ""}` +
       `${namesOf(gone)}, or repair the network to the peer port. If a majority is lost for ` +
       "good, one member can continue alone with `--force-new-cluster`, which may lose writes. " +
-      "Follow the steps under “Recover from quorum loss” in `docs/operations.md`.",
+      "Follow the steps under “Recover from quorum loss” in `docs/operating/recovery.md`.",
     links.length && [" If the others run, they may have a leader:", links]);
   } else if (!leader) {
     add("bad", "Writes wait until a leader is elected.", "That takes a second or two. If it " +

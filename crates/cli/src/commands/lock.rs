@@ -1,7 +1,7 @@
 //! `lock` and `elect`: mutual exclusion and leader election among clients that may crash.
 //!
 //! Both keep a lease alive, which holds their key, and revoke it at the end. They print the key's
-//! create revision, which is a fencing token (`docs/locks-and-elections.md`).
+//! create revision, which is a fencing token (`docs/reference/locks-and-elections.md`).
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! The command line under the names `etcdctl` and `etcdutl` (`docs/etcdctl.md`).
+//! The command line under the names `etcdctl` and `etcdutl` (`docs/reference/etcdctl.md`).
 //!
 //! Scripts around etcd cut fields out of etcdctl's output and test its exit statuses, and they must
 //! keep working when an image replaces the program with a link to this one. Those forms differ from

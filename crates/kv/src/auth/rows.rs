@@ -1,4 +1,4 @@
-//! The rows of users, roles and settings (`docs/store-format.md`).
+//! The rows of users, roles and settings (`docs/internals/store-format.md`).
 //!
 //! Invariants:
 //! 1. A row decodes to what was encoded. Invalid bytes are rejected.

@@ -1,5 +1,5 @@
 //! Auth commands, the header that names a command's caller, and their encoding
-//! (`docs/store-format.md`).
+//! (`docs/internals/store-format.md`).
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The commands in the log, and their encoding (`docs/store-format.md`).
+//! The commands in the log, and their encoding (`docs/internals/store-format.md`).
 //!
 //! An unknown version or tag must stop the process: skipping the command would make members
 //! diverge.

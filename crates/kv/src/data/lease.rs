@@ -1,4 +1,4 @@
-//! Lease commands and their encoding (`docs/store-format.md`).
+//! Lease commands and their encoding (`docs/internals/store-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! Rows: stored versions of keys (`docs/store-format.md`).
+//! Rows: stored versions of keys (`docs/internals/store-format.md`).
 //!
 //! A row is etcd's `mvccpb.KeyValue`, followed by a CRC-32C of the row's key and message.
 //!

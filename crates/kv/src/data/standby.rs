@@ -1,4 +1,4 @@
-//! Standby commands and their encoding (`docs/store-format.md`).
+//! Standby commands and their encoding (`docs/internals/store-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! The files that hold checkpoints of the index (`docs/store-format.md`).
+//! The files that hold checkpoints of the index (`docs/internals/store-format.md`).
 //!
 //! A checkpoint saves a start from reading every row to rebuild the index. `machine/checkpoint.rs`
 //! decides when one is written.

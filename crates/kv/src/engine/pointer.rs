@@ -1,4 +1,4 @@
-//! What the engine's table holds for a row in the value log (`docs/store-format.md`).
+//! What the engine's table holds for a row in the value log (`docs/internals/store-format.md`).
 //!
 //! A pointer has everything but the value, so a start builds the index without the value log.
 

@@ -1,4 +1,4 @@
-//! The storage engine on redb (`docs/store-format.md`).
+//! The storage engine on redb (`docs/internals/store-format.md`).
 //!
 //! All commits are durable, and each page is verified before its first use. Large values are not
 //! in those pages, but in the value log.

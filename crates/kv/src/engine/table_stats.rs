@@ -41,7 +41,7 @@ impl TableStats {
     }
 }
 
-/// Mixes the bits of a checksum, as specified in `docs/store-format.md`.
+/// Mixes the bits of a checksum, as specified in `docs/internals/store-format.md`.
 fn spread(checksum: u32) -> u64 {
     let mut number = u64::from(checksum).wrapping_add(SPREAD[0]);
     for factor in SPREAD {

@@ -1,4 +1,4 @@
-//! Consecutive keys of the index, encoded for a checkpoint (`docs/store-format.md`).
+//! Consecutive keys of the index, encoded for a checkpoint (`docs/internals/store-format.md`).
 
 use bytes::{Buf, Bytes, BytesMut};
 

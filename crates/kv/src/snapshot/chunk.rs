@@ -1,5 +1,5 @@
-//! The encoding of a snapshot's chunks (`docs/store-format.md`). A stream has chunks of rows, then
-//! chunks of leases, then one with the remaining metadata.
+//! The encoding of a snapshot's chunks (`docs/internals/store-format.md`). A stream has chunks of
+//! rows, then chunks of leases, then one with the remaining metadata.
 //!
 //! Invariants:
 //! 1. Decoding never panics, and allocates in proportion to the chunk's length.

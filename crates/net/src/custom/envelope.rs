@@ -1,4 +1,4 @@
-//! The codec of envelopes (`docs/wire-format.md`, "Custom transports").
+//! The codec of envelopes (`docs/internals/wire-format.md`, "Custom transports").
 //!
 //! An application's transport has no handshake and no connection that this crate could observe.
 //! Every message therefore travels in an envelope that names both members and both processes, and

@@ -1,5 +1,5 @@
 //! The codec of admin requests and responses. They consist of the fixed part only. Configurations
-//! are encoded as in the log (`docs/log-format.md`).
+//! are encoded as in the log (`docs/internals/log-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{

@@ -1,5 +1,5 @@
 //! Reads enough of etcd's write-ahead log to tell whether its database is complete. Checksums are
-//! not verified (`docs/snapshot-file.md`).
+//! not verified (`docs/internals/snapshot-file.md`).
 //!
 //! The database of a killed etcd may lack writes that only its log has. Restoring such a file would
 //! silently lose them.

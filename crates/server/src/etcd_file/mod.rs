@@ -1,4 +1,4 @@
-//! Reads etcd's snapshot files and its log (`docs/snapshot-file.md`).
+//! Reads etcd's snapshot files and its log (`docs/internals/snapshot-file.md`).
 
 pub(crate) mod file;
 pub(crate) mod log;

@@ -36,7 +36,7 @@ use super::users::Caller;
 use answers::{decode, members_are_right, names_no_member, shown, without_full_disks};
 
 /// The largest transaction that a member decodes for a client without credentials. A larger one is
-/// rejected for the lack of them, even if it is invalid (`docs/security.md`).
+/// rejected for the lack of them, even if it is invalid (`docs/reference/limits.md`).
 const ANONYMOUS_TXN_BYTES_MAX: usize = 4 << 10;
 
 /// The name of the oracle's invariant in reports and regression files.

@@ -4,8 +4,8 @@
 //! can tell an excusable failure from a bug.
 //!
 //! 1. The last batch loses at most one bit. Recovery could not distinguish more from a power
-//!    failure (`docs/log-format.md`). That includes the last durable batch, which a power failure
-//!    may make the last one.
+//!    failure (`docs/internals/log-format.md`). That includes the last durable batch, which a power
+//!    failure may make the last one.
 
 use jangada_entry::EntryType;
 use jangada_raft::Index;

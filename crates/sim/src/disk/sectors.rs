@@ -1,7 +1,7 @@
 //! The contents of one simulated file: what a reader sees now, and what remains after a power
 //! failure.
 //!
-//! The disk model, which `docs/log-format.md` assumes:
+//! The disk model, which `docs/internals/log-format.md` assumes:
 //!
 //! 1. A power failure affects whole sectors of 512 bytes. Each sector that was written since the
 //!    last sync then holds the old data or the new, or is unreadable, independently of the others.

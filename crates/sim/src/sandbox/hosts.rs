@@ -103,7 +103,7 @@ impl Host {
             opened => opened?,
         };
         // Without a later batch, the loss would look like a write that was never acknowledged
-        // (`docs/log-format.md`, "What is not protected").
+        // (`docs/internals/log-format.md`, "What is not protected").
         let (hard_state, after) = (log.hard_state, log.range.last);
         wal.append(&Batch { hard_state, metadata: None, after, entries: &[] })?;
         self.node.disk.kill_process();

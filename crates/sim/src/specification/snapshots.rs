@@ -46,7 +46,7 @@ impl Specification {
         kept.splice(log);
         self.restart_from_disk(id, hard_state, commit, |disk| {
             // A log that finds no vote of its term records one for the member itself, so that the
-            // member gives none (`docs/log-format.md`).
+            // member gives none (`docs/internals/log-format.md`).
             let abstains = (disk.term, disk.vote.or(Some(id))) == hard_state;
             let is_one = (disk.term, disk.vote) == hard_state || abstains;
             if is_one {

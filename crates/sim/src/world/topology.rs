@@ -1,4 +1,5 @@
-//! Named types of network partitions. `docs/partitions.md` describes which of them Raft survives.
+//! Named types of network partitions. `docs/internals/partitions.md` describes which of them Raft
+//! survives.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Compiles and runs the code of `docs/library.md`.
+//! Compiles and runs the code of `docs/library/guide.md`.
 
 #![allow(dead_code, reason = "some functions of the guide need fixed ports and paths")]
 
@@ -141,7 +141,7 @@ fn survives_faults() {
 
 #[test]
 fn the_code_of_the_guide_runs() {
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/library.md");
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/library/guide.md");
     let guide = std::fs::read_to_string(guide).expect("the guide exists");
     let (_, copy) = include_str!("guide.rs").split_once("from the guide.\n").expect("it begins");
     let (copy, _) = copy.split_once("// End of").expect("it ends");

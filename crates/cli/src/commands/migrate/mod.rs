@@ -1,5 +1,5 @@
 //! `migrate`: moves a running cluster's data to another one, with every revision
-//! (`docs/migration.md`, `docs/adr/010-migration.md`).
+//! (`docs/operating/migration.md`, `docs/adr/010-migration.md`).
 //!
 //! The command keeps no state. Its position is the target's revision, and the *freeze* is an alarm
 //! at the source that names the target and its epoch.
