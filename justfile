@@ -33,9 +33,9 @@ simulate:
 fuzz seconds="7":
     @if command -v cargo-fuzz >/dev/null; then \
         cargo run -p jangada-fuzz --example seeds; \
-        for target in $(cargo fuzz list --fuzz-dir fuzz); do \
+        for target in $(cargo fuzz list --fuzz-dir lab/fuzz); do \
             CARGO_PROFILE_RELEASE_STRIP=none \
-            cargo +nightly fuzz run --fuzz-dir fuzz --features libfuzzer "$target" -- \
+            cargo +nightly fuzz run --fuzz-dir lab/fuzz --features libfuzzer "$target" -- \
                 -max_total_time={{seconds}} -malloc_limit_mb=64 -timeout=20 -print_final_stats=1; \
         done; \
     else echo "cargo-fuzz is not installed: nothing was fuzzed"; fi

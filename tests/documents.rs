@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 const FOLDERS: [&str; 7] =
-    ["benches/", "crates/", "docs/", "examples/", "fuzz/", "packaging/", "tests/"];
+    ["benches/", "crates/", "docs/", "examples/", "lab/", "packaging/", "tests/"];
 
 fn root() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
@@ -85,7 +85,8 @@ fn shipped(sources: &Path) -> Vec<(PathBuf, String)> {
 }
 
 fn crates() -> impl Iterator<Item = (String, PathBuf)> {
-    let entries = std::fs::read_dir(root().join("crates")).expect("the folder can be read");
+    let list = |folder| std::fs::read_dir(root().join(folder)).expect("the folder can be read");
+    let entries = list("crates").chain(list("lab"));
     let entries = entries.map(|entry| entry.expect("the folder can be read"));
     entries.map(|entry| (entry.file_name().to_string_lossy().into(), entry.path().join("src")))
 }
@@ -178,13 +179,13 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
             continue;
         }
         for file in ["README.md", "LICENSE-APACHE", "LICENSE-MIT"] {
-            assert!(folder.join(file).exists(), "crates/{name} has no {file}");
+            assert!(folder.join(file).exists(), "{name} has no {file}");
         }
         for key in ["keywords = ", "categories = ", "[package.metadata.docs.rs]"] {
-            assert!(manifest.contains(key), "crates/{name}/Cargo.toml has no {key}");
+            assert!(manifest.contains(key), "{name}/Cargo.toml has no {key}");
         }
         // Cargo leaves such a file out of the archive.
-        assert!(!manifest.contains("path = \"../"), "crates/{name}: link the file into the crate");
+        assert!(!manifest.contains("path = \"../"), "{name}: link the file into the crate");
     }
 }
 

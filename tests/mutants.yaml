@@ -1,4 +1,4 @@
-# Known bugs that the tests of whole members find. `crates/mutants/src/mutant.rs` describes the
+# Known bugs that the tests of whole members find. `lab/mutants/src/mutant.rs` describes the
 # form.
 mutants:
 
@@ -16,7 +16,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults bulk-loaded=0.002
   prints: a bulk load waits instead of being refused
   edits:
-  - file: crates/node/src/member/proposals.rs
+  - file: crates/jangada/src/member/proposals.rs
     before: refused.extend(self.hold(submission));
     after: refused.push(submission);
 
@@ -100,7 +100,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults disk-rolled-back=0.005
   prints: invariant 12
   edits:
-  - file: crates/node/src/member/recovery.rs
+  - file: crates/jangada/src/member/recovery.rs
     before: self.raft.durable_index() < heartbeat.commit
     after: "false"
 
@@ -109,7 +109,7 @@ mutants:
   find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
   prints: it still may not vote
   edits:
-  - file: crates/node/src/member/start.rs
+  - file: crates/jangada/src/member/start.rs
     before: (start.recovering || metadata.is_rolled_back)
     after: start.recovering
 
@@ -118,7 +118,7 @@ mutants:
   find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
   prints: member 1 remembers
   edits:
-  - file: crates/node/src/node/transport.rs
+  - file: crates/jangada/src/node/transport.rs
     before: boots.iter().for_each(|(peer, boot)| tcp.remember_boot(*peer, *boot));
     after: ""
 
@@ -127,7 +127,7 @@ mutants:
   find: "cargo test --workspace --test node a_rejected_member_shows"
   prints: the mark is not durable yet
   edits:
-  - file: crates/node/src/member/recovery.rs
+  - file: crates/jangada/src/member/recovery.rs
     before: self.rolled_back(witness);
     after: self.rolled_back(witness); self.advertise_boot_count();
 
@@ -136,7 +136,7 @@ mutants:
   find: "JANGADA_OPERATOR_SEED=6 cargo test --workspace --test binary operator::"
   prints: joins under its new ID
   edits:
-  - file: crates/node/src/node/open.rs
+  - file: crates/jangada/src/node/open.rs
     before: is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?
     after: "false"
   - file: crates/server/src/member/start.rs

@@ -59,7 +59,7 @@ pub use grpc::cluster::CATCH_UP_METADATA;
 pub use grpc::maintenance::VERSION_METADATA;
 pub use http_common::StreamBody;
 pub use ids::{ClusterId, MemberId};
-pub use jangada_proto as proto;
+pub use jangada_etcd_proto as proto;
 pub use jwt::{Jwt, JwtError};
 pub use lease::{Lessor, lease_ttl_min};
 pub use member::{

@@ -1,4 +1,4 @@
-# Known bugs of the API. `crates/mutants/src/mutant.rs` describes the form.
+# Known bugs of the API. `lab/mutants/src/mutant.rs` describes the form.
 finders: [request world]
 mutants:
 

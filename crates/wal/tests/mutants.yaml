@@ -1,4 +1,4 @@
-# Known bugs of the log. `crates/mutants/src/mutant.rs` describes the form.
+# Known bugs of the log. `lab/mutants/src/mutant.rs` describes the form.
 finders: [crash points, corruption points, tally world, store world]
 mutants:
 
@@ -6,7 +6,7 @@ mutants:
   bug: The directory is not synced when a segment gets its name
   seen: "etcd #6368"
   edits:
-  - file: crates/wal/src/wal.rs
+  - file: crates/wal/src/wal/mod.rs
     before: self.file.sync().and_then(|()| self.disk.sync_directory())
     after: self.file.sync()
 
@@ -27,7 +27,7 @@ mutants:
   bug: A batch counts as durable before its sync
   seen: NATS 2.12 (Jepsen)
   edits:
-  - file: crates/wal/src/wal.rs
+  - file: crates/wal/src/wal/mod.rs
     before: |
       Pending::Contents => self.file.sync(),
       Pending::ContentsAndName => self.file.sync().and_then(|()| self.disk.sync_directory()),
@@ -40,7 +40,7 @@ mutants:
   seen: ATC 2020, PostgreSQL
   finders: [tally world, failing syncs, store world]
   edits:
-  - file: crates/wal/src/wal.rs
+  - file: crates/wal/src/wal/mod.rs
     before: |
       Pending::Contents => self.file.sync(),
       Pending::ContentsAndName => self.file.sync().and_then(|()| self.disk.sync_directory()),

@@ -1,0 +1,257 @@
+# Known bugs of a member and its sessions. `lab/mutants/src/mutant.rs` describes the form.
+finders: [tally world, store world, request world]
+mutants:
+
+- name: gated_message_is_sent_at_once
+  bug: The node sends a message before the write that it has to wait for
+  seen: classic
+  edits:
+  - file: crates/jangada/src/member/log.rs
+    before: if after <= self.durable {
+    after: if true {
+
+- name: answer_to_an_earlier_question_is_taken
+  bug: A follower takes the late response to a read index request that it has repeated
+  seen: "etcd #20418"
+  slow: true
+  edits:
+  - file: crates/jangada/src/member/reads.rs
+    before: request.number == number
+    after: request.number == number || true
+
+- name: forwarded_command_is_sent_again
+  bug: A forwarded command is sent again after the connection to the leader broke
+  seen: etcd clients
+  edits:
+  - file: crates/jangada/src/member/proposals.rs
+    before: self.leader_calls_lost(peer);
+    after: |
+      self.leader_calls_lost(peer);
+      let next = self.applier.applied().next();
+      let entry_cache = &self.log.entry_cache;
+      let arrived = match entry_cache.holds(next) {
+          true => entry_cache.read(next, entry_cache.last().index, u64::MAX),
+          false => Vec::new(),
+      };
+      for entry in arrived {
+          let header = entry.header();
+          if header.kind == EntryType::Command && header.proposal_id.boot_id == self.boot_id {
+              let mut buffer = EntryBuilder::buffer(entry.payload().len());
+              buffer.extend_from_slice(entry.payload());
+              let builder = EntryBuilder::new(buffer, header.kind, header.version, self.group, header.proposal_id);
+              self.proposals.submissions.push(Submission::own(builder));
+          }
+      }
+
+- name: read_runs_before_apply
+  bug: A read runs before its index is applied
+  seen: thesis §6.4
+  edits:
+  - file: crates/jangada/src/member/reads.rs
+    before: "*index <= applied"
+    after: "*index <= applied || true"
+
+- name: refusal_for_an_earlier_life_is_taken
+  bug: A rejection meant for the process before a restart rejects a command of this one
+  seen: own, seed 1202
+  slow: true
+  edits:
+  - file: crates/jangada/src/member/received.rs
+    before: PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
+    after: ""
+
+- name: another_life_of_the_member_is_answered
+  bug: Results are matched by a command's number alone, across restarts of the member
+  edits:
+  - file: crates/jangada/src/member/applying.rs
+    before: proposal_id.boot_id == boot_id
+    after: proposal_id.boot_id >> 32 == boot_id >> 32
+
+- name: doubt_is_never_reported
+  bug: A client never learns that its command is in doubt after the leader was lost
+  seen: etcd clients
+  edits:
+  - file: crates/jangada/src/member/proposals.rs
+    before: in_doubt > 0
+    after: "false"
+
+- name: cluster_time_goes_back
+  bug: The time stamped on entries follows a clock that goes back
+  seen: LogCabin ClusterClock
+  edits:
+  - file: crates/jangada/src/member/mod.rs
+    before: self.time.next(self.now)
+    after: self.now.wall_ms
+
+- name: merged_writes_keep_the_last_cut
+  bug: Writes merged into one sync keep the later of two truncations
+  seen: group commit
+  edits:
+  - file: crates/jangada/src/member/log.rs
+    before: Some(before.min(after))
+    after: Some(after)
+
+- name: entries_are_read_back_before_they_are_written
+  bug: A leader reads back entries that its log does not hold yet
+  seen: own, seed 0
+  edits:
+  - file: crates/jangada/src/member/sending.rs
+    before: credit.range.last.min(self.log.entry_cache.before().index)
+    after: credit.range.last
+
+- name: log_is_cut_ahead_of_the_engine
+  bug: The log is purged beyond what the storage engine holds
+  seen: "etcd #10219 in kind"
+  finders: [member histories, store world, request world]
+  edits:
+  - file: crates/jangada/src/member/own_log.rs
+    before: let index = self.machine_durable();
+    after: let index = self.settled();
+
+- name: staged_restore_is_taken_for_finished
+  bug: A snapshot that is staged counts as installed
+  finders: [snapshot transfers]
+  edits:
+  - file: crates/jangada/src/member/snapshots/receiver.rs
+    before: match receiver.stage.take().expect("a complete transfer holds its stage") {
+    after: |
+      match receiver.stage.take().expect("a complete transfer holds its stage") {
+          Stage::Streamed(_) => self.finished(),
+  - file: crates/jangada/src/member/applier.rs
+    before: if self.machine.snapshots() == SnapshotSupport::Streamed {
+    after: if false {
+
+- name: log_is_reset_before_the_machine_is_durable
+  bug: The log is reset before the state machine has persisted the snapshot
+  seen: "etcd #10219 in kind"
+  finders: [snapshot transfers]
+  edits:
+  - file: crates/jangada/src/member/snapshots/receiver.rs
+    before: |
+      stage.finish(last.index, record_bytes);
+      let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
+      self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
+    after: |
+      let configuration = head.applied_state.membership.configuration().clone();
+      stage.finish(last.index, record_bytes);
+      let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
+      self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
+      self.input(Input::SnapshotInstalled { last, configuration });
+
+- name: read_questions_are_numbered_alike_in_each_life
+  bug: A restarted follower numbers its read index requests as before the restart
+  seen: "etcd #20418 in kind"
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/reads.rs
+    before: "request_last: mix(boot_id, 0)"
+    after: "request_last: 0"
+
+- name: entries_of_an_earlier_grant_are_sent
+  bug: Entries read for an earlier send credit are sent for a later one
+  seen: "LogCabin #160"
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/sending.rs
+    before: entries.first().is_none_or(|entry| entry.log_id().index != first)
+    after: "false"
+
+- name: forwarded_change_is_asked_again
+  bug: A membership change is sent to the next leader although the lost one may have made it
+  seen: etcd clients
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/admin.rs
+    before: let at = self.now.monotonic_us + self.options.election_timeout_us;
+    after: |
+      let at = self.now.monotonic_us + self.options.election_timeout_us;
+      for Sent { request_id, request: SentAdminRequest { request, .. }, .. } in self.admin_requests.sent.take(|_| true) {
+          let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
+          self.admin_requests.waiting.push(Arrived { caller: AdminCaller::Own(request_id), request, expires_us }, expires_us);
+      }
+
+- name: change_is_answered_twice
+  bug: A membership change is answered when the leader has made it, and again when it is applied here
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/admin.rs
+    before: sent.done = Some((index, configuration));
+    after: |
+      let (request, known) = (sent.request.clone(), configuration.clone());
+      sent.done = Some((index, configuration));
+      self.respond_to_admin(AdminCaller::Own(request_id), &request, AdminResponse::Changed { index, configuration: known });
+
+- name: change_rests_on_other_members
+  bug: A membership change based on an outdated member list is made
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/membership.rs
+    before: "!tag.is(self.raft.configuration())"
+    after: "false"
+
+- name: removed_member_is_not_refused
+  bug: A removed member may connect, and disturbs the cluster for ever
+  seen: LogCabin, thesis §4.2.3
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/membership.rs
+    before: peers.removed = gone.copied().collect();
+    after: ""
+
+- name: engine_stores_what_is_durable_alone
+  bug: The storage engine stores entries that are durable and not committed
+  finders: [member histories]
+  edits:
+  - file: crates/jangada/src/member/own_log.rs
+    before: self.applier.allow_persisting(self.raft.durable_index().min(self.raft.commit_index()))
+    after: self.applier.allow_persisting(self.raft.durable_index())
+
+- name: session_duplicate_is_applied_again
+  bug: A command that a client retries in its session is applied again
+  seen: etcd client class of bugs
+  finders: [sessions world]
+  edits:
+  - file: crates/jangada/src/sessions/mod.rs
+    before: Verdict::Apply => {
+    after: |
+      Verdict::Again(_) => {
+          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
+          ApplyResult { reply: SessionReply::Applied(reply), digest }
+      }
+      Verdict::Apply => {
+
+- name: command_of_an_ended_session_is_applied
+  bug: A command whose session has ended is applied, perhaps a second time
+  seen: LogCabin, by its design
+  finders: [sessions world]
+  edits:
+  - file: crates/jangada/src/sessions/mod.rs
+    before: Verdict::Apply => {
+    after: |
+      Verdict::Unknown => {
+          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
+          ApplyResult { reply: SessionReply::Applied(reply), digest }
+      }
+      Verdict::Apply => {
+
+- name: session_table_is_left_out_of_snapshots
+  bug: A snapshot holds the state without the sessions
+  finders: [sessions world]
+  edits:
+  - file: crates/jangada/src/sessions/mod.rs
+    before: self.table.encode(&mut table);
+    after: Table::new(*self.table.limits()).encode(&mut table);
+  - file: crates/jangada/src/sessions/snapshot.rs
+    before: let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
+    after: |
+      let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
+      // Version and limits stay, and no session follows.
+      let table = Bytes::from([&table[..10], &[0; 4]].concat());
+
+- name: busy_worker_receives_the_batch_again
+  bug: A batch that a worker is still applying is given to it again
+  finders: [tally world]
+  edits:
+  - file: crates/jangada/src/member/applying.rs
+    before: if self.applier.is_busy() {
+    after: if false {

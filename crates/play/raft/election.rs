@@ -1,1 +1,0 @@
-../../raft/src/election.rs

@@ -1,1 +1,0 @@
-../../raft/src/read_index.rs

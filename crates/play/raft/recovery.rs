@@ -1,1 +1,0 @@
-../../raft/src/recovery.rs

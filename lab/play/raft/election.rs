@@ -1,0 +1,1 @@
+../../../crates/raft/src/election.rs
