@@ -256,7 +256,7 @@ async fn range_in_slices<B: MemberApi>(
     range: RangeRequest,
     authorized: Authorized,
 ) -> Result<EncodedResponse, Status> {
-    let wants_newest = range.revision == 0;
+    let wants_newest = range.revision <= 0;
     for _ in 1..READ_ATTEMPTS_MAX {
         match range_in_slices_once(context, range.clone(), authorized).await {
             Err(status) if wants_newest && status.message() == ApiError::Compacted.text() => {}
