@@ -79,6 +79,10 @@ impl AccessControl<'_> {
 
     /// Checks a request before a member proposes or serves it. Unlike [`AccessControl::permit`], it
     /// demands that the user exists even if the operation needs no permission.
+    ///
+    /// The two differ only if a user is deleted or changes passwords while its request to grant or
+    /// revoke a lease without keys is on the way into the log. As in etcd, that request succeeds,
+    /// because it touches no key.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         if let Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_) =
             access

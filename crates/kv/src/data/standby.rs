@@ -5,8 +5,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{DecodeError, Reader, field, signed, unsigned};
 
 /// A step of a migration. It has no effect in a cluster that is not a standby.
-///
-/// Propose it only to a known standby: other clusters may run builds that cannot decode it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StandbyCommand {
     /// Replays the source's revisions. Skips known ones, and stops at a gap.

@@ -86,8 +86,6 @@ pub(crate) trait Engine: Send + Sync {
     /// Reopens the file for reading after the disk has filled up.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
     fn is_read_only(&self) -> bool;
-    /// Whether large values go to the value log. A file of format 2 has none.
-    fn has_value_log(&self) -> bool;
     fn file_bytes(&self) -> u64;
     /// The bytes of the file, the value log and the checkpoints.
     fn size(&self) -> u64;
@@ -361,10 +359,6 @@ impl Engine for Unavailable {
     }
 
     fn is_read_only(&self) -> bool {
-        false
-    }
-
-    fn has_value_log(&self) -> bool {
         false
     }
 

@@ -37,9 +37,6 @@ use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message
 /// The version of the tables and their contents.
 pub(crate) const FORMAT_VERSION: u64 = 3;
 
-/// The format without a value log. Only a requested defragmentation converts it.
-pub(crate) const INLINE_FORMAT_VERSION: u64 = 2;
-
 /// The size of redb's page cache. It is small, because rows are only appended, so that few pages
 /// are hot. Half of it must hold a commit's pages, or redb writes them twice.
 const CACHE_BYTES: usize = 6 << 20;
@@ -78,7 +75,6 @@ pub(crate) struct RedbEngine {
     /// Counts the snapshots, each of which holds a clone.
     snapshots: Arc<()>,
     access: Access,
-    has_value_log: bool,
     values: Arc<Values>,
 }
 
@@ -138,8 +134,8 @@ struct RedbSnapshot {
 struct RedbTransaction {
     transaction: Guarded<WriteTransaction>,
     values: Arc<Values>,
-    /// Writes large rows; `None` without a value log.
-    appender: Option<Appender>,
+    /// Writes large rows to the value log.
+    appender: Appender,
     usage: TableUsage,
 }
 
@@ -157,7 +153,7 @@ impl RedbEngine {
         log: Arc<ValueLog>,
         verify: Verify,
     ) -> Result<RedbEngine, EngineError> {
-        let engine = RedbEngine::open_if(file, log, FORMAT_VERSION, |database, checksums| {
+        let engine = RedbEngine::open_if(file, log, |database, checksums| {
             if verify == Verify::OnFirstRead && checksums.verifies_first_reads() {
                 return Ok(());
             }
@@ -171,21 +167,20 @@ impl RedbEngine {
         Ok(engine)
     }
 
-    /// Opens a file without verifying all its pages first. That is for a new file, which gets
-    /// `format`, or a file that this process has opened before.
+    /// Opens a file without verifying all its pages first. That is for a new file, or one that this
+    /// process has opened before.
     pub(crate) fn open_unchecked(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
-        format: u64,
     ) -> Result<RedbEngine, EngineError> {
-        RedbEngine::open_if(file, log, format, |_, _| Ok(()))
+        RedbEngine::open_if(file, log, |_, _| Ok(()))
     }
 
     /// Writes an empty store.
     pub(crate) fn initialise(file: Arc<dyn StorageBackend>) -> Result<(), EngineError> {
         verified(|| {
             let state = FileState::of(file.as_ref())?;
-            prepare(&*database(TrackedBackend { backend: file, state })?, FORMAT_VERSION).map(drop)
+            prepare(&*database(TrackedBackend { backend: file, state })?).map(drop)
         })
     }
 
@@ -193,7 +188,6 @@ impl RedbEngine {
     fn open_if(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
-        format: u64,
         check: impl FnOnce(&mut Database, &PageChecksums) -> Result<(), EngineError>,
     ) -> Result<RedbEngine, EngineError> {
         verified(|| {
@@ -202,19 +196,17 @@ impl RedbEngine {
             let mut database = database(backend)?;
             let checked = guarded(|| {
                 check(&mut database, &state.checksums)?;
-                let (format, usage) = prepare(&database, format)?;
+                let usage = prepare(&database)?;
                 usage
                     .0
                     .iter()
                     .try_for_each(|(number, used)| log.check_length(*number, used.end))?;
-                Ok((format, usage))
+                Ok(usage)
             });
             // Closing would commit to a corrupt file, and hide a failed write or sync.
             state.is_discarded.store(checked.is_err(), Ordering::Relaxed);
-            let (format, usage) = checked?;
-            let (values, has_value_log) = (Values::new(log, usage), format == FORMAT_VERSION);
-            let access = Access::Write;
-            Ok(RedbEngine { database, file, state, snapshots, access, has_value_log, values })
+            let values = Values::new(log, checked?);
+            Ok(RedbEngine { database, file, state, snapshots, access: Access::Write, values })
         })
     }
 
@@ -234,7 +226,6 @@ impl RedbEngine {
                 state,
                 snapshots,
                 access: Access::Read,
-                has_value_log: false,
                 values: Values::new(log, Usage::default()),
             })
         })
@@ -242,20 +233,19 @@ impl RedbEngine {
 }
 
 /// Creates the tables of a new file. In an existing one, checks the format and drops any staged
-/// rows, which cannot be resumed. Returns the file's format, and what its rows use of the value
-/// log.
-fn prepare(database: &Database, format_if_new: u64) -> Result<(u64, Usage), EngineError> {
+/// rows, which cannot be resumed. Returns what the file's rows use of the value log.
+fn prepare(database: &Database) -> Result<Usage, EngineError> {
     let transaction = begin_write(database)?;
     {
         let mut meta = transaction.open_table(META).map_err(table_error)?;
         match number(&meta, META_FORMAT)? {
-            Some(format @ (INLINE_FORMAT_VERSION | FORMAT_VERSION)) => {
+            Some(FORMAT_VERSION) => {
                 let usage = stored_usage(&meta)?;
                 drop(meta);
                 if drop_staged(&transaction)? {
                     transaction.commit().map_err(commit_error)?;
                 }
-                return Ok((format, usage));
+                return Ok(usage);
             }
             Some(other) => return Err(EngineError::Format(other)),
             None => {}
@@ -265,10 +255,10 @@ fn prepare(database: &Database, format_if_new: u64) -> Result<(u64, Usage), Engi
         transaction.open_table(ALARM).map_err(table_error)?;
         transaction.open_table(LEASE).map_err(table_error)?;
         transaction.open_table(AUTH).map_err(table_error)?;
-        insert(&mut meta, META_FORMAT, &format_if_new.to_le_bytes())?;
+        insert(&mut meta, META_FORMAT, &FORMAT_VERSION.to_le_bytes())?;
     }
     transaction.commit().map_err(commit_error)?;
-    Ok((format_if_new, Usage::default()))
+    Ok(Usage::default())
 }
 
 fn stored_usage(
@@ -362,8 +352,7 @@ impl Engine for RedbEngine {
                 let transaction = Guarded::new(begin_write(&self.database)?);
                 let (values, committed) = (Arc::clone(&self.values), self.values.lock());
                 let appender = Appender::new(Arc::clone(&values.log), committed.head);
-                let (appender, usage) =
-                    (self.has_value_log.then_some(appender), committed.usage.clone());
+                let usage = committed.usage.clone();
                 let transaction = RedbTransaction { transaction, values, appender, usage };
                 Ok(Box::new(transaction) as Box<dyn Transaction>)
             }
@@ -378,10 +367,6 @@ impl Engine for RedbEngine {
 
     fn is_read_only(&self) -> bool {
         self.access == Access::Read
-    }
-
-    fn has_value_log(&self) -> bool {
-        self.has_value_log
     }
 
     fn file_bytes(&self) -> u64 {
@@ -583,8 +568,8 @@ impl Transaction for RedbTransaction {
                 table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(storage_error)?;
             let mut buffer = Vec::new();
             for (row_key, mut stored) in rows {
-                if let Some(appender) = &mut self.appender
-                    && let Some(pointer) = separate(appender, &self.values.log, &row_key, stored)?
+                if let Some(pointer) =
+                    separate(&mut self.appender, &self.values.log, &row_key, stored)?
                 {
                     pointer.encode_sealed(&row_key, &mut buffer);
                     stored = &buffer;
@@ -745,9 +730,7 @@ impl Transaction for RedbTransaction {
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
         let RedbTransaction { transaction, values, mut appender, usage } = *self;
         // The value log is durable before a commit points into it (value log invariant 1).
-        if let Some(appender) = &mut appender {
-            appender.sync()?;
-        }
+        appender.sync()?;
         values.publish_segments();
         let is_changed = values.lock().usage.rows != usage.rows;
         verified(|| {
@@ -758,7 +741,7 @@ impl Transaction for RedbTransaction {
             transaction.into_inner().commit().map_err(commit_error)
         })?;
         let mut committed = values.lock();
-        (committed.usage, committed.head) = (usage, appender.and_then(|it| it.head()));
+        (committed.usage, committed.head) = (usage, appender.head());
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ use super::writer::EngineWriter;
 use crate::data::row::{ROW_KEY_BYTES, RowKey};
 use crate::engine::file::Replacement;
 use crate::engine::pointer::Stored;
-use crate::engine::redb_engine::{FORMAT_VERSION, INLINE_FORMAT_VERSION, RedbEngine};
+use crate::engine::redb_engine::RedbEngine;
 use crate::engine::table_stats::TableStats;
 use crate::engine::value_log::{ReadAhead, StoredRow, ValueLog};
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table, Transaction, io_error};
@@ -97,8 +97,7 @@ pub struct Defragmentation {
 
 impl ReadHandle {
     /// Requests a defragmentation, which starts once `applied` is persisted and all compacted rows
-    /// are removed. It also converts a file of the [old
-    /// format](crate::WriteHandle::has_old_format).
+    /// are removed.
     #[must_use]
     pub fn defragment(&self, applied: u64) -> Defragmentation {
         self.commit_soon(applied);
@@ -211,8 +210,6 @@ struct Copying {
     owed_bytes: usize,
     /// Whether the last slice reached the end of the committed rows.
     has_caught_up: bool,
-    /// In a conversion, the last row that was read back, and all up to it.
-    verified: Option<(Option<RowKey>, TableStats)>,
 }
 
 /// Rows on their way to the new file: each one's key, and its place in `sealed`.
@@ -450,17 +447,14 @@ impl EngineWriter {
                 return Ok(());
             }
         };
-        let keeps_format = !is_requested && !self.engine.has_value_log();
-        let format = if keeps_format { INLINE_FORMAT_VERSION } else { FORMAT_VERSION };
-        let engine =
-            match RedbEngine::open_unchecked(Arc::clone(&file), Arc::clone(&self.log), format) {
-                Err(error @ EngineError::NoSpace(_)) => {
-                    self.replacement().remove();
-                    self.end_defragmentation(serves, Some(error));
-                    return Ok(());
-                }
-                opened => opened?,
-            };
+        let engine = match RedbEngine::open_unchecked(Arc::clone(&file), Arc::clone(&self.log)) {
+            Err(error @ EngineError::NoSpace(_)) => {
+                self.replacement().remove();
+                self.end_defragmentation(serves, Some(error));
+                return Ok(());
+            }
+            opened => opened?,
+        };
         let part = if self.follows_deletions() { COPY_PART_AFTER_DELETIONS } else { COPY_PART };
         self.defragmenter.removed = RemovedRows::default();
         self.defragmenter.copy = Some(Copying {
@@ -476,7 +470,6 @@ impl EngineWriter {
             uncommitted_bytes: 0,
             owed_bytes: 0,
             has_caught_up: false,
-            verified: (is_requested && !self.engine.has_value_log()).then(Default::default),
         });
         self.reader.defragment_requests().lock().status.is_running = true;
         Ok(())
@@ -581,19 +574,7 @@ impl Copying {
 
     fn commit(&mut self) -> Result<(), EngineError> {
         self.uncommitted_bytes = 0;
-        self.transaction.take().map_or(Ok(()), Transaction::commit)?;
-        let Some((last, stats)) = &mut self.verified else { return Ok(()) };
-        let after = *last;
-        self.engine.snapshot()?.rows_after(
-            Table::Rows,
-            after.as_ref(),
-            &mut |row_key, sealed| {
-                *last = Some(checked(row_key, sealed)?);
-                stats.add(sealed);
-                Ok(Next::Go)
-            },
-        )?;
-        stats.check(self.stats)
+        self.transaction.take().map_or(Ok(()), Transaction::commit)
     }
 
     fn transaction(&mut self) -> Result<&mut dyn Transaction, EngineError> {

@@ -40,7 +40,7 @@ use crate::data::command::{CommittedCommand, DecodeError};
 use crate::data::reply::ApplyResult;
 use crate::engine::file::Replacement;
 use crate::engine::value_log::{ValueLog, ValueLogOptions};
-use crate::engine::{Engine, EngineError, Meta, Storage};
+use crate::engine::{EngineError, Meta, Storage};
 use crate::store::Store;
 use crate::store::hash::hash_of_compaction;
 use crate::store::history::History;
@@ -284,15 +284,6 @@ impl WriteHandle {
     #[must_use]
     pub fn has_engine(&self) -> bool {
         matches!(self.history_storage, HistoryStorage::Engine)
-    }
-
-    /// Whether the file has the format without a value log, which older builds can read. A
-    /// [requested defragmentation](ReadHandle::defragment) converts it.
-    #[must_use]
-    pub fn has_old_format(&self) -> bool {
-        let guard = self.reader.read();
-        let is_old = |engine: &Arc<dyn Engine>| !engine.has_value_log() && !engine.is_read_only();
-        guard.store().history().engine().is_some_and(is_old)
     }
 
     /// The rows that [`WriteHandle::open`] read: those after the index's checkpoint, or else all.

@@ -122,9 +122,8 @@ impl EngineWriter {
             }
             (StageCommand::Rows(rows), Stage::Staging { number, mut stats }) => {
                 let is_large = rows.bytes() > LARGE_ROW_BYTES * rows.iter().count();
-                let is_light = is_large && self.engine.has_value_log();
                 let open = self.open()?;
-                open.bytes += rows.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 };
+                open.bytes += rows.bytes() / if is_large { LARGE_ROW_FACTOR } else { 1 };
                 open.live()?.append(Table::Staged, &mut rows.iter())?;
                 rows.iter().for_each(|(_, sealed)| stats.add(sealed));
                 self.stage = Stage::Staging { number, stats };

@@ -23,7 +23,7 @@ use super::read_handle::ReadHandle;
 use super::stage::Stage;
 use crate::auth::Auth;
 use crate::data::row::{ROW_CRC_BYTES, RowKey};
-use crate::engine::redb_engine::{FORMAT_VERSION, RedbEngine};
+use crate::engine::redb_engine::RedbEngine;
 use crate::engine::value_log::ValueLog;
 use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable};
 use crate::store::Store;
@@ -312,11 +312,7 @@ impl EngineWriter {
         self.file = Arc::from(backend);
         // Drop the read-only engine before the file is written again.
         self.set_engine(&mut store, Arc::new(Unavailable));
-        match RedbEngine::open_unchecked(
-            Arc::clone(&self.file),
-            Arc::clone(&self.log),
-            FORMAT_VERSION,
-        ) {
+        match RedbEngine::open_unchecked(Arc::clone(&self.file), Arc::clone(&self.log)) {
             Ok(engine) => self.set_engine(&mut store, Arc::new(engine)),
             Err(error) => {
                 self.reopen_read_only(&mut store);
@@ -400,7 +396,7 @@ impl EngineWriter {
         let Options { commit_bytes, engine_lag_bytes_max, .. } = self.options;
         let has_room = commit_bytes as u64 <= engine_lag_bytes_max / (2 * LARGE_ROW_FACTOR as u64);
         let is_large = batch.row_bytes() as usize > LARGE_ROW_BYTES * batch.len();
-        let is_light = has_room && is_large && self.engine.has_value_log();
+        let is_light = has_room && is_large;
         batch.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 }
     }
 

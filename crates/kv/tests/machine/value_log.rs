@@ -5,13 +5,10 @@ use jangada_kv::{
     EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, StepResult,
     ValueLogOptions, WatchRequest, WatchStep, WatchStream, WriteHandle,
 };
-use redb::{Database, ReadableDatabase, TableDefinition};
 
 use crate::defragment::{assert_recovers, open, request, start};
 use crate::harness::disk::{Directory, Disk, lock};
 use crate::harness::{OPTIONS, Subject};
-
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
 const VALUE_BYTES: usize = 10_000;
 
@@ -320,76 +317,6 @@ fn a_new_file_sets_the_values_of_a_lost_one_aside() {
     std::fs::remove_dir_all(&values).expect("it is there");
     std::fs::rename(&kept, &file).and_then(|()| std::fs::rename(aside, values)).expect("both are");
     assert_eq!(get(&open(), 99), Ok(vec![99; VALUE_BYTES].into()));
-}
-
-fn of_format_2() -> Disk {
-    let disk = Disk::default();
-    drop(Subject::open(Some(&disk)));
-    let database = Database::builder().create_with_backend(disk.clone()).expect("it is one");
-    let transaction = database.begin_write().expect("there is no other writer");
-    let mut meta = transaction.open_table(META).expect("it is there");
-    meta.insert("format", &2u64.to_le_bytes()[..]).expect("the disk is well");
-    drop(meta);
-    transaction.commit().expect("the disk is well");
-    disk
-}
-
-fn format_of(disk: &Disk) -> u8 {
-    let database = Database::builder().create_with_backend(disk.crashed()).expect("it is one");
-    let meta = database.begin_read().expect("it is open").open_table(META).expect("it is there");
-    meta.get("format").expect("the disk is well").expect("it is there").value()[0]
-}
-
-#[test]
-fn a_file_of_format_2_keeps_its_format_without_a_request() {
-    let directory = Directory::of(of_format_2());
-    let mut subject = open(&directory, LARGE);
-    fill(&mut subject);
-    subject.restore(&filled().1.chunks(&[]));
-    delete_and_compact(&mut subject, 0..90);
-    subject.settle();
-    assert_eq!(subject.machine.reader().defragment_status().ended, 1);
-    assert!(subject.machine.has_old_format());
-    assert_eq!((format_of(&directory.file()), names(&directory.file())), (2, Vec::new()));
-}
-
-#[test]
-fn a_crash_at_any_step_of_the_conversion_leaves_one_complete_format() {
-    let directory = Directory::of(of_format_2());
-    let mut subject = open(&directory, OPTIONS);
-    subject.work(200);
-    subject.settle();
-    let (requested, mut steps) = (request(&subject), 0);
-    while requested.result().is_none() {
-        assert_eq!(format_of(&directory.file()), 2);
-        subject.work(1);
-        subject.step();
-        assert_recovers(&subject, &directory.file().crashed());
-        steps += 1;
-    }
-    assert!(steps > 10 && requested.result() == Some(Ok(())), "{steps} steps");
-    let at_rename = directory.names().at_rename.clone();
-    assert_eq!(at_rename.iter().map(format_of).collect::<Vec<_>>(), [2, 3]);
-    at_rename.iter().for_each(|disk| assert_recovers(&subject, disk));
-    assert!(!subject.machine.has_old_format() && directory.file().values.bytes() > 0);
-}
-
-#[test]
-fn a_conversion_that_reads_back_a_wrong_row_keeps_the_old_file() {
-    let directory = Directory::of(of_format_2());
-    let mut subject = open(&directory, LARGE);
-    fill(&mut subject);
-    let _requested = request(&subject);
-    while directory.file().values.bytes() == 0 {
-        subject.step();
-    }
-    let first = directory.file().values.lock().files.values().next().cloned();
-    lock(&first.expect("it has bytes")).bytes[100] ^= 1;
-    let failed = (0..1000).find_map(|_| subject.machine.engine_step(subject.now_ms).err());
-    assert!(failed.is_some_and(|error| error.is_corruption()));
-    let crashed = directory.file().crashed();
-    assert_eq!(format_of(&crashed), 2);
-    assert_recovers(&subject, &crashed);
 }
 
 #[test]

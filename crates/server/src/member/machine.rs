@@ -60,12 +60,6 @@ pub(super) fn open(
         );
     }
     tracing::info!(rows_read = machine.rows_read_at_start(), "loaded the index of keys");
-    if machine.has_old_format() {
-        tracing::info!(
-            "the store has the format of an earlier version; once you will not go back to that, \
-             run 'jangada defrag' to convert it for faster starts and writes"
-        );
-    }
     machine.set_replacement(Box::new(GuardedReplacement::of(directory).map_err(io)?));
     let guard = GuardedReplacement::of(directory).map_err(io)?;
     let reopen = Box::new(move || guard.check().and_then(|()| jangada_kv::open_file(&path)));
