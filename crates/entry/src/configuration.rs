@@ -12,12 +12,11 @@ use jangada_raft::{Configuration, NodeId};
 /// that a corrupt count can claim, and the size of a segment header.
 pub const CONFIGURATION_MEMBERS_MAX: usize = 256;
 
-/// The newest encoding version. A configuration uses version 3 if forced, else 2 if it has pending
-/// voters or addresses, else 1.
-pub const CONFIGURATION_VERSION: u16 = 3;
+/// The version of the encoding.
+pub const CONFIGURATION_VERSION: u16 = 1;
 
-/// The version of a configuration with target or addresses that was not forced.
-const NOT_FORCED: u16 = 2;
+/// The flag of a configuration that was forced.
+const FORCED: u8 = 1;
 
 /// The most addresses per member. With [`ADDRESS_BYTES_MAX`], it bounds a configuration's size.
 pub const MEMBER_ADDRESSES_MAX: usize = 16;
@@ -25,9 +24,8 @@ pub const MEMBER_ADDRESSES_MAX: usize = 16;
 /// The longest address in bytes. A host name has up to 253, plus scheme and port.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 
-/// The size of the version and of the list lengths: three in version 1, otherwise also for target
-/// and addresses.
-const FIXED_BYTES: [usize; 2] = [8, 12];
+/// The size of the version, the flags, and the lengths of the four lists and of the addresses.
+const FIXED_BYTES: usize = 12;
 
 /// Why bytes are not a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -53,9 +51,9 @@ pub enum ConfigurationError {
     /// A list is not sorted, or lists a member twice.
     #[error("the configuration's members are not sorted and unique")]
     Order,
-    /// Uses version 2, though version 1 would be enough.
-    #[error("the configuration uses version 2 without target or addresses")]
-    Needless,
+    /// A flag is set that the encoding does not define.
+    #[error("the configuration has unknown flags")]
+    Flags,
     /// An address is not UTF-8 or too long, or a member has too many.
     #[error(
         "an address in the configuration is not UTF-8 or longer than {ADDRESS_BYTES_MAX} bytes, \
@@ -73,23 +71,16 @@ pub enum ConfigurationError {
 pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
     let Configuration { voters, outgoing, learners, pending_voters, addresses, forced } =
         configuration;
-    let is_plain = pending_voters.is_empty() && addresses.is_empty() && !forced;
-    let version = match (is_plain, forced) {
-        (true, _) => 1,
-        (false, false) => NOT_FORCED,
-        (false, true) => CONFIGURATION_VERSION,
-    };
     let lists = [voters, outgoing, learners, pending_voters];
     let members: usize = lists.iter().map(|list| list.len()).sum();
-    let mut bytes = Vec::with_capacity(FIXED_BYTES[1] + 8 * members + 64 * addresses.len());
-    bytes.extend_from_slice(&version.to_le_bytes());
-    for list in &lists[..if is_plain { 3 } else { 4 }] {
+    let mut bytes = Vec::with_capacity(FIXED_BYTES + 8 * members + 64 * addresses.len());
+    bytes.push(u8::try_from(CONFIGURATION_VERSION).expect("the version fits into a byte"));
+    bytes.push(if *forced { FORCED } else { 0 });
+    for list in lists {
         assert!(is_sorted(list), "configuration invariant 2");
         put_count(&mut bytes, list.len(), CONFIGURATION_MEMBERS_MAX);
     }
-    if !is_plain {
-        put_count(&mut bytes, addresses.len(), CONFIGURATION_MEMBERS_MAX);
-    }
+    put_count(&mut bytes, addresses.len(), CONFIGURATION_MEMBERS_MAX);
     for member in lists.into_iter().flatten() {
         bytes.extend_from_slice(&member.0.to_le_bytes());
     }
@@ -110,14 +101,15 @@ pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
 /// What is wrong with the bytes.
 pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, ConfigurationError> {
     let mut rest = Rest { bytes, length: bytes.len() };
-    let version = rest.word()?;
-    let (lists, with_addresses) = match version {
-        1 => (3, false),
-        NOT_FORCED | CONFIGURATION_VERSION => (4, true),
-        other => return Err(ConfigurationError::Version(other)),
-    };
+    let [version, flags] = rest.word()?.to_le_bytes();
+    if u16::from(version) != CONFIGURATION_VERSION {
+        return Err(ConfigurationError::Version(version.into()));
+    }
+    if flags & !FORCED != 0 {
+        return Err(ConfigurationError::Flags);
+    }
     let mut counts = [0; 5];
-    for count in &mut counts[..lists + usize::from(with_addresses)] {
+    for count in &mut counts {
         *count = rest.word()?;
     }
     if let Some(count) = counts.iter().find(|c| usize::from(**c) > CONFIGURATION_MEMBERS_MAX) {
@@ -126,7 +118,7 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
     // Without addresses, the counts determine the length.
     if counts[4] == 0 {
         let members = counts.iter().map(|c| usize::from(*c)).sum::<usize>();
-        let expected = FIXED_BYTES[usize::from(with_addresses)] + 8 * members;
+        let expected = FIXED_BYTES + 8 * members;
         if bytes.len() != expected {
             return Err(ConfigurationError::Length { expected, actual: bytes.len() });
         }
@@ -138,7 +130,7 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
         learners: list(counts[2])?,
         pending_voters: list(counts[3])?,
         addresses: BTreeMap::new(),
-        forced: version == CONFIGURATION_VERSION,
+        forced: flags == FORCED,
     };
     for _ in 0..counts[4] {
         let member = rest.member()?;
@@ -148,12 +140,6 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
             return Err(ConfigurationError::Order);
         }
         configuration.addresses.insert(member, addresses);
-    }
-    if version == NOT_FORCED
-        && configuration.pending_voters.is_empty()
-        && configuration.addresses.is_empty()
-    {
-        return Err(ConfigurationError::Needless);
     }
     if !rest.bytes.is_empty() {
         let expected = bytes.len() - rest.bytes.len();

@@ -86,20 +86,23 @@ fn a_set_reserved_byte_is_not_reported_as_corruption() {
 #[test]
 fn decode_rejects_unsorted_and_oversized_configurations() {
     let good = encode_configuration(&Configuration::of_voters([NodeId(1), NodeId(2)]));
-    assert_eq!(good.len(), 8 + 16);
+    assert_eq!(good.len(), 12 + 16);
     let mut twice = good.clone();
-    twice[8] = 2;
+    twice[12] = 2;
     assert_eq!(decode_configuration(&twice), Err(ConfigurationError::Order));
     let mut later = good.clone();
     later[0] = 4;
     assert_eq!(decode_configuration(&later), Err(ConfigurationError::Version(4)));
+    let mut flagged = good.clone();
+    flagged[1] = 2;
+    assert_eq!(decode_configuration(&flagged), Err(ConfigurationError::Flags));
     let too_many = u16::try_from(CONFIGURATION_MEMBERS_MAX + 1).expect("it is small");
     let mut many = good.clone();
     many[2..4].copy_from_slice(&too_many.to_le_bytes());
     assert_eq!(decode_configuration(&many), Err(ConfigurationError::Members(too_many)));
     let mut long = good;
     long.push(0);
-    let length = ConfigurationError::Length { expected: 24, actual: 25 };
+    let length = ConfigurationError::Length { expected: 28, actual: 29 };
     assert_eq!(decode_configuration(&long), Err(length));
 }
 
@@ -167,11 +170,11 @@ proptest! {
         mut bytes in prop::collection::vec(any::<u8>(), 0..80),
         plausible: bool,
     ) {
-        if plausible && 8 <= bytes.len() {
-            let count = (bytes.len() - 8) / 8;
-            bytes.truncate(8 + 8 * count);
+        if plausible && bytes.len() >= 12 {
+            let count = (bytes.len() - 12) / 8;
+            bytes.truncate(12 + 8 * count);
             let count = u8::try_from(count).expect("it is small");
-            bytes[..8].copy_from_slice(&[1, 0, count, 0, 0, 0, 0, 0]);
+            bytes[..12].copy_from_slice(&[1, 0, count, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         }
         if let Ok(configuration) = decode_configuration(&bytes) {
             prop_assert_eq!(encode_configuration(&configuration), bytes);

@@ -12,11 +12,7 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::versions::Versions;
 
-/// The version of the encoding of [`PeerIncarnations`].
-const VERSION: u16 = 1;
-
-/// The newest version of the encoding of [`AppliedState`]. Version 1 had neither members nor the
-/// cluster version.
+/// The version of the encoding of [`AppliedState`].
 const RECORD_VERSION: u16 = 2;
 
 /// The bytes of the four words that follow the version: index, term, time and hash.
@@ -187,45 +183,33 @@ impl AppliedState {
         bytes.into()
     }
 
-    /// Decodes an applied state. Version 1 lists no members: the log does.
+    /// Decodes an applied state.
     ///
     /// # Errors
     /// The bytes are invalid or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, MetadataError> {
         let length = MetadataError::Length(bytes.len());
         let (version, body) = version_of(bytes)?;
-        if version > RECORD_VERSION || version == 0 {
+        if version != RECORD_VERSION {
             return Err(MetadataError::Version(version));
         }
         let (body, rest) = body.split_at_checked(RECORD_BYTES).ok_or(length)?;
-        let mut applied_state = AppliedState {
+        let (level, rest) = rest.split_first_chunk::<2>().ok_or(length)?;
+        Ok(AppliedState {
             applied: LogId { index: Index(word(body, 0)), term: Term(word(body, 1)) },
             time_ms: word(body, 2),
             hash: word(body, 3),
-            version: 0,
-            membership: Arc::default(),
-        };
-        if version == 1 {
-            return if rest.is_empty() { Ok(applied_state) } else { Err(length) };
-        }
-        let (level, rest) = rest.split_first_chunk::<2>().ok_or(length)?;
-        applied_state.version = u16::from_le_bytes(*level);
-        applied_state.membership = Arc::new(Membership::decode(rest)?);
-        Ok(applied_state)
+            version: u16::from_le_bytes(*level),
+            membership: Arc::new(Membership::decode(rest)?),
+        })
     }
 }
 
-fn version_of(bytes: &[u8]) -> Result<(u16, &[u8]), MetadataError> {
+/// Splits the version off the front of an encoding.
+pub(crate) fn version_of(bytes: &[u8]) -> Result<(u16, &[u8]), MetadataError> {
     let (version, body) =
         bytes.split_first_chunk::<2>().ok_or(MetadataError::Length(bytes.len()))?;
     Ok((u16::from_le_bytes(*version), body))
-}
-
-fn body_of(bytes: &[u8]) -> Result<&[u8], MetadataError> {
-    match version_of(bytes)? {
-        (VERSION, body) => Ok(body),
-        (other, _) => Err(MetadataError::Version(other)),
-    }
 }
 
 fn word(body: &[u8], at: usize) -> u64 {
@@ -265,11 +249,9 @@ impl PeerIncarnations {
         self.met.iter().map(|(peer, incarnation)| (*peer, *incarnation))
     }
 
-    /// Encodes the incarnations.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(2 + self.met.len() * 16);
-        bytes.put_u16_le(VERSION);
+    /// Encodes the incarnations, as the end of the member's metadata.
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(self.met.len() * 16);
         for (peer, incarnation) in &self.met {
             bytes.put_u64_le(peer.0);
             bytes.put_u64_le(*incarnation);
@@ -277,17 +259,10 @@ impl PeerIncarnations {
         bytes.freeze()
     }
 
-    /// Decodes the incarnations. Empty input means none.
-    ///
-    /// # Errors
-    /// The bytes are invalid or of an unknown version.
-    pub fn decode(bytes: &[u8]) -> Result<PeerIncarnations, MetadataError> {
-        if bytes.is_empty() {
-            return Ok(PeerIncarnations::default());
-        }
-        let body = body_of(bytes)?;
-        if body.len() % 16 != 0 {
-            return Err(MetadataError::Length(bytes.len()));
+    /// Decodes the incarnations, which must use all of `body`.
+    pub(crate) fn decode(body: &[u8]) -> Result<PeerIncarnations, MetadataError> {
+        if !body.len().is_multiple_of(16) {
+            return Err(MetadataError::Length(body.len()));
         }
         let mut met = BTreeMap::new();
         for at in 0..body.len() / 16 {
@@ -323,23 +298,6 @@ mod tests {
     }
 
     #[test]
-    fn an_applied_state_of_version_1_is_read() {
-        let words = [1_u64, 3, 1000, 5].map(u64::to_le_bytes).concat();
-        let bytes = [&[1, 0][..], &words].concat();
-        let applied_state = AppliedState::decode(&bytes).expect("version 1 is known");
-        assert_eq!(applied_state.applied, LogId { index: Index(1), term: Term(3) });
-        assert_eq!(
-            (applied_state.time_ms, applied_state.hash, applied_state.version),
-            (1000, 5, 0)
-        );
-        assert_eq!(*applied_state.membership, Membership::default());
-        assert_eq!(
-            AppliedState::decode(&[&bytes[..], &[0]].concat()),
-            Err(MetadataError::Length(35))
-        );
-    }
-
-    #[test]
     fn removed_members_are_remembered_and_can_return() {
         let of = |ids: &[u64]| Configuration::of_voters(ids.iter().copied().map(NodeId));
         let membership = Membership::new(of(&[1, 2, 3]));
@@ -365,7 +323,7 @@ mod tests {
     fn unknown_versions_and_lengths_are_rejected() {
         assert_eq!(AppliedState::decode(&[9, 0]), Err(MetadataError::Version(9)));
         assert_eq!(AppliedState::decode(&[1]), Err(MetadataError::Length(1)));
-        assert_eq!(AppliedState::decode(&[1, 0, 5]), Err(MetadataError::Length(3)));
+        assert_eq!(AppliedState::decode(&[2, 0, 5]), Err(MetadataError::Length(3)));
         assert_eq!(PeerIncarnations::decode(&[1, 0, 5]), Err(MetadataError::Length(3)));
     }
 
@@ -387,7 +345,7 @@ mod tests {
         let mut met = PeerIncarnations::default();
         met.insert(NodeId(7), 99);
         let once = met.encode();
-        let twice = [&once[..], &once[2..10], &98_u64.to_le_bytes()].concat();
+        let twice = [&once[..], &once[..8], &98_u64.to_le_bytes()].concat();
         assert_eq!(PeerIncarnations::decode(&twice), Err(MetadataError::Order));
     }
 

@@ -1,6 +1,6 @@
 //! The member's private metadata, which its log stores.
 //!
-//! | bytes | metadata of version 2 |
+//! | bytes | content |
 //! |---|---|
 //! | 0..2 | version: 2 |
 //! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back |
@@ -8,9 +8,7 @@
 //! | 8..32 | the quarantine: index, own hash, hash of the majority; else zeros |
 //! | 32..34 | the number of starts that follow |
 //! | 34.. | the newest start of each peer, in order: member ID (8), boot count (4), boot ID (8) |
-//! | then | the incarnations of the peers, encoded as metadata of version 1 |
-//!
-//! Version 1 holds only the incarnations, and is written when there is nothing else.
+//! | then | the incarnation of each peer, in order: member ID (8), incarnation (8) |
 
 use std::collections::BTreeMap;
 
@@ -18,7 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_net::handshake::Boot;
 use jangada_raft::{Index, NodeId};
 
-use crate::applied_state::{MetadataError, PeerIncarnations};
+use crate::applied_state::{MetadataError, PeerIncarnations, version_of};
 
 const VERSION: u16 = 2;
 
@@ -66,13 +64,9 @@ impl MemberMetadata {
     /// If it holds the starts of more than 65,535 peers.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let met = self.peer_incarnations.encode();
         let flag = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
         let flags =
             flag(self.quarantine.is_some(), QUARANTINED) | flag(self.is_rolled_back, ROLLED_BACK);
-        if flags == 0 && self.boots_min == 0 && self.peer_boots.is_empty() {
-            return met;
-        }
         let mut bytes = BytesMut::new();
         bytes.put_u16_le(VERSION);
         bytes.put_u16_le(flags);
@@ -85,7 +79,7 @@ impl MemberMetadata {
             bytes.put_u32_le(boot.count);
             bytes.put_u64_le(boot.boot_id);
         }
-        bytes.extend_from_slice(&met);
+        bytes.extend_from_slice(&self.peer_incarnations.encode());
         bytes.freeze()
     }
 
@@ -94,9 +88,12 @@ impl MemberMetadata {
     /// # Errors
     /// If the bytes are malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<MemberMetadata, MetadataError> {
-        if !bytes.starts_with(&VERSION.to_le_bytes()) {
-            let peer_incarnations = PeerIncarnations::decode(bytes)?;
-            return Ok(MemberMetadata { peer_incarnations, ..MemberMetadata::default() });
+        if bytes.is_empty() {
+            return Ok(MemberMetadata::default());
+        }
+        let (version, _) = version_of(bytes)?;
+        if version != VERSION {
+            return Err(MetadataError::Version(version));
         }
         let truncated = MetadataError::Length(bytes.len());
         let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(truncated)?;
@@ -104,7 +101,7 @@ impl MemberMetadata {
         let (flags, boots_min) = (head.get_u16_le(), head.get_u32_le());
         let (index, own, others) = (Index(head.get_u64_le()), head.get_u64_le(), head.get_u64_le());
         let split = rest.split_at_checked(usize::from(head.get_u16_le()) * BOOT_BYTES);
-        let (mut boots, met) = split.filter(|(_, met)| !met.is_empty()).ok_or(truncated)?;
+        let (mut boots, met) = split.ok_or(truncated)?;
         let mut peer_boots = BTreeMap::new();
         while boots.has_remaining() {
             let peer = NodeId(boots.get_u64_le());
@@ -144,13 +141,18 @@ mod tests {
     }
 
     #[test]
+    fn metadata_of_an_unknown_version_is_rejected() {
+        assert_eq!(MemberMetadata::decode(&[3, 0]), Err(MetadataError::Version(3)));
+    }
+
+    #[test]
     fn truncated_metadata_is_rejected() {
         let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
         let mut metadata = MemberMetadata { quarantine, ..MemberMetadata::default() };
         metadata.peer_incarnations.insert(NodeId(7), 99);
         metadata.peer_boots.insert(NodeId(7), Boot { count: 3, boot_id: 4 });
         let bytes = metadata.encode();
-        let whole = [HEAD_BYTES + BOOT_BYTES + 2, bytes.len()];
+        let whole = [HEAD_BYTES + BOOT_BYTES, bytes.len()];
         for length in (1..=bytes.len()).filter(|length| !whole.contains(length)) {
             assert!(
                 MemberMetadata::decode(&bytes[..length]).is_err(),

@@ -1,8 +1,7 @@
 //! The two versions that gate a rolling upgrade: the library's feature level and the application's
 //! command version.
 //!
-//! Both are encoded in one number. Builds that know only feature levels read a raised command
-//! version as an unsupported level, and stop.
+//! Both are encoded in one number, which handshakes and the applied state carry.
 
 use crate::machine::StateMachine;
 

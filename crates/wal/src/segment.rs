@@ -16,9 +16,8 @@ use crate::options::Identity;
 /// The most bytes of metadata. Every segment header holds the metadata, and is written twice.
 pub const METADATA_BYTES_MAX: usize = 16 << 10;
 
-/// The newest version of the format. Higher versions are rejected. A header without the features of
-/// version 2 is written as version 1, so that each header has a single encoding.
-pub(crate) const FORMAT_VERSION: u32 = 2;
+/// The version of the format. Others are rejected.
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
 /// The first bytes of a segment header.
 const MAGIC: [u8; 8] = *b"jangada\0";
@@ -88,7 +87,7 @@ impl SegmentHeader {
         bytes[0..8].copy_from_slice(&MAGIC);
         let length = FIXED_BYTES + configuration.len() + self.metadata.len();
         put_u32(&mut bytes, 12, u32::try_from(length).expect("headers are small"));
-        put_u32(&mut bytes, 16, self.version());
+        put_u32(&mut bytes, 16, FORMAT_VERSION);
         let vote = if self.hard_state.vote.is_some() { VOTE } else { 0 };
         put_u32(&mut bytes, 20, vote | if self.recovering { RECOVERING } else { 0 });
         put_u64(&mut bytes, 24, self.salt);
@@ -120,14 +119,6 @@ impl SegmentHeader {
         let crc = crc32c::crc32c(&bytes[12..]);
         put_u32(&mut bytes, 8, crc);
         bytes
-    }
-
-    /// The lowest format version that can express this header.
-    fn version(&self) -> u32 {
-        let Configuration { pending_voters, addresses, forced, .. } = &self.configuration;
-        let is_plain =
-            !self.recovering && pending_voters.is_empty() && addresses.is_empty() && !forced;
-        if is_plain { 1 } else { FORMAT_VERSION }
     }
 
     /// The start of a segment: the header twice, each copy in sectors of its own.
@@ -162,7 +153,7 @@ impl SegmentHeader {
             return Err(HeaderFault::Bad);
         }
         let version = u32_at(bytes, 16);
-        if !(1..=FORMAT_VERSION).contains(&version) {
+        if version != FORMAT_VERSION {
             return Err(HeaderFault::Format(version));
         }
         let configuration_bytes = u32_at(bytes, 124) as usize;
@@ -179,7 +170,7 @@ impl SegmentHeader {
         let (configuration, metadata) = bytes[FIXED_BYTES..].split_at(configuration_bytes);
         let configuration = decode_configuration(configuration).map_err(|_| HeaderFault::Bad)?;
         let vote = (u32_at(bytes, 20) & VOTE != 0).then(|| NodeId(u64_at(bytes, 80)));
-        let header = SegmentHeader {
+        Ok(SegmentHeader {
             salt: u64_at(bytes, 24),
             number: u64_at(bytes, 32),
             identity: Identity {
@@ -197,8 +188,7 @@ impl SegmentHeader {
             configuration,
             metadata: Bytes::copy_from_slice(metadata),
             recovering: u32_at(bytes, 20) & RECOVERING != 0,
-        };
-        if header.version() == version { Ok(header) } else { Err(HeaderFault::Bad) }
+        })
     }
 }
 

@@ -98,13 +98,6 @@ fn rows(data: &[u8]) {
 /// Decodes the input as an applied state and as a member's metadata. Both must round-trip.
 fn notes(data: &[u8]) {
     match AppliedState::decode(data) {
-        Ok(applied_state) if data.starts_with(&[1, 0]) => {
-            assert_eq!(
-                AppliedState::decode(&applied_state.encode()),
-                Ok(applied_state),
-                "a record stays what it is"
-            );
-        }
         Ok(applied_state) => assert_eq!(applied_state.encode(), data, "a record has one encoding"),
         Err(error) => check_error_message(&error),
     }
@@ -200,7 +193,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
     met.insert(jangada_raft::NodeId(2), 98);
     met.insert(jangada_raft::NodeId(7), 99);
     seeds.push([&[4][..], &applied_state.encode()].concat());
-    seeds.push([&[4][..], &met.encode()].concat());
     let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
     let metadata = MemberMetadata { peer_incarnations: met, quarantine, ..Default::default() };
     seeds.push([&[4][..], &metadata.encode()].concat());

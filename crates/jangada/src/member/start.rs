@@ -279,7 +279,7 @@ fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
 fn fill_in_membership(applied_state: &mut AppliedState, start: &MemberStart) {
     let applied = applied_state.applied.index;
     if applied_state.membership.configuration() == &Configuration::default() {
-        // The state machine starts empty, or its applied state is of version 1.
+        // The state machine starts empty.
         let applied_ones = start.configurations.iter().rev();
         let newest = applied_ones.map(|(at, c)| (*at, c)).find(|(at, _)| *at <= applied);
         let configuration = newest.map_or(&start.configuration, |(_, c)| c);
