@@ -1,6 +1,7 @@
 //! Attacks on the peer port.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ fn an_impostor_of_a_member_is_ignored() {
     };
     let poses = [
         Pose { member: NodeId(2), proof: proof(), refusal: "with another data directory" },
-        Pose { member: NodeId(2), proof: None, refusal: "with another data directory" },
+        Pose { member: NodeId(2), proof: None, refusal: "has not proven to member 1" },
         Pose { member: NodeId(9), proof: proof(), refusal: "does not know member 9" },
     ];
     for Pose { member, proof, refusal } in poses {
@@ -129,15 +130,16 @@ fn a_member_without_a_quorum_rejects_a_stranger_at_an_outdated_seed() {
     nodes.into_iter().for_each(|node| node.stop().unwrap());
     let alone = start(1);
     alone.handle().propose(b"alone").wait().expect_err("it waits for a leader in vain");
+    let key = Arc::new(PeerKey::generate());
     let stranger = TransportConfig {
         advertised: Advertised { addresses: vec![outdated.clone()], replaces: 0 },
+        proof: Some(Proof { key, peers: BTreeMap::new(), is_demanded: true }),
         ..dialer(cluster, NodeId(9), &places[0].1)
     };
     attack(stranger, "does not know member 9");
 }
 
-/// Members run without proof during a downgrade. A member that has lost its key shows whether the
-/// others still demand it.
+/// Members run without proof to readmit one that has lost its key, and then learn its new one.
 #[test]
 fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
     let directory = tempfile::tempdir().expect("a folder");

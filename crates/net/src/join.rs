@@ -33,10 +33,6 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// The size of a response before its members: magic, length, cluster, version, member found, count.
 const RESPONSE_BYTES: usize = 8 + 4 + 8 + 2 + 9 + 2;
 
-/// A pseudo-address that requests the members' keys. Older servers ignore it, and older clients
-/// could not decode the keys.
-const WITH_KEYS: &str = "with-keys";
-
 /// How long each step of a request to one address may take, so that a silent member does not use
 /// up the time for asking the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,7 +51,7 @@ pub struct MemberList {
     pub member: Option<NodeId>,
     /// All members, ordered by ID.
     pub members: Vec<MemberInfo>,
-    /// The keys of the members that the responding one has met, if requested.
+    /// The keys of the members that the responding one has met.
     pub keys: BTreeMap<NodeId, PublicKey>,
 }
 
@@ -126,12 +122,8 @@ pub(crate) fn has_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
-pub(crate) fn wants_keys(addresses: &[String]) -> bool {
-    addresses.iter().any(|address| address == WITH_KEYS)
-}
-
 pub(crate) fn encode(own: &[String]) -> Bytes {
-    let addresses = put_addresses(&[&[WITH_KEYS.to_owned()], own].concat());
+    let addresses = put_addresses(own);
     let mut out = start_with(MAGIC, REQUEST_BYTES + addresses.len());
     out.put_slice(&addresses);
     finish(out)
@@ -170,10 +162,8 @@ impl MemberList {
             out.put_u16_le(u16::try_from(addresses.len()).expect("addresses are bounded"));
             out.put_slice(&addresses);
         }
-        if !self.keys.is_empty() {
-            for member in &self.members {
-                out.put_slice(&self.keys.get(&member.id).map_or([0; 32], |key| key.0));
-            }
+        for member in &self.members {
+            out.put_slice(&self.keys.get(&member.id).map_or([0; 32], |key| key.0));
         }
         let length = u32::try_from(out.len() + 4).expect("clusters are small");
         out[8..12].copy_from_slice(&length.to_le_bytes());
@@ -208,7 +198,7 @@ impl MemberList {
         }
         let member = (found == 1).then_some(member);
         let (listed, rest) = fields.as_chunks();
-        if !rest.is_empty() || (!listed.is_empty() && listed.len() != members.len()) {
+        if !rest.is_empty() || listed.len() != members.len() {
             return None;
         }
         let known = members.iter().zip(listed).filter(|(_, key)| **key != [0; 32]);
@@ -457,8 +447,7 @@ mod tests {
         let mut bytes = BytesMut::from(&encode(&own)[..]);
         assert!(has_magic(&bytes));
         let arrived = decode(&mut bytes).expect("sound").expect("whole");
-        assert!(wants_keys(&arrived));
-        assert_eq!(arrived[1..], own);
+        assert_eq!(arrived, own);
         assert!(bytes.is_empty());
     }
 }

@@ -258,9 +258,9 @@ fn the_bytes_are_the_documented_ones() {
     let hello = identity(1).hello(NodeId(2), Some(1002), ConnectionClass::Entries);
     assert_eq!(
         hex(&hello.encode()),
-        "6a616e676164610a4c00030005000101c1000000000000000100000000000000\
+        "6a616e676164610a5000030005000101c1000000000000000100000000000000\
          0200000000000000e903000000000000d107000000000000ea03000000000000\
-         00000000000000003c5d5fe8"
+         0000000000000000000000004e00d855"
     );
     let sentence = "no".to_owned();
     let refusal = Refusal { code: RefusalCode::Malformed, sentence };

@@ -103,7 +103,8 @@ pub struct Config {
     /// The keys of the other members ([`MemberList::keys`]).
     pub peer_keys: BTreeMap<NodeId, PublicKey>,
     /// Whether a member that has shown a key must prove that it still holds it. Only disable this
-    /// while members are downgraded to a version without keys.
+    /// for a while: to readmit a member that has lost its key, or to let a member catch up whose
+    /// peers were all replaced while it was down.
     pub demand_proof: bool,
     /// The member's limits and intervals.
     pub options: Options,

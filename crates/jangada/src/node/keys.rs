@@ -5,9 +5,6 @@
 //! | `peer-key` | this member's key pair as PKCS#8, readable by its owner alone |
 //! | `known-peers` | a line for each known peer: its ID and its public key, in hexadecimal |
 //! | `spent-seeds` | a line for each seed at which no unknown member is accepted any more |
-//!
-//! The keys are not in the log's metadata, because earlier versions reject metadata of another
-//! form.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

@@ -319,7 +319,7 @@ fn proof(config: &Config, disk: &FileDisk) -> Result<Option<Proof>, NodeError> {
         Err(error) => return Err(disk_failed(config, error)),
     };
     if !config.demand_proof {
-        // A peer that was downgraded and upgraded again may show a new key.
+        // A peer that has lost its key shows a new one.
         keys::save(disk, &BTreeMap::new()).map_err(|error| disk_failed(config, error))?;
         return Ok(Some(Proof { key, peers: BTreeMap::new(), is_demanded: false }));
     }

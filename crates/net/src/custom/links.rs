@@ -91,7 +91,7 @@ impl Link {
     /// A full queue loses the ping, and the next tick sends another.
     fn ping(&mut self, own: &Own, addresses: &[String], transport: &mut dyn PeerTransport) {
         self.ping_last += 1;
-        // The peer may have been restarted with an older program.
+        // The peer may have been restarted with a program that lacks the negotiated version.
         let route = Route { version: OLDEST_VERSION, ..self.route(self.ping_last) };
         let ping = envelope::encode(own, route, &Body::Ping(addresses.to_vec()));
         let _ = transport.send(&self.peer, Control, ping);

@@ -174,7 +174,7 @@ mod tests {
     fn restarts_are_accepted() {
         let mut history = BootHistory::default();
         // The third process arrives while connections of the second are still open, as after a
-        // power failure. Some starts are missed, and an older program does not count.
+        // power failure. Some starts are missed, and one on a full disk is not counted.
         let boots = [(1, 1, false), (2, 2, false), (3, 3, true), (9, 4, false), (0, 5, true)];
         for (count, boot_id, is_connected) in boots {
             assert_eq!(dials(&mut history, boot(count, boot_id), is_connected), Ok(()));

@@ -13,10 +13,10 @@ use super::proof::Offer;
 pub const MAGIC: [u8; 8] = *b"jangada\n";
 
 /// The size of the shortest hello in bytes.
-pub const HELLO_BYTES: usize = 76;
+pub const HELLO_BYTES: usize = 80;
 
-/// The size of the shortest reply in bytes: without a reason and without the boot count.
-pub const REPLY_BYTES: usize = 60;
+/// The size of the shortest reply in bytes: one without a reason.
+pub const REPLY_BYTES: usize = 64;
 
 /// The largest accepted record. It has room for fields of later versions, but limits the memory
 /// that an unknown client can occupy.
@@ -146,7 +146,7 @@ impl Hello {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let addresses = put_addresses(&self.addresses);
-        let mut out = start(HELLO_BYTES + addresses.len() + 4 + Offer::BYTES);
+        let mut out = start(HELLO_BYTES + addresses.len() + Offer::BYTES);
         out.put_u16_le(self.oldest);
         out.put_u16_le(self.newest);
         out.put_u8(self.class_number);
@@ -161,9 +161,7 @@ impl Hello {
         out.put_u16_le(u16::try_from(addresses.len()).expect("addresses are bounded"));
         out.put_u32_le(self.boots);
         out.put_slice(&addresses);
-        if self.replaces != 0 || self.offer.is_some() {
-            out.put_u32_le(self.replaces);
-        }
+        out.put_u32_le(self.replaces);
         if let Some(offer) = &self.offer {
             offer.put(&mut out);
         }
@@ -190,9 +188,9 @@ impl Hello {
         let boots = fields.get_u32_le();
         let addresses = fields.get(..length).and_then(decode_addresses);
         let addresses = addresses.ok_or(RecordError::Addresses)?;
-        let later = &fields[length..];
-        let replaces = later.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
-        let offer = later.get(4..).and_then(Offer::decode);
+        fields.advance(length);
+        let replaces = fields.try_get_u32_le().map_err(|_| RecordError::Addresses)?;
+        let offer = Offer::decode(&fields);
         Ok(Some(Hello {
             oldest,
             newest,
@@ -250,7 +248,7 @@ impl Reply {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let sentence = truncate_reason(&self.sentence);
-        let mut out = start(REPLY_BYTES + sentence.len() + 4);
+        let mut out = start(REPLY_BYTES + sentence.len());
         out.put_u8(self.code);
         out.put_u8(0);
         out.put_u16_le(self.version);
@@ -290,8 +288,8 @@ impl Reply {
             return Err(RecordError::Sentence);
         }
         let sentence = sanitise_reason(&fields[..length]);
-        // Older programs omit the boot count.
-        let boots = fields[length..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
+        fields.advance(length);
+        let boots = fields.try_get_u32_le().map_err(|_| RecordError::Sentence)?;
         Ok(Some(Reply {
             code,
             version,

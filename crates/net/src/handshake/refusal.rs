@@ -205,8 +205,8 @@ impl Refusal {
             code: RefusalCode::Unproven,
             sentence: format!(
                 "what runs as member {claimed} has not proven to member {witness} that it is that \
-                 member; if it is, put back the file peer-key of its log's directory; if it runs an \
-                 older version again, start the other members with --peer-proof=false; if it is not, \
+                 member; if it is, put back the file peer-key of its log's directory; if that is lost, \
+                 start the other members with --peer-proof=false; if it is not that member, \
                  restrict access to the peer port"
             ),
         }

@@ -72,6 +72,13 @@ struct DialerProof {
     proven: Option<PublicKey>,
 }
 
+impl DialerProof {
+    /// Whether the acceptor has proven a key, which is the wanted one if there is one.
+    fn is_complete(&self) -> bool {
+        self.proven.is_some_and(|proven| self.wanted.is_none_or(|wanted| wanted == proven))
+    }
+}
+
 impl Outgoing {
     /// A connection to `to`, with the hello queued. `incarnation` is the first known one of that
     /// member, if any. At most `queue_bytes_max` bytes of messages are queued. `own` are this
@@ -103,7 +110,7 @@ impl Outgoing {
         }
     }
 
-    /// Makes this member prove `own` if the acceptor asks, and the acceptor prove `wanted`, if
+    /// Makes this member prove `own`, and the acceptor prove a key: `wanted`, if that is
     /// given. Call this before anything is sent.
     #[must_use]
     pub fn proving(mut self, own: Arc<PeerKey>, wanted: Option<PublicKey>) -> Outgoing {
@@ -144,8 +151,7 @@ impl Outgoing {
         }
         let reply = self.reply.insert(reply);
         let proven = self.proof.as_ref().and_then(|proof| proof.proven);
-        let wanted = self.proof.as_ref().and_then(|proof| proof.wanted);
-        let is_trusted = wanted.is_none() || wanted == proven;
+        let is_trusted = self.proof.as_ref().is_none_or(DialerProof::is_complete);
         let unproven = || Refusal::unproven(self.hello.to, self.identity.member);
         let peer_identity = match check_welcome(&self.identity, &self.hello, reply) {
             Ok(peer_identity) if is_trusted => PeerIdentity { key: proven, ..peer_identity },
@@ -264,7 +270,7 @@ impl Incoming {
         Incoming { identity, group, buffer, peer_identity: None, key: None, unproven: None }
     }
 
-    /// Makes this member prove `own`, and the dialer prove its key, if it has one.
+    /// Makes this member prove `own`, and rejects a dialer that proves no key.
     #[must_use]
     pub fn proving(self, own: Arc<PeerKey>) -> Incoming {
         Incoming { key: Some(own), ..self }
@@ -333,7 +339,8 @@ impl Incoming {
                 hello
             }
         };
-        let known = known(&hello);
+        let lacks_key = self.key.is_some() && hello.offer.is_none();
+        let known = if lacks_key { Known::Unproven } else { known(&hello) };
         let is_known_member = known == Known::Member(Some(hello.incarnation));
         let disclosed = match is_known_member || self.key.is_none() {
             true => self.identity,

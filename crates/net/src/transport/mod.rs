@@ -84,7 +84,8 @@ pub struct TransportConfig {
     pub limits: TransportLimits,
     /// Secures connections. Without it, only plain text is possible.
     pub security: Option<Arc<dyn Security>>,
-    /// How members prove their identity. Without it, a member ID is enough to impersonate a member.
+    /// How members prove their identity. Without it, a member ID is enough to impersonate a member,
+    /// and transports that have a proof reject this one.
     pub proof: Option<Proof>,
 }
 
@@ -107,8 +108,8 @@ pub struct Proof {
     pub key: Arc<PeerKey>,
     /// The known keys of peers.
     pub peers: BTreeMap<NodeId, PublicKey>,
-    /// Whether peers must prove the keys that this member remembers. Operators may turn this off
-    /// while members run an older version without keys.
+    /// Whether peers must prove the keys that this member remembers. Operators turn this off to
+    /// readmit a member that has lost its key, or to let one catch up that knows none of its peers.
     pub is_demanded: bool,
 }
 

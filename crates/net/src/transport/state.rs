@@ -41,7 +41,7 @@ use crate::handshake::{
 };
 use crate::session::{Outgoing, PushError};
 use crate::{
-    ConnectionClass, MemberInfo, MemberList, PeerMessage, Security, host_port, is_secured, join,
+    ConnectionClass, MemberInfo, MemberList, PeerMessage, Security, host_port, is_secured,
 };
 
 /// The configuration and the mutable state of one transport.
@@ -341,13 +341,11 @@ impl Shared {
     pub(super) fn member_list_for(&self, addresses: &[String]) -> Option<MemberList> {
         let state = self.state.borrow();
         let mut member_list = state.member_list.as_ref()?.for_requester(addresses);
-        if join::wants_keys(addresses) {
-            let own = self.key.iter().map(|key| (self.identity.member, key.public()));
-            let known = state.keys.iter().map(|(id, key)| (*id, *key)).chain(own);
-            let MemberList { members, keys, .. } = &mut member_list;
-            keys.clear();
-            keys.extend(known.filter(|(id, _)| members.iter().any(|member| member.id == *id)));
-        }
+        let own = self.key.iter().map(|key| (self.identity.member, key.public()));
+        let known = state.keys.iter().map(|(id, key)| (*id, *key)).chain(own);
+        let MemberList { members, keys, .. } = &mut member_list;
+        keys.clear();
+        keys.extend(known.filter(|(id, _)| members.iter().any(|member| member.id == *id)));
         Some(member_list)
     }
 

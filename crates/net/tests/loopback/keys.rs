@@ -41,7 +41,7 @@ fn members_learn_one_anothers_keys_and_demand_them() {
             (Some(keys), None)
         );
 
-        // Another program replaces the second member, with another key or as an earlier version.
+        // Another program replaces the second member, with another key or with none.
         two.transport.stop();
         drop(two);
         one.until_down(2, 1).await;
@@ -55,9 +55,8 @@ fn members_learn_one_anothers_keys_and_demand_them() {
     });
 }
 
-/// A rolling upgrade: one side has no key, and either side may dial.
 #[test]
-fn an_earlier_version_is_welcome_while_its_member_has_shown_no_key() {
+fn a_peer_without_a_key_is_rejected_even_at_the_first_contact() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
@@ -65,12 +64,10 @@ fn an_earlier_version_is_welcome_while_its_member_has_shown_no_key() {
         let one =
             Member::start(TransportConfig { proof, ..config(1, vec![peer(2, two_address)]) }, one);
         let two = Member::start(config(2, vec![peer(1, one_address)]), two);
-        one.until_open(2, 1).await;
-        two.until_open(1, 1).await;
-        two.send(1, &heartbeat(1)).expect("its connections are open");
-        one.send(2, &heartbeat(2)).expect("its connections are open");
-        one.until_received(2, ConnectionClass::Control, 1).await;
-        two.until_received(1, ConnectionClass::Control, 1).await;
+        two.until_refused("has not proven to member 1").await;
+        one.until_refused("has not proven to member 1").await;
+        let is_up = |event: &TransportEvent| matches!(event, TransportEvent::Up { .. });
+        assert!(!one.events().iter().chain(&two.events()).any(is_up));
     });
 }
 

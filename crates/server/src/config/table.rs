@@ -372,7 +372,7 @@ const SECURITY: &[Setting] = &[
         "peer-proof",
         Bool,
         "true",
-        "members prove their identity with peer keys; false only for a downgrade",
+        "members prove their identity with peer keys; false only to readmit a member",
     ),
     Setting::supported(
         "peer-cert-allowed-cn",
