@@ -38,6 +38,5 @@ mod restarts;
 mod sim;
 mod snapshots;
 mod tls;
-mod upgrade;
 mod watch;
 mod wire;

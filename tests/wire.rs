@@ -123,7 +123,7 @@ fn every_method_has_the_frames_and_fields_of_etcd() {
         .collect();
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let mut differences = Vec::new();
-        // Older versions are built without gzip.
+        // Before 3.6, etcd is built without gzip.
         let encodings =
             if "3.6" < &*etcd.version { &["identity", "gzip", "br"][..] } else { &["identity"] };
         for encoding in encodings {

@@ -74,7 +74,7 @@ async fn restored(source: &Cluster, plan: Plan, login: &str) -> Cluster {
     succeeds(ask(source, &format!("snapshot save {} {login}", file.display()))).await;
     for member in 0..target.members.len() {
         let (mut command, more) = match &target.program {
-            Program::Jangada | Program::Earlier(_) => (jangada(), Some("--standby")),
+            Program::Jangada | Program::JangadaAt(_) => (jangada(), Some("--standby")),
             Program::Etcd(etcd) => (third_party::restorer(etcd), None),
         };
         command

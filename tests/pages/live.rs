@@ -513,7 +513,7 @@ fn the_page_is_read_only_closed_to_other_origins_and_can_be_switched_off() {
 #[ignore = "a benchmark"]
 fn benchmark() {
     let program = std::env::var_os("JANGADA_BINARY").map(PathBuf::from);
-    let program = program.map_or(Program::Jangada, Program::Earlier);
+    let program = program.map_or(Program::Jangada, Program::JangadaAt);
     let seconds = std::env::var("JANGADA_SECONDS").map_or(Ok(10), |text| text.parse());
     let period = Duration::from_secs(seconds.expect("JANGADA_SECONDS is a whole number"));
     run(LIMIT + 100 * period, async {

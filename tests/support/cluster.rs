@@ -22,8 +22,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) enum Program {
     Jangada,
-    /// An earlier build of Jangada.
-    Earlier(PathBuf),
+    /// The Jangada at this path, such as an optimised one for a benchmark.
+    JangadaAt(PathBuf),
     Etcd(Etcd),
 }
 
@@ -35,7 +35,7 @@ impl Program {
                 command.arg("server");
                 command
             }
-            Program::Earlier(path) => Command::new(path),
+            Program::JangadaAt(path) => Command::new(path),
             Program::Etcd(etcd) => Command::new(&etcd.path),
         }
     }
@@ -43,7 +43,7 @@ impl Program {
     pub(crate) fn name(&self) -> String {
         match self {
             Program::Jangada => "jangada".to_owned(),
-            Program::Earlier(path) => path.display().to_string(),
+            Program::JangadaAt(path) => path.display().to_string(),
             Program::Etcd(etcd) => format!("etcd {}", etcd.version),
         }
     }

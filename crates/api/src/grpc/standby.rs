@@ -25,7 +25,7 @@ pub(crate) async fn step<B: MemberApi>(
         let guard = context.api.store().read();
         (guard.revision(), guard.standby_epoch())
     };
-    // Outside a standby, such a command would stop members of older builds.
+    // Outside a standby, a step has no effect, so none is proposed.
     let pb::StepRequest { step, list_leases, list_keys_of_lease } = match epoch {
         Some(_) => decode(context, message).await?.message,
         None => pb::StepRequest::default(),

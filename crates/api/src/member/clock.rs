@@ -69,11 +69,6 @@ impl ClusterClock {
         state.is_known = true;
     }
 
-    /// Falls back to the entries' times, because the leader does not return its time.
-    pub(super) fn rely_on_entries(&self) {
-        self.state().is_known = true;
-    }
-
     pub(super) fn is_known(&self) -> bool {
         self.state().is_known
     }

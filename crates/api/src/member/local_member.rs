@@ -352,9 +352,6 @@ const PROPOSAL_RETRIES_MAX: usize = 200;
 /// a leadership transfer.
 const LESSOR_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often the leader's time is requested before the member relies on the times of entries.
-const TIME_REQUESTS_MAX: usize = 5;
-
 /// For how many election timeouts a request with a token waits for the leader's time. An ordinary
 /// election takes less than one.
 const LEADER_TIMEOUTS: u32 = 2;
@@ -746,23 +743,20 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     async fn renew_time(&self) -> Result<(), RequestError> {
-        let Inner { member, timer, clock, .. } = &*self.inner;
+        let Inner { member, timer, .. } = &*self.inner;
         let learnt = async {
-            for _ in 0..TIME_REQUESTS_MAX {
+            loop {
                 match self.learn_time().await {
                     Ok(()) => return Ok(()),
                     Err(LeaderCallError::Stopped) => return Err(RequestError::Stopped),
                     Err(LeaderCallError::NoLeader) => return Err(RequestError::NoLeader),
                     Err(_) => {
                         self.pause(LESSOR_PAUSE).await;
-                        // A leader that has just died must not pass for one of an older version.
+                        // The leader may have just died. This waits until one is confirmed.
                         self.read_barrier().await?;
                     }
                 }
             }
-            // A leader of an older version does not answer this.
-            clock.rely_on_entries();
-            Ok(())
         };
         let timeout = member.election_timeout * LEADER_TIMEOUTS;
         timer.within(timeout, learnt).await.unwrap_or(Err(RequestError::NoLeader))
@@ -781,7 +775,6 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         let is_full = lock(disks).is_full();
         let response = member.handle.call_leader(DiskReport { is_full }.encode());
         let answered = timer.within(member.election_timeout, response).await;
-        // Older versions do not know the request.
         let response = answered.and_then(Result::ok).and_then(|bytes| DiskResponse::decode(&bytes));
         let mut full = response.map_or_else(Vec::new, |response| response.full);
         if is_full && !full.contains(&member.member_id) {

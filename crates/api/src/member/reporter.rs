@@ -41,7 +41,6 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
         let request = overview.board().report(overview.now_ms(), own, report);
         if api.status().leader.is_some() {
             let response = api.handle().call_leader(overview::encode(&request));
-            // Older versions do not know the request.
             if let Ok(Ok(bytes)) = tokio::time::timeout(EXCHANGE_TIMEOUT, response).await
                 && let Some(table) = overview::decode(&bytes)
             {

@@ -56,7 +56,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// seconds, members check every second, and clocks differ.
 pub(super) const REPORTED_US: u64 = 8_000_000;
 
-/// Alarms of an older build may name a removed member.
+/// A removed member, which an alarm may still name.
 pub(super) const GONE: u64 = 0x60_6e65;
 
 /// The member that raises this alarm while its disk is full.
@@ -496,7 +496,8 @@ impl Service {
     }
 
     /// The change of the NOSPACE alarm that a member requests, if its process runs. Simulated
-    /// stores have no quota, so the alarm stands for an older build's alarm for a full disk.
+    /// stores have no quota, so one member raises the alarm while its disk is full, as a client
+    /// may.
     pub fn alarm_for_space(
         &mut self,
         world: &World<StoreApplication>,
@@ -527,8 +528,8 @@ impl Service {
             member: GONE,
             kind: AlarmKind::NoSpace,
         };
-        let is_older = member == FIRST && status.log_full && observed.raised.is_empty();
-        let command = if is_older { raise } else { process.space.step(now, &observed)? };
+        let is_due = member == FIRST && status.log_full && observed.raised.is_empty();
+        let command = if is_due { raise } else { process.space.step(now, &observed)? };
         let Command::Alarm { action, member, .. } = command else {
             panic!("the space on a disk is a reason for alarms alone");
         };
