@@ -92,7 +92,7 @@ fn the_load_of_kubernetes_updates_watches_and_compacts() {
 }
 
 #[test]
-fn bench_baseline_runs_three_processes_and_stops_them() {
+fn bench_baseline_measures_disk_and_network_and_leaves_no_file() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
         .args(["bench", "baseline", "--runs=1", "--duration=200ms", "-o", "json", "--baseline-dir"])
@@ -101,11 +101,10 @@ fn bench_baseline_runs_three_processes_and_stops_them() {
         .expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let report: Value = serde_json::from_slice(&output.stdout).expect("it is JSON");
-    for what in ["put", "call"] {
-        let count = &report["rounds"][0]["processes"][what]["count"];
+    for what in ["fdatasync", "ping_pong"] {
+        let count = &report["rounds"][0]["baseline"][what]["count"];
         assert!(count.as_u64().is_some_and(|count| count > 0), "{what}: {report}");
     }
-    assert!(report["rounds"][0]["calls"].as_f64().is_some_and(|rate| rate > 0.0), "{report}");
     assert_eq!(folder.path().read_dir().expect("it is there").count(), 0);
 }
 

@@ -5,7 +5,6 @@
 //! current-thread runtime, requests directly on HTTP/2 connections, no timer per request.
 
 pub mod baseline;
-pub mod baseline_put;
 mod connection;
 pub mod connections;
 mod error;

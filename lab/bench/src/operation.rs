@@ -8,7 +8,6 @@ use jangada_etcd_proto::etcdserverpb::request_op::Request;
 use jangada_etcd_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::Status;
 
-use crate::baseline_put;
 use crate::http2::Channel;
 use crate::renewal;
 
@@ -42,8 +41,6 @@ pub enum Operation {
         /// The number of keys.
         keys: u64,
     },
-    /// Makes an empty call to a minimal process (see [`crate::baseline_put`]).
-    Nothing,
     /// Renews a lease, on its own stream. There are as many leases as clients. They are granted
     /// before the first request and revoked after the last.
     KeepAlive,
@@ -67,7 +64,6 @@ impl Operation {
             Operation::Mixed { reads_percent } => format!("mixed, {reads_percent} % reads"),
             Operation::RangeLinearizable { keys } => format!("range of {keys}, linearizable"),
             Operation::RangeSerializable { keys } => format!("range of {keys}, serializable"),
-            Operation::Nothing => "nothing".to_owned(),
             Operation::KeepAlive => "lease keep-alive".to_owned(),
             Operation::Kubernetes { .. } => "kubernetes".to_owned(),
         }
@@ -102,7 +98,6 @@ impl Operation {
                 true => channel.call_unread(RANGE, range(key, 1, false)).await,
                 false => channel.call_unread(PUT, put(key)).await,
             },
-            Operation::Nothing => channel.call_unread(baseline_put::CALL, ()).await,
             Operation::KeepAlive => renewal::renew(channel, number).await,
             Operation::Kubernetes { .. } => unreachable!("its objects make the requests"),
             Operation::Txn => {

@@ -4,7 +4,6 @@
 //! rounds.
 
 mod arguments;
-pub mod cache_line;
 pub mod cpu;
 mod report;
 mod spread;

@@ -17,8 +17,6 @@ pub struct Report {
     pub seconds: f64,
     /// The number of cores.
     pub cores: usize,
-    /// `None` with one core.
-    pub cache_line_round_trip_ns: Option<Spread>,
     /// The results, scenario by scenario.
     pub measured: Vec<Measured>,
 }
@@ -96,19 +94,11 @@ impl std::fmt::Display for Report {
             column.set_cell_alignment(CellAlignment::Right);
         }
         writeln!(f, "{table}")?;
-        writeln!(
+        write!(
             f,
             "Medians of {} alternating runs of {} s, with the least and the most; the ratio is that of \
              the first\nfigure to the same figure of the scenario's first subject, run by run.",
             self.runs, self.seconds
-        )?;
-        match &self.cache_line_round_trip_ns {
-            Some(spread) => write!(
-                f,
-                "A cache line between two of {} cores and back, in every round: {spread} ns.",
-                self.cores
-            ),
-            None => write!(f, "One core."),
-        }
+        )
     }
 }

@@ -4,7 +4,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use crate::arguments::{Arguments, Output};
-use crate::cache_line;
 use crate::report::{Measured, MeasuredMetric, Report};
 use crate::spread::Spread;
 
@@ -61,7 +60,6 @@ impl<'a> Subject<'a> {
 pub struct Suite {
     arguments: Arguments,
     name: String,
-    round_trips_ns: Vec<f64>,
     measured: Vec<Measured>,
 }
 
@@ -75,12 +73,7 @@ impl Suite {
     /// A suite without results.
     #[must_use]
     pub fn new(name: &str, arguments: &Arguments) -> Suite {
-        Suite {
-            arguments: arguments.clone(),
-            name: name.to_owned(),
-            round_trips_ns: Vec::new(),
-            measured: Vec::new(),
-        }
+        Suite { arguments: arguments.clone(), name: name.to_owned(), measured: Vec::new() }
     }
 
     /// Whether the scenario was requested.
@@ -104,8 +97,6 @@ impl Suite {
             if std::io::stderr().is_terminal() {
                 eprint!("\r\x1b[K{}: {scenario}, run {} of {rounds}", self.name, round + 1);
             }
-            let round_trip = cache_line::round_trip();
-            self.round_trips_ns.extend(round_trip.map(|time| time.as_secs_f64() * 1e9));
             for turn in 0..count {
                 let at = (round + turn) % count;
                 metrics[at].push((subjects[at].run)(self.arguments.time()));
@@ -132,7 +123,6 @@ impl Suite {
             runs: self.arguments.runs,
             seconds: self.arguments.seconds,
             cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
-            cache_line_round_trip_ns: Spread::of(self.round_trips_ns),
             measured: self.measured,
         }
     }

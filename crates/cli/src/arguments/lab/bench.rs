@@ -1,6 +1,5 @@
 //! Options of benchmarks.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -135,30 +134,15 @@ Operations are put, get, serializable-get, txn, mixed, range and keep-alive. The
 command starts both clusters in a temporary folder in --dir. Without an etcd it
 measures only Jangada.")]
     Compare(Compare),
-    /// Measure the disk, the network and gRPC of this machine.
+    /// Measure the disk and the network of this machine.
     #[command(after_help = "\
 Examples:
   jangada bench baseline
   jangada bench baseline --dir jangada-dev --runs 5    compare a put with them
 
-The baseline of a put is an empty call to three processes that each write and
-sync.")]
+The baseline of a put is one sync and two round trips.")]
     #[command(alias = "floor")]
     Baseline(BaselineBench),
-    /// Serve for 'bench baseline'.
-    #[command(hide = true)]
-    BaselineFollower {
-        /// Where to write
-        file: PathBuf,
-    },
-    /// Serve for 'bench baseline'.
-    #[command(hide = true)]
-    BaselineLeader {
-        /// Where to write
-        file: PathBuf,
-        /// The followers' addresses
-        followers: Vec<SocketAddr>,
-    },
     /// Measure watch events, also with a stalled stream.
     #[command(after_help = WATCH_BENCH_AFTER_HELP)]
     Watch(WatchBench),
@@ -498,12 +482,9 @@ pub(crate) struct BaselineBench {
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) runs: u32,
-    /// Duration of each measurement
+    /// Duration of the puts in each run
     #[arg(long, default_value = "2s", value_parser = duration)]
     pub(crate) duration: Duration,
-    /// Clients for empty calls and reads
-    #[arg(long, default_value_t = 1000)]
-    pub(crate) clients: usize,
     /// Directory on the disk to measure
     #[arg(long, alias = "floor-dir", value_name = "DIR", default_value = ".")]
     pub(crate) baseline_dir: PathBuf,

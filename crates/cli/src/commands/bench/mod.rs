@@ -19,7 +19,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use jangada_bench::baseline::Baseline;
 use jangada_bench::load::{self, KeyOrder, Operation, Progress, Stop};
-use jangada_bench::{Access, BenchError, Latency, baseline_put, status};
+use jangada_bench::{Access, BenchError, Latency, status};
 use serde_json::json;
 
 use crate::arguments::{self, Bench, BenchCommand, Consistency, Format, Keys, Load};
@@ -70,10 +70,6 @@ pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Fail
         BenchCommand::Hostile(bench) => hostile::run(options, bench),
         BenchCommand::Leases(bench) => leases::run(options, bench),
         BenchCommand::Baseline(baseline) => baseline::run(options, baseline),
-        BenchCommand::BaselineFollower { file } => Ok(baseline_put::follow(file)?),
-        BenchCommand::BaselineLeader { file, followers } => {
-            Ok(baseline_put::lead(file, followers)?)
-        }
         BenchCommand::Watch(watch) => watch::run(options, watch),
     }
 }
