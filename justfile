@@ -60,7 +60,7 @@ bench:
 # Benchmarks the consensus module and the log alone, with their baselines
 # (docs/internals/benchmarks.md).
 bench-parts:
-    cargo bench -p jangada-measure
+    cargo bench -p jangada-bench
 
 # The same as continuous integration; installs third-party programs.
 ci:

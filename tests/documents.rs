@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const FOLDERS: [&str; 7] =
-    ["benches/", "crates/", "docs/", "examples/", "lab/", "packaging/", "tests/"];
+const FOLDERS: [&str; 6] = ["crates/", "docs/", "examples/", "lab/", "packaging/", "tests/"];
 
 fn root() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))

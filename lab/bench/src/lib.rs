@@ -15,6 +15,7 @@ mod kubernetes;
 mod latency;
 pub mod leases;
 pub mod load;
+pub mod measure;
 mod open_loop;
 mod operation;
 pub mod process;

@@ -3,9 +3,9 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use crate::arguments::{Arguments, Output};
-use crate::report::{Measured, MeasuredMetric, Report};
-use crate::spread::Spread;
+use super::arguments::{Arguments, Output};
+use super::report::{Measured, MeasuredMetric, Report};
+use super::spread::Spread;
 
 /// A value that a run has measured.
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -1,7 +1,7 @@
 //! The log's entries, bytes and syncs per second.
 //!
 //! ```text
-//! cargo bench -p jangada-measure --bench log -- [--dir DIRECTORY]
+//! cargo bench -p jangada-bench --bench log -- [--dir DIRECTORY]
 //! ```
 //!
 //! The baseline overwrites a file and calls fdatasync. The growing file shows a log without
@@ -19,7 +19,7 @@ use clap::Parser;
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
 use jangada::{Configuration, Entry, Log, LogBatch, LogPurge, NodeId};
-use jangada_measure::{Arguments, Metric, Subject, Suite};
+use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
 
 const PAYLOAD_BYTES: usize = 256;

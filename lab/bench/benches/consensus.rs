@@ -1,7 +1,7 @@
 //! The leader's time and allocations for one replicated batch.
 //!
 //! ```text
-//! cargo bench -p jangada-measure --bench consensus
+//! cargo bench -p jangada-bench --bench consensus
 //! ```
 //!
 //! The baseline only tracks match indexes and the commit index.
@@ -12,7 +12,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use jangada_measure::{Arguments, Metric, Subject, Suite, cpu};
+use jangada_bench::measure::{Arguments, Metric, Subject, Suite, cpu};
 use parts::leader::Leader;
 
 /// 4096 entries of this size fit into one append.

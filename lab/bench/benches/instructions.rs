@@ -1,8 +1,8 @@
 //! Instruction counts of the hot paths. Unlike times, they do not depend on the host's load.
 //!
 //! ```text
-//! cargo bench -p jangada-measure --bench instructions              # fails if a number has risen
-//! cargo bench -p jangada-measure --bench instructions -- --update  # stores the present numbers
+//! cargo bench -p jangada-bench --bench instructions              # fails if a number has risen
+//! cargo bench -p jangada-bench --bench instructions -- --update  # stores the present numbers
 //! ```
 //!
 //! Each path runs under valgrind with two round counts, and the difference removes the start-up
@@ -23,7 +23,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, Batch, Identity, MemoryDisk, Wal};
 use jangada::{Configuration, Entry, NodeId};
-use jangada_api::proto::etcdserverpb::PutRequest;
+use jangada_etcd_proto::etcdserverpb::PutRequest;
 use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };

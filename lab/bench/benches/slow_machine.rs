@@ -1,7 +1,7 @@
 //! How a five-second query or command on the leader affects three networked members.
 //!
 //! ```text
-//! cargo bench -p jangada-measure --bench slow_machine -- --runs 3
+//! cargo bench -p jangada-bench --bench slow_machine -- --runs 3
 //! ```
 //!
 //! The baselines are the time before the slow call, and an inline state machine. The slow call
@@ -18,7 +18,7 @@ use jangada::{
     ApplyResult, Config, Entry, Handle, Node, NodeId, Placement, ReadLevel, ReaderKind,
     StateMachine,
 };
-use jangada_measure::{Arguments, Metric, Subject, Suite};
+use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 
 const SLOW: Duration = Duration::from_secs(5);
 const SLOW_COMMAND: &[u8] = b"slow";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use jangada_measure::{Metric, cpu};
+use jangada_bench::measure::{Metric, cpu};
 
 use crate::store::{Put, put_of};
 

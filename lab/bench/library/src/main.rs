@@ -1,7 +1,7 @@
 //! Compares replication libraries, with three in-memory nodes in one process.
 //!
 //! ```text
-//! cargo run --release --manifest-path benches/library/Cargo.toml -- [--runs N] [--only TEXT]
+//! cargo run --release --manifest-path lab/bench/library/Cargo.toml -- [--runs N] [--only TEXT]
 //! ```
 //!
 //! Each library is used as documented, without serialization or log compaction. All share the same
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use jangada::Placement;
-use jangada_measure::{Arguments, Metric, Subject, Suite};
+use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 use mimalloc::MiMalloc;
 
 use clients::{Cluster, drive};

@@ -4,7 +4,7 @@ use comfy_table::presets::ASCII_BORDERS_ONLY_CONDENSED;
 use comfy_table::{CellAlignment, Table};
 use serde::Serialize;
 
-use crate::spread::{Spread, short};
+use super::spread::{Spread, short};
 
 /// The results of a suite.
 #[derive(Clone, PartialEq, Debug, Serialize)]

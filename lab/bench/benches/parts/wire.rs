@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http_body_util::{BodyExt, Full};
-use jangada_api::proto::etcdserverpb::PutRequest;
+use jangada_etcd_proto::etcdserverpb::PutRequest;
 use jangada_http2::frames::{self, WINDOW_MAX, flag, kind};
 use jangada_http2::hpack::{STATIC_ENTRIES, write_integer, write_string};
 use jangada_http2::{Budget, Incoming, Limits, ServerResponse};
