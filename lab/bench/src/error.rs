@@ -56,4 +56,10 @@ pub enum BenchError {
         /// How long it had.
         seconds: u64,
     },
+    /// A command has failed for the reason in this sentence, such as a cluster that does not start.
+    #[error("{0}")]
+    Failed(String),
+    /// The results cannot be written to standard output.
+    #[error("the output cannot be written: {0}")]
+    Output(#[from] std::io::Error),
 }

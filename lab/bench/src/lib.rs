@@ -1,10 +1,21 @@
-//! A load generator for any etcd v3 server, and baselines for comparison. Starting servers and
-//! printing results is up to the caller.
+//! Jangada's benchmarks: a load generator for any etcd v3 server, the commands of `jangada bench`,
+//! and the statistics that they share with the benchmarks of single parts.
+//!
+//! - [`load`], [`watch`], [`failover`], [`leases`], [`connections`] and [`hostile`] each put one
+//!   kind of load on running servers, and return a report. They print nothing.
+//! - [`Bench`] has the commands, which start temporary clusters, run those loads and print tables.
+//!   The program `jangada` mounts it as `jangada bench`.
+//! - [`measure`] runs several subjects in turn and compares them. The commands use it, and so do
+//!   the programs in the folders `benches` and `library`.
 //!
 //! The generator shares the host with the servers that it measures, so it takes few resources: one
 //! current-thread runtime, requests directly on HTTP/2 connections, no timer per request.
 
+#[macro_use]
+mod output;
 pub mod baseline;
+mod cluster;
+mod commands;
 mod connection;
 pub mod connections;
 mod error;
@@ -25,6 +36,7 @@ pub mod status;
 pub mod watch;
 mod writers;
 
+pub use commands::{Bench, CommandLine, Target};
 pub use connection::Access;
 pub use error::BenchError;
 pub use latency::{Latency, Recorder};

@@ -29,12 +29,18 @@ use crate::process::{self, Usage};
 use crate::renewal;
 use crate::runtime;
 
+/// The default number of connections, as in most published benchmarks.
+pub(crate) const CONNECTIONS: usize = 16;
+/// The default time without a response after which a load is given up.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The default length of a run.
+pub(crate) const DURATION: Duration = Duration::from_secs(10);
 /// How often progress is reported and a stall is looked for.
 const TICK: Duration = Duration::from_millis(200);
 /// The pause before a reconnect, which keeps a client from calling a dead server in a busy loop.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// The text of etcd's error `ErrTooManyRequests`.
-const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+pub(crate) const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 /// The pause before a request is repeated that a server has rejected as busy. It lets the server
 /// work through a part of its queue.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -97,6 +103,31 @@ pub struct Options {
     pub disk: Option<PathBuf>,
     /// The seed for keys and values.
     pub seed: u64,
+}
+
+impl Options {
+    /// One client that puts values of 256 bytes to 100,000 random keys for ten seconds. Callers
+    /// change the fields that differ in their load.
+    #[must_use]
+    pub fn puts(endpoints: Vec<String>, access: Access) -> Options {
+        Options {
+            endpoints,
+            access,
+            operation: Operation::Put,
+            clients: 1,
+            connections: 1,
+            stop: Stop::Duration(DURATION),
+            rate: None,
+            key_space: 100_000,
+            key_order: KeyOrder::Random,
+            value_bytes: 256,
+            busy: Busy::Fails,
+            stall: STALL_TIMEOUT,
+            pids: Vec::new(),
+            disk: None,
+            seed: 1,
+        }
+    }
 }
 
 /// The progress of a run.

@@ -1,9 +1,9 @@
-//! Finds the leader of the cluster under test.
+//! Asks the members of the cluster under test who leads, and whether they serve.
 
 use std::time::Duration;
 
-use jangada_etcd_proto::etcdserverpb::StatusRequest;
 use jangada_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd_proto::etcdserverpb::{RangeRequest, StatusRequest};
 
 use crate::connection::{self, Access};
 use crate::error::BenchError;
@@ -48,6 +48,24 @@ pub async fn member_status(endpoint: &str, access: &Access) -> Result<MemberStat
         leader: status.leader,
         term: status.raft_term,
     })
+}
+
+/// Checks that a member knows a leader and answers a linearizable read, as etcd's `/health` does.
+/// The leader is checked first, because a member without one answers a read only after a timeout.
+pub(crate) async fn serves(endpoint: &str, access: &Access) -> Result<(), String> {
+    let asking = async {
+        let (connection, mut kv) = connection::connect(endpoint, access).await?;
+        let mut maintenance =
+            MaintenanceClient::with_origin(connection, connection::origin(endpoint)?);
+        let problem = |status: tonic::Status| status.message().to_owned();
+        if maintenance.status(StatusRequest {}).await.map_err(problem)?.into_inner().leader == 0 {
+            return Err("it has no leader".to_owned());
+        }
+        let read = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+        kv.range(read).await.map(drop).map_err(problem)
+    };
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asking).await;
+    answer.unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIMEOUT:?}")))
 }
 
 /// The endpoint of the leader.

@@ -9,8 +9,8 @@
 mod child;
 pub(crate) mod cluster_file;
 mod folder;
-pub(crate) mod health;
-pub(crate) mod plan;
+mod health;
+mod plan;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};

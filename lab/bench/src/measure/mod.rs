@@ -12,4 +12,5 @@ mod suite;
 pub use arguments::{Arguments, Output};
 pub use report::{Measured, MeasuredMetric, Report};
 pub use spread::{Spread, short};
+pub(crate) use suite::alternate;
 pub use suite::{Metric, Subject, Suite};

@@ -29,6 +29,15 @@ impl Spread {
         };
         Some(Spread { median, least, most, runs })
     }
+
+    /// The spread of the ratios of runs that followed each other, so that slow changes of the
+    /// host's speed cancel out. `None` without runs, or if a divisor is zero.
+    #[must_use]
+    pub fn of_ratios(dividends: &[f64], divisors: &[f64]) -> Option<Spread> {
+        let ratio =
+            |(dividend, divisor): (&f64, &f64)| (*divisor > 0.0).then(|| dividend / divisor);
+        Spread::of(dividends.iter().zip(divisors).map(ratio).collect::<Option<_>>()?)
+    }
 }
 
 impl std::fmt::Display for Spread {
@@ -72,6 +81,13 @@ mod tests {
         assert_eq!(spread.runs, [3.0, 1.0, 2.0]);
         assert_eq!(Spread::of(vec![1.0, 4.0]).map(|spread| spread.median), Some(2.5));
         assert_eq!(Spread::of(Vec::new()), None);
+    }
+
+    #[test]
+    fn ratios_are_taken_run_by_run() {
+        let spread = Spread::of_ratios(&[2.0, 30.0, 8.0], &[1.0, 10.0, 1.0]).unwrap();
+        assert_eq!((spread.median, spread.least, spread.most), (3.0, 2.0, 8.0));
+        assert_eq!(Spread::of_ratios(&[1.0, 1.0], &[1.0, 0.0]), None);
     }
 
     #[test]

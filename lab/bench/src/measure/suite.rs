@@ -1,5 +1,6 @@
 //! Subjects that are measured in turn.
 
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -90,29 +91,18 @@ impl Suite {
         if !self.wants(scenario) {
             return;
         }
-        let rounds = self.arguments.runs as usize;
-        let count = subjects.len();
-        let mut metrics: Vec<Vec<Vec<Metric>>> = vec![Vec::with_capacity(rounds); count];
-        for round in 0..rounds {
+        let rounds = self.arguments.runs;
+        let names: Vec<String> = subjects.iter().map(|subject| subject.name.clone()).collect();
+        let Ok(measured) = alternate(scenario, &names, rounds, |round, place| {
             if std::io::stderr().is_terminal() {
-                eprint!("\r\x1b[K{}: {scenario}, run {} of {rounds}", self.name, round + 1);
+                eprint!("\r\x1b[K{}: {scenario}, run {round} of {rounds}", self.name);
             }
-            for turn in 0..count {
-                let at = (round + turn) % count;
-                metrics[at].push((subjects[at].run)(self.arguments.time()));
-            }
-        }
+            Ok::<_, Infallible>((subjects[place].run)(self.arguments.time()))
+        });
         if std::io::stderr().is_terminal() {
             eprint!("\r\x1b[K");
         }
-        let first = metrics.first().cloned().unwrap_or_default();
-        for (subject, runs) in subjects.iter().zip(&metrics) {
-            self.measured.push(Measured {
-                scenario: scenario.to_owned(),
-                subject: subject.name.clone(),
-                metrics: measured(runs, &first),
-            });
-        }
+        self.measured.extend(measured);
     }
 
     /// All results.
@@ -138,6 +128,33 @@ impl Suite {
     }
 }
 
+/// Runs every subject once in each round, and compares each with the first. Another subject begins
+/// each round, so that none always inherits the caches and the pending writes of the same other.
+///
+/// `run` receives the round, counted from 1, and the subject's position. It must always return the
+/// same metrics. Its first error ends the scenario.
+pub(crate) fn alternate<E>(
+    scenario: &str,
+    subjects: &[String],
+    rounds: u32,
+    mut run: impl FnMut(u32, usize) -> Result<Vec<Metric>, E>,
+) -> Result<Vec<Measured>, E> {
+    let mut metrics: Vec<Vec<Vec<Metric>>> = vec![Vec::new(); subjects.len()];
+    for round in 0..rounds {
+        for turn in 0..subjects.len() {
+            let place = (round as usize + turn) % subjects.len();
+            metrics[place].push(run(round + 1, place)?);
+        }
+    }
+    let all = subjects.iter().zip(&metrics).map(|(subject, runs)| Measured {
+        scenario: scenario.to_owned(),
+        subject: subject.clone(),
+        metrics: measured(runs, &metrics[0]),
+    });
+    Ok(all.collect())
+}
+
+/// The spreads of one subject's metrics, and of their ratios to those of the `first` subject.
 fn measured(runs: &[Vec<Metric>], first: &[Vec<Metric>]) -> Vec<MeasuredMetric> {
     let Some(one) = runs.first() else { return Vec::new() };
     let all = one.iter().enumerate().map(|(at, metric)| {
@@ -149,16 +166,12 @@ fn measured(runs: &[Vec<Metric>], first: &[Vec<Metric>]) -> Vec<MeasuredMetric> 
         let others = first
             .iter()
             .map(|run| run.iter().find(|other| other.name == metric.name).map(|other| other.value));
-        let ratios: Option<Vec<f64>> = values
-            .iter()
-            .zip(others)
-            .map(|(value, other)| other.filter(|other| *other > 0.0).map(|other| value / other))
-            .collect();
+        let others: Option<Vec<f64>> = others.collect();
         MeasuredMetric {
             name: metric.name.to_owned(),
             unit: metric.unit.to_owned(),
+            ratio: others.and_then(|others| Spread::of_ratios(&values, &others)),
             spread: Spread::of(values).expect("there is a run"),
-            ratio: ratios.and_then(Spread::of),
         }
     });
     all.collect()

@@ -1,15 +1,10 @@
-//! Options of the simulator and the benchmarks.
+//! Options of the simulator. Those of the benchmarks are in their own crate.
 
-mod bench;
 mod play;
 mod sim;
 mod sim_check;
 
-pub(crate) use bench::{
-    BaselineBench, Bench, BenchCommand, Compare, ConnectionsBench, Failover, HostileBench, Keys,
-    LeasesBench, Load, Measurable, Measured, ObjectScenario, Objects, Restart, Snapshot,
-    WatchBench,
-};
+pub(crate) use jangada_bench::Bench;
 pub(crate) use play::{PLAY_AFTER_HELP, Play};
 pub(crate) use sim::{SIM_AFTER_HELP, Sim, SimCommand, Sweep};
 pub(crate) use sim_check::Check;

@@ -1,114 +1,50 @@
-//! The `bench` commands: their options and tables. The loads are in the crate `jangada_bench`.
-
-mod baseline;
-mod catch_up;
-mod compare;
-mod connections;
-mod contest;
-mod failover;
-mod hostile;
-mod leases;
-mod objects;
-mod restart;
-mod side_by_side;
-mod watch;
+//! `bench put`, `get` and the other commands that repeat one kind of request.
 
 use std::io::{self, IsTerminal, Write};
-use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use jangada_bench::baseline::Baseline;
-use jangada_bench::load::{self, KeyOrder, Operation, Progress, Stop};
-use jangada_bench::{Access, BenchError, Latency, status};
 use serde_json::json;
 
-use crate::arguments::{self, Bench, BenchCommand, Consistency, Format, Keys, Load};
-use crate::client::Client;
-use crate::dev::cluster_file::ClusterFile;
-use crate::failure::Failure;
-use crate::output;
-use side_by_side::{Runs, Scenario};
-
-/// The length of a run that has neither `--total` nor `--duration`.
-const DURATION: Duration = Duration::from_secs(10);
-/// The default number of connections, as in most published benchmarks.
-const CONNECTIONS: usize = 16;
-/// A load is given up if no request is answered for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-
-pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Failure> {
-    match &bench.command {
-        BenchCommand::Put(load) => drive(options, load, Operation::Put),
-        BenchCommand::Txn(load) => drive(options, load, Operation::Txn),
-        BenchCommand::Mixed { load, reads } => {
-            drive(options, load, Operation::Mixed { reads_percent: *reads })
-        }
-        BenchCommand::Get { load, consistency } => {
-            let operation = match consistency {
-                Consistency::L => Operation::GetLinearizable,
-                Consistency::S => Operation::GetSerializable,
-            };
-            drive(options, load, operation)
-        }
-        BenchCommand::Range { load, keys, consistency } => {
-            let operation = match consistency {
-                Consistency::L => Operation::RangeLinearizable { keys: *keys },
-                Consistency::S => Operation::RangeSerializable { keys: *keys },
-            };
-            drive(options, load, operation)
-        }
-        BenchCommand::KeepAlive(load) => drive(options, load, Operation::KeepAlive),
-        BenchCommand::Kubernetes { load, compact_interval } => {
-            drive(options, load, Operation::Kubernetes { compact_interval: *compact_interval })
-        }
-        BenchCommand::Failover(failover) => failover::run(options, failover),
-        BenchCommand::Compare(compare) => compare::run(options, compare),
-        BenchCommand::Snapshot(snapshot) => catch_up::run(options, snapshot),
-        BenchCommand::Restart(restart) => restart::run(options, restart),
-        BenchCommand::Objects(objects) => objects::run(options, objects),
-        BenchCommand::Connections(bench) => connections::run(options, bench),
-        BenchCommand::Hostile(bench) => hostile::run(options, bench),
-        BenchCommand::Leases(bench) => leases::run(options, bench),
-        BenchCommand::Baseline(baseline) => baseline::run(options, baseline),
-        BenchCommand::Watch(watch) => watch::run(options, watch),
-    }
-}
+use super::options::{Keys, Load};
+use super::side_by_side::{self, Runs, Scenario};
+use super::{CommandLine, Target, targets};
+use crate::baseline::{self, Baseline};
+use crate::error::BenchError;
+use crate::latency::Latency;
+use crate::load::{self, CONNECTIONS, DURATION, KeyOrder, Operation, Progress, Stop};
+use crate::measure::Output;
+use crate::output::{self, time_text};
+use crate::runtime::block_on;
+use crate::status;
 
 /// Runs one kind of request against each named cluster, and prints the results. Fails if any
 /// request has failed.
-fn drive(client: &arguments::Client, load: &Load, operation: Operation) -> Result<(), Failure> {
-    let (mut endpoints, mut access) = (Vec::new(), Access::default());
-    let mut pids = load.pids.clone();
-    if load.dir.is_none() {
-        (endpoints, access) = Client::block_on(Client::new(client).access())?;
-    }
-    if let Some(folder) = &load.dir {
-        let file = ClusterFile::read(folder)?;
-        endpoints = file.endpoints();
-        if pids.is_empty() {
-            pids = file.members.iter().map(|member| member.pid).collect();
-        }
-    }
+pub(super) fn run(
+    line: &dyn CommandLine,
+    load: &Load,
+    operation: Operation,
+) -> Result<(), BenchError> {
+    let servers = targets::existing(line, load.dir.as_deref(), &load.pids)?;
     let mut targets = Vec::new();
     if !load.compare.is_empty() {
-        targets.push(("others".to_owned(), load.compare.clone(), load.compare_pids.clone()));
+        let (endpoints, pids) = (load.compare.clone(), load.compare_pids.clone());
+        targets.push(("others", Target { endpoints, pids, access: servers.access.clone() }));
     }
-    targets.push(("servers".to_owned(), endpoints, pids));
+    targets.push(("servers", servers));
     if load.target_leader {
-        for (_, endpoints, _) in &mut targets {
-            *endpoints = vec![Client::block_on(status::leader(endpoints, &access))?];
+        for (_, target) in &mut targets {
+            target.endpoints = vec![block_on(status::leader(&target.endpoints, &target.access))?];
         }
     }
-    let baseline = (!load.no_baseline)
-        .then(|| jangada_bench::baseline::measure(&load.baseline_dir))
-        .transpose()?;
+    let baseline =
+        (!load.no_baseline).then(|| baseline::measure(&load.baseline_dir)).transpose()?;
     let mut measured: Vec<Runs> = targets
         .iter()
-        .map(|(server, ..)| Runs { server: server.clone(), reports: Vec::new() })
+        .map(|(server, _)| Runs { server: (*server).to_owned(), reports: Vec::new() })
         .collect();
     for _ in 0..load.runs {
-        for ((_, endpoints, pids), measured) in targets.iter().zip(&mut measured) {
-            measured.reports.push(measure(load, operation, endpoints, &access, pids)?);
+        for ((_, target), measured) in targets.iter().zip(&mut measured) {
+            measured.reports.push(measure(load, operation, target)?);
         }
     }
     let reports = || measured.iter().flat_map(|runs| &runs.reports);
@@ -117,11 +53,11 @@ fn drive(client: &arguments::Client, load: &Load, operation: Operation) -> Resul
         reports().map(|report| report.latency.count).sum::<u64>(),
     );
     let only = reports().next().filter(|_| reports().count() == 1);
-    match (client.output.unwrap_or(Format::Simple), only) {
-        (Format::Json, Some(report)) => {
+    match (line.output(), only) {
+        (Output::Json, Some(report)) => {
             output::print_json(&json!({"report": report, "baseline": baseline}))?;
         }
-        (Format::Json, None) => {
+        (Output::Json, None) => {
             output::print_json(&json!({"scenarios": [measured], "baseline": baseline}))?;
         }
         (_, Some(report)) => print_load(report, baseline.as_ref())?,
@@ -130,18 +66,9 @@ fn drive(client: &arguments::Client, load: &Load, operation: Operation) -> Resul
     match errors {
         0 => Ok(()),
         errors if answers == 0 => {
-            Err(Failure::Failed(format!("none of {errors} requests was answered")))
+            Err(BenchError::Failed(format!("none of {errors} requests was answered")))
         }
-        errors => Err(Failure::Failed(format!("{errors} requests failed"))),
-    }
-}
-
-impl From<BenchError> for Failure {
-    fn from(error: BenchError) -> Failure {
-        match error {
-            BenchError::Option { problem } => Failure::Usage(problem),
-            error => Failure::Failed(error.to_string()),
-        }
+        errors => Err(BenchError::Failed(format!("{errors} requests failed"))),
     }
 }
 
@@ -154,13 +81,8 @@ fn is_local(endpoints: &[String]) -> bool {
     })
 }
 
-fn measure(
-    load: &Load,
-    operation: Operation,
-    endpoints: &[String],
-    access: &Access,
-    pids: &[u32],
-) -> Result<load::Report, Failure> {
+fn measure(load: &Load, operation: Operation, target: &Target) -> Result<load::Report, BenchError> {
+    let Target { endpoints, access, pids } = target;
     let stop = match (load.total, load.duration) {
         (Some(total), _) => Stop::Total(total),
         (None, duration) => Stop::Duration(duration.unwrap_or(DURATION)),
@@ -168,7 +90,7 @@ fn measure(
     let bar = progress_bar(stop);
     let report = load::run(
         &load::Options {
-            endpoints: endpoints.to_vec(),
+            endpoints: endpoints.clone(),
             access: access.clone(),
             operation,
             clients: load.clients,
@@ -183,8 +105,8 @@ fn measure(
             },
             busy: load::Busy::Fails,
             value_bytes: load.val_size,
-            stall: STALL_TIMEOUT,
-            pids: pids.to_vec(),
+            stall: load::STALL_TIMEOUT,
+            pids: pids.clone(),
             disk: (!load.no_baseline && is_local(endpoints)).then(|| load.baseline_dir.clone()),
             seed: load.seed,
         },
@@ -228,15 +150,6 @@ fn latency_row(what: &str, rate: Option<f64>, latency: &Latency) -> Vec<String> 
         row.push(time_text(microseconds));
     }
     row
-}
-
-fn time_text(microseconds: u64) -> String {
-    let value = microseconds as f64;
-    match microseconds {
-        0..1000 => format!("{microseconds} us"),
-        1000..1_000_000 => format!("{:.2} ms", value / 1e3),
-        _ => format!("{:.2} s", value / 1e6),
-    }
 }
 
 fn print_load(report: &load::Report, baseline: Option<&Baseline>) -> io::Result<()> {

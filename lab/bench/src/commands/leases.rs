@@ -2,18 +2,17 @@
 
 use std::io::{self, Write};
 
-use jangada_bench::leases::{self, Report};
+use super::CommandLine;
+use super::options::LeasesBench;
+use super::targets::{self, Reports, Targets, ratio};
+use crate::error::BenchError;
+use crate::leases::{self, Report};
+use crate::output::{self, time_text};
 
-use super::contest::{self, Reports, Targets, ratio};
-use super::time_text;
-use crate::arguments::{self, LeasesBench};
-use crate::failure::Failure;
-use crate::output;
-
-pub(crate) fn run(client: &arguments::Client, bench: &LeasesBench) -> Result<(), Failure> {
-    let targets = Targets::of(client, &bench.measured)?;
+pub(super) fn run(line: &dyn CommandLine, bench: &LeasesBench) -> Result<(), BenchError> {
+    let targets = Targets::of(line, &bench.measured)?;
     let mut reports = Vec::new();
-    for target in &targets.all {
+    for (name, target) in &targets.all {
         let report = leases::run(&leases::Options {
             endpoints: target.endpoints.clone(),
             access: target.access.clone(),
@@ -25,12 +24,12 @@ pub(crate) fn run(client: &arguments::Client, bench: &LeasesBench) -> Result<(),
             patience: bench.patience,
             pids: target.pids.clone(),
         })?;
-        reports.push((target.name.clone(), report));
+        reports.push((name.clone(), report));
     }
-    contest::print(client.output, &reports, print)?;
+    targets::print(line.output(), &reports, print)?;
     match reports.iter().map(|(_, report)| report.left).sum::<u64>() {
         0 => Ok(()),
-        left => Err(Failure::Failed(format!("{left} leases had not ended in time"))),
+        left => Err(BenchError::Failed(format!("{left} leases had not ended in time"))),
     }
 }
 
@@ -48,7 +47,7 @@ const HEADING: &[&str] = &[
 ];
 
 fn print(reports: &Reports<Report>) -> io::Result<()> {
-    output::print_table(HEADING, &contest::rows(reports, row, ratios))?;
+    output::print_table(HEADING, &targets::rows(reports, row, ratios))?;
     let mut out = io::stdout().lock();
     for (name, report) in reports {
         let (left, failed) = (report.left, report.failed_writes);

@@ -2,18 +2,17 @@
 
 use std::io;
 
-use jangada_bench::hostile::{self, Attack, Report};
+use super::CommandLine;
+use super::options::HostileBench;
+use super::targets::{self, Reports, Targets};
+use crate::error::BenchError;
+use crate::hostile::{self, Attack, Report};
+use crate::output::{self, time_text};
 
-use super::contest::{self, Reports, Targets};
-use super::time_text;
-use crate::arguments::{self, HostileBench};
-use crate::failure::Failure;
-use crate::output;
-
-pub(crate) fn run(client: &arguments::Client, bench: &HostileBench) -> Result<(), Failure> {
-    let targets = Targets::of(client, &bench.measured)?;
+pub(super) fn run(line: &dyn CommandLine, bench: &HostileBench) -> Result<(), BenchError> {
+    let targets = Targets::of(line, &bench.measured)?;
     let mut reports = Vec::new();
-    for target in &targets.all {
+    for (name, target) in &targets.all {
         let report = hostile::run(&hostile::Options {
             endpoints: target.endpoints.clone(),
             access: target.access.clone(),
@@ -26,9 +25,9 @@ pub(crate) fn run(client: &arguments::Client, bench: &HostileBench) -> Result<()
             duration: bench.duration,
             value_bytes: bench.val_size,
         })?;
-        reports.push((target.name.clone(), report));
+        reports.push((name.clone(), report));
     }
-    Ok(contest::print(client.output, &reports, print)?)
+    Ok(targets::print(line.output(), &reports, print)?)
 }
 
 const HEADING: &[&str] =

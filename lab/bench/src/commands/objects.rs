@@ -4,25 +4,27 @@
 
 use std::cell::RefCell;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use jangada_api::proto::etcdserverpb::{CompactionRequest, RangeRequest};
-use jangada_bench::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
-use jangada_bench::{Access, process, status};
+use jangada_etcd_proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use jangada_tls::{Dialer, DialerSettings, Protocol, Trust};
 use serde::Serialize;
 use serde_json::json;
+use tonic::{Code, Status};
 
-use super::catch_up;
-use super::compare::{Contestant, Setup, Workspace, etcd_name, own_program};
-use super::side_by_side::{median, ratios};
-use crate::arguments::{self, Format, ObjectScenario, Objects, Tls};
-use crate::client::{Client, is_refusal};
-use crate::commands::kv::kv_client;
-use crate::failure::Failure;
-use crate::output;
+use super::CommandLine;
+use super::options::{Clusters, ObjectScenario, Objects};
+use super::side_by_side::ratios;
+use crate::cluster::{Cluster, Server, Setup, Workspace, own_program};
+use crate::connection::{self, Access};
+use crate::error::BenchError;
+use crate::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
+use crate::measure::{Metric, Output, Spread, alternate};
+use crate::runtime::block_on;
+use crate::{output, process, status};
 
 /// Both servers' `--quota-backend-bytes`, set high so that the quota does not end a scenario.
 const QUOTA_BYTES: u64 = 64 << 30;
@@ -52,12 +54,6 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 type Metrics = Vec<(&'static str, f64)>;
 
-struct Server {
-    name: String,
-    program: PathBuf,
-    flags: Vec<String>,
-}
-
 #[derive(Serialize)]
 struct Row {
     metric: String,
@@ -65,28 +61,30 @@ struct Row {
     values: Vec<Vec<f64>>,
 }
 
-pub(crate) fn run(client: &arguments::Client, options: &Objects) -> Result<(), Failure> {
+pub(super) fn run(line: &dyn CommandLine, options: &Objects) -> Result<(), BenchError> {
     let servers = servers(options)?;
+    let names: Vec<String> = servers.iter().map(|server| server.name.clone()).collect();
     let mut rows: Vec<Row> = Vec::new();
     for scenario in &options.scenarios {
         let title = format!("{scenario:?}").to_lowercase();
-        for run in 1..=options.runs {
-            for (place, server) in servers.iter().enumerate() {
-                tell!("{title}, run {run} of {}: {}", options.runs, server.name);
-                for (name, value) in measure(*scenario, server, options)? {
-                    tell!("  {name}: {}", number(value));
-                    let metric = format!("{title}: {name}");
-                    let at = rows.iter().position(|row| row.metric == metric).unwrap_or(rows.len());
-                    if at == rows.len() {
-                        rows.push(Row { metric, values: vec![Vec::new(); servers.len()] });
-                    }
-                    rows[at].values[place].push(value);
-                }
+        let measured = alternate(&title, &names, options.runs, |run, place| {
+            tell!("{title}, run {run} of {}: {}", options.runs, names[place]);
+            let mut metrics = Vec::new();
+            for (name, value) in measure(*scenario, &servers[place], options)? {
+                tell!("  {name}: {}", number(value));
+                metrics.push(Metric::new(name, "", value));
             }
+            Ok::<_, BenchError>(metrics)
+        })?;
+        for (at, metric) in measured[0].metrics.iter().enumerate() {
+            let values = measured.iter().map(|server| server.metrics[at].spread.runs.clone());
+            rows.push(Row {
+                metric: format!("{title}: {}", metric.name),
+                values: values.collect(),
+            });
         }
     }
-    let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
-    if client.output == Some(Format::Json) {
+    if line.output() == Output::Json {
         return Ok(output::print_json(&json!({
             "keys": options.keys,
             "valueBytes": options.val_size,
@@ -98,14 +96,13 @@ pub(crate) fn run(client: &arguments::Client, options: &Objects) -> Result<(), F
     Ok(print(options, &names, &rows)?)
 }
 
-fn servers(options: &Objects) -> Result<Vec<Server>, Failure> {
-    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
-    let mut servers = Vec::new();
-    if let Some(name) = etcd_name(&options.etcd) {
-        servers.push(Server { name, program: options.etcd.clone(), flags: vec![quota.clone()] });
+fn servers(options: &Objects) -> Result<Vec<Server>, BenchError> {
+    let Clusters { etcd, base_port, .. } = &options.clusters;
+    let budget = format!("--memory-budget={}", options.memory_budget);
+    let mut servers = Server::all(Some(etcd), *base_port, vec![budget])?;
+    for server in &mut servers {
+        server.flags.push(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     }
-    let flags = vec![quota, format!("--memory-budget={}", options.memory_budget)];
-    servers.push(Server { name: "jangada".to_owned(), program: own_program()?, flags });
     Ok(servers)
 }
 
@@ -113,17 +110,16 @@ fn measure(
     scenario: ObjectScenario,
     server: &Server,
     options: &Objects,
-) -> Result<Metrics, Failure> {
-    let folder = Workspace::make(&options.dir)?;
-    let start = |mut setup: Setup| {
-        setup.flags.extend_from_slice(&server.flags);
-        Contestant::start_with(&folder.path, "member", &server.program, options.base_port, setup)
-    };
+) -> Result<Metrics, BenchError> {
+    let folder = Workspace::make(&options.clusters.dir)?;
+    let start = |setup| Cluster::start(&folder, server, setup);
     match scenario {
         ObjectScenario::Kubernetes => kubernetes(start(secured(3, &folder.path)?)?, options),
         ObjectScenario::Overwrite => overwrite(start(Setup::plain(3))?, options),
         ObjectScenario::Paced => paced(start(Setup::plain(3))?, options),
-        ObjectScenario::Bulk => bulk(start(Setup::plain(options.members))?, options, &folder.path),
+        ObjectScenario::Bulk => {
+            bulk(start(Setup::plain(options.members.into()))?, options, &folder.path)
+        }
         ObjectScenario::List => list(start(secured(1, &folder.path)?)?, options),
         ObjectScenario::Join => {
             let flags = JOIN_FLAGS.map(str::to_owned).to_vec();
@@ -133,7 +129,7 @@ fn measure(
 }
 
 /// Measures kube-apiserver's mix of requests and watches.
-fn kubernetes(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+fn kubernetes(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
     let compact_interval = KUBERNETES_COMPACT_INTERVAL.min(options.duration / 2);
     let operation = Operation::Kubernetes { compact_interval };
     let requests = load::Options { operation, clients: 64, ..puts(&cluster, options) };
@@ -154,10 +150,10 @@ fn kubernetes(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure
 
 /// Overwrites keys as fast as possible, with periodic compactions. The memory of the two halves of
 /// the run shows whether it keeps growing.
-fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+fn overwrite(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
     let interval = COMPACT_INTERVAL.min(options.duration / 3);
     let compactor = || {
-        if let Err(problem) = Client::block_on(compact(&cluster.endpoints[0])) {
+        if let Err(problem) = block_on(compact(&cluster.endpoints[0])) {
             tell!("a compaction failed: {problem}");
         }
     };
@@ -180,7 +176,7 @@ fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure>
 }
 
 /// Measures the tail latency of puts at fixed low rates.
-fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+fn paced(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
     let stop = Stop::Duration(options.duration / 5);
     let at = |rate: f64| load::Options { stop, rate: Some(rate), ..puts(&cluster, options) };
     let brief = Stop::Duration(WARM_UP.min(options.duration / 5));
@@ -198,7 +194,7 @@ fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
 
 /// Fills an empty store while other clients read and renew leases, and then measures a restart and
 /// a snapshot of the full store.
-fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Metrics, Failure> {
+fn bulk(mut cluster: Cluster, options: &Objects, folder: &Path) -> Result<Metrics, BenchError> {
     let writes = load::Options {
         clients: 128,
         stop: Stop::Total(options.keys),
@@ -245,9 +241,9 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
 }
 
 /// Measures large range reads, and their effect on concurrent puts.
-fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+fn list(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
     let keys = LISTED_KEYS.min(options.keys);
-    catch_up::fill(&cluster, keys, options.val_size)?;
+    cluster.fill(keys, options.val_size)?;
     let stop = Stop::Duration(options.duration / 15);
     let of = |clients: usize| load::Options {
         clients,
@@ -274,16 +270,16 @@ fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
 }
 
 /// Measures how long a new member takes to catch up while clients write.
-fn join(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+fn join(mut cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
     let key_space = JOINED_KEYS.min(options.keys);
-    catch_up::fill(&cluster, key_space, options.val_size)?;
+    cluster.fill(key_space, options.val_size)?;
     let writes = load::Options { rate: Some(500.0), key_space, ..puts(&cluster, options) };
     let pause = || {
         std::thread::sleep(RETRY_PAUSE);
         Ok(())
     };
-    let (report, (_newcomer, took)) =
-        during(&writes, || catch_up::join(&cluster, PATIENCE, pause))?;
+    cluster.patience = PATIENCE;
+    let (report, took) = during(&writes, || cluster.join(pause))?;
     let metrics = vec![
         ("first read, s", took.as_secs_f64()),
         ("put p99, ms", report.latency.p99_us as f64 / 1e3),
@@ -293,74 +289,90 @@ fn join(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
 
 /// A setup with TLS for clients. It makes its own certificate, because etcd's `--auto-tls` uses the
 /// curve P-521, which the default build cannot verify.
-fn secured(members: u16, folder: &Path) -> Result<Setup, Failure> {
+fn secured(members: usize, folder: &Path) -> Result<Setup, BenchError> {
     let pair = jangada_tls::self_signed(&folder.join("tls"), &["127.0.0.1".to_owned()], 1)
-        .map_err(|error| Failure::Failed(error.to_string()))?;
+        .map_err(|error| BenchError::Failed(error.to_string()))?;
     let flags = vec![
         format!("--cert-file={}", pair.certificate.display()),
         format!("--key-file={}", pair.key.display()),
     ];
-    let dialer = Tls::alone([None, None, None], true, None).dialer().map_err(Failure::Failed)?;
+    let dialer = Dialer::open(DialerSettings {
+        own: None,
+        trust: Trust::Any,
+        server_name: None,
+        protocol: Protocol::default(),
+        alpn_protocols: vec![b"h2".to_vec()],
+    });
+    let dialer = dialer.map_err(|error| BenchError::Failed(error.to_string()))?;
     Ok(Setup { members, flags, access: Access { dialer: Some(dialer.into()), token: None } })
 }
 
-fn puts(cluster: &Contestant, options: &Objects) -> load::Options {
+fn puts(cluster: &Cluster, options: &Objects) -> load::Options {
     load::Options {
         clients: 256,
+        connections: load::CONNECTIONS,
         stop: Stop::Duration(options.duration),
         busy: Busy::Retried,
         stall: STALL_TIMEOUT,
-        ..catch_up::puts(cluster, OVERWRITTEN_KEYS.min(options.keys), options.val_size)
+        ..cluster.puts(OVERWRITTEN_KEYS.min(options.keys), options.val_size)
     }
 }
 
-fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report, Failure> {
+fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     checked(load::run(options, progress)?)
 }
 
 fn during<T>(
     options: &load::Options,
-    work: impl FnOnce() -> Result<T, Failure>,
-) -> Result<(Report, T), Failure> {
+    work: impl FnOnce() -> Result<T, BenchError>,
+) -> Result<(Report, T), BenchError> {
     let (report, result) = load::run_during(options, work)?;
     Ok((checked(report)?, result?))
 }
 
-fn checked(report: Report) -> Result<Report, Failure> {
+fn checked(report: Report) -> Result<Report, BenchError> {
     if report.error_count() > 0 {
         tell!("requests failed: {}", report.errors_text());
     }
     if report.servers.is_none() {
-        return Err(Failure::Failed("a member exited under the load".to_owned()));
+        return Err(BenchError::Failed("a member exited under the load".to_owned()));
     }
     Ok(report)
 }
 
-fn term(cluster: &Contestant) -> Result<u64, Failure> {
-    Ok(Client::block_on(status::member_status(&cluster.endpoints[0], &cluster.setup.access))?.term)
+fn term(cluster: &Cluster) -> Result<u64, BenchError> {
+    Ok(block_on(status::member_status(&cluster.endpoints[0], &cluster.setup.access))?.term)
 }
 
+/// Compacts the store up to its current revision, and repeats that while the server is too busy.
 async fn compact(endpoint: &str) -> Result<(), String> {
-    let client = Client::new(&arguments::Client::of(vec![endpoint.to_owned()], STALL_TIMEOUT));
-    let compacted = client.ask(endpoint, async |channel| {
-        let mut kv = kv_client(channel);
+    let (_, mut kv) = connection::connect(endpoint, &Access::default()).await?;
+    let is_busy = |status: &Status| {
+        status.message() == load::TOO_MANY_REQUESTS || status.code() == Code::DeadlineExceeded
+    };
+    let compacting = async {
         let read = RangeRequest { key: "any".into(), serializable: true, ..Default::default() };
         let revision = kv.range(read).await?.into_inner().header.map_or(0, |it| it.revision);
         loop {
             match kv.compact(CompactionRequest { revision, physical: false }).await {
-                Err(status) if is_refusal(&status) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(status) if is_busy(&status) => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
                 answer => break answer.map(drop),
             }
         }
-    });
-    compacted.await
+    };
+    match tokio::time::timeout(STALL_TIMEOUT, compacting).await {
+        Ok(compacted) => compacted.map_err(|status| status.message().to_owned()),
+        Err(_) => Err(format!("no answer within {STALL_TIMEOUT:?}")),
+    }
 }
 
-fn save_snapshot(endpoint: &str, folder: &Path) -> Result<Duration, Failure> {
-    let failed = |problem: String| Failure::Failed(format!("'snapshot save' failed: {problem}"));
+fn save_snapshot(endpoint: &str, folder: &Path) -> Result<Duration, BenchError> {
+    let failed = |problem: String| BenchError::Failed(format!("'snapshot save' failed: {problem}"));
     let mut command = Command::new(own_program()?);
     command.args(["snapshot", "save"]).arg(folder.join("snapshot.db"));
-    command.arg(format!("--endpoints=http://{endpoint}"));
+    command.arg(format!("--endpoints={endpoint}"));
     command.arg(format!("--timeout={}s", PATIENCE.as_secs()));
     let begin = Instant::now();
     let saved = command.output().map_err(|error| failed(error.to_string()))?;
@@ -382,7 +394,7 @@ fn tenths(samples: &[Progress], keys: u64) -> (f64, f64) {
 }
 
 /// Runs `work`, and returns its result with samples of the members' combined `RssAnon`, in MB.
-fn with_memory<T>(cluster: &Contestant, work: impl FnOnce() -> T) -> (T, Vec<f64>) {
+fn with_memory<T>(cluster: &Cluster, work: impl FnOnce() -> T) -> (T, Vec<f64>) {
     let pids = cluster.pids();
     let sample = || process::usage_of_all(&pids).unwrap_or_default().anonymous_bytes as f64 / 1e6;
     let mut samples = vec![sample()];
@@ -421,9 +433,9 @@ fn with_errors(mut metrics: Metrics, reports: &[Report]) -> Metrics {
     metrics
 }
 
-fn print(options: &Objects, servers: &[&str], rows: &[Row]) -> io::Result<()> {
+fn print(options: &Objects, servers: &[String], rows: &[Row]) -> io::Result<()> {
     let mut heading = vec!["median (least..most)"];
-    heading.extend_from_slice(servers);
+    heading.extend(servers.iter().map(String::as_str));
     if servers.len() == 2 {
         heading.push("jangada / etcd");
     }
@@ -440,14 +452,13 @@ fn print(options: &Objects, servers: &[&str], rows: &[Row]) -> io::Result<()> {
 
 fn cells(row: &Row) -> Vec<String> {
     let mut cells = vec![row.metric.clone()];
-    for values in &row.values {
-        let least = number(values.iter().copied().fold(f64::INFINITY, f64::min));
-        let most = number(peak(values));
-        let spread = if values.len() < 2 { String::new() } else { format!(" ({least}..{most})") };
-        cells.push(format!("{}{spread}", number(median(values.clone()))));
+    for spread in row.values.iter().cloned().filter_map(Spread::of) {
+        let [median, least, most] = [spread.median, spread.least, spread.most].map(number);
+        let has_range = spread.runs.len() > 1;
+        cells.push(if has_range { format!("{median} ({least}..{most})") } else { median });
     }
     if let [theirs, ours] = &row.values[..] {
-        cells.push(if theirs.contains(&0.0) { String::new() } else { ratios(ours, theirs) });
+        cells.push(ratios(ours, theirs));
     }
     cells
 }

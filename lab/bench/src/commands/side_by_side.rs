@@ -5,13 +5,12 @@
 
 use std::io::{self, Write};
 
-use jangada_bench::baseline::Baseline;
-use jangada_bench::load::Report;
 use serde::Serialize;
 
-use super::contest::ratio;
-use super::time_text;
-use crate::output;
+use crate::baseline::Baseline;
+use crate::load::Report;
+use crate::measure::Spread;
+use crate::output::{self, time_text};
 
 #[derive(Serialize)]
 pub(super) struct Runs {
@@ -108,18 +107,23 @@ fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
     let mut row = vec![metric.name.to_owned()];
     row.extend(values.iter().map(|values| (metric.text)(median(values.clone()))));
     if let [theirs, ours] = &values[..] {
-        row.push(if theirs.contains(&0.0) { String::new() } else { ratios(ours, theirs) });
+        row.push(ratios(ours, theirs));
     }
     Some(row)
 }
 
+/// The ratios of the runs as text; empty if a divisor is zero.
 pub(super) fn ratios(ours: &[f64], theirs: &[f64]) -> String {
-    let mut ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
-    ratios.sort_by(f64::total_cmp);
-    let middle = ratio(median(ratios.clone()), 1.0);
-    match &ratios[..] {
-        [lowest, .., highest] => format!("{middle} ({lowest:.2} to {highest:.2})"),
-        _ => middle,
+    Spread::of_ratios(ours, theirs).as_ref().map(ratio_text).unwrap_or_default()
+}
+
+/// The median ratio and, after several runs, the lowest and the highest.
+pub(super) fn ratio_text(ratio: &Spread) -> String {
+    let Spread { median, least, most, runs } = ratio;
+    if runs.len() > 1 {
+        format!("{median:.2} ({least:.2} to {most:.2})")
+    } else {
+        format!("{median:.2}")
     }
 }
 
@@ -129,39 +133,21 @@ pub(super) fn print_spreads(
     unit: &str,
     servers: &[(&str, Vec<f64>)],
 ) -> io::Result<()> {
-    let row = |name: &str, figures: Vec<f64>, unit: &str| {
-        let least = figures.iter().copied().fold(f64::INFINITY, f64::min);
-        let most = figures.iter().copied().fold(0.0, f64::max);
+    let row = |name: &str, spread: Spread, unit: &str| {
         let text = |figure: f64| format!("{figure:.2}{unit}");
-        vec![name.to_owned(), text(median(figures)), text(least), text(most)]
+        vec![name.to_owned(), text(spread.median), text(spread.least), text(spread.most)]
     };
-    let mut rows: Vec<_> =
-        servers.iter().map(|(name, figures)| row(name, figures.clone(), unit)).collect();
+    let mut rows = Vec::new();
+    for (name, figures) in servers {
+        rows.extend(Spread::of(figures.clone()).map(|spread| row(name, spread, unit)));
+    }
     if let [(their_name, theirs), (our_name, ours)] = servers {
-        let ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
-        rows.push(row(&format!("{our_name} / {their_name}"), ratios.collect(), ""));
+        let name = format!("{our_name} / {their_name}");
+        rows.extend(Spread::of_ratios(ours, theirs).map(|spread| row(&name, spread, "")));
     }
     output::print_table(&[what, "median", "least", "most"], &rows)
 }
 
-pub(super) fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    let middle = figures.len() / 2;
-    if figures.len() % 2 == 1 {
-        figures[middle]
-    } else {
-        f64::midpoint(figures[middle - 1], figures[middle])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::median;
-
-    #[test]
-    fn a_median_is_the_middle_one_or_between_the_two() {
-        assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
-        assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
-        assert_eq!(median(vec![7.0]), 7.0);
-    }
+pub(super) fn median(figures: Vec<f64>) -> f64 {
+    Spread::of(figures).expect("every command makes at least one run").median
 }

@@ -2,58 +2,53 @@
 //! writes are lost.
 
 use std::io::{self, Write};
-use std::path::Path;
 
-use jangada_bench::failover::{self, Report};
-use jangada_bench::{Access, status};
 use serde::Serialize;
 use serde_json::json;
 
-use super::compare::{Workspace, contestants};
-use super::side_by_side;
-use crate::arguments::{self, Failover, Format};
-use crate::client::Client;
-use crate::dev::cluster_file::ClusterFile;
-use crate::failure::Failure;
+use super::options::Failover;
+use super::{CommandLine, Target, side_by_side};
+use crate::cluster::{Server, Workspace};
+use crate::error::BenchError;
+use crate::failover::{self, Report};
+use crate::measure::Output;
 use crate::output;
+use crate::runtime::block_on;
+use crate::status;
 
-pub(crate) fn run(client: &arguments::Client, bench: &Failover) -> Result<(), Failure> {
-    let ((endpoints, access), pid) = match (bench.kills, &bench.dir, bench.pid) {
-        (Some(kills), ..) => return run_many(client, bench, kills),
-        (None, Some(folder), _) => leader_of(folder)?,
-        (None, None, Some(pid)) => (Client::block_on(Client::new(client).access())?, pid),
+pub(super) fn run(line: &dyn CommandLine, bench: &Failover) -> Result<(), BenchError> {
+    let (target, pid) = match (bench.kills, &bench.dir, bench.pid) {
+        (Some(kills), ..) => return run_many(line, bench, kills),
+        (None, Some(folder), _) => {
+            let target = line.dev_cluster(folder)?;
+            let pid = leader_pid(&target)?;
+            (target, pid)
+        }
+        (None, None, Some(pid)) => (line.named_cluster()?, pid),
         (None, None, None) => {
-            return Err(Failure::Usage("name the leader with --pid".to_owned()));
+            return Err(BenchError::Option { problem: "name the leader with --pid".to_owned() });
         }
     };
-    let options = options(bench, endpoints, access, pid);
+    let options = options(bench, target, pid);
     let report = failover::run(&options, |sentence| tell!("{sentence}"))?;
-    match client.output.unwrap_or(Format::Simple) {
-        Format::Json => output::print_json(&json!({"report": report}))?,
-        Format::Simple | Format::Table => print(&report)?,
+    match line.output() {
+        Output::Json => output::print_json(&json!({"report": report}))?,
+        Output::Table => print(&report)?,
     }
     check([&report])
 }
 
-/// The endpoints of a `jangada dev`, and the leader's process ID.
-fn leader_of(folder: &Path) -> Result<((Vec<String>, Access), u32), Failure> {
-    let file = ClusterFile::read(folder)?;
-    let endpoints = file.endpoints();
-    let leader = Client::block_on(status::leader(&endpoints, &Access::default()))?;
-    let member = file.members.iter().find(|member| member.endpoint == leader);
-    let member = member.expect("the leader was found among these endpoints");
-    Ok(((endpoints, Access::default()), member.pid))
+/// The process ID of the leader of a `jangada dev`.
+fn leader_pid(target: &Target) -> Result<u32, BenchError> {
+    let leader = block_on(status::leader(&target.endpoints, &target.access))?;
+    let place = target.endpoints.iter().position(|endpoint| *endpoint == leader);
+    Ok(target.pids[place.expect("the leader was found among these endpoints")])
 }
 
-fn options(
-    bench: &Failover,
-    endpoints: Vec<String>,
-    access: Access,
-    pid: u32,
-) -> failover::Options {
+fn options(bench: &Failover, target: Target, pid: u32) -> failover::Options {
     failover::Options {
-        endpoints,
-        access,
+        endpoints: target.endpoints,
+        access: target.access,
         pid,
         writers: bench.writers,
         deadline: bench.deadline,
@@ -70,22 +65,23 @@ struct Kills {
     reports: Vec<Report>,
 }
 
-fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<(), Failure> {
+fn run_many(line: &dyn CommandLine, bench: &Failover, kills: u32) -> Result<(), BenchError> {
     let folder = Workspace::make(&bench.work_dir)?;
-    let mut servers = contestants(&folder.path, bench.etcd.as_deref(), bench.base_port, None)?;
-    let names = servers.iter().map(|(name, _)| name.clone());
+    let servers = Server::all(bench.etcd.as_deref(), bench.base_port, Vec::new())?;
+    let mut clusters = folder.start_all(&servers)?;
+    let names = servers.into_iter().map(|server| server.name);
     let mut killed: Vec<Kills> =
         names.map(|server| Kills { server, reports: Vec::new() }).collect();
     for kill in 1..=kills {
         tell!("kill {kill} of {kills}");
-        for ((_, cluster), killed) in servers.iter_mut().zip(&mut killed) {
+        for (cluster, killed) in clusters.iter_mut().zip(&mut killed) {
             let (leader, pid) = cluster.leader()?;
-            let options = options(bench, cluster.endpoints.clone(), Access::default(), pid);
+            let options = options(bench, Target::of(cluster), pid);
             killed.reports.push(failover::run(&options, |_| {})?);
             cluster.restart_killed(leader)?;
         }
     }
-    if client.output == Some(Format::Json) {
+    if line.output() == Output::Json {
         output::print_json(&json!({"servers": killed}))?;
     } else {
         let gaps = |kills: &Kills| kills.reports.iter().map(|report| report.gap_ms).collect();
@@ -107,11 +103,13 @@ fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<
     check(killed.iter().flat_map(|kills| &kills.reports))
 }
 
-fn check<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Result<(), Failure> {
+fn check<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Result<(), BenchError> {
     let lost: Vec<&String> = reports.into_iter().flat_map(|report| &report.lost).collect();
     let Some(first) = lost.first() else { return Ok(()) };
     let count = lost.len();
-    Err(Failure::Failed(format!("{count} acknowledged writes are lost, {first} the first of them")))
+    Err(BenchError::Failed(format!(
+        "{count} acknowledged writes are lost, {first} the first of them"
+    )))
 }
 
 fn print(report: &Report) -> io::Result<()> {

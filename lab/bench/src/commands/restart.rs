@@ -3,11 +3,11 @@
 use serde::Serialize;
 use serde_json::json;
 
-use super::catch_up::fill;
-use super::compare::{Workspace, contestants};
-use super::side_by_side;
-use crate::arguments::{self, Format, Restart};
-use crate::failure::Failure;
+use super::options::{Clusters, Restart};
+use super::{CommandLine, side_by_side};
+use crate::cluster::{Server, Workspace};
+use crate::error::BenchError;
+use crate::measure::Output;
 use crate::output;
 
 /// The durations of a server's runs, in seconds.
@@ -17,22 +17,23 @@ struct Measured {
     seconds: Vec<f64>,
 }
 
-pub(crate) fn run(client: &arguments::Client, options: &Restart) -> Result<(), Failure> {
-    let folder = Workspace::make(&options.dir)?;
-    let mut servers = contestants(&folder.path, Some(&options.etcd), options.base_port, None)?;
-    for (_, cluster) in &servers {
-        fill(cluster, options.keys, options.val_size)?;
+pub(super) fn run(line: &dyn CommandLine, options: &Restart) -> Result<(), BenchError> {
+    let Clusters { etcd, dir, base_port } = &options.clusters;
+    let folder = Workspace::make(dir)?;
+    let mut clusters = folder.start_all(&Server::all(Some(etcd), *base_port, Vec::new())?)?;
+    for cluster in &clusters {
+        cluster.fill(options.keys, options.val_size)?;
     }
-    let names = servers.iter().map(|(name, _)| name.clone());
+    let names = clusters.iter().map(|cluster| cluster.server.name.clone());
     let mut measured: Vec<Measured> =
         names.map(|server| Measured { server, seconds: Vec::new() }).collect();
     for run in 1..=options.runs {
         tell!("run {run} of {}", options.runs);
-        for ((_, cluster), measured) in servers.iter_mut().zip(&mut measured) {
+        for (cluster, measured) in clusters.iter_mut().zip(&mut measured) {
             measured.seconds.push(cluster.restart()?.as_secs_f64());
         }
     }
-    if client.output == Some(Format::Json) {
+    if line.output() == Output::Json {
         return Ok(output::print_json(&json!({"keys": options.keys, "servers": measured}))?);
     }
     let what = format!("{} keys: start to a linearizable read", options.keys);

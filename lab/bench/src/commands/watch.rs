@@ -3,24 +3,23 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use jangada_bench::watch::{self, Report};
-
-use super::contest::{self, Reports, Targets, ratio};
-use super::time_text;
-use crate::arguments::{self, WatchBench};
-use crate::failure::Failure;
-use crate::output;
+use super::CommandLine;
+use super::options::WatchBench;
+use super::targets::{self, Reports, Targets, ratio};
+use crate::error::BenchError;
+use crate::output::{self, time_text};
+use crate::watch::{self, Report};
 
 /// A run stops waiting for the remaining events if none arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), Failure> {
-    let targets = Targets::of(client, &bench.measured)?;
+pub(super) fn run(line: &dyn CommandLine, bench: &WatchBench) -> Result<(), BenchError> {
+    let targets = Targets::of(line, &bench.measured)?;
     let mut reports = Vec::new();
     let runs = if bench.stalled == 0 { vec![0] } else { vec![0, bench.stalled] };
     // The servers alternate, so that slow changes of the host's speed affect both.
     for stalled in runs {
-        for target in &targets.all {
+        for (name, target) in &targets.all {
             let report = watch::run(&watch::Options {
                 endpoints: target.endpoints.clone(),
                 access: target.access.clone(),
@@ -36,13 +35,13 @@ pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), 
                 pids: target.pids.clone(),
                 seed: bench.seed,
             })?;
-            reports.push((target.name.clone(), report));
+            reports.push((name.clone(), report));
         }
     }
-    contest::print(client.output, &reports, |reports| print(targets.all.len(), reports))?;
+    targets::print(line.output(), &reports, |reports| print(targets.all.len(), reports))?;
     match reports.iter().map(|(_, report)| report.missing).sum::<u64>() {
         0 => Ok(()),
-        missing => Err(Failure::Failed(format!("{missing} events did not arrive"))),
+        missing => Err(BenchError::Failed(format!("{missing} events did not arrive"))),
     }
 }
 
@@ -62,7 +61,7 @@ const HEADING: &[&str] = &[
 fn print(servers: usize, reports: &Reports<Report>) -> io::Result<()> {
     let mut rows: Vec<Vec<String>> = Vec::new();
     for together in reports.chunks(servers) {
-        rows.extend(contest::rows(together, row, ratios));
+        rows.extend(targets::rows(together, row, ratios));
     }
     if let (true, Some((without, with))) =
         (servers < reports.len(), reports.split_at_checked(servers))

@@ -2,18 +2,17 @@
 
 use std::io::{self, Write};
 
-use jangada_bench::connections::{self, Report};
+use super::CommandLine;
+use super::options::ConnectionsBench;
+use super::targets::{self, Reports, Targets, ratio};
+use crate::connections::{self, Report};
+use crate::error::BenchError;
+use crate::output::{self, time_text};
 
-use super::contest::{self, Reports, Targets, ratio};
-use super::time_text;
-use crate::arguments::{self, ConnectionsBench};
-use crate::failure::Failure;
-use crate::output;
-
-pub(crate) fn run(client: &arguments::Client, bench: &ConnectionsBench) -> Result<(), Failure> {
-    let targets = Targets::of(client, &bench.measured)?;
+pub(super) fn run(line: &dyn CommandLine, bench: &ConnectionsBench) -> Result<(), BenchError> {
+    let targets = Targets::of(line, &bench.measured)?;
     let mut reports = Vec::new();
-    for target in &targets.all {
+    for (name, target) in &targets.all {
         let report = connections::run(&connections::Options {
             endpoints: target.endpoints.clone(),
             access: target.access.clone(),
@@ -24,13 +23,13 @@ pub(crate) fn run(client: &arguments::Client, bench: &ConnectionsBench) -> Resul
             value_bytes: bench.val_size,
             pids: target.pids.clone(),
         })?;
-        reports.push((target.name.clone(), report));
+        reports.push((name.clone(), report));
     }
-    contest::print(client.output, &reports, print)?;
+    targets::print(line.output(), &reports, print)?;
     let short: usize = reports.iter().map(|(_, report)| report.refused + report.lost).sum();
     match short {
         0 => Ok(()),
-        short => Err(Failure::Failed(format!(
+        short => Err(BenchError::Failed(format!(
             "{short} connections were refused or lost; look at the limits of open files ('ulimit -n')"
         ))),
     }
@@ -50,7 +49,7 @@ const HEADING: &[&str] = &[
 ];
 
 fn print(reports: &Reports<Report>) -> io::Result<()> {
-    output::print_table(HEADING, &contest::rows(reports, row, ratios))?;
+    output::print_table(HEADING, &targets::rows(reports, row, ratios))?;
     let mut out = io::stdout().lock();
     for (name, report) in reports {
         let (refused, lost, failed) = (report.refused, report.lost, report.failed_writes);

@@ -1,22 +1,20 @@
-//! Options of benchmarks.
+//! The syntax of `jangada bench`. The comments of variants and fields are its help text.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::arguments::{Consistency, duration};
-
 /// The commands of `bench`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Bench {
+pub struct Bench {
     #[command(subcommand)]
-    pub(crate) command: BenchCommand,
+    pub(super) command: BenchCommand,
 }
 
 /// What can be measured.
 #[derive(Subcommand, Clone, Debug)]
-pub(crate) enum BenchCommand {
+pub(super) enum BenchCommand {
     /// Write random keys.
     #[command(after_help = "\
 Examples:
@@ -193,12 +191,23 @@ the peak of RssAnon. Without an etcd the command measures only Jangada.")]
     Objects(Objects),
 }
 
-/// Options of `bench objects`.
+/// Options of the commands that always start their own clusters, of Jangada and of etcd.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Objects {
+pub(super) struct Clusters {
     /// The etcd binary
     #[arg(long, default_value = "etcd")]
-    pub(crate) etcd: PathBuf,
+    pub(super) etcd: PathBuf,
+    /// Directory on the disk to measure
+    #[arg(long, default_value = ".")]
+    pub(super) dir: PathBuf,
+    /// First port; etcd: 1000 higher
+    #[arg(long, default_value_t = 5479)]
+    pub(super) base_port: u16,
+}
+
+/// Options of `bench objects`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Objects {
     /// Scenarios [default: all]
     #[arg(
         long,
@@ -209,37 +218,33 @@ pub(crate) struct Objects {
         hide_default_value = true,
         default_value = "kubernetes,overwrite,paced,bulk,list,join"
     )]
-    pub(crate) scenarios: Vec<ObjectScenario>,
+    pub(super) scenarios: Vec<ObjectScenario>,
     /// Duration of a timed scenario
     #[arg(long, default_value = "5m", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) runs: u32,
+    pub(super) runs: u32,
     /// Number of keys for bulk
     #[arg(long, default_value_t = 600_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) keys: u64,
+    pub(super) keys: u64,
     /// Number of members for bulk
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
-    pub(crate) members: u16,
+    pub(super) members: u16,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 4096)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// For each Jangada member
     #[arg(long, default_value_t = 64 << 20, value_name = "BYTES",
           value_parser = clap::value_parser!(u64).range(67_108_864..))]
-    pub(crate) memory_budget: u64,
-    /// Directory on the disk to measure
-    #[arg(long, default_value = ".")]
-    pub(crate) dir: PathBuf,
-    /// The first member's client port
-    #[arg(long, default_value_t = 5479)]
-    pub(crate) base_port: u16,
+    pub(super) memory_budget: u64,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
 }
 
 /// What `bench objects` measures.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
-pub(crate) enum ObjectScenario {
+pub(super) enum ObjectScenario {
     Kubernetes,
     Overwrite,
     Paced,
@@ -250,62 +255,52 @@ pub(crate) enum ObjectScenario {
 
 /// Options of `bench restart`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Restart {
-    /// The etcd binary
-    #[arg(long, default_value = "etcd")]
-    pub(crate) etcd: PathBuf,
+pub(super) struct Restart {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
-    pub(crate) keys: u64,
+    pub(super) keys: u64,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) runs: u32,
-    /// Directory on the disk to measure
-    #[arg(long, default_value = ".")]
-    pub(crate) dir: PathBuf,
-    /// First port; etcd: 1000 higher
-    #[arg(long, default_value_t = 5479)]
-    pub(crate) base_port: u16,
+    pub(super) runs: u32,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
 }
 
 /// Options of `bench snapshot`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Snapshot {
+pub(super) struct Snapshot {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
-    pub(crate) keys: u64,
+    pub(super) keys: u64,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// Writing clients
     #[arg(long, default_value_t = 64)]
-    pub(crate) clients: usize,
+    pub(super) clients: usize,
     /// Duration of the writes before it
     #[arg(long, default_value = "10s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Time limit for the new member
     #[arg(long, default_value = "5m", value_parser = duration)]
-    pub(crate) patience: Duration,
+    pub(super) patience: Duration,
     /// Directory on the disk to measure
     #[arg(long, default_value = ".")]
-    pub(crate) dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// The first member's client port
     #[arg(long, default_value_t = 4479)]
-    pub(crate) base_port: u16,
+    pub(super) base_port: u16,
 }
 
 /// Options of `bench compare`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Compare {
-    /// The etcd binary
-    #[arg(long, default_value = "etcd")]
-    pub(crate) etcd: PathBuf,
+pub(super) struct Compare {
     /// Numbers of clients
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,64,1000")]
-    pub(crate) clients: Vec<usize>,
+    pub(super) clients: Vec<usize>,
     /// Operations
     #[arg(
         long,
@@ -315,51 +310,47 @@ pub(crate) struct Compare {
         value_delimiter = ',',
         default_value = "put,get,serializable-get"
     )]
-    pub(crate) operations: Vec<Measurable>,
+    pub(super) operations: Vec<Measurable>,
     /// Duration of each run
     #[arg(long, default_value = "5s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) runs: u32,
+    pub(super) runs: u32,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N")]
-    pub(crate) key_space: u64,
+    pub(super) key_space: u64,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// For each Jangada member [default: the server's]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(67_108_864..))]
-    pub(crate) memory_budget: Option<u64>,
-    /// Directory on the disk to measure
-    #[arg(long, default_value = ".")]
-    pub(crate) dir: PathBuf,
-    /// First port; etcd: 1000 higher
-    #[arg(long, default_value_t = 3479)]
-    pub(crate) base_port: u16,
+    pub(super) memory_budget: Option<u64>,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
 }
 
 /// Options of the benchmarks that make one kind of request.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Load {
+pub(super) struct Load {
     /// Number of clients
     #[arg(long, default_value_t = 64)]
-    pub(crate) clients: usize,
+    pub(super) clients: usize,
     /// Connections [default: 16 at most]
     #[arg(long, value_name = "N")]
-    pub(crate) connections: Option<usize>,
+    pub(super) connections: Option<usize>,
     /// Stop after this many requests
     #[arg(long, conflicts_with = "duration")]
-    pub(crate) total: Option<u64>,
+    pub(super) total: Option<u64>,
     /// Stop after this time [default: 10s]
     #[arg(long, value_parser = duration)]
-    pub(crate) duration: Option<Duration>,
+    pub(super) duration: Option<Duration>,
     /// Requests per second, at a fixed rate
     #[arg(long, value_name = "REQUESTS")]
-    pub(crate) rate: Option<f64>,
+    pub(super) rate: Option<f64>,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N")]
-    pub(crate) key_space: u64,
+    pub(super) key_space: u64,
     /// Order of the keys
     #[arg(
         long,
@@ -368,42 +359,51 @@ pub(crate) struct Load {
         hide_possible_values = true,
         default_value = "random"
     )]
-    pub(crate) key_order: Keys,
+    pub(super) key_order: Keys,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// Connect only to the leader
     #[arg(long)]
-    pub(crate) target_leader: bool,
+    pub(super) target_leader: bool,
     /// Server processes, to measure CPU and memory
     #[arg(long, value_delimiter = ',')]
-    pub(crate) pids: Vec<u32>,
+    pub(super) pids: Vec<u32>,
     /// Directory of a 'jangada dev' to measure
     #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
+    pub(super) dir: Option<PathBuf>,
     /// Other servers, to print ratios
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
-    pub(crate) compare: Vec<String>,
+    pub(super) compare: Vec<String>,
     /// Their processes
     #[arg(long, value_name = "PIDS", value_delimiter = ',', requires = "compare")]
-    pub(crate) compare_pids: Vec<u32>,
+    pub(super) compare_pids: Vec<u32>,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) runs: u32,
+    pub(super) runs: u32,
     /// Directory for the disk's baseline
     #[arg(long, alias = "floor-dir", value_name = "DIR", default_value = ".")]
-    pub(crate) baseline_dir: PathBuf,
+    pub(super) baseline_dir: PathBuf,
     /// Do not measure the baselines
     #[arg(long, alias = "no-floor")]
-    pub(crate) no_baseline: bool,
+    pub(super) no_baseline: bool,
     /// Seed of keys and values
     #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
+    pub(super) seed: u64,
+}
+
+/// The consistency of reads, with etcdctl's letters.
+#[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
+pub(super) enum Consistency {
+    /// Linearizable
+    L,
+    /// Serializable
+    S,
 }
 
 /// Which keys a benchmark takes.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
-pub(crate) enum Keys {
+pub(super) enum Keys {
     /// Any, each as likely as any other
     Random,
     /// Any, the n-th in proportion to 1/n: few keys are asked for often
@@ -414,49 +414,49 @@ pub(crate) enum Keys {
 
 /// Options of `bench failover`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Failover {
+pub(super) struct Failover {
     /// Process of the leader
     #[arg(long, required_unless_present_any = ["dir", "kills"], conflicts_with = "dir")]
-    pub(crate) pid: Option<u32>,
+    pub(super) pid: Option<u32>,
     /// Directory of a 'jangada dev' to measure
     #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
+    pub(super) dir: Option<PathBuf>,
     /// Start a cluster, and kill its leader N times
     #[arg(long, value_name = "N", conflicts_with_all = ["dir", "pid"],
           value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) kills: Option<u32>,
+    pub(super) kills: Option<u32>,
     /// Also measure this etcd
     #[arg(long, value_name = "PROGRAM", requires = "kills")]
-    pub(crate) etcd: Option<PathBuf>,
+    pub(super) etcd: Option<PathBuf>,
     /// Directory on the disk to measure
     #[arg(long, default_value = ".", requires = "kills")]
-    pub(crate) work_dir: PathBuf,
+    pub(super) work_dir: PathBuf,
     /// First port; etcd: 1000 higher
     #[arg(long, default_value_t = 5479, requires = "kills")]
-    pub(crate) base_port: u16,
+    pub(super) base_port: u16,
     /// Writing clients
     #[arg(long, default_value_t = 8)]
-    pub(crate) writers: usize,
+    pub(super) writers: usize,
     /// Time limit of a write
     #[arg(long, default_value = "100ms", value_parser = duration)]
-    pub(crate) deadline: Duration,
+    pub(super) deadline: Duration,
     /// Writes before the kill
     #[arg(long, default_value = "2s", value_parser = duration)]
-    pub(crate) before: Duration,
+    pub(super) before: Duration,
     /// Writes afterwards
     #[arg(long, default_value = "2s", value_parser = duration)]
-    pub(crate) after: Duration,
+    pub(super) after: Duration,
     /// Time limit for the new leader
     #[arg(long, default_value = "30s", value_parser = duration)]
-    pub(crate) patience: Duration,
+    pub(super) patience: Duration,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
 }
 
 /// What `bench compare` measures.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
-pub(crate) enum Measurable {
+pub(super) enum Measurable {
     /// Writes of random keys
     Put,
     /// Linearizable reads of random keys
@@ -475,42 +475,42 @@ pub(crate) enum Measurable {
 
 /// Options of `bench baseline`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct BaselineBench {
+pub(super) struct BaselineBench {
     /// Directory of a 'jangada dev' to compare
     #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
+    pub(super) dir: Option<PathBuf>,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) runs: u32,
+    pub(super) runs: u32,
     /// Duration of the puts in each run
     #[arg(long, default_value = "2s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Directory on the disk to measure
     #[arg(long, alias = "floor-dir", value_name = "DIR", default_value = ".")]
-    pub(crate) baseline_dir: PathBuf,
+    pub(super) baseline_dir: PathBuf,
 }
 
 /// Which servers are measured: those that are named, or clusters made for the purpose.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Measured {
+pub(super) struct Measured {
     /// Directory of a 'jangada dev' to measure
     #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
+    pub(super) dir: Option<PathBuf>,
     /// Server processes, to measure CPU and memory
     #[arg(long, value_delimiter = ',')]
-    pub(crate) pids: Vec<u32>,
+    pub(super) pids: Vec<u32>,
     /// Compare new clusters of Jangada and this etcd
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["dir", "pids"])]
-    pub(crate) etcd: Option<PathBuf>,
+    pub(super) etcd: Option<PathBuf>,
     /// Directory on the disk to measure
     #[arg(long, default_value = ".", requires = "etcd")]
-    pub(crate) work_dir: PathBuf,
+    pub(super) work_dir: PathBuf,
     /// First port; etcd: 1000 higher
     #[arg(long, default_value_t = 5479, requires = "etcd")]
-    pub(crate) base_port: u16,
+    pub(super) base_port: u16,
 }
 
-pub(crate) const CONNECTIONS_BENCH_AFTER_HELP: &str = "\
+const CONNECTIONS_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench connections --dir jangada-dev
   jangada bench connections --etcd etcd --output json
@@ -520,27 +520,27 @@ Client and servers need as many open files as connections ('ulimit -n').";
 
 /// Options of `bench connections`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct ConnectionsBench {
+pub(super) struct ConnectionsBench {
     #[command(flatten)]
-    pub(crate) measured: Measured,
+    pub(super) measured: Measured,
     /// Number of connections
     #[arg(long, default_value_t = 10_000)]
-    pub(crate) count: usize,
+    pub(super) count: usize,
     /// Open a watch on each
     #[arg(long)]
-    pub(crate) watchers: bool,
+    pub(super) watchers: bool,
     /// Writing clients
     #[arg(long, default_value_t = 4)]
-    pub(crate) writers: usize,
+    pub(super) writers: usize,
     /// Duration of each measurement
     #[arg(long, default_value = "5s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
 }
 
-pub(crate) const HOSTILE_BENCH_AFTER_HELP: &str = "\
+const HOSTILE_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench hostile --dir jangada-dev
   jangada bench hostile --etcd etcd --output json
@@ -549,27 +549,27 @@ Prints the latency of the writes. Do not run it on a cluster that others use.";
 
 /// Options of `bench hostile`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct HostileBench {
+pub(super) struct HostileBench {
     #[command(flatten)]
-    pub(crate) measured: Measured,
+    pub(super) measured: Measured,
     /// Numbers of connections
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "0,1,4,32")]
-    pub(crate) connections: Vec<usize>,
+    pub(super) connections: Vec<usize>,
     /// Only watch from old revisions
     #[arg(long)]
-    pub(crate) watches: bool,
+    pub(super) watches: bool,
     /// Writing clients
     #[arg(long, default_value_t = 1)]
-    pub(crate) writers: usize,
+    pub(super) writers: usize,
     /// Duration of each run
     #[arg(long, default_value = "5s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
 }
 
-pub(crate) const LEASES_BENCH_AFTER_HELP: &str = "\
+const LEASES_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench leases --dir jangada-dev
   jangada bench leases --etcd etcd --output json
@@ -580,27 +580,27 @@ writes.";
 
 /// Options of `bench leases`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct LeasesBench {
+pub(super) struct LeasesBench {
     #[command(flatten)]
-    pub(crate) measured: Measured,
+    pub(super) measured: Measured,
     /// Number of leases
     #[arg(long, default_value_t = 100_000)]
-    pub(crate) leases: u64,
+    pub(super) leases: u64,
     /// Time until all of them expire
     #[arg(long, default_value = "90s", value_parser = duration)]
-    pub(crate) end_after: Duration,
+    pub(super) end_after: Duration,
     /// Writing clients
     #[arg(long, default_value_t = 16)]
-    pub(crate) writers: usize,
+    pub(super) writers: usize,
     /// Duration of the writes before that
     #[arg(long, default_value = "5s", value_parser = duration)]
-    pub(crate) before: Duration,
+    pub(super) before: Duration,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// Time limit for the deletion
     #[arg(long, default_value = "5m", value_parser = duration)]
-    pub(crate) patience: Duration,
+    pub(super) patience: Duration,
 }
 
 const WATCH_BENCH_AFTER_HELP: &str = "\
@@ -612,34 +612,54 @@ Examples:
 
 /// Options of `bench watch`.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct WatchBench {
+pub(super) struct WatchBench {
     #[command(flatten)]
-    pub(crate) measured: Measured,
+    pub(super) measured: Measured,
     /// Watchers
     #[arg(long, default_value_t = 1000)]
-    pub(crate) watchers: usize,
+    pub(super) watchers: usize,
     /// Watch streams
     #[arg(long, default_value_t = 100)]
-    pub(crate) streams: usize,
+    pub(super) streams: usize,
     /// Connections
     #[arg(long, default_value_t = 16)]
-    pub(crate) connections: usize,
+    pub(super) connections: usize,
     /// Streams that never read
     #[arg(long, default_value_t = 1)]
-    pub(crate) stalled: usize,
+    pub(super) stalled: usize,
     /// Writing clients
     #[arg(long, default_value_t = 16)]
-    pub(crate) writers: usize,
+    pub(super) writers: usize,
     /// Duration of each run
     #[arg(long, default_value = "10s", value_parser = duration)]
-    pub(crate) duration: Duration,
+    pub(super) duration: Duration,
     /// Number of keys
     #[arg(long, default_value_t = 1000)]
-    pub(crate) key_space: u64,
+    pub(super) key_space: u64,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
-    pub(crate) val_size: usize,
+    pub(super) val_size: usize,
     /// Seed of the keys
     #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
+    pub(super) seed: u64,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    duration.ok_or_else(|| "write a duration such as 300ms, 5s or 1m".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_need_a_unit_and_must_not_be_zero() {
+        for (text, milliseconds) in [("300ms", 300), ("1.5s", 1500), ("1m30s", 90_000)] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(milliseconds)));
+        }
+        for text in ["5", "0s", "soon"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+    }
 }

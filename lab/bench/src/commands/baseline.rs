@@ -4,19 +4,21 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use jangada_bench::baseline::{self, Baseline};
-use jangada_bench::load::{self, KeyOrder, Operation, Stop};
-use jangada_bench::{Access, Latency, status};
 use serde::Serialize;
 use serde_json::json;
 
+use super::CommandLine;
+use super::options::BaselineBench;
 use super::side_by_side::{median, ratios};
-use super::time_text;
-use crate::arguments::{self, BaselineBench, Format};
-use crate::client::Client;
-use crate::dev::cluster_file::ClusterFile;
-use crate::failure::Failure;
-use crate::output;
+use crate::baseline::{self, Baseline};
+use crate::connection::Access;
+use crate::error::BenchError;
+use crate::latency::Latency;
+use crate::load::{self, Stop};
+use crate::measure::Output;
+use crate::output::{self, time_text};
+use crate::runtime::block_on;
+use crate::status;
 
 /// The measurements of one run.
 #[derive(Serialize)]
@@ -34,8 +36,8 @@ impl Round {
     }
 }
 
-pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(), Failure> {
-    let leader = bench.dir.as_ref().map(|folder| endpoint_of_leader(folder)).transpose()?;
+pub(super) fn run(line: &dyn CommandLine, bench: &BaselineBench) -> Result<(), BenchError> {
+    let leader = bench.dir.as_ref().map(|folder| endpoint_of_leader(line, folder)).transpose()?;
     let mut rounds = Vec::new();
     for _ in 0..bench.runs {
         let baseline = baseline::measure(&bench.baseline_dir)?;
@@ -43,42 +45,25 @@ pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(
         let put = leader.as_ref().map(|leader| put_latency(leader, bench)).transpose()?;
         rounds.push(Round { baseline, put });
     }
-    match client.output.unwrap_or(Format::Simple) {
-        Format::Json => output::print_json(&json!({"rounds": rounds}))?,
-        Format::Simple | Format::Table => print(&rounds)?,
+    match line.output() {
+        Output::Json => output::print_json(&json!({"rounds": rounds}))?,
+        Output::Table => print(&rounds)?,
     }
     Ok(())
 }
 
-fn endpoint_of_leader(folder: &Path) -> Result<String, Failure> {
-    let endpoints = ClusterFile::read(folder)?.endpoints();
-    Ok(Client::block_on(status::leader(&endpoints, &Access::default()))?)
+fn endpoint_of_leader(line: &dyn CommandLine, folder: &Path) -> Result<String, BenchError> {
+    let target = line.dev_cluster(folder)?;
+    block_on(status::leader(&target.endpoints, &target.access))
 }
 
-fn put_latency(leader: &str, bench: &BaselineBench) -> Result<Latency, Failure> {
-    let report = load::run(
-        &load::Options {
-            endpoints: vec![leader.to_owned()],
-            access: Access::default(),
-            operation: Operation::Put,
-            clients: 1,
-            connections: 1,
-            stop: Stop::Duration(bench.duration),
-            rate: None,
-            key_space: 100_000,
-            key_order: KeyOrder::Random,
-            value_bytes: 256,
-            busy: load::Busy::Fails,
-            stall: bench.duration * 10,
-            pids: Vec::new(),
-            disk: None,
-            seed: 1,
-        },
-        &|_| {},
-    )?;
+fn put_latency(leader: &str, bench: &BaselineBench) -> Result<Latency, BenchError> {
+    let puts = load::Options::puts(vec![leader.to_owned()], Access::default());
+    let report =
+        load::run(&load::Options { stop: Stop::Duration(bench.duration), ..puts }, &|_| {})?;
     match report.error_count() {
         0 => Ok(report.latency),
-        _ => Err(Failure::Failed(format!("requests failed: {}", report.errors_text()))),
+        _ => Err(BenchError::Failed(format!("requests failed: {}", report.errors_text()))),
     }
 }
 

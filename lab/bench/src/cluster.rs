@@ -1,0 +1,410 @@
+//! Temporary clusters of Jangada or etcd, whose members are child processes on this host.
+//!
+//! Both programs take the same flags, so one piece of code starts either, and neither is favoured.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use jangada_etcd_proto::etcdserverpb::MemberAddRequest;
+use jangada_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
+
+use crate::connection::{self, Access};
+use crate::error::BenchError;
+use crate::load::{self, Busy, KeyOrder, Stop};
+use crate::runtime::block_on;
+use crate::status;
+
+/// The distance between the base ports of Jangada's cluster and etcd's, which may run side by side.
+const PORT_STEP: u16 = 1000;
+/// The default time limit for a cluster to serve after a start.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval of the readiness checks when their duration is not measured.
+const POLL: Duration = Duration::from_millis(50);
+/// The interval of the readiness checks while their duration is measured.
+const POLL_CLOSELY: Duration = Duration::from_millis(2);
+/// The number of concurrent clients that fill the store before a measurement.
+const FILL_CLIENTS: usize = 256;
+/// The error with which a cluster rejects a new member until its members have been connected for
+/// some seconds.
+const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
+/// The pause before a new member is added again after that error.
+const ADD_PAUSE: Duration = Duration::from_secs(1);
+
+/// A program that can run as a member: Jangada or an etcd.
+#[derive(Clone)]
+pub(crate) struct Server {
+    /// Its name in reports: `jangada`, or `etcd` with the version.
+    pub(crate) name: String,
+    program: PathBuf,
+    /// The first member's client port. The other ports of the cluster follow it.
+    base_port: u16,
+    /// Flags for every member, in addition to names and addresses.
+    pub(crate) flags: Vec<String>,
+}
+
+impl Server {
+    /// The running program, which is a server if it is given a server's flags.
+    pub(crate) fn jangada(base_port: u16) -> Result<Server, BenchError> {
+        let name = "jangada".to_owned();
+        Ok(Server { name, program: own_program()?, base_port, flags: Vec::new() })
+    }
+
+    /// An etcd with ports above those of a Jangada at `base_port`; `None` if it does not run.
+    pub(crate) fn etcd(program: &Path, base_port: u16) -> Option<Server> {
+        let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let first = text.lines().next().filter(|_| output.status.success())?;
+        Some(Server {
+            name: format!("etcd {}", first.trim_start_matches("etcd Version: ")),
+            program: program.to_path_buf(),
+            base_port: base_port.saturating_add(PORT_STEP),
+            flags: Vec::new(),
+        })
+    }
+
+    /// The servers of a comparison: etcd if that program runs, and then Jangada with these flags.
+    pub(crate) fn all(
+        etcd: Option<&Path>,
+        base_port: u16,
+        jangada_flags: Vec<String>,
+    ) -> Result<Vec<Server>, BenchError> {
+        let mut servers = Vec::new();
+        if let Some(program) = etcd {
+            match Server::etcd(program, base_port) {
+                Some(etcd) => servers.push(etcd),
+                None => tell!(
+                    "{} is no etcd that runs, so there is nothing to compare with; name one with \
+                     --etcd",
+                    program.display()
+                ),
+            }
+        }
+        servers.push(Server { flags: jangada_flags, ..Server::jangada(base_port)? });
+        Ok(servers)
+    }
+}
+
+pub(crate) fn own_program() -> Result<PathBuf, BenchError> {
+    std::env::current_exe()
+        .map_err(|error| BenchError::Failed(format!("this program has no path: {error}")))
+}
+
+/// A new folder, deleted on drop.
+pub(crate) struct Workspace {
+    pub(crate) path: PathBuf,
+}
+
+impl Workspace {
+    pub(crate) fn make(parent: &Path) -> Result<Workspace, BenchError> {
+        let path = parent.join(format!("jangada-bench-{}", std::process::id()));
+        std::fs::create_dir(&path)
+            .map_err(|error| BenchError::Failed(format!("{}: {error}", path.display())))?;
+        Ok(Workspace { path })
+    }
+
+    /// Starts three members of each server, which then run side by side.
+    pub(crate) fn start_all(&self, servers: &[Server]) -> Result<Vec<Cluster>, BenchError> {
+        servers.iter().map(|server| Cluster::start(self, server, Setup::plain(3))).collect()
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.path) {
+            tell!("{} is left behind: {error}", self.path.display());
+        }
+    }
+}
+
+/// The size and the settings of a temporary cluster.
+pub(crate) struct Setup {
+    pub(crate) members: usize,
+    pub(crate) flags: Vec<String>,
+    /// With a dialer, members serve clients over TLS.
+    pub(crate) access: Access,
+}
+
+impl Setup {
+    pub(crate) fn plain(members: usize) -> Setup {
+        Setup { members, flags: Vec::new(), access: Access::default() }
+    }
+}
+
+/// The name, addresses and files of one member.
+struct Member {
+    name: String,
+    client_url: String,
+    peer_url: String,
+    data: PathBuf,
+    log: PathBuf,
+}
+
+impl Member {
+    fn last_log_line(&self) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        log.lines().last().unwrap_or_default().to_owned()
+    }
+}
+
+/// A temporary cluster. Its processes are killed on drop.
+pub(crate) struct Cluster {
+    pub(crate) server: Server,
+    pub(crate) setup: Setup,
+    /// The client URLs of the initial members. The first leader's comes first, so that a single
+    /// connection goes to the leader with both servers.
+    pub(crate) endpoints: Vec<String>,
+    /// The time limit for a start, and for a new member to catch up.
+    pub(crate) patience: Duration,
+    folder: PathBuf,
+    members: Vec<Member>,
+    /// In the order of `members`.
+    processes: Vec<Child>,
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            // The data is deleted, so no graceful shutdown is needed. Errors mean that the process
+            // has exited.
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+impl Cluster {
+    /// Starts the members, and waits until each of them serves a linearizable read.
+    pub(crate) fn start(
+        workspace: &Workspace,
+        server: &Server,
+        setup: Setup,
+    ) -> Result<Cluster, BenchError> {
+        let mut cluster = Cluster {
+            server: server.clone(),
+            setup,
+            endpoints: Vec::new(),
+            patience: READY_TIMEOUT,
+            folder: workspace.path.clone(),
+            members: Vec::new(),
+            processes: Vec::new(),
+        };
+        for _ in 0..cluster.setup.members {
+            let member = cluster.next_member()?;
+            cluster.endpoints.push(member.client_url.clone());
+            cluster.members.push(member);
+        }
+        for place in 0..cluster.members.len() {
+            let process = cluster.spawn(place, "new")?;
+            cluster.processes.push(process);
+        }
+        block_on(cluster.ready(POLL))?;
+        let leader = block_on(status::leader(&cluster.endpoints, &cluster.setup.access))?;
+        cluster.endpoints.sort_by_key(|endpoint| *endpoint != leader);
+        Ok(cluster)
+    }
+
+    /// The process IDs of the initial members.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.processes.iter().take(self.setup.members).map(Child::id).collect()
+    }
+
+    /// The leader's position and process ID.
+    pub(crate) fn leader(&self) -> Result<(usize, u32), BenchError> {
+        let leader = block_on(status::leader(&self.endpoints, &self.setup.access))?;
+        let place = self.members.iter().position(|member| member.client_url == leader);
+        let place = place.expect("the leader was found among these endpoints");
+        Ok((place, self.processes[place].id()))
+    }
+
+    /// Options for one client's puts to random keys, which callers adapt to their load.
+    pub(crate) fn puts(&self, key_space: u64, value_bytes: usize) -> load::Options {
+        load::Options {
+            key_space,
+            value_bytes,
+            pids: self.pids(),
+            ..load::Options::puts(self.endpoints.clone(), self.setup.access.clone())
+        }
+    }
+
+    /// Writes each key once. Returns how many writes were rejected as busy and retried.
+    pub(crate) fn fill(&self, keys: u64, value_bytes: usize) -> Result<u64, BenchError> {
+        tell!("writing {keys} keys of {value_bytes} bytes");
+        let options = load::Options {
+            clients: FILL_CLIENTS,
+            connections: load::CONNECTIONS,
+            stop: Stop::Total(keys),
+            key_order: KeyOrder::Sequential,
+            busy: Busy::Retried,
+            ..self.puts(keys, value_bytes)
+        };
+        let report = load::run(&options, &|_| {})?;
+        if report.busy > 0 {
+            tell!("{} times a write was refused as busy, and asked again", report.busy);
+        }
+        match report.error_count() {
+            0 => Ok(report.busy),
+            count => Err(BenchError::Failed(format!(
+                "{count} writes failed while the store was filled: {}",
+                report.errors_text()
+            ))),
+        }
+    }
+
+    /// Kills and restarts a follower, or the only member. Returns the time from the restart until
+    /// all members are ready.
+    pub(crate) fn restart(&mut self) -> Result<Duration, BenchError> {
+        let leader = &self.endpoints[0];
+        let follower = self.members.iter().position(|member| member.client_url != *leader);
+        let follower = follower.unwrap_or(0);
+        self.processes[follower].kill().map_err(unkillable)?;
+        self.restart_killed(follower)
+    }
+
+    /// Restarts a killed member. Returns how long it takes until all members serve a linearizable
+    /// read.
+    pub(crate) fn restart_killed(&mut self, place: usize) -> Result<Duration, BenchError> {
+        self.processes[place].wait().map_err(unkillable)?;
+        let begin = Instant::now();
+        self.processes[place] = self.spawn(place, "new")?;
+        block_on(self.ready(POLL_CLOSELY))?;
+        Ok(begin.elapsed())
+    }
+
+    /// Adds a member, and repeats `meanwhile` until that member has caught up. Returns the time
+    /// since its start.
+    pub(crate) fn join(
+        &mut self,
+        mut meanwhile: impl FnMut() -> Result<(), BenchError>,
+    ) -> Result<Duration, BenchError> {
+        let member = self.next_member()?;
+        block_on(self.add(&member)).map_err(BenchError::Failed)?;
+        let place = self.members.len();
+        self.members.push(member);
+        let process = self.spawn(place, "existing")?;
+        self.processes.push(process);
+        let member = &self.members[place];
+        let begin = Instant::now();
+        loop {
+            meanwhile()?;
+            // A linearizable read succeeds only once the member has caught up.
+            if block_on(status::serves(&member.client_url, &self.setup.access)).is_ok() {
+                return Ok(begin.elapsed());
+            }
+            if begin.elapsed() >= self.patience {
+                return Err(BenchError::Failed(format!(
+                    "the new member has not caught up within {:?}; its log ends with: {}",
+                    self.patience,
+                    member.last_log_line()
+                )));
+            }
+        }
+    }
+
+    /// What the member that was added last has logged.
+    pub(crate) fn newest_log(&self) -> String {
+        let log = self.members.last().and_then(|member| std::fs::read_to_string(&member.log).ok());
+        log.unwrap_or_default()
+    }
+
+    /// Plans one more member. Ports are consecutive, unlike those of `jangada dev`, which reach
+    /// into the range of outgoing connections. There a closed connection occupies its port for a
+    /// minute, which could keep a member from restarting.
+    fn next_member(&self) -> Result<Member, BenchError> {
+        let (number, base_port) = (self.members.len() + 1, self.server.base_port);
+        let port = usize::from(base_port) + 2 * self.members.len();
+        if port >= usize::from(u16::MAX) {
+            let problem = format!("{number} members do not fit above port {base_port}");
+            return Err(BenchError::Option { problem });
+        }
+        let scheme = if self.setup.access.dialer.is_some() { "https" } else { "http" };
+        let data = self.folder.join(format!("m{number}-{port}"));
+        Ok(Member {
+            name: format!("m{number}"),
+            client_url: format!("{scheme}://127.0.0.1:{port}"),
+            peer_url: format!("http://127.0.0.1:{}", port + 1),
+            log: data.with_extension("log"),
+            data,
+        })
+    }
+
+    /// Starts a member's process. `state` is `new` or `existing`.
+    fn spawn(&self, place: usize, state: &str) -> Result<Child, BenchError> {
+        let program = &self.server.program;
+        let failed = |error: io::Error| {
+            BenchError::Failed(format!("{} cannot be started: {error}", program.display()))
+        };
+        let Member { name, client_url, peer_url, data, log } = &self.members[place];
+        let peers = self.members.iter().map(|peer| format!("{}={}", peer.name, peer.peer_url));
+        let log = File::create(log).map_err(failed)?;
+        let mut command = Command::new(program);
+        for (variable, _) in std::env::vars_os() {
+            if variable.to_string_lossy().starts_with("ETCD_") {
+                command.env_remove(variable);
+            }
+        }
+        command
+            .args(["--name", name])
+            .arg("--data-dir")
+            .arg(data)
+            .args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url])
+            .args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url])
+            .args(["--initial-cluster", &peers.collect::<Vec<_>>().join(",")])
+            .args(["--initial-cluster-state", state])
+            .args(&self.setup.flags)
+            .args(&self.server.flags)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().map_err(failed)?)
+            .stderr(log)
+            .spawn()
+            .map_err(failed)
+    }
+
+    /// Waits until every member serves a linearizable read, with a check every `poll`.
+    async fn ready(&self, poll: Duration) -> Result<(), BenchError> {
+        let (name, patience) = (&self.server.name, self.patience);
+        let begin = Instant::now();
+        for member in &self.members {
+            while let Err(reason) = status::serves(&member.client_url, &self.setup.access).await {
+                if begin.elapsed() >= patience {
+                    let line = |it: &Member| format!("{}: {}", it.name, it.last_log_line());
+                    return Err(BenchError::Failed(format!(
+                        "{name} does not serve on {} after {patience:?}: {reason}; other \
+                         --base-port may be free; the members' logs end with:\n{}",
+                        member.client_url,
+                        self.members.iter().map(line).collect::<Vec<_>>().join("\n")
+                    )));
+                }
+                tokio::time::sleep(poll).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a member to the configuration, as soon as the cluster accepts that.
+    async fn add(&self, member: &Member) -> Result<(), String> {
+        let endpoint = &self.endpoints[0];
+        let connection = connection::open(endpoint, &self.setup.access).await?;
+        let mut client = ClusterClient::with_origin(connection, connection::origin(endpoint)?);
+        let request =
+            MemberAddRequest { peer_ur_ls: vec![member.peer_url.clone()], is_learner: false };
+        let adding = async {
+            loop {
+                match client.member_add(request.clone()).await {
+                    Ok(_) => return Ok(()),
+                    Err(status) if status.message() == UNHEALTHY => {}
+                    Err(status) => return Err(status.message().to_owned()),
+                }
+                tokio::time::sleep(ADD_PAUSE).await;
+            }
+        };
+        let added = tokio::time::timeout(self.patience, adding).await;
+        added.map_err(|_| format!("no member could be added within {:?}", self.patience))?
+    }
+}
+
+fn unkillable(error: io::Error) -> BenchError {
+    BenchError::Failed(format!("a member cannot be killed: {error}"))
+}

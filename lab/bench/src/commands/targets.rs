@@ -1,0 +1,101 @@
+//! The servers that a benchmark measures: existing ones, or temporary clusters of Jangada and etcd.
+
+use std::io;
+use std::path::Path;
+
+use serde::Serialize;
+use serde_json::json;
+
+use super::options::Measured;
+use super::{CommandLine, Target};
+use crate::cluster::{Cluster, Server, Workspace};
+use crate::error::BenchError;
+use crate::measure::Output;
+use crate::output;
+
+/// The clusters to measure. Temporary ones run until this value is dropped.
+pub(super) struct Targets {
+    /// Each with its name. Jangada comes last if etcd is measured, too.
+    pub(super) all: Vec<(String, Target)>,
+    /// Fields drop in this order: the clusters before their folder.
+    _clusters: Vec<Cluster>,
+    _folder: Option<Workspace>,
+}
+
+impl Targets {
+    pub(super) fn of(line: &dyn CommandLine, measured: &Measured) -> Result<Targets, BenchError> {
+        let Some(program) = &measured.etcd else {
+            let target = existing(line, measured.dir.as_deref(), &measured.pids)?;
+            let all = vec![("servers".to_owned(), target)];
+            return Ok(Targets { all, _clusters: Vec::new(), _folder: None });
+        };
+        let etcd = Server::etcd(program, measured.base_port).ok_or_else(|| {
+            BenchError::Failed(format!("{} is no etcd that runs here", program.display()))
+        })?;
+        let folder = Workspace::make(&measured.work_dir)?;
+        let clusters = folder.start_all(&[etcd, Server::jangada(measured.base_port)?])?;
+        let named = |cluster: &Cluster| (cluster.server.name.clone(), Target::of(cluster));
+        let all = clusters.iter().map(named).collect();
+        Ok(Targets { all, _clusters: clusters, _folder: Some(folder) })
+    }
+}
+
+impl Target {
+    pub(super) fn of(cluster: &Cluster) -> Target {
+        let access = cluster.setup.access.clone();
+        Target { endpoints: cluster.endpoints.clone(), access, pids: cluster.pids() }
+    }
+}
+
+/// The `jangada dev` in `dir`, or else the cluster of the connection options. If there are `pids`,
+/// they are its processes.
+pub(super) fn existing(
+    line: &dyn CommandLine,
+    dir: Option<&Path>,
+    pids: &[u32],
+) -> Result<Target, BenchError> {
+    let mut target = match dir {
+        Some(folder) => line.dev_cluster(folder)?,
+        None => line.named_cluster()?,
+    };
+    if !pids.is_empty() {
+        target.pids = pids.to_vec();
+    }
+    Ok(target)
+}
+
+pub(super) type Reports<R> = [(String, R)];
+
+pub(super) fn print<R: Serialize>(
+    format: Output,
+    reports: &Reports<R>,
+    tables: impl FnOnce(&Reports<R>) -> io::Result<()>,
+) -> io::Result<()> {
+    match format {
+        Output::Json => {
+            let reports: Vec<_> = reports
+                .iter()
+                .map(|(server, report)| json!({"server": server, "report": report}))
+                .collect();
+            output::print_json(&json!({"reports": reports}))
+        }
+        Output::Table => tables(reports),
+    }
+}
+
+/// One row per server; with two servers, also a row with their ratios.
+pub(super) fn rows<R>(
+    reports: &Reports<R>,
+    row: fn(&str, &R) -> Vec<String>,
+    ratios: fn(&str, &R, &R) -> Vec<String>,
+) -> Vec<Vec<String>> {
+    let mut rows: Vec<_> = reports.iter().map(|(name, report)| row(name, report)).collect();
+    if let [(_, theirs), (_, ours)] = reports {
+        rows.push(ratios("jangada / etcd", ours, theirs));
+    }
+    rows
+}
+
+pub(super) fn ratio(ours: f64, theirs: f64) -> String {
+    if theirs == 0.0 { String::new() } else { format!("{:.2}", ours / theirs) }
+}
