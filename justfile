@@ -57,6 +57,10 @@ bench:
         done; \
         target/release/jangada bench failover --dir target/bench-cluster
 
+# Prints the table of docs/reference/performance.md; takes up to twenty minutes.
+bench-table etcd="etcd":
+    cargo run --release --features lab -- bench table --etcd {{etcd}} --dir target
+
 # Benchmarks the consensus module and the log alone, with their baselines
 # (docs/internals/benchmarks.md).
 bench-parts:

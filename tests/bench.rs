@@ -157,6 +157,26 @@ fn every_scenario_of_objects_reports_and_removes_its_cluster() {
 }
 
 #[test]
+fn bench_table_measures_every_row_and_removes_its_clusters() {
+    let folder = tempfile::tempdir().unwrap();
+    let port = free_base_port().to_string();
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        .args(["bench", "table", "--etcd=/none", "--runs=1", "--scale=0.002", "-o", "json"])
+        .args(["--base-port", &port, "--dir"])
+        .arg(folder.path())
+        .output()
+        .unwrap();
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && progress.contains("[6/6, "), "{progress}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    // Not every file system counts the bytes written to it.
+    let rows = report["rows"].as_array().unwrap().iter().filter(|row| row["unit"] != "B");
+    let medians: Vec<f64> = rows.map(|row| row["jangada"]["median"].as_f64().unwrap()).collect();
+    assert!(medians.len() == 16 && medians.iter().all(|median| *median > 0.0), "{report}");
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
 fn bench_failover_kills_and_restarts_leaders() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();

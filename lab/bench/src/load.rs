@@ -66,6 +66,13 @@ pub enum Stop {
     Total(u64),
     /// After this time. Requests in flight may still complete.
     Duration(Duration),
+    /// After a number of requests or a time, whichever comes first.
+    TotalWithin {
+        /// The number of requests.
+        total: u64,
+        /// The time after which no more of them begin.
+        time_max: Duration,
+    },
 }
 
 /// The parameters of a run.
@@ -263,7 +270,7 @@ fn check(options: &Options) -> Result<(), BenchError> {
         "there is no endpoint; name one with --endpoints"
     } else if options.key_space == 0 {
         "the key space must hold at least one key"
-    } else if options.stop == Stop::Total(0) {
+    } else if matches!(options.stop, Stop::Total(0) | Stop::TotalWithin { total: 0, .. }) {
         "there must be at least one request"
     } else if options.rate.is_some_and(|rate| !(rate > 0.0 && rate <= RATE_MAX)) {
         "the rate must be above zero and at most ten million requests a second"
@@ -445,6 +452,7 @@ impl Run {
         let (total, end) = match options.stop {
             Stop::Total(total) => (total, OnceCell::new()),
             Stop::Duration(duration) => (u64::MAX, OnceCell::from(now + duration)),
+            Stop::TotalWithin { total, time_max } => (total, OnceCell::from(now + time_max)),
         };
         Run {
             operation: options.operation,
@@ -648,15 +656,19 @@ mod tests {
 
     #[test]
     fn no_more_requests_begin_than_were_asked_for() {
-        let run = Run::new(&options(), 0..100, None);
-        let begun = crate::runtime::block_on(async {
-            let mut begun = 0;
-            while run.begin().await.is_some() {
-                begun += 1;
-            }
-            begun
-        });
-        assert_eq!(begun, 10, "load invariant 2");
+        let begun = |stop| {
+            let run = Run::new(&Options { stop, ..options() }, 0..100, None);
+            crate::runtime::block_on(async {
+                let mut begun = 0;
+                while run.begin().await.is_some() {
+                    begun += 1;
+                }
+                begun
+            })
+        };
+        assert_eq!(begun(Stop::Total(10)), 10, "load invariant 2");
+        assert_eq!(begun(Stop::TotalWithin { total: 10, time_max: Duration::from_secs(3600) }), 10);
+        assert_eq!(begun(Stop::TotalWithin { total: 10, time_max: Duration::ZERO }), 0);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod requests;
 mod restart;
 mod side_by_side;
 mod snapshot;
+mod table;
 mod targets;
 mod watch;
 
@@ -92,6 +93,7 @@ impl Bench {
             }
             BenchCommand::Failover(options) => failover::run(line, options),
             BenchCommand::Compare(options) => compare::run(line, options),
+            BenchCommand::Table(options) => table::run(line, options),
             BenchCommand::Snapshot(options) => snapshot::run(line, options),
             BenchCommand::Restart(options) => restart::run(line, options),
             BenchCommand::Objects(options) => objects::run(line, options),

@@ -132,6 +132,18 @@ Operations are put, get, serializable-get, txn, mixed, range and keep-alive. The
 command starts both clusters in a temporary folder in --dir. Without an etcd it
 measures only Jangada.")]
     Compare(Compare),
+    /// Print the table of the performance page, as Markdown.
+    #[command(after_help = "\
+Examples:
+  jangada bench table --etcd /opt/etcd/etcd > table.md
+  jangada bench table --etcd /opt/etcd/etcd --output json
+  jangada bench table --runs 1 --scale 0.02    only to see that it works
+
+Each run starts three members with default flags in a temporary folder in --dir,
+which needs 5 GB. On two cores the command takes up to 20 minutes. Without an
+etcd it measures only Jangada. The exit status is 1 if a figure is not valid,
+because requests failed or a load did not end in time.")]
+    Table(Table),
     /// Measure the disk and the network of this machine.
     #[command(after_help = "\
 Examples:
@@ -203,6 +215,19 @@ pub(super) struct Clusters {
     /// First port; etcd: 1000 higher
     #[arg(long, default_value_t = 5479)]
     pub(super) base_port: u16,
+}
+
+/// Options of `bench table`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Table {
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    /// Shorten the loads to this share
+    #[arg(long, default_value_t = 1.0, value_parser = share, value_name = "SHARE")]
+    pub(super) scale: f64,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
 }
 
 /// Options of `bench objects`.
@@ -647,6 +672,11 @@ pub(super) struct WatchBench {
 fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
     duration.ok_or_else(|| "write a duration such as 300ms, 5s or 1m".to_owned())
+}
+
+fn share(text: &str) -> Result<f64, String> {
+    let share = text.parse::<f64>().ok().filter(|share| *share > 0.0 && *share <= 1.0);
+    share.ok_or_else(|| "write a number above 0 and at most 1, such as 0.1".to_owned())
 }
 
 #[cfg(test)]

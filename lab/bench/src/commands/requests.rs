@@ -121,7 +121,7 @@ fn progress_bar(stop: Stop) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let length = match stop {
-        Stop::Total(total) => total,
+        Stop::Total(total) | Stop::TotalWithin { total, .. } => total,
         Stop::Duration(duration) => duration.as_millis().try_into().unwrap_or(u64::MAX),
     };
     let style = ProgressStyle::with_template("{bar:40} {percent:>3} %  {msg}")
@@ -132,7 +132,7 @@ fn progress_bar(stop: Stop) -> ProgressBar {
 fn advance(bar: &ProgressBar, stop: Stop, progress: Progress) {
     let seconds = progress.elapsed.as_secs_f64();
     bar.set_position(match stop {
-        Stop::Total(_) => progress.done,
+        Stop::Total(_) | Stop::TotalWithin { .. } => progress.done,
         Stop::Duration(_) => progress.elapsed.as_millis().try_into().unwrap_or(u64::MAX),
     });
     let rate = if seconds == 0.0 { 0.0 } else { progress.done as f64 / seconds };
