@@ -10,7 +10,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes that are read of a response, in case another program listens on the port.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
-pub(crate) async fn check(endpoint: &str) -> Result<(), String> {
+pub(super) async fn check(endpoint: &str) -> Result<(), String> {
     match tokio::time::timeout(TIMEOUT, ask(endpoint)).await {
         Ok(Ok(answer)) => check_health(&answer),
         Ok(Err(error)) => Err(error.to_string()),

@@ -6,32 +6,32 @@ use crate::failure::Failure;
 const STEP: u32 = 10_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Member {
+pub(super) struct Member {
     /// `m1`, `m2`, ...
-    pub(crate) name: String,
+    pub(super) name: String,
     /// Its client port; the next one is the peer port.
-    pub(crate) port: u16,
+    pub(super) port: u16,
 }
 
 impl Member {
-    pub(crate) fn endpoint(&self) -> String {
+    pub(super) fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    pub(crate) fn peer(&self) -> String {
+    pub(super) fn peer(&self) -> String {
         format!("127.0.0.1:{}", self.port + 1)
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Plan {
+pub(super) struct Plan {
     /// The members, in the order of their ports.
-    pub(crate) members: Vec<Member>,
+    pub(super) members: Vec<Member>,
 }
 
 impl Plan {
     /// Assigns the ports 2379, 22379, 32379 and so on for a base port of 2379.
-    pub(crate) fn new(count: u16, base_port: u16) -> Result<Plan, Failure> {
+    pub(super) fn new(count: u16, base_port: u16) -> Result<Plan, Failure> {
         let members = (0..u32::from(count))
             .map(|number| {
                 let offset = if number == 0 { 0 } else { (number + 1) * STEP };
@@ -48,7 +48,7 @@ impl Plan {
         })
     }
 
-    pub(crate) fn initial_cluster(&self) -> String {
+    pub(super) fn initial_cluster(&self) -> String {
         let parts: Vec<String> = self
             .members
             .iter()

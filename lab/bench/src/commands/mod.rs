@@ -1,4 +1,4 @@
-//! The commands of `jangada bench`: their options, the clusters that they measure, and their tables.
+//! The commands of `jangada bench`: their options, the clusters that they measure, their tables.
 
 mod baseline;
 mod compare;
