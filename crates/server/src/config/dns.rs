@@ -1,12 +1,20 @@
-//! Looks up SRV records: over UDP, and over TCP if the response is truncated (RFC 7766 §5).
+//! Looks up SRV records with `hickory-resolver`.
+//!
+//! The library speaks the protocol, and this module only chooses the server to ask. Given several
+//! servers, the library would either spend its whole timeout on a dead one, or ask them at once and
+//! take the fastest answer. That could be the "no such host" of a public server that is listed only
+//! as a fallback. So the servers are asked one after another, as the system's resolver does.
 
-use std::error::Error;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
-use simple_dns::rdata::{OPT, RData};
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
+use hickory_resolver::TokioResolver;
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::system_conf::parse_resolv_conf;
+use tokio::time::{Instant, timeout_at};
 
 /// How long the lookup of one name may take, over all servers and attempts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,18 +24,20 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PORT: u16 = 53;
 
-/// The largest UDP response that is requested. It fits the smallest MTU of IPv6.
-const DATAGRAM_BYTES: u16 = 1232;
-
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct SrvRecord {
     pub(super) priority: u16,
+    /// The target, without the final dot.
     pub(super) host: String,
     pub(super) port: u16,
 }
 
+#[derive(PartialEq, Eq, Debug)]
 pub(super) struct Resolver {
+    /// The servers, in the order in which they are asked.
     servers: Vec<SocketAddr>,
+    /// Whether the system has the option `use-vc`. Otherwise only a truncated response is requested
+    /// again over TCP (RFC 7766 §5).
     is_tcp_only: bool,
 }
 
@@ -37,165 +47,144 @@ impl Resolver {
     }
 
     pub(super) fn of_system() -> Resolver {
-        let text = std::fs::read("/etc/resolv.conf").unwrap_or_default();
-        let (settings, _) = resolv_conf::Config::parse_with_errors(&text);
-        let servers = settings.get_nameservers_or_local();
-        let servers = servers.iter().map(|server| SocketAddr::new(server.into(), PORT)).collect();
-        Resolver { servers, is_tcp_only: settings.use_vc }
+        let bytes = std::fs::read("/etc/resolv.conf").unwrap_or_default();
+        Resolver::from_resolv_conf(&String::from_utf8_lossy(&bytes))
     }
 
+    fn from_resolv_conf(text: &str) -> Resolver {
+        let lines = |keyword| text.lines().filter(move |line| line.trim().starts_with(keyword));
+        // The library rejects the whole file for an invalid search domain, which is not used here.
+        let addresses = match parse_resolv_conf(Vec::from_iter(lines("nameserver")).join("\n")) {
+            Ok((config, _)) => config.name_servers().iter().map(|server| server.ip).collect(),
+            // A file without servers means the local host (resolv.conf(5)).
+            Err(_) => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+        };
+        let mut options = lines("options").flat_map(str::split_whitespace);
+        Resolver {
+            servers: addresses.into_iter().map(|ip| SocketAddr::new(ip, PORT)).collect(),
+            is_tcp_only: options.any(|option| option == "use-vc"),
+        }
+    }
+
+    /// The SRV records of a fully qualified name, or why there is no answer. Blocks the thread.
     pub(super) fn lookup(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
+        let mut name = Name::from_ascii(name).map_err(|error| error.to_string())?;
+        name.set_fqdn(true);
+        let lookup = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.map_err(|error| error.to_string())?.block_on(self.ask_in_turn(&name))
+        };
+        // The caller's thread may belong to a runtime already, and runtimes cannot be nested.
+        std::thread::scope(|scope| scope.spawn(lookup).join().expect("the DNS lookup panicked"))
+    }
+
+    async fn ask_in_turn(&self, name: &Name) -> Result<Vec<SrvRecord>, String> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut problem = "no answer".to_owned();
         // Old servers and firewalls reject EDNS, so the second round is without it.
         let round = |edns| self.servers.iter().map(move |server| (*server, edns));
         for (server, edns) in round(true).chain(round(false)) {
-            match self.ask(name, server, edns, deadline.min(Instant::now() + ATTEMPT_TIMEOUT)) {
-                Ok((RCODE::NoError, records)) => return Ok(records),
-                Ok((RCODE::NameError, _)) => return Err("no such host".to_owned()),
-                Ok((code, _)) => problem = format!("the resolver returned {code:?}"),
-                Err(error) if error.downcast_ref().is_some_and(is_timeout) => {}
+            let deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+            let answer = timeout_at(deadline, self.ask(name, server, edns)).await;
+            match answer.unwrap_or(Err(NetError::Timeout)) {
+                Ok(records) => return Ok(records),
+                Err(error) if error.is_nx_domain() => return Err("no such host".to_owned()),
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                Err(NetError::Timeout) => {}
+                Err(NetError::Dns(DnsError::ResponseCode(code))) => {
+                    problem = format!("the resolver returned {code:?}");
+                }
                 Err(error) => problem = error.to_string(),
             }
         }
         Err(problem)
     }
 
-    /// Sends one query to one server, and returns the response code and the SRV records.
-    fn ask(
+    /// Asks one server.
+    async fn ask(
         &self,
-        name: &str,
+        name: &Name,
         server: SocketAddr,
         edns: bool,
-        deadline: Instant,
-    ) -> Result<(RCODE, Vec<SrvRecord>), Box<dyn Error>> {
-        let mut query = Packet::new_query(getrandom::u32().map_err(io::Error::other)? as u16);
-        query.set_flags(PacketFlag::RECURSION_DESIRED);
-        *query.opt_mut() = edns.then_some(OPT {
-            opt_codes: Vec::new(),
-            udp_packet_size: DATAGRAM_BYTES,
-            version: 0,
-        });
-        let question = Question::new(Name::new(name)?, TYPE::SRV.into(), CLASS::IN.into(), false);
-        query.questions.push(question);
-        let request = query.build_bytes_vec()?;
-        let datagram = (!self.is_tcp_only).then(|| over_udp(&request, server, deadline));
-        let bytes = match datagram.transpose()? {
-            Some(bytes) if !header_buffer::has_flags(&bytes, PacketFlag::TRUNCATION)? => bytes,
-            _ => over_tcp(&request, server, deadline)?,
+    ) -> Result<Vec<SrvRecord>, NetError> {
+        let mut config = if self.is_tcp_only {
+            NameServerConfig::tcp(server.ip())
+        } else {
+            NameServerConfig::udp_and_tcp(server.ip())
         };
-        let response = Packet::parse(&bytes)?;
-        let asked = query.questions[0].qname.to_string();
-        let is_other = |it: &Question<'_>| !it.qname.to_string().eq_ignore_ascii_case(&asked);
-        if !answers(&bytes, &request) || response.questions.iter().any(is_other) {
-            return Err("the resolver answered another query".into());
+        for connection in &mut config.connections {
+            connection.port = server.port();
         }
-        let records = response.answers.iter().filter_map(|answer| match &answer.rdata {
-            RData::SRV(srv) if answer.class == CLASS::IN => {
-                let host = srv.target.to_string();
+        let config = ResolverConfig::from_name_servers(vec![config]);
+        let mut builder =
+            TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+        let options = builder.options_mut();
+        options.edns0 = edns;
+        // This counts the repetitions after a failure, which the caller makes itself.
+        options.attempts = 0;
+        options.use_hosts_file = ResolveHosts::Never;
+        let found = builder.build()?.srv_lookup(name.clone()).await?;
+        let records = found.answers().iter().filter_map(|answer| match &answer.data {
+            RData::SRV(srv) => {
+                let host = srv.target.to_ascii().trim_end_matches('.').to_owned();
                 Some(SrvRecord { priority: srv.priority, host, port: srv.port })
             }
             _ => None,
         });
-        Ok((response.rcode(), records.collect()))
-    }
-}
-
-/// Whether `response` is a response with the ID of `request`.
-fn answers(response: &[u8], request: &[u8]) -> bool {
-    header_buffer::has_flags(response, PacketFlag::RESPONSE).is_ok_and(|is_response| is_response)
-        && header_buffer::id(response).ok() == header_buffer::id(request).ok()
-}
-
-fn is_timeout(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
-}
-
-fn time_left(deadline: Instant) -> io::Result<Duration> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
-}
-
-fn over_udp(request: &[u8], server: SocketAddr, deadline: Instant) -> io::Result<Vec<u8>> {
-    let any: IpAddr = match server {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect(server)?;
-    socket.send(request)?;
-    let mut response = vec![0; u16::MAX.into()];
-    loop {
-        socket.set_read_timeout(Some(time_left(deadline)?))?;
-        let length = socket.recv(&mut response)?;
-        if answers(&response[..length], request) {
-            return Ok(response[..length].to_vec());
-        }
-    }
-}
-
-fn over_tcp(request: &[u8], server: SocketAddr, deadline: Instant) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&server, time_left(deadline)?)?;
-    let length = u16::try_from(request.len()).map_err(io::Error::other)?.to_be_bytes();
-    stream.write_all(&[&length, request].concat())?;
-    let (mut received, mut piece) = (Vec::new(), [0; 4096]);
-    loop {
-        if let Some((length, rest)) = received.split_first_chunk()
-            && let Some(response) = rest.get(..u16::from_be_bytes(*length).into())
-        {
-            return Ok(response.to_vec());
-        }
-        stream.set_read_timeout(Some(time_left(deadline)?))?;
-        match stream.read(&mut piece)? {
-            0 => return Err(ErrorKind::UnexpectedEof.into()),
-            length => received.extend_from_slice(&piece[..length]),
-        }
+        Ok(records.collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::io::{self, Read, Write};
+    use std::net::{TcpListener, UdpSocket};
 
-    use simple_dns::ResourceRecord;
-    use simple_dns::rdata::SRV;
+    use hickory_resolver::proto::op::{Message, ResponseCode};
+    use hickory_resolver::proto::rr::Record;
+    use hickory_resolver::proto::rr::rdata::SRV;
 
     use super::*;
 
-    const NAME: &str = "_etcd-server._tcp.cluster.test.";
+    /// Kubernetes uses the domain `local`, which a resolver could reserve for multicast DNS.
+    const NAME: &str = "_etcd-server._tcp.cluster.local.";
 
-    fn reply(request: &[u8], change: impl FnOnce(&mut Packet<'_>)) -> Vec<u8> {
-        let mut reply = Packet::parse(request).expect("it is a query").into_reply();
+    fn name(text: &str) -> Name {
+        Name::from_ascii(text).unwrap()
+    }
+
+    fn reply(request: &[u8], change: impl FnOnce(&mut Message)) -> Vec<u8> {
+        let mut reply = Message::from_vec(request).unwrap().into_response();
         change(&mut reply);
-        reply.build_bytes_vec_compressed().expect("it has room")
+        reply.to_vec().unwrap()
     }
 
-    fn with_record(reply: &mut Packet<'_>) {
-        let srv = SRV { priority: 1, weight: 0, port: 2380, target: Name::new_unchecked("a.test") };
-        let name = Name::new_unchecked(NAME);
-        reply.answers.push(ResourceRecord::new(name, CLASS::IN, 1, RData::SRV(srv)));
+    fn with_record(reply: &mut Message) {
+        let srv = SRV::new(1, 0, 2380, name("a.test."));
+        reply.add_answer(Record::from_rdata(name(NAME), 1, RData::SRV(srv)));
     }
 
-    fn serve(socket: UdpSocket, change: fn(&mut Packet<'_>)) -> SocketAddr {
-        let address = socket.local_addr().expect("it is bound");
+    /// Answers each query, after a stray response with another ID.
+    fn serve(socket: UdpSocket, change: fn(&mut Message)) -> SocketAddr {
+        let address = socket.local_addr().unwrap();
         std::thread::spawn(move || {
             let mut request = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut request) {
-                let stray = reply(&request[..length], |reply| reply.set_id(!reply.id()));
+                let stray = reply(&request[..length], |reply| reply.metadata.id ^= 1);
                 for datagram in [stray, reply(&request[..length], change)] {
-                    socket.send_to(&datagram, from).expect("it is open");
+                    socket.send_to(&datagram, from).unwrap();
                 }
             }
         });
         address
     }
 
-    fn server(change: fn(&mut Packet<'_>)) -> SocketAddr {
-        serve(UdpSocket::bind("127.0.0.1:0").expect("the loopback has ports"), change)
+    fn server(change: fn(&mut Message)) -> SocketAddr {
+        serve(UdpSocket::bind("127.0.0.1:0").unwrap(), change)
     }
 
-    fn lookup(name: &str, servers: &[SocketAddr]) -> Result<Vec<SrvRecord>, String> {
-        Resolver { servers: servers.to_vec(), is_tcp_only: false }.lookup(name)
+    fn lookup(servers: &[SocketAddr]) -> Result<Vec<SrvRecord>, String> {
+        Resolver { servers: servers.to_vec(), is_tcp_only: false }.lookup(NAME)
     }
 
     fn found() -> Result<Vec<SrvRecord>, String> {
@@ -204,22 +193,33 @@ mod tests {
 
     #[test]
     fn the_next_server_is_asked_after_a_failure_or_a_foreign_response() {
-        let failing = server(|reply| *reply.rcode_mut() = RCODE::ServerFailure);
-        let foreign = server(|reply| reply.questions[0].qname = Name::new_unchecked("other"));
-        let unknowing = server(|reply| *reply.rcode_mut() = RCODE::NameError);
-        assert_eq!(lookup(NAME, &[failing, foreign, server(with_record)]), found());
-        assert_eq!(lookup(NAME, &[failing]), Err("the resolver returned ServerFailure".into()));
-        assert_eq!(lookup(NAME, &[unknowing, failing]), Err("no such host".into()));
+        let failing = server(|reply| reply.metadata.response_code = ResponseCode::ServFail);
+        let refusing = server(|reply| reply.metadata.response_code = ResponseCode::Refused);
+        let foreign = server(|reply| reply.queries[0].name = name("other."));
+        let unknowing = server(|reply| reply.metadata.response_code = ResponseCode::NXDomain);
+        assert_eq!(lookup(&[failing, refusing, foreign, server(with_record)]), found());
+        assert_eq!(lookup(&[failing]), Err("the resolver returned ServFail".into()));
+        assert_eq!(lookup(&[unknowing, failing]), Err("no such host".into()));
+        assert_eq!(lookup(&[server(|_| {}), failing]), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_server_that_rejects_edns_is_asked_without_it() {
+        let old = server(|reply| match reply.edns.take() {
+            Some(_) => reply.metadata.response_code = ResponseCode::FormErr,
+            None => with_record(reply),
+        });
+        assert_eq!(lookup(&[old]), found());
     }
 
     #[test]
     fn a_truncated_response_is_requested_again_over_tcp() {
         let both = || {
-            let listener = TcpListener::bind("127.0.0.1:0").expect("the loopback has ports");
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             Some((UdpSocket::bind(listener.local_addr().ok()?).ok()?, listener))
         };
-        let (socket, listener) = (0..100).find_map(|_| both()).expect("a port is free for both");
-        let address = serve(socket, |reply| reply.set_flags(PacketFlag::TRUNCATION));
+        let (socket, listener) = (0..100).find_map(|_| both()).expect("no port is free for both");
+        let address = serve(socket, |reply| reply.metadata.truncation = true);
         std::thread::spawn(move || -> io::Result<()> {
             let (mut stream, mut length) = (listener.accept()?.0, [0; 2]);
             stream.read_exact(&mut length)?;
@@ -228,6 +228,19 @@ mod tests {
             let reply = reply(&request, with_record);
             stream.write_all(&[&(reply.len() as u16).to_be_bytes()[..], &reply].concat())
         });
-        assert_eq!(lookup(NAME, &[address]), found());
+        assert_eq!(lookup(&[address]), found());
+    }
+
+    #[test]
+    fn resolv_conf_names_the_servers_and_the_transport() {
+        let resolver = |servers: [&str; 2], is_tcp_only| Resolver {
+            servers: servers.map(|server| server.parse().unwrap()).to_vec(),
+            is_tcp_only,
+        };
+        let text = "search a..b\nnameserver 192.0.2.1\n#nameserver 192.0.2.2\n\
+                    nameserver 2001:db8::1\noptions ndots:5 use-vc\n";
+        let listed = resolver(["192.0.2.1:53", "[2001:db8::1]:53"], true);
+        assert_eq!(Resolver::from_resolv_conf(text), listed);
+        assert_eq!(Resolver::from_resolv_conf(""), resolver(["127.0.0.1:53", "[::1]:53"], false));
     }
 }
