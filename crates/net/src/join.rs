@@ -67,15 +67,24 @@ pub struct MemberInfo {
 }
 
 /// Why a new server could not learn its member ID.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberListError {
     /// No member was reachable, or none sent a member list.
+    #[error(
+        "no member of the cluster could be asked ({tried}); check the addresses of the members and \
+         that they run"
+    )]
     Unreachable {
         /// The tried addresses, and the last one's error.
         tried: String,
     },
     /// Members responded, but none has a member with these addresses.
+    #[error(
+        "the cluster has no member at {own}; its members are {}; add this server first (jangada \
+         member add) with exactly the addresses that it advertises",
+        describe_members(.member_list)
+    )]
     Unknown {
         /// The requested addresses.
         own: String,
@@ -84,31 +93,11 @@ pub enum MemberListError {
     },
 }
 
-impl std::fmt::Display for MemberListError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            MemberListError::Unreachable { tried } => write!(
-                f,
-                "no member of the cluster could be asked ({tried}); check the addresses of the \
-                 members and that they run"
-            ),
-            MemberListError::Unknown { own, member_list } => {
-                let member = |member: &MemberInfo| {
-                    format!("{} at {}", member.id, member.addresses.join(" and "))
-                };
-                let members: Vec<_> = member_list.members.iter().map(member).collect();
-                write!(
-                    f,
-                    "the cluster has no member at {own}; its members are {}; add this server first \
-                     (jangada member add) with exactly the addresses that it advertises",
-                    members.join(", ")
-                )
-            }
-        }
-    }
+fn describe_members(member_list: &MemberList) -> String {
+    let member =
+        |member: &MemberInfo| format!("{} at {}", member.id, member.addresses.join(" and "));
+    member_list.members.iter().map(member).collect::<Vec<_>>().join(", ")
 }
-
-impl std::error::Error for MemberListError {}
 
 /// The part of an address that is dialled: `host:port`, without the scheme.
 #[must_use]

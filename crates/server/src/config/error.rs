@@ -1,6 +1,6 @@
 //! Errors in the configuration. Each message names its remedy.
 
-use std::fmt::{self, Display};
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 use jangada_tls::TlsError;
@@ -10,10 +10,11 @@ use crate::config::discovery::DiscoveryError;
 use super::source::Source;
 
 /// Why the server cannot start with its settings.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// An unknown flag.
+    #[error("there is no flag --{name}; {}", flag_advice(*.nearest))]
     UnknownFlag {
         /// The flag without dashes.
         name: String,
@@ -21,32 +22,44 @@ pub enum ConfigError {
         nearest: Option<&'static str>,
     },
     /// A word that is neither a flag nor a value.
+    #[error(
+        "'{argument}' is not a flag; the server takes flags only, as --name value or \
+         --name=value, and a boolean flag takes its value after '=' alone"
+    )]
     UnexpectedArgument {
         /// The word.
         argument: String,
     },
     /// The last flag needs a value.
+    #[error("--{name} needs a value: write --{name}=<value>")]
     MissingValue {
         /// The flag.
         name: &'static str,
     },
     /// An argument that is not UTF-8.
+    #[error("the argument '{argument}' is not UTF-8; rename what it refers to")]
     NotUtf8 {
         /// The argument, converted lossily.
         argument: String,
     },
     /// An invalid value.
+    #[error("{} cannot be '{value}'; it takes {expected}", .r#source.label(.name))]
     InvalidValue {
         /// The setting.
         name: &'static str,
         /// Where the value came from.
-        source: Source,
+        // The raw name keeps `thiserror` from taking this field for the error's cause.
+        r#source: Source,
         /// The value.
         value: String,
         /// The valid values.
         expected: String,
     },
     /// A flag and its environment variable differ, which etcd rejects too.
+    #[error(
+        "conflicting environment variable \"{variable}\" is shadowed by corresponding \
+         command-line flag --{flag} (either unset environment variable or disable flag)"
+    )]
     Shadowed {
         /// The environment variable.
         variable: String,
@@ -54,6 +67,7 @@ pub enum ConfigError {
         flag: &'static str,
     },
     /// A setting's current and older names have different values.
+    #[error("cannot set both --{name} and --{older} to different values; remove --{older}")]
     TwoValues {
         /// The current name.
         name: &'static str,
@@ -61,22 +75,32 @@ pub enum ConfigError {
         older: &'static str,
     },
     /// An unsupported setting that would be dangerous to ignore.
+    #[error("{} cannot be honoured: {reason}", .r#source.label(.name))]
     Refused {
         /// The setting.
         name: &'static str,
         /// Where it was set.
-        source: Source,
+        r#source: Source,
         /// The reason and the remedy.
         reason: &'static str,
     },
     /// The configuration file cannot be read.
+    #[error(
+        "the configuration file {} cannot be read ({error}); check --config-file",
+        .path.display()
+    )]
     FileUnreadable {
         /// The file.
         path: PathBuf,
         /// The system's error.
-        error: std::io::Error,
+        #[source]
+        error: io::Error,
     },
     /// The configuration file is not a YAML or JSON map.
+    #[error(
+        "the configuration file {} is not a YAML or JSON map of settings: {problem}",
+        .path.display()
+    )]
     FileMalformed {
         /// The file.
         path: PathBuf,
@@ -84,6 +108,10 @@ pub enum ConfigError {
         problem: String,
     },
     /// The configuration file has an unknown key.
+    #[error(
+        "the configuration file {} has the unknown setting '{key}'; {}",
+        .path.display(), key_advice(*.nearest)
+    )]
     UnknownKey {
         /// The file.
         path: PathBuf,
@@ -93,6 +121,10 @@ pub enum ConfigError {
         nearest: Option<&'static str>,
     },
     /// The election timeout is less than five heartbeat intervals.
+    #[error(
+        "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+         --heartbeat-interval[{heartbeat_ms}ms]; raise the first or lower the second"
+    )]
     ElectionTooShort {
         /// The election timeout.
         election_ms: u64,
@@ -100,6 +132,7 @@ pub enum ConfigError {
         heartbeat_ms: u64,
     },
     /// The election timeout exceeds the maximum.
+    #[error("--election-timeout[{election_ms}ms] is too long; at most {limit_ms}ms are allowed")]
     ElectionTooLong {
         /// The election timeout.
         election_ms: u64,
@@ -107,15 +140,29 @@ pub enum ConfigError {
         limit_ms: u64,
     },
     /// `--listen-client-urls` without `--advertise-client-urls`.
+    #[error(
+        "--advertise-client-urls is required when --listen-client-urls is set explicitly; \
+         give the URLs by which clients reach this member"
+    )]
     AdvertiseMissing,
     /// `--initial-cluster` is invalid.
+    #[error(
+        "--initial-cluster cannot be used: {problem}; write \
+         name1=http://host1:2380,name2=http://host2:2380"
+    )]
     InitialCluster {
         /// The reason.
         problem: String,
     },
     /// DNS discovery failed.
+    #[error(transparent)]
     Discovery(DiscoveryError),
     /// `--initial-cluster` does not contain this member.
+    #[error(
+        "couldn't find local name \"{name}\" in the initial cluster configuration, which \
+         names {}; set --name to one of them or add this member to --initial-cluster",
+        .members.join(", ")
+    )]
     NameNotInCluster {
         /// This member's name.
         name: String,
@@ -123,6 +170,11 @@ pub enum ConfigError {
         members: Vec<String>,
     },
     /// This member's initial and advertised peer URLs differ.
+    #[error(
+        "--initial-cluster has {name}={} but --initial-advertise-peer-urls is {}; the two \
+         must name the same URLs",
+        .cluster.join(","), .advertised.join(",")
+    )]
     PeerUrlsDiffer {
         /// This member's name.
         name: String,
@@ -132,6 +184,7 @@ pub enum ConfigError {
         advertised: Vec<String>,
     },
     /// A URL that its setting does not allow.
+    #[error("--{name} cannot use {url}: {problem}")]
     UnusableUrl {
         /// The setting.
         name: &'static str,
@@ -141,17 +194,21 @@ pub enum ConfigError {
         problem: String,
     },
     /// The TLS settings or files are unusable.
+    #[error(transparent)]
     Tls(TlsError),
     /// A listen address cannot be opened.
+    #[error("listen {url}: {}", listen_problem(.name, .error))]
     Listen {
         /// The setting.
         name: &'static str,
         /// The URL.
         url: String,
         /// The system's error.
-        error: std::io::Error,
+        #[source]
+        error: io::Error,
     },
     /// A directory cannot be created or used.
+    #[error("the directory {} (--{name}) cannot be used: {problem}", .path.display())]
     Directory {
         /// The setting.
         name: &'static str,
@@ -161,6 +218,7 @@ pub enum ConfigError {
         problem: String,
     },
     /// A log output cannot be opened.
+    #[error("--log-outputs cannot use '{output}': {problem}")]
     LogOutput {
         /// The output.
         output: String,
@@ -168,159 +226,23 @@ pub enum ConfigError {
         problem: String,
     },
     /// `--auth-token` is invalid.
+    #[error(
+        "--auth-token cannot be used: {problem}; write simple, or \
+         jwt,sign-method=RS256,pub-key=file,priv-key=file"
+    )]
     AuthToken {
         /// The reason.
         problem: String,
     },
     /// `etcd gateway` or `etcd grpc-proxy`, which are unsupported.
+    #[error(
+        "'{command}' is not part of this server; point clients at the members directly, \
+         any member takes any request"
+    )]
     SubCommand {
         /// The command.
         command: String,
     },
-}
-
-impl Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ConfigError::UnknownFlag { name, nearest } => {
-                write!(f, "there is no flag --{name}")?;
-                match nearest {
-                    Some(nearest) => write!(f, "; did you mean --{nearest}?"),
-                    None => write!(f, "; --help lists all flags"),
-                }
-            }
-            ConfigError::UnexpectedArgument { argument } => write!(
-                f,
-                "'{argument}' is not a flag; the server takes flags only, as --name value or \
-                 --name=value, and a boolean flag takes its value after '=' alone"
-            ),
-            ConfigError::MissingValue { name } => {
-                write!(f, "--{name} needs a value: write --{name}=<value>")
-            }
-            ConfigError::NotUtf8 { argument } => {
-                write!(f, "the argument '{argument}' is not UTF-8; rename what it refers to")
-            }
-            ConfigError::InvalidValue { name, source, value, expected } => {
-                write!(f, "{} cannot be '{value}'; it takes {expected}", source.label(name))
-            }
-            ConfigError::Tls(error) => error.fmt(f),
-            ConfigError::Shadowed { variable, flag } => write!(
-                f,
-                "conflicting environment variable \"{variable}\" is shadowed by corresponding \
-                 command-line flag --{flag} (either unset environment variable or disable flag)"
-            ),
-            ConfigError::TwoValues { name, older } => write!(
-                f,
-                "cannot set both --{name} and --{older} to different values; remove --{older}"
-            ),
-            ConfigError::Refused { name, source, reason } => {
-                write!(f, "{} cannot be honoured: {reason}", source.label(name))
-            }
-            ConfigError::FileUnreadable { path, error } => write!(
-                f,
-                "the configuration file {} cannot be read ({error}); check --config-file",
-                path.display()
-            ),
-            ConfigError::FileMalformed { path, problem } => write!(
-                f,
-                "the configuration file {} is not a YAML or JSON map of settings: {problem}",
-                path.display()
-            ),
-            ConfigError::UnknownKey { path, key, nearest } => {
-                write!(
-                    f,
-                    "the configuration file {} has the unknown setting '{key}'",
-                    path.display()
-                )?;
-                match nearest {
-                    Some(nearest) => write!(f, "; did you mean '{nearest}'?"),
-                    None => write!(f, "; remove it, or see --help for the settings there are"),
-                }
-            }
-            ConfigError::ElectionTooShort { election_ms, heartbeat_ms } => write!(
-                f,
-                "--election-timeout[{election_ms}ms] should be at least as 5 times as \
-                 --heartbeat-interval[{heartbeat_ms}ms]; raise the first or lower the second"
-            ),
-            ConfigError::ElectionTooLong { election_ms, limit_ms } => write!(
-                f,
-                "--election-timeout[{election_ms}ms] is too long; at most {limit_ms}ms are allowed"
-            ),
-            ConfigError::AdvertiseMissing => write!(
-                f,
-                "--advertise-client-urls is required when --listen-client-urls is set explicitly; \
-                 give the URLs by which clients reach this member"
-            ),
-            ConfigError::InitialCluster { problem } => write!(
-                f,
-                "--initial-cluster cannot be used: {problem}; write \
-                 name1=http://host1:2380,name2=http://host2:2380"
-            ),
-            ConfigError::Discovery(error) => error.fmt(f),
-            ConfigError::NameNotInCluster { name, members } => write!(
-                f,
-                "couldn't find local name \"{name}\" in the initial cluster configuration, which \
-                 names {}; set --name to one of them or add this member to --initial-cluster",
-                members.join(", ")
-            ),
-            ConfigError::PeerUrlsDiffer { name, cluster, advertised } => write!(
-                f,
-                "--initial-cluster has {name}={} but --initial-advertise-peer-urls is {}; the two \
-                 must name the same URLs",
-                cluster.join(","),
-                advertised.join(",")
-            ),
-            ConfigError::UnusableUrl { name, url, problem } => {
-                write!(f, "--{name} cannot use {url}: {problem}")
-            }
-            ConfigError::Listen { name, url, error } => match error.kind() {
-                std::io::ErrorKind::AddrInUse => write!(
-                    f,
-                    "listen {url}: address already in use; another process has this port: stop \
-                     it, or choose another port with --{name}"
-                ),
-                std::io::ErrorKind::AddrNotAvailable => write!(
-                    f,
-                    "listen {url}: this machine has no such address; set --{name} to one of its \
-                     own addresses or to 0.0.0.0"
-                ),
-                std::io::ErrorKind::PermissionDenied => write!(
-                    f,
-                    "listen {url}: permission denied; ports below 1024 need a privilege, choose \
-                     a higher one with --{name}"
-                ),
-                _ => write!(f, "listen {url}: {error}; check --{name}"),
-            },
-            ConfigError::Directory { name, path, problem } => {
-                write!(f, "the directory {} (--{name}) cannot be used: {problem}", path.display())
-            }
-            ConfigError::LogOutput { output, problem } => {
-                write!(f, "--log-outputs cannot use '{output}': {problem}")
-            }
-            ConfigError::AuthToken { problem } => write!(
-                f,
-                "--auth-token cannot be used: {problem}; write simple, or \
-                 jwt,sign-method=RS256,pub-key=file,priv-key=file"
-            ),
-            ConfigError::SubCommand { command } => write!(
-                f,
-                "'{command}' is not part of this server; point clients at the members directly, \
-                 any member takes any request"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            ConfigError::FileUnreadable { error, .. } | ConfigError::Listen { error, .. } => {
-                Some(error)
-            }
-            ConfigError::Tls(error) => std::error::Error::source(error),
-            _ => None,
-        }
-    }
 }
 
 impl ConfigError {
@@ -335,5 +257,38 @@ impl ConfigError {
                 | ConfigError::Discovery(_)
                 | ConfigError::LogOutput { .. }
         )
+    }
+}
+
+fn flag_advice(nearest: Option<&str>) -> String {
+    match nearest {
+        Some(nearest) => format!("did you mean --{nearest}?"),
+        None => "--help lists all flags".to_owned(),
+    }
+}
+
+fn key_advice(nearest: Option<&str>) -> String {
+    match nearest {
+        Some(nearest) => format!("did you mean '{nearest}'?"),
+        None => "remove it, or see --help for the settings there are".to_owned(),
+    }
+}
+
+/// Why an address of the setting `name` cannot be opened, and the remedy.
+fn listen_problem(name: &str, error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::AddrInUse => format!(
+            "address already in use; another process has this port: stop it, or choose another \
+             port with --{name}"
+        ),
+        ErrorKind::AddrNotAvailable => format!(
+            "this machine has no such address; set --{name} to one of its own addresses or to \
+             0.0.0.0"
+        ),
+        ErrorKind::PermissionDenied => format!(
+            "permission denied; ports below 1024 need a privilege, choose a higher one with \
+             --{name}"
+        ),
+        _ => format!("{error}; check --{name}"),
     }
 }
