@@ -25,7 +25,7 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
         Invocation::Print(text) => return Ok(io::stdout().lock().write_all(text.as_bytes())?),
         Invocation::Serve(config) => config,
     };
-    install_log(&config.log)?;
+    let _log = install_log(&config.log)?;
     serve(*config).inspect_err(|error| {
         tracing::error!(target: FATAL_TARGET, error = %error, "the member cannot run");
     })

@@ -1,27 +1,26 @@
-//! Writes `tracing` events in etcd's log formats: JSON lines, or zap's console format.
+//! Formats `tracing` events in etcd's log formats: JSON lines, or zap's console format.
 //!
 //! Libraries log only from `warn` on, so that `debug` stays readable. Members' names are added to
 //! their IDs. Callers must keep secrets out of their events.
 
-use std::cell::RefCell;
 use std::fmt::{self, Write as _};
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
-use std::sync::Mutex;
+use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use jangada_api::{FATAL_TARGET, names, timestamp};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::{LookupSpan, Registry};
 
 use super::error::ConfigError;
+use super::log_output::{DroppedNote, Outputs};
 use super::settings::Settings;
 
 /// The minimum level.
@@ -79,14 +78,20 @@ impl LogConfig {
     }
 }
 
+/// The outputs of the process's log.
+static OUTPUTS: OnceLock<Arc<Outputs>> = OnceLock::new();
+
 /// Installs the process's log. Only the first call has an effect.
+///
+/// Lines for pipes, sockets and terminals are queued, so keep the guard until the process ends. An
+/// abort drops no guard, so an event for [`FATAL_TARGET`] itself waits until it is written.
 ///
 /// # Errors
 ///
 /// [`ConfigError::LogOutput`] if a file cannot be opened.
-pub fn install_log(config: &LogConfig) -> Result<(), ConfigError> {
-    let outputs = config.outputs.iter().map(|o| Output::open(o)).collect::<Result<_, _>>()?;
-    let layer = Lines { format: config.format, outputs: Mutex::new(outputs) };
+pub fn install_log(config: &LogConfig) -> Result<LogGuard, ConfigError> {
+    let outputs = open_outputs(config)?;
+    let layer = layer(config.format, Arc::clone(OUTPUTS.get_or_init(|| outputs)));
     let level = match config.level {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
@@ -97,112 +102,116 @@ pub fn install_log(config: &LogConfig) -> Result<(), ConfigError> {
         Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("jangada", level);
     let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
     let _ = tracing::subscriber::set_global_default(subscriber);
-    Ok(())
+    Ok(LogGuard(()))
 }
 
-/// How long a line waits for a full pipe, socket or terminal: half a default heartbeat.
-const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+/// When dropped, waits up to a second until the queued log lines are written.
+#[derive(Debug)]
+#[must_use = "the last lines of the log may be lost unless this is dropped at the end"]
+pub struct LogGuard(());
 
-/// The size of one write. It is Linux's `PIPE_BUF`, which a ready pipe takes without blocking.
-const PIECE_BYTES: usize = 4096;
-
-/// One destination of the log. It drops lines while its reader is stuck, because a member that
-/// waited would serve no client.
-struct Output {
-    file: File,
-    /// Lines dropped since the last complete write.
-    dropped: u64,
-    /// Whether only the beginning of a line was written.
-    is_within_line: bool,
+impl Drop for LogGuard {
+    fn drop(&mut self) {
+        flush_log();
+    }
 }
 
-impl Output {
-    fn open(output: &str) -> Result<Output, ConfigError> {
-        let file = match output {
-            "default" | "stderr" | "systemd/journal" => {
-                io::stderr().as_fd().try_clone_to_owned().map(File::from)
-            }
-            "stdout" => io::stdout().as_fd().try_clone_to_owned().map(File::from),
-            path => OpenOptions::new().append(true).create(true).mode(0o600).open(path),
-        };
-        let file = file.map_err(|error| ConfigError::LogOutput {
-            output: output.to_owned(),
-            problem: format!("{error}; name a file that can be written, or stderr"),
-        })?;
-        Ok(Output { file, dropped: 0, is_within_line: false })
+/// Waits as [`LogGuard`] does, for an exit that runs no destructors.
+pub(crate) fn flush_log() {
+    if let Some(outputs) = OUTPUTS.get() {
+        outputs.flush();
+    }
+}
+
+fn open_outputs(config: &LogConfig) -> Result<Arc<Outputs>, ConfigError> {
+    let format = config.format;
+    let note: DroppedNote = Arc::new(move |lines| dropped_note(format, lines));
+    Outputs::open(&config.outputs, &note).map(Arc::new)
+}
+
+fn dropped_note(format: LogFormat, lines: u64) -> String {
+    let message = "dropped log lines that the output did not take".to_owned();
+    let fields = Fields { message, rest: format!(",\"lines\":{lines}") };
+    format_line(format, "warn", "config/log.rs", &fields)
+}
+
+fn layer(format: LogFormat, outputs: Arc<Outputs>) -> impl Layer<Registry> {
+    tracing_subscriber::fmt::layer().event_format(EtcdFormat(format)).with_writer(Lines(outputs))
+}
+
+/// Gives `tracing-subscriber` a writer for each event.
+struct Lines(Arc<Outputs>);
+
+impl<'a> MakeWriter<'a> for Lines {
+    type Writer = LineWriter<'a>;
+
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter { outputs: &self.0, is_fatal: false }
     }
 
-    /// Writes a line, after a note on any dropped ones. While lines are being dropped, it does not
-    /// wait.
-    fn log(&mut self, format: LogFormat, line: &str) {
-        let mut text = String::from(if self.is_within_line { "\n" } else { "" });
-        if self.dropped > 0 {
-            let message = "dropped log lines that the output did not take".to_owned();
-            let fields = Fields { message, rest: format!(",\"lines\":{}", self.dropped) };
-            format_line(format, "warn", "config/log.rs", &fields, &mut text);
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> LineWriter<'a> {
+        LineWriter { outputs: &self.0, is_fatal: metadata.target() == FATAL_TARGET }
+    }
+}
+
+/// Receives the line of one event, in one write.
+struct LineWriter<'a> {
+    outputs: &'a Outputs,
+    is_fatal: bool,
+}
+
+impl io::Write for LineWriter<'_> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.is_fatal {
+            self.outputs.write_last(line);
+        } else {
+            self.outputs.write(line);
         }
-        let timeout = if self.dropped == 0 { WRITE_TIMEOUT } else { Timespec::default() };
-        match self.write(&text, timeout).and_then(|()| self.write(line, timeout)) {
-            Ok(()) => self.dropped = 0,
-            Err(_) => self.dropped += 1,
-        }
+        Ok(line.len())
     }
 
-    fn write(&mut self, text: &str, timeout: Timespec) -> io::Result<()> {
-        for piece in text.as_bytes().chunks(PIECE_BYTES) {
-            let mut ready = [PollFd::new(&self.file, PollFlags::OUT)];
-            if rustix::io::retry_on_intr(|| poll(&mut ready, Some(&timeout)))? == 0 {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
-            self.file.write_all(piece)?;
-            self.is_within_line = !piece.ends_with(b"\n");
-        }
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-struct Lines {
-    format: LogFormat,
-    outputs: Mutex<Vec<Output>>,
-}
+struct EtcdFormat(LogFormat);
 
-thread_local! {
-    /// Reused for each line.
-    static LINE: RefCell<String> = const { RefCell::new(String::new()) };
-}
-
-impl<S: Subscriber> Layer<S> for Lines {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        LINE.with(|line| {
-            // Formatting a field may itself log an event, which is dropped.
-            let Ok(mut line) = line.try_borrow_mut() else { return };
-            line.clear();
-            let (mut fields, metadata) = (Fields::default(), event.metadata());
-            event.record(&mut fields);
-            format_line(self.format, level_name(metadata), &caller(metadata), &fields, &mut line);
-            let mut outputs = self.outputs.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-            outputs.iter_mut().for_each(|output| output.log(self.format, &line));
-        });
+impl<S, N> FormatEvent<S, N> for EtcdFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let (mut fields, metadata) = (Fields::default(), event.metadata());
+        event.record(&mut fields);
+        writer.write_str(&format_line(self.0, level_name(metadata), &caller(metadata), &fields))
     }
 }
 
-fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields, line: &mut String) {
+fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields) -> String {
+    let mut line = String::new();
     let now = SystemTime::now();
     match format {
         LogFormat::Json => {
             line.push_str("{\"level\":\"");
             line.push_str(level);
             line.push_str("\",\"ts\":\"");
-            timestamp::append(line, now);
+            timestamp::append(&mut line, now);
             line.push_str("\",\"caller\":");
-            append_json(line, caller);
+            append_json(&mut line, caller);
             line.push_str(",\"msg\":");
-            append_json(line, &fields.message);
+            append_json(&mut line, &fields.message);
             line.push_str(&fields.rest);
             line.push('}');
         }
         LogFormat::Console => {
-            timestamp::append(line, now);
+            timestamp::append(&mut line, now);
             write!(line, "\t{level}\t{caller}\t{}", fields.message)
                 .expect("writing to a string cannot fail");
             if let Some(rest) = fields.rest.strip_prefix(',') {
@@ -213,6 +222,7 @@ fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields, li
         }
     }
     line.push('\n');
+    line
 }
 
 fn level_name(metadata: &Metadata<'_>) -> &'static str {
@@ -301,9 +311,9 @@ mod tests {
     fn lines(format: LogFormat, log: impl FnOnce()) -> Vec<String> {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let path = folder.path().join("log");
-        let output = Output::open(path.to_str().expect("a UTF-8 path")).expect("a writable file");
-        let layer = Lines { format, outputs: Mutex::new(vec![output]) };
-        let subscriber = tracing_subscriber::registry().with(layer);
+        let outputs = vec![path.to_str().expect("a UTF-8 path").to_owned()];
+        let outputs = open_outputs(&LogConfig { level: LogLevel::Debug, format, outputs }).unwrap();
+        let subscriber = tracing_subscriber::registry().with(layer(format, outputs));
         tracing::subscriber::with_default(subscriber, log);
         let text = std::fs::read_to_string(path).expect("the log is there");
         text.lines().map(str::to_owned).collect()
@@ -346,29 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn lines_for_a_pipe_that_is_not_read_are_dropped_and_counted() {
-        use std::io::{BufRead, BufReader};
-        let (reader, writer) = io::pipe().expect("there are pipes");
-        let file = File::from(std::os::fd::OwnedFd::from(writer));
-        let mut output = Output { file, dropped: 0, is_within_line: false };
-        let line = "x".repeat(3 * PIECE_BYTES - 1) + "\n";
-        let mut written = 0;
-        while output.dropped < 3 {
-            output.log(LogFormat::Json, &line);
-            written += usize::from(output.dropped == 0);
-        }
-        let mut lines = BufReader::new(reader).lines().map(|line| line.expect("it is text"));
-        assert!(lines.by_ref().take(written).all(|whole| whole == line.trim_end()));
-        output.log(LogFormat::Json, "last\n");
-        drop(output);
-        let rest: Vec<String> = lines.filter(|line| !line.starts_with('x')).collect();
-        assert!(rest[0].starts_with('{') && rest[0].ends_with("\"lines\":3}"), "{rest:?}");
-        assert_eq!(rest[1..], ["last"]);
-    }
-
-    #[test]
-    fn an_output_that_cannot_be_opened_is_reported() {
-        let Err(error) = Output::open("/nowhere/at/all") else { panic!("there is no such file") };
-        assert!(error.to_string().contains("name a file that can be written"), "{error}");
+    fn the_note_on_dropped_lines_has_their_number() {
+        let note = dropped_note(LogFormat::Json, 3);
+        let note: serde_json::Value = serde_json::from_str(&note).unwrap();
+        assert_eq!(note["level"], "warn");
+        assert_eq!(note["lines"], 3);
     }
 }

@@ -94,6 +94,7 @@ pub(super) async fn serve(
         ended = orderly => ended,
         () = signals.stop() => {
             tracing::warn!("received second termination signal; exiting without graceful shutdown");
+            crate::config::flush_log();
             std::process::exit(FORCED_EXIT_STATUS)
         }
     }
