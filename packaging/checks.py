@@ -174,7 +174,9 @@ class Package(unittest.TestCase):
 
     def start_unit(self, name, **variables):
         unit = self.unit(name)
-        variables |= assignments(unit.get("Environment", "")) | {"PATH": "/usr/bin:/bin"}
+        # A unit may repeat this key.
+        lines = sh(f"sed -n s/^Environment=//p /usr/lib/systemd/system/{name}.service", DEBIAN)
+        variables |= assignments(lines) | {"PATH": "/usr/bin:/bin"}
         variables |= assignments(sh(f"cat {unit['EnvironmentFile'].lstrip('-')}", DEBIAN))
         user = sh(f"getent passwd {unit['User']}", DEBIAN).split(":")[2:4]
         writable = unit.get("ReadWritePaths") or f"/var/lib/{unit['StateDirectory']}"

@@ -9,7 +9,6 @@
 
 #[macro_use]
 mod output;
-mod allocator;
 mod arguments;
 mod client;
 mod commands;

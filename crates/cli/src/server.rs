@@ -7,17 +7,14 @@ use jangada_server::RunError;
 use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
 use rustix::process::{Pid, Signal};
 
+use crate::discovery_service;
 use crate::failure::Failure;
-use crate::{allocator, discovery_service};
 
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
 
 pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
-    // Executes the program again, so it must come before anything is consumed, such as data from a
-    // pipe.
-    allocator::tune();
     // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
