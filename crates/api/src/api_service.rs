@@ -14,8 +14,7 @@ use crate::admission::{Admission, Share};
 use crate::auth::{Credentials, Guard};
 use crate::backlog::Backlog;
 use crate::connection_slots::ConnectionSlots;
-use crate::context::{Context, Rare, Remote, Transport};
-use crate::gateway;
+use crate::context::{Context, Remote, Transport};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::http_api::{self, Scope};
@@ -25,7 +24,6 @@ use crate::methods::Method;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::shutdown::ShutdownSignal;
-use crate::ui;
 
 /// The API of one member. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -79,12 +77,7 @@ impl<B: MemberApi> ApiService<B> {
         let settings = Arc::new(settings);
         let admission = Admission::new(&settings, client_threads());
         let share = admission.connection(None);
-        let rare = Rare {
-            call: grpc::dispatch_rare,
-            summary: |context, name, head| Box::pin(ui::summary(context, name, head)),
-            descriptors: gateway::descriptors,
-        };
-        let context = Context { api, settings, metrics, guard, shutdown, backlog, share, rare };
+        let context = Context { api, settings, metrics, guard, shutdown, backlog, share };
         let scope = Scope::All;
         let slots = ConnectionSlots::new(context.settings.connections_max);
         ApiService { inner: Arc::new(Inner { context, scope, calls: true, slots, admission }) }
@@ -92,7 +85,7 @@ impl<B: MemberApi> ApiService<B> {
 
     /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
     #[must_use]
-    pub(crate) fn for_metrics(&self) -> ApiService<B> {
+    pub fn for_metrics(&self) -> ApiService<B> {
         let context = &self.inner.context;
         let settings =
             Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
@@ -103,8 +96,9 @@ impl<B: MemberApi> ApiService<B> {
         ApiService { inner: Arc::new(Inner { context, scope, calls: false, slots, admission }) }
     }
 
-    /// The service for `--listen-client-http-urls`.
-    pub(crate) fn without_grpc(&self) -> ApiService<B> {
+    /// The service for `--listen-client-http-urls`: everything but gRPC.
+    #[must_use]
+    pub fn without_grpc(&self) -> ApiService<B> {
         ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
     }
 

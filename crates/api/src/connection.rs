@@ -36,7 +36,7 @@ use tokio::task::AbortHandle;
 
 use crate::api_service::{ApiService, Client};
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
-use crate::context::{Transport, spawn};
+use crate::context::Transport;
 use crate::http_common::HttpBody;
 use crate::member_api::MemberApi;
 use crate::metered::{Meter, Metered};
@@ -94,13 +94,22 @@ pub enum Security {
     Either(Arc<Handshakes>),
 }
 
-pub(crate) enum ClientListener {
+/// A socket on which clients connect.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum ClientListener {
+    /// A TCP port.
     Tcp(TcpListener),
+    /// A Unix domain socket.
     Unix(UnixListener),
 }
 
 impl ClientListener {
-    pub(crate) fn new(socket: socket2::Socket) -> io::Result<ClientListener> {
+    /// Registers a listening, non-blocking socket with the current runtime.
+    ///
+    /// # Errors
+    /// The socket is unusable.
+    pub fn new(socket: socket2::Socket) -> io::Result<ClientListener> {
         match socket.local_addr()?.is_unix() {
             true => UnixListener::from_std(socket.into()).map(ClientListener::Unix),
             false => TcpListener::from_std(socket.into()).map(ClientListener::Tcp),
@@ -136,7 +145,7 @@ struct Shared {
 /// most [`Settings::stop_timeout`](crate::Settings::stop_timeout).
 ///
 /// It accepts connections on the current runtime, and serves their requests on `calls`.
-pub(crate) async fn serve_secured<B: MemberApi>(
+pub async fn serve_secured<B: MemberApi>(
     service: ApiService<B>,
     listener: ClientListener,
     security: Security,
@@ -177,7 +186,7 @@ pub(crate) async fn serve_secured<B: MemberApi>(
                 let (transport, common_name) = (Transport::Plain, None);
                 let client = Client { transport, common_name, remote };
                 let stream = Stream::Plain(stream.into());
-                spawn(detect_and_hand_over(service, stream, client, slot, shared));
+                tokio::spawn(detect_and_hand_over(service, stream, client, slot, shared));
                 continue;
             }
             Security::Tls(acceptor) => (Arc::clone(acceptor), true),
@@ -188,7 +197,7 @@ pub(crate) async fn serve_secured<B: MemberApi>(
         let task = {
             let (finished, rejections) = (finished.clone(), Arc::clone(&rejections));
             let handshakes = Arc::clone(&acceptor.0);
-            spawn(async move {
+            tokio::spawn(async move {
                 let secured = slot.hold(secure(stream, address, acceptor, &rejections)).await;
                 finished.0.store(true, Ordering::Relaxed);
                 if let Some((stream, certificate)) = secured.flatten() {

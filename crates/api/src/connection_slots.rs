@@ -146,7 +146,7 @@ impl ConnectionSlot {
     /// Closes the connection once `end` resolves.
     pub(crate) fn end_after(&self, end: impl Future<Output = ()> + Send + 'static) {
         let must_close = Arc::clone(&self.0.must_close);
-        let watching = crate::context::spawn(async move {
+        let watching = tokio::spawn(async move {
             end.await;
             must_close.notify_one();
         });

@@ -3,27 +3,21 @@
 //!
 //! Handlers run on the event thread, where a long read or conversion would delay heartbeats. The
 //! methods of [`Context`] move such work to other threads, under permits that keep one client from
-//! occupying them all.
+//! occupying them all. Their futures are boxed, because they would otherwise enlarge the future of
+//! every call, although most calls never leave the event thread.
 
-use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::request::Parts;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
-use prost_reflect::DescriptorPool;
-use tokio::task::JoinHandle;
 use tonic::Status;
 
 use crate::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
 use crate::auth::{Credentials, Guard};
 use crate::backlog::Backlog;
-use crate::http_common::HttpResponse;
 use crate::member_api::MemberApi;
-use crate::methods::Method;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::shutdown::ShutdownSignal;
@@ -54,16 +48,6 @@ pub(crate) struct Context<B> {
     pub(crate) backlog: Backlog,
     /// The client's part of the admission limits.
     pub(crate) share: Share,
-    pub(crate) rare: Rare<B>,
-}
-
-/// Rarely used code. Behind pointers, it is compiled by the caller of `ApiService::new`, which in a
-/// server is not optimised (ADR 9).
-#[derive(Clone, Debug)]
-pub(crate) struct Rare<B> {
-    pub(crate) call: for<'a> fn(&'a Context<B>, Method, Credentials<'a>, Bytes) -> Answer<'a>,
-    pub(crate) summary: for<'a> fn(&'a Context<B>, &'a str, Parts) -> BoxFuture<'a, HttpResponse>,
-    pub(crate) descriptors: fn() -> DescriptorPool,
 }
 
 /// The future of a unary call's encoded response.
@@ -72,25 +56,6 @@ pub(crate) type Answer<'a> = BoxFuture<'a, Result<Bytes, Status>>;
 /// The largest message that is converted on the event thread. This much JSON takes about 50 µs, and
 /// a hand-off to another thread a tenth of that.
 pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
-
-/// Boxes the task, because tokio's scheduling is compiled again for each type.
-pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(task.boxed())
-}
-
-/// Lets all offloaded work share one future, which is then compiled once.
-struct Erased(Box<dyn Any + Send>);
-
-type Work = Box<dyn FnOnce() -> Erased + Send>;
-type Read = Box<dyn FnOnce(&ReadHandle) -> Erased + Send>;
-
-fn erased(result: impl Any + Send) -> Erased {
-    Erased(Box::new(result))
-}
-
-fn typed<R: 'static>(result: Erased) -> R {
-    *result.0.downcast().expect("the result has the type that the work returns")
-}
 
 /// What a read on another thread waits for before it starts.
 #[derive(Clone, Copy)]
@@ -125,8 +90,8 @@ impl<B: MemberApi> Context<B> {
     pub(crate) fn read_offloaded<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> impl Future<Output = R> + Send {
-        self.read_erased(ReadKind::Long, Box::new(|store| erased(read(store)))).map(typed::<R>)
+    ) -> BoxFuture<'_, R> {
+        self.read_when_permitted(ReadKind::Long, read)
     }
 
     /// As [`Context::read_from_disk`], for a read that begins a response and so needs room in the
@@ -134,8 +99,8 @@ impl<B: MemberApi> Context<B> {
     pub(crate) fn read_response_from_disk<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> impl Future<Output = R> + Send {
-        self.read_erased(ReadKind::Response, Box::new(|store| erased(read(store)))).map(typed::<R>)
+    ) -> BoxFuture<'_, R> {
+        self.read_when_permitted(ReadKind::Response, read)
     }
 
     /// Takes a permit at a moment when the backlog has room. Earlier reads may fill the backlog
@@ -158,11 +123,16 @@ impl<B: MemberApi> Context<B> {
     pub(crate) fn read_from_disk<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> impl Future<Output = R> + Send {
-        self.read_erased(ReadKind::Disk, Box::new(|store| erased(read(store)))).map(typed::<R>)
+    ) -> BoxFuture<'_, R> {
+        self.read_when_permitted(ReadKind::Disk, read)
     }
 
-    fn read_erased(&self, kind: ReadKind, read: Read) -> BoxFuture<'_, Erased> {
+    /// Waits for what `kind` requires, then runs the read on another thread.
+    fn read_when_permitted<R: Send + 'static>(
+        &self,
+        kind: ReadKind,
+        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
+    ) -> BoxFuture<'_, R> {
         Box::pin(async move {
             let permit = match kind {
                 ReadKind::Long => self.with_room(|| self.share.long_read()).await,
@@ -211,20 +181,15 @@ impl<B: MemberApi> Context<B> {
     pub(crate) fn work_charged<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
-    ) -> impl Future<Output = R> + Send {
-        let work: Work = Box::new(|| erased(work()));
-        self.work_erased(Box::new(self.share.charged(work))).map(typed::<R>)
+    ) -> BoxFuture<'_, R> {
+        self.work_offloaded(self.share.charged(work))
     }
 
     /// Runs work of about a millisecond or more on another thread, once the client has a permit.
     pub(crate) fn work_offloaded<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
-    ) -> impl Future<Output = R> + Send {
-        self.work_erased(Box::new(|| erased(work()))).map(typed::<R>)
-    }
-
-    fn work_erased(&self, work: Work) -> BoxFuture<'_, Erased> {
+    ) -> BoxFuture<'_, R> {
         Box::pin(async move {
             let waiter = self.share.permit(|wait| self.api.pause(wait)).await;
             // The work completes even if the client cancels the request, and keeps its permit until

@@ -40,7 +40,6 @@ mod prometheus;
 mod protocol;
 mod request_text;
 mod rlimit;
-pub mod serving;
 pub mod settings;
 mod shutdown;
 mod slow;
@@ -52,7 +51,7 @@ mod url;
 mod api_tests;
 
 pub use api_service::ApiService;
-pub use connection::tune_socket;
+pub use connection::{ClientListener, Security, serve_secured, tune_socket};
 pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;

@@ -288,9 +288,8 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         if more >= self.pages - id {
             return Err(bad("its overflow pages go beyond the end of the file")); // read invariant 1
         }
-        // Cannot overflow: the file has that many bytes. `resize` is slow in the unoptimised
-        // packages that compile this.
-        page.append(&mut vec![0; size * more as usize]);
+        // Cannot overflow: the file has that many bytes.
+        page.resize(page.len() + size * more as usize, 0);
         source.read_at(offset + size as u64, &mut page[size..])?;
         Ok(page)
     }

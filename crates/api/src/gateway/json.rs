@@ -1,6 +1,6 @@
 //! Converts messages between protobuf and JSON by their descriptors.
 
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,10 +14,10 @@ use super::Described;
 use crate::methods::Method;
 use crate::proto;
 
-#[inline] // see `Rare`
-pub(crate) fn descriptors() -> DescriptorPool {
+/// The descriptors of all services. They are decoded on first use.
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the committed descriptors are complete")
-}
+});
 
 /// The JSON format of etcd's gateway.
 const WRITTEN: SerializeOptions = SerializeOptions::new()
@@ -32,11 +32,10 @@ const KNOWN: DeserializeOptions = DeserializeOptions::new();
 /// Options for requests with unknown fields, which are ignored as in etcd.
 const UNKNOWN: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
-/// The descriptor of a method. The descriptors are decoded on first use.
-pub(super) fn described(method: Method, descriptors: fn() -> DescriptorPool) -> Described {
-    static DESCRIPTORS: OnceLock<DescriptorPool> = OnceLock::new();
+/// The descriptor of a method.
+pub(super) fn described(method: Method) -> Described {
     let row = method.description();
-    let service = DESCRIPTORS.get_or_init(descriptors).get_service_by_name(row.service);
+    let service = DESCRIPTORS.get_service_by_name(row.service);
     let found = service.and_then(|service| service.methods().find(|m| m.name() == row.name));
     found.expect("the proto files have every method of the table")
 }
@@ -162,13 +161,13 @@ mod tests {
     #[test]
     fn every_method_is_described() {
         for row in METHODS {
-            assert_eq!(described(row.method, descriptors).name(), row.name);
+            assert_eq!(described(row.method).name(), row.name);
         }
     }
 
     #[test]
     fn json_is_accepted_in_all_forms_of_etcds_gateway() {
-        let kind = described(Method::Range, descriptors).input();
+        let kind = described(Method::Range).input();
         let check = |value: Value, expect: RangeRequest| {
             let bytes = read(&kind, value.to_string().as_bytes()).expect("it is read");
             assert_eq!(RangeRequest::decode(bytes).expect("it is one"), expect, "{value}");
@@ -189,7 +188,7 @@ mod tests {
     #[test]
     fn an_unknown_enum_name_is_rejected_at_any_depth() {
         let refused = |method, value: Value| {
-            let error = read(&described(method, descriptors).input(), value.to_string().as_bytes());
+            let error = read(&described(method).input(), value.to_string().as_bytes());
             error.expect_err("it is refused").message().to_owned()
         };
         assert_eq!(
@@ -203,7 +202,7 @@ mod tests {
 
     #[test]
     fn json_is_written_as_etcd_writes_it() {
-        let kind = described(Method::Status, descriptors).output();
+        let kind = described(Method::Status).output();
         let header = ResponseHeader { cluster_id: u64::MAX, revision: 2, ..Default::default() };
         let status = StatusResponse {
             header: Some(header),

@@ -27,7 +27,6 @@ use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};
-pub(crate) use json::descriptors;
 pub(crate) use paths::method_of;
 use request::{JsonMessages, OnInvalid, Rest};
 use timeout::Deadline;
@@ -88,7 +87,7 @@ async fn answer_post<B: MemberApi>(
     rest: Rest,
 ) -> HttpResponse {
     let errors = ErrorFormat::of(&context.settings.version);
-    let described = json::described(method, context.rare.descriptors);
+    let described = json::described(method);
     // A watch continues after its last request; other streams end with theirs.
     let on_invalid = if method == Method::Watch { OnInvalid::Cancel } else { OnInvalid::End };
     let limit = message_bytes_max(context);

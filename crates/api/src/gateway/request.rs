@@ -431,7 +431,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::gateway::json::{described, descriptors};
+    use crate::gateway::json::described;
     use crate::methods::Method;
     use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
@@ -451,7 +451,7 @@ mod tests {
 
     fn messages(text: &'static str, piece_bytes: usize) -> JsonMessages {
         let pieces = text.as_bytes().chunks(piece_bytes).map(Bytes::from_static).collect();
-        let kind = described(Method::LeaseKeepAlive, descriptors).input();
+        let kind = described(Method::LeaseKeepAlive).input();
         let body = HttpBody::new(Pieces(pieces));
         let budget = Budget::new(1 << 20, 1 << 20);
         JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), budget)

@@ -185,7 +185,7 @@ mod tests {
             Response::ResponseTxn(txn(vec![Response::ResponseDeleteRange(delete)])),
         ])
         .encode_to_vec();
-        let kind = json::described(Method::Txn, json::descriptors).output();
+        let kind = json::described(Method::Txn).output();
         let mut expected = Vec::new();
         json::write(&kind, message.clone().into(), &mut expected).unwrap();
         for piece_bytes in [3, 1000, message.len()] {

@@ -24,7 +24,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use super::request::Rest;
 use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
 use crate::connection_slots::ConnectionSlot;
-use crate::context::{Context, spawn};
+use crate::context::Context;
 use crate::http_common::{self, HttpBody};
 use crate::member_api::MemberApi;
 use crate::metered::Meter;
@@ -80,7 +80,7 @@ pub(super) fn open<B: MemberApi>(
         .read_buffer_size(READ_BYTES)
         .max_message_size(Some(limit))
         .max_frame_size(Some(limit));
-    spawn(async move {
+    tokio::spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let socket = WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config));
         let conversation = relay(&context, method, sender, socket.await, meter.as_ref());

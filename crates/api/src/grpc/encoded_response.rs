@@ -26,7 +26,7 @@ use super::body::StreamBody;
 use super::framing::{self, PREFIX_BYTES};
 use super::snapshot::STALL_MAX;
 use crate::backlog::{Backlog, COUNTED_BYTES, Count};
-use crate::context::{Context, spawn};
+use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
@@ -132,7 +132,7 @@ pub(crate) fn body<B: MemberApi>(
     };
     // While flow control holds the body back, nothing polls it. So only a separate task can release
     // the store's files when the time is up.
-    spawn(async move {
+    tokio::spawn(async move {
         if tokio::time::timeout(limit, sending).await.is_err() {
             tracing::warn!(?limit, "ended a list that its client did not read in time");
         }

@@ -72,7 +72,7 @@ pub(crate) fn range<B: MemberApi>(
                     Some(read) => encoded(read, header)?,
                     None if range.range_end.is_empty() => {
                         let read = move |store: &ReadHandle| encoded(store.range(&range), header);
-                        Box::pin(context.read_response_from_disk(read)).await?
+                        context.read_response_from_disk(read).await?
                     }
                     None => return Box::pin(long_range(context, range, authorized)).await,
                 }
@@ -313,7 +313,7 @@ pub(super) async fn next_slice<B: MemberApi>(
         return Ok((slices, kvs?));
     }
     let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
-    Ok(Box::pin(context.read_response_from_disk(read)).await?)
+    Ok(context.read_response_from_disk(read).await?)
 }
 
 /// Reads evicted values now, so that the event loop need not wait for the disk when it applies the
@@ -492,7 +492,7 @@ async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result
         (guard.keys_examined(txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(txn))
     };
     if !evicted.is_empty() {
-        Box::pin(context.read_from_disk(move |store| store.prefetch(evicted))).await;
+        context.read_from_disk(move |store| store.prefetch(evicted)).await;
     }
     Ok(examined)
 }

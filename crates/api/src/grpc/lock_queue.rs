@@ -22,7 +22,7 @@ use tonic::Status;
 
 use super::{deferred, kv, lease};
 use crate::auth::{Credentials, OpenCall};
-use crate::context::{Context, spawn};
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
@@ -290,7 +290,7 @@ impl<B: MemberApi> Drop for QueuePosition<'_, B> {
         if let Some(waiter) = self.waiter.take() {
             let (context, credentials) = (self.context.clone(), self.credentials.into_owned());
             // If the proposal is lost, the key expires with its lease.
-            spawn(async move {
+            tokio::spawn(async move {
                 let _ =
                     kv::propose_for(&context, credentials.borrow(), leave_queue_command(&waiter))
                         .await;

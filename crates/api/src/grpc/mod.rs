@@ -336,12 +336,12 @@ fn dispatch_other<'a, B: MemberApi>(
         | Method::Proclaim
         | Method::Resign
         | Method::Leader => Box::pin(dispatch_concurrency(context, method, credentials, message)),
-        _ => (context.rare.call)(context, method, credentials, message),
+        _ => dispatch_rare(context, method, credentials, message),
     }
 }
 
 /// Starts the handler of a rarely called method, such as an administrator's.
-pub(crate) fn dispatch_rare<'a, B: MemberApi>(
+fn dispatch_rare<'a, B: MemberApi>(
     context: &'a Context<B>,
     method: Method,
     credentials: Credentials<'a>,

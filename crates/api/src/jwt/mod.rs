@@ -36,16 +36,9 @@ struct Inner {
     /// `None` on a member that only verifies.
     signing: Option<EncodingKey>,
     verifying: DecodingKey,
-    codec: Codec,
     /// A cache of tokens with a valid signature. Clients send the same token with each request, and
     /// checking a signature is slow.
     verified: Mutex<HashMap<Vec<u8>, Claims>>,
-}
-
-/// Pointers, so that the caller of [`Jwt::of_options`] compiles them (ADR 9).
-struct Codec {
-    encode: fn(&Header, &Claims, &EncodingKey) -> Option<String>,
-    decode: fn(&[u8], &DecodingKey, &Validation) -> Option<Claims>,
 }
 
 /// Why the value of `--auth-token` is invalid.
@@ -87,16 +80,7 @@ impl Jwt {
     ///
     /// # Errors
     /// The option is invalid, or a file cannot be used.
-    #[inline]
     pub fn of_options(text: &str) -> Result<Jwt, JwtError> {
-        let codec = Codec {
-            encode: |header, claims, key| jsonwebtoken::encode(header, claims, key).ok(),
-            decode: |token, key, rules| Some(jsonwebtoken::decode(token, key, rules).ok()?.claims),
-        };
-        Jwt::new(text, codec)
-    }
-
-    fn new(text: &str, codec: Codec) -> Result<Jwt, JwtError> {
         algorithms::install();
         let options = Options::parse(text)?;
         let method = options.sign_method.ok_or_else(|| {
@@ -125,8 +109,7 @@ impl Jwt {
         };
         let ttl = options.ttl.unwrap_or(TTL_DEFAULT);
         let verified = Mutex::default();
-        let jwt =
-            Jwt { inner: Arc::new(Inner { algorithm, ttl, signing, verifying, codec, verified }) };
+        let jwt = Jwt { inner: Arc::new(Inner { algorithm, ttl, signing, verifying, verified }) };
         // With keys that are no pair, this member would issue tokens that no member accepts.
         match jwt.issue("probe", 1) {
             None if private.is_some() => Err(problem(
@@ -141,10 +124,10 @@ impl Jwt {
 
     /// Signs a token for a user at an auth revision. `None` if this member has no key to sign with.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Option<String> {
-        let Inner { algorithm, ttl, signing, codec, .. } = &*self.inner;
+        let Inner { algorithm, ttl, signing, .. } = &*self.inner;
         let exp = unix_time().saturating_add(*ttl).as_secs();
         let claims = Claims { username: user.to_owned(), revision: revision as f64, exp };
-        (codec.encode)(&Header::new(*algorithm), &claims, signing.as_ref()?)
+        jsonwebtoken::encode(&Header::new(*algorithm), &claims, signing.as_ref()?).ok()
     }
 
     /// The user of a token; `None` if the token is invalid or has expired.
@@ -167,7 +150,8 @@ impl Jwt {
         validation.validate_nbf = true;
         // As in etcd, a token without `exp` is valid until permissions change.
         validation.required_spec_claims.clear();
-        let claims = (self.inner.codec.decode)(token, &self.inner.verifying, &validation)?;
+        let claims: Claims =
+            jsonwebtoken::decode(token, &self.inner.verifying, &validation).ok()?.claims;
         let mut verified = self.verified();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use jangada_kv::{Alarm, AlarmAction, AlarmKind, Command, DefragmentStatus};
 
 use super::broken;
@@ -98,7 +97,7 @@ pub(super) async fn run(
 
 /// Runs a task without waiting for it, so that a lost proposal does not stall the checks.
 fn spawn_detached(task: impl Future + 'static) {
-    tokio::task::spawn_local(task.map(drop).boxed_local());
+    tokio::task::spawn_local(task);
 }
 
 /// How many snapshots have been logged.

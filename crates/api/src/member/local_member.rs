@@ -1,7 +1,6 @@
 //! Implements [`MemberApi`] over the node: proposals, reads, leases, membership changes and
 //! metrics.
 
-use std::any::Any;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
@@ -72,11 +71,8 @@ impl Timer for TokioTimer {
     }
 
     async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        // One type of task for all callers: each further type adds to the build time.
-        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
         let done = tokio::task::spawn_blocking(work).await;
-        let done = done.expect("a panic ends the process, and the runtime outlives its requests");
-        *done.downcast().expect("the task returns the work's result")
+        done.expect("a panic ends the process, and the runtime outlives its requests")
     }
 
     fn now(&self) -> Duration {

@@ -32,7 +32,6 @@ impl std::fmt::Debug for Monitored {
 }
 
 /// Spawns the monitors on the current `LocalSet`.
-#[inline] // so that the unoptimised caller compiles them (ADR 9)
 #[must_use]
 pub fn spawn_monitors(
     service: &ApiService<LocalMember>,

@@ -100,11 +100,11 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<HttpBody
     if !is_get {
         return method_not_allowed();
     }
-    (context.rare.summary)(context, summary.unwrap_or_default(), request.into_parts().0).await
+    answer_summary(context, summary.unwrap_or_default(), request.into_parts().0).await
 }
 
 /// Answers a request for `/ui/data/NAME`.
-pub(crate) async fn summary<B: MemberApi>(
+async fn answer_summary<B: MemberApi>(
     context: &Context<B>,
     name: &str,
     head: Parts,

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::dial::{open, write_all};
 use super::link::Link;
 use super::refusals::By;
-use super::state::{Shared, Task};
+use super::state::Shared;
 use crate::handshake::{PublicKey, RECORD_BYTES_MAX, Refusal, RefusalCode, Reply};
 use crate::session::SendQueue;
 use crate::{MemberList, join};
@@ -30,21 +30,21 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
         let mut probes = JoinSet::new();
         for address in shared.addresses_to_probe() {
             let shared = Rc::clone(&shared);
-            probes.spawn_local::<Task>(Box::pin(async move {
+            probes.spawn_local(async move {
                 if let Ok(Some(answer)) = timeout(limit, probe(&shared, &address)).await {
                     check_reply(&shared, &address, &answer);
                 }
-            }));
+            });
         }
         for address in shared.member_list_sources() {
             let shared = Rc::clone(&shared);
-            probes.spawn_local::<Task>(Box::pin(async move {
+            probes.spawn_local(async move {
                 if let Ok(Some(member_list)) =
                     timeout(limit, request_member_list(&shared, &address)).await
                 {
                     shared.add_guests_from(member_list);
                 }
-            }));
+            });
         }
         while probes.join_next().await.is_some() {}
         shared.clear_unknown_dialers();

@@ -17,7 +17,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jangada_raft::{NodeId, Term};
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
 use super::link::Link;
@@ -280,7 +279,7 @@ impl Shared {
 
     /// Runs a task until the transport stops.
     pub(super) fn add_task(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
-        let task = spawn(Box::pin(task));
+        let task = spawn_local(task).abort_handle();
         self.state.borrow_mut().tasks.push(task);
     }
 
@@ -630,7 +629,7 @@ impl Shared {
         let tasks = ConnectionClass::ALL
             .into_iter()
             .map(|class| dial::keep_connection(Rc::clone(self), peer.id, class))
-            .map(|task| spawn(Box::pin(task)))
+            .map(|task| spawn_local(task).abort_handle())
             .collect();
         let mut known_peer =
             KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied());
@@ -987,7 +986,7 @@ impl Shared {
         let mut state = self.state.borrow_mut();
         state.connections += 1;
         let State { connections: number, peers, pending, .. } = &mut *state;
-        let task = spawn(Box::pin(task(*number)));
+        let task = spawn_local(task(*number)).abort_handle();
         let address = site(address);
         let is_of_peer = peers.values().any(|peer| peer.is_at(address));
         let connection = Connection { number: *number, task };
@@ -1158,14 +1157,6 @@ impl Shared {
     pub(super) fn stats(&self) -> Vec<PeerStats> {
         self.state.borrow().peers.values().map(PeerState::stats).collect()
     }
-}
-
-/// Boxed, so that tokio's task code is compiled once.
-pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
-
-#[inline(never)]
-fn spawn(task: Task) -> AbortHandle {
-    tokio::task::spawn_local(task).abort_handle()
 }
 
 impl State {

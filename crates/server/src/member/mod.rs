@@ -32,15 +32,15 @@ use jangada::raft::NodeId;
 use jangada::wal::{FileDisk, Identity, OpenError};
 use jangada::{NodeError, Options, StopReason};
 use jangada_api::machine::{BeforeChange, KvMachine};
-use jangada_api::serving::Server;
 use jangada_api::settings::Versions;
 use jangada_api::{
-    LocalMember, LocalMemberOptions, Metrics, Settings, Startup, TokioTimer, broken, names,
-    raise_open_files_limit,
+    ApiService, LocalMember, LocalMemberOptions, Metrics, Settings, Startup, TokioTimer, broken,
+    names, raise_open_files_limit,
 };
 use jangada_kv::{EngineError, ReadHandle};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+use tokio::task::LocalSet;
 
 use crate::config::{ClusterState, Config, ConfigError, Url, table};
 pub(crate) use clean_shutdown::CleanShutdown;
@@ -131,7 +131,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let security = Arc::clone(&peer_security);
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
-    let opened = jangada_runtime::open(node, machine)?;
+    let opened = jangada::open(node, machine)?;
     forced.record(&config)?;
     layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
@@ -141,19 +141,16 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     warn_of_crash(startup);
     let member = member_options(&config, &opened, store, ids, startup);
     let api = LocalMember::new(member, TokioTimer);
-    let server = Server::new(api.clone(), settings(&config), metrics);
+    let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
     let (_is_running, stop) = oneshot::channel();
     let accepting = accepting_runtime(stop)?;
     let outside =
-        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown };
+        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown, metrics };
     let runtime = member_runtime()?;
-    let (report, ended) = std::sync::mpsc::channel();
-    let serving = serve::serve(config.clone(), opened, engine, api, server, outside);
-    let main = Box::pin(async move { drop(report.send(serving.await)) });
-    jangada_runtime::block_on(&runtime, main)?;
+    let serving = serve::serve(config.clone(), opened, engine, api, service, outside);
+    let ended = run_locally(&runtime, serving)?;
     // Does not wait for blocking work, such as a DNS lookup.
     runtime.shutdown_background();
-    let ended = ended.recv().map_err(std::io::Error::other)?;
     if let Err(RunError::Node(NodeError::Ended(StopReason::Wiped { .. }))) = ended
         && let Err(error) = layout::remove_unused_files(&config, &directories.log)
     {
@@ -244,10 +241,21 @@ fn accepting_runtime(stop: oneshot::Receiver<()>) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     std::thread::Builder::new().name("jangada-accept".to_owned()).spawn(move || {
-        drop(jangada_runtime::block_on(&runtime, Box::pin(async { drop(stop.await) })));
+        let _ = runtime.block_on(stop);
         runtime.shutdown_background();
     })?;
     Ok(handle)
+}
+
+/// Runs `main` and the local tasks that it spawns, and drops those tasks when `main` has ended.
+fn run_locally<T: 'static>(
+    runtime: &Runtime,
+    main: impl Future<Output = T> + 'static,
+) -> std::io::Result<T> {
+    let local = LocalSet::new();
+    // As a task of its own, `main` is not polled whenever another task wakes.
+    let main = local.spawn_local(main);
+    local.block_on(runtime, main).map_err(std::io::Error::other)
 }
 
 /// The event thread's runtime. Its threads for blocking work get a lower priority.

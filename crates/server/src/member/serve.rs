@@ -15,12 +15,15 @@ use jangada::net::Security as PeerSecurity;
 use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
 use jangada_api::machine::KvMachine;
-use jangada_api::serving::{Security, Server, Traffic};
-use jangada_api::{LocalMember, MemberApi, Monitored, Startup, spawn_monitors};
+use jangada_api::{
+    ApiService, ClientListener, Lessor, LessorDriver, LocalMember, MemberApi, Metrics, Monitored,
+    Security, Startup, TokioTimer, serve_secured, spawn_monitors,
+};
 use jangada_kv::{Command, EngineThread};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::security::certificate_files;
@@ -39,6 +42,7 @@ pub(super) struct ServeResources {
     /// The runtime that accepts client connections.
     pub(super) accepting: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
+    pub(super) metrics: Arc<Metrics>,
 }
 
 /// Serves clients until a termination signal arrives or the member stops by itself.
@@ -47,22 +51,23 @@ pub(super) async fn serve(
     opened: jangada::Opened<KvMachine>,
     engine: EngineThread,
     api: LocalMember,
-    mut server: Server,
+    service: ApiService<LocalMember>,
     resources: ServeResources,
 ) -> Result<(), RunError> {
     let handle = opened.handle();
     let election_timeout = config.election_timeout;
-    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = resources;
-    accept_clients(&mut server, listeners, &acceptor, &accepting)?;
+    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown, metrics } =
+        resources;
+    let clients = accept_clients(&service, listeners, &acceptor, &accepting)?;
     let ids = api.status();
     tracing::info!(
         local_member_id = %MemberId(ids.member_id),
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let lessor = server.spawn_lessor();
-    let mut member = jangada_runtime::spawn_node(opened);
-    let mut background = spawn_tasks(config, &api, &server, security)?;
+    let lessor = spawn_lessor(&api, metrics, election_timeout);
+    let mut member = spawn_local(opened.run());
+    let mut background = spawn_tasks(config, &api, &service, security)?;
     background.push(lessor);
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
@@ -75,7 +80,7 @@ pub(super) async fn serve(
             transfer_leadership(&handle, election_timeout).await;
         }
         background.iter().for_each(JoinHandle::abort);
-        server.stop().await?;
+        clients.stop().await?;
         let ended = match ended {
             Some(ended) => ended,
             None => {
@@ -100,36 +105,74 @@ pub(super) async fn serve(
     }
 }
 
+/// The tasks that serve clients, one for each listener.
+struct ClientTasks {
+    /// Set to make them stop.
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl ClientTasks {
+    /// Closes the listeners, and drains the requests. Fails if a task has panicked.
+    async fn stop(self) -> io::Result<()> {
+        self.stop.send_replace(true);
+        for task in self.tasks {
+            task.await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// Accepts connections on the runtime `accepting`, and serves their requests on the current one.
 fn accept_clients(
-    server: &mut Server,
+    service: &ApiService<LocalMember>,
     listeners: Listeners,
     acceptor: &Option<Arc<Handshakes>>,
     accepting: &Runtime,
-) -> io::Result<()> {
-    for (listeners, traffic, what) in [
-        (listeners.client, Traffic::All, "client requests"),
-        (listeners.http, Traffic::Http, "HTTP requests"),
-        (listeners.metrics, Traffic::Metrics, "metrics"),
+) -> io::Result<ClientTasks> {
+    let calls = Runtime::current();
+    let _entered = accepting.enter();
+    let (stop, mut tasks) = (watch::Sender::new(false), Vec::new());
+    for (listeners, service, what) in [
+        (listeners.client, service.clone(), "client requests"),
+        (listeners.http, service.without_grpc(), "HTTP requests"),
+        (listeners.metrics, service.for_metrics(), "metrics"),
     ] {
         for listener in listeners {
             tracing::info!("listening for {what} on {}", listener.url.authority());
             let security = security_of(&listener, acceptor.clone())?;
-            server.listen(listener.socket, traffic, security, accepting)?;
+            let listener = ClientListener::new(listener.socket)?;
+            let mut stop = stop.subscribe();
+            let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
+            let serving =
+                serve_secured(service.clone(), listener, security, calls.clone(), stopped);
+            tasks.push(accepting.spawn(serving));
         }
     }
-    Ok(())
+    Ok(ClientTasks { stop, tasks })
+}
+
+/// Spawns the task that renews and expires leases.
+fn spawn_lessor(
+    api: &LocalMember,
+    metrics: Arc<Metrics>,
+    election_timeout: Duration,
+) -> JoinHandle<()> {
+    let lessor = Lessor::new(election_timeout);
+    let spawn = Box::new(|task| drop(spawn_local(task)));
+    spawn_local(LessorDriver::new(api, metrics, lessor, TokioTimer, spawn).run())
 }
 
 fn spawn_tasks(
     config: Config,
     api: &LocalMember,
-    server: &Server,
+    service: &ApiService<LocalMember>,
     security: Arc<dyn PeerSecurity>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
     let monitored = Monitored { data, log, certificates: certificate_files(&config), security };
-    let mut tasks = spawn_monitors(server.service(), monitored);
+    let mut tasks = spawn_monitors(service, monitored);
     if let Some(settings) = config.auto_compaction {
         tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
