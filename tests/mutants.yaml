@@ -92,7 +92,7 @@ mutants:
     before: status.applied_index == 0
     after: "false"
   - file: crates/api/src/grpc/mod.rs
-    before: matches!(method, M::Watch | M::LeaseKeepAlive | M::Observe)
+    before: rule == AlwaysWaits
     after: "true"
 
 - name: older_image_panics

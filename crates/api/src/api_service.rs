@@ -170,14 +170,12 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_message(&self.inner.context, method, credentials, message).await
     }
 
-    /// Handles a streaming call without a connection or a runtime. Requests and responses are gRPC
-    /// frames; the status comes last.
+    /// Handles a bidirectional call without a connection or a runtime. Requests and responses are
+    /// gRPC frames; the status comes last.
     ///
     /// # Errors
-    /// The status that the client would get before any response.
-    ///
-    /// # Panics
-    /// If `method` is not a streaming method.
+    /// The status that the client would get before any response, or `Unimplemented` if `method` is
+    /// not bidirectional.
     pub async fn answer_stream<R>(
         &self,
         method: Method,

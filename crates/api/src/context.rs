@@ -9,10 +9,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
-use tonic::Status;
 
 use crate::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
 use crate::auth::{Credentials, Guard};
@@ -49,9 +47,6 @@ pub(crate) struct Context<B> {
     /// The client's part of the admission limits.
     pub(crate) share: Share,
 }
-
-/// The future of a unary call's encoded response.
-pub(crate) type Answer<'a> = BoxFuture<'a, Result<Bytes, Status>>;
 
 /// The largest message that is converted on the event thread. This much JSON takes about 50 µs, and
 /// a hand-off to another thread a tenth of that.

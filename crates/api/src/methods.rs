@@ -1,83 +1,8 @@
-//! The table of the API's methods. A method's position in [`METHODS`] also indexes its metrics.
-
-/// Which sides of a call send more than one message.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Flow {
-    Unary,
-    ServerStream,
-    Bidirectional,
-}
-
-/// A method; its value is the index in [`METHODS`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[repr(usize)]
-#[allow(missing_docs, reason = "each is named as the method it is")]
-pub enum Method {
-    Range,
-    Put,
-    DeleteRange,
-    Txn,
-    Compact,
-    RangeStream,
-    Watch,
-    LeaseGrant,
-    LeaseRevoke,
-    LeaseKeepAlive,
-    LeaseTimeToLive,
-    LeaseLeases,
-    MemberAdd,
-    MemberRemove,
-    MemberUpdate,
-    MemberList,
-    MemberPromote,
-    Alarm,
-    Status,
-    Defragment,
-    Hash,
-    HashKv,
-    Snapshot,
-    MoveLeader,
-    Downgrade,
-    AuthEnable,
-    AuthDisable,
-    AuthStatus,
-    Authenticate,
-    UserAdd,
-    UserGet,
-    UserList,
-    UserDelete,
-    UserChangePassword,
-    UserGrantRole,
-    UserRevokeRole,
-    RoleAdd,
-    RoleGet,
-    RoleList,
-    RoleDelete,
-    RoleGrantPermission,
-    RoleRevokePermission,
-    Lock,
-    Unlock,
-    Campaign,
-    Proclaim,
-    Leader,
-    Observe,
-    Resign,
-    StandbyStep,
-    HealthCheck,
-    HealthWatch,
-}
-
-/// Description of a method.
-#[derive(Clone, Copy, Debug)]
-pub struct Description {
-    /// The method.
-    pub method: Method,
-    /// The service's full name.
-    pub service: &'static str,
-    /// The method's name.
-    pub name: &'static str,
-    pub(crate) flow: Flow,
-}
+//! The table of the API's methods.
+//!
+//! Dispatch, authorisation, the checks of the member's state, the JSON gateway and the metrics each
+//! need to know something about every method. If each kept a list of its own, a new method could be
+//! missing from one of them. So a method has one row in `method_table!`, and they all read that.
 
 const KV: &str = "etcdserverpb.KV";
 const WATCH: &str = "etcdserverpb.Watch";
@@ -90,69 +15,348 @@ const ELECTION: &str = "v3electionpb.Election";
 const STANDBY: &str = "jangadapb.Standby";
 const HEALTH: &str = "grpc.health.v1.Health";
 
-const fn row(method: Method, service: &'static str, name: &'static str, flow: Flow) -> Description {
-    Description { method, service, name, flow }
+/// Passes the table to the macro `$expand`. It is expanded twice: below into [`Method`] and
+/// [`METHODS`], and in `grpc/dispatch.rs` into the calls of the handlers. A row has this form:
+///
+/// ```text
+/// Variant: Kind(module::handler),
+///     row(SERVICE, "name in the proto file", Needs::...).further_rules();
+/// ```
+///
+/// The kind is a variant of [`Flow`], or `Inline`. It fixes the handler's signature, as
+/// `grpc/dispatch.rs` describes. The further rules are the methods of [`Description`].
+macro_rules! method_table {
+    ($expand:ident) => {
+        $expand! {
+            Range: Inline(kv::range),
+                row(KV, "Range", Needs::Later)
+                    .json(&["/v3/kv/range"])
+                    .catching_up(CatchingUp::Reads)
+                    .quarantined(Quarantined::Corrupt)
+                    .on_learners();
+            Put: Inline(kv::put),
+                row(KV, "Put", Needs::Later).json(&["/v3/kv/put"]);
+            DeleteRange: Unary(kv::delete_range),
+                row(KV, "DeleteRange", Needs::Later).json(&["/v3/kv/deleterange"]);
+            Txn: Unary(kv::txn),
+                row(KV, "Txn", Needs::Later)
+                    .json(&["/v3/kv/txn"])
+                    .catching_up(CatchingUp::Reads)
+                    .quarantined(Quarantined::Corrupt);
+            Compact: Unary(kv::compact),
+                row(KV, "Compact", Needs::Later).json(&["/v3/kv/compaction"]);
+            RangeStream: ServerStream(range_stream::range_stream),
+                row(KV, "RangeStream", Needs::Later)
+                    .catching_up(CatchingUp::Reads)
+                    .quarantined(Quarantined::Unhealthy);
+
+            Watch: Bidirectional(watch::watch),
+                row(WATCH, "Watch", Needs::PerWatcher)
+                    .json(&["/v3/watch"])
+                    .catching_up(CatchingUp::AlwaysWaits)
+                    .quarantined(Quarantined::Unhealthy);
+
+            LeaseGrant: Unary(lease::grant),
+                row(LEASE, "LeaseGrant", Needs::Known)
+                    .json(&["/v3/lease/grant"])
+                    .read_index(ReadIndex::Always);
+            LeaseRevoke: Unary(lease::revoke),
+                row(LEASE, "LeaseRevoke", Needs::Known)
+                    .json(&["/v3/lease/revoke", "/v3/kv/lease/revoke"])
+                    .read_index(ReadIndex::Always);
+            LeaseKeepAlive: Bidirectional(lease::keep_alive),
+                row(LEASE, "LeaseKeepAlive", Needs::Later)
+                    .json(&["/v3/lease/keepalive"])
+                    .catching_up(CatchingUp::AlwaysWaits)
+                    .quarantined(Quarantined::Unhealthy);
+            LeaseTimeToLive: Unary(lease::time_to_live),
+                row(LEASE, "LeaseTimeToLive", Needs::Later)
+                    .json(&["/v3/lease/timetolive", "/v3/kv/lease/timetolive"]);
+            LeaseLeases: Unary(lease::leases),
+                row(LEASE, "LeaseLeases", Needs::Later)
+                    .json(&["/v3/lease/leases", "/v3/kv/lease/leases"]);
+
+            MemberAdd: Unary(cluster::member_add),
+                row(CLUSTER, "MemberAdd", Needs::Root)
+                    .json(&["/v3/cluster/member/add"])
+                    .read_index(ReadIndex::WithLeader);
+            MemberRemove: Unary(cluster::member_remove),
+                row(CLUSTER, "MemberRemove", Needs::Root)
+                    .json(&["/v3/cluster/member/remove"])
+                    .read_index(ReadIndex::WithLeader);
+            MemberUpdate: Unary(cluster::member_update),
+                row(CLUSTER, "MemberUpdate", Needs::Root)
+                    .json(&["/v3/cluster/member/update"])
+                    .read_index(ReadIndex::WithLeader);
+            MemberList: Unary(cluster::member_list),
+                row(CLUSTER, "MemberList", Needs::Known)
+                    .json(&["/v3/cluster/member/list"])
+                    .catching_up(CatchingUp::Reads);
+            MemberPromote: Unary(cluster::member_promote),
+                row(CLUSTER, "MemberPromote", Needs::Root)
+                    .json(&["/v3/cluster/member/promote"])
+                    .read_index(ReadIndex::WithLeader);
+
+            Alarm: Unary(maintenance::alarm),
+                row(MAINTENANCE, "Alarm", Needs::Later).json(&["/v3/maintenance/alarm"]);
+            Status: Unary(maintenance::status),
+                row(MAINTENANCE, "Status", Needs::Known)
+                    .json(&["/v3/maintenance/status"])
+                    .catching_up(CatchingUp::Reports)
+                    .on_learners();
+            Defragment: Unary(maintenance::defragment),
+                row(MAINTENANCE, "Defragment", Needs::Root)
+                    .json(&["/v3/maintenance/defragment"])
+                    .catching_up(CatchingUp::Maintains);
+            Hash: Unary(maintenance::hash),
+                row(MAINTENANCE, "Hash", Needs::Root)
+                    .json(&["/v3/maintenance/hash"])
+                    .catching_up(CatchingUp::Inspects);
+            HashKv: Unary(maintenance::hash_kv),
+                row(MAINTENANCE, "HashKV", Needs::Root)
+                    .json(&["/v3/maintenance/hashkv"])
+                    .catching_up(CatchingUp::Inspects);
+            Snapshot: ServerStream(snapshot::snapshot),
+                row(MAINTENANCE, "Snapshot", Needs::Root)
+                    .json(&["/v3/maintenance/snapshot"])
+                    .catching_up(CatchingUp::Inspects)
+                    .quarantined(Quarantined::Unhealthy)
+                    .on_learners();
+            MoveLeader: Unary(maintenance::move_leader),
+                row(MAINTENANCE, "MoveLeader", Needs::Root)
+                    .json(&["/v3/maintenance/transfer-leadership"])
+                    .read_index(ReadIndex::WithLeader);
+            Downgrade: Unary(maintenance::downgrade),
+                row(MAINTENANCE, "Downgrade", Needs::Root).json(&["/v3/maintenance/downgrade"]);
+
+            AuthEnable: Unary(auth::enable),
+                row(AUTH, "AuthEnable", Needs::Later).json(&["/v3/auth/enable"]);
+            AuthDisable: Unary(auth::disable),
+                row(AUTH, "AuthDisable", Needs::Later).json(&["/v3/auth/disable"]);
+            AuthStatus: Unary(auth::status),
+                row(AUTH, "AuthStatus", Needs::Later).json(&["/v3/auth/status"]);
+            Authenticate: Unary(auth::authenticate),
+                row(AUTH, "Authenticate", Needs::Password).json(&["/v3/auth/authenticate"]);
+            UserAdd: Unary(auth::user_add),
+                row(AUTH, "UserAdd", Needs::Later).json(&["/v3/auth/user/add"]);
+            UserGet: Unary(auth::user_get),
+                row(AUTH, "UserGet", Needs::Later).json(&["/v3/auth/user/get"]);
+            UserList: Unary(auth::user_list),
+                row(AUTH, "UserList", Needs::Later).json(&["/v3/auth/user/list"]);
+            UserDelete: Unary(auth::user_delete),
+                row(AUTH, "UserDelete", Needs::Later).json(&["/v3/auth/user/delete"]);
+            UserChangePassword: Unary(auth::user_change_password),
+                row(AUTH, "UserChangePassword", Needs::Later).json(&["/v3/auth/user/changepw"]);
+            UserGrantRole: Unary(auth::user_grant_role),
+                row(AUTH, "UserGrantRole", Needs::Later).json(&["/v3/auth/user/grant"]);
+            UserRevokeRole: Unary(auth::user_revoke_role),
+                row(AUTH, "UserRevokeRole", Needs::Later).json(&["/v3/auth/user/revoke"]);
+            RoleAdd: Unary(auth::role_add),
+                row(AUTH, "RoleAdd", Needs::Later).json(&["/v3/auth/role/add"]);
+            RoleGet: Unary(auth::role_get),
+                row(AUTH, "RoleGet", Needs::Later).json(&["/v3/auth/role/get"]);
+            RoleList: Unary(auth::role_list),
+                row(AUTH, "RoleList", Needs::Later).json(&["/v3/auth/role/list"]);
+            RoleDelete: Unary(auth::role_delete),
+                row(AUTH, "RoleDelete", Needs::Later).json(&["/v3/auth/role/delete"]);
+            RoleGrantPermission: Unary(auth::role_grant_permission),
+                row(AUTH, "RoleGrantPermission", Needs::Later).json(&["/v3/auth/role/grant"]);
+            RoleRevokePermission: Unary(auth::role_revoke_permission),
+                row(AUTH, "RoleRevokePermission", Needs::Later).json(&["/v3/auth/role/revoke"]);
+
+            Lock: Unary(lock::lock),
+                row(LOCK, "Lock", Needs::Later).json(&["/v3/lock/lock"]).hiding_codes();
+            Unlock: Unary(lock::unlock),
+                row(LOCK, "Unlock", Needs::Later).json(&["/v3/lock/unlock"]).hiding_codes();
+
+            Campaign: Unary(election::campaign),
+                row(ELECTION, "Campaign", Needs::Later)
+                    .json(&["/v3/election/campaign"])
+                    .hiding_codes();
+            Proclaim: Unary(election::proclaim),
+                row(ELECTION, "Proclaim", Needs::Later)
+                    .json(&["/v3/election/proclaim"])
+                    .hiding_codes();
+            Leader: Unary(election::leader),
+                row(ELECTION, "Leader", Needs::Later)
+                    .json(&["/v3/election/leader"])
+                    .hiding_codes();
+            Observe: ServerStream(election::observe),
+                row(ELECTION, "Observe", Needs::Later)
+                    .json(&["/v3/election/observe"])
+                    .catching_up(CatchingUp::AlwaysWaits)
+                    .quarantined(Quarantined::Unhealthy);
+            Resign: Unary(election::resign),
+                row(ELECTION, "Resign", Needs::Later)
+                    .json(&["/v3/election/resign"])
+                    .hiding_codes();
+
+            StandbyStep: Unary(standby::step),
+                row(STANDBY, "Step", Needs::Root);
+
+            HealthCheck: Unary(health::check),
+                row(HEALTH, "Check", Needs::Nothing)
+                    .catching_up(CatchingUp::Serves)
+                    .on_learners();
+            HealthWatch: ServerStream(health::watch),
+                row(HEALTH, "Watch", Needs::Nothing)
+                    .catching_up(CatchingUp::Serves)
+                    .on_learners();
+        }
+    };
+}
+pub(crate) use method_table;
+
+/// The [`Flow`] of a kind of handler.
+macro_rules! flow {
+    (Inline) => {
+        Flow::Unary
+    };
+    ($kind:ident) => {
+        Flow::$kind
+    };
 }
 
-/// All methods, in the order of [`Method`].
-pub const METHODS: [Description; 52] = {
-    use Flow::{Bidirectional, ServerStream, Unary};
-    use Method as M;
-    [
-        row(M::Range, KV, "Range", Unary),
-        row(M::Put, KV, "Put", Unary),
-        row(M::DeleteRange, KV, "DeleteRange", Unary),
-        row(M::Txn, KV, "Txn", Unary),
-        row(M::Compact, KV, "Compact", Unary),
-        row(M::RangeStream, KV, "RangeStream", ServerStream),
-        row(M::Watch, WATCH, "Watch", Bidirectional),
-        row(M::LeaseGrant, LEASE, "LeaseGrant", Unary),
-        row(M::LeaseRevoke, LEASE, "LeaseRevoke", Unary),
-        row(M::LeaseKeepAlive, LEASE, "LeaseKeepAlive", Bidirectional),
-        row(M::LeaseTimeToLive, LEASE, "LeaseTimeToLive", Unary),
-        row(M::LeaseLeases, LEASE, "LeaseLeases", Unary),
-        row(M::MemberAdd, CLUSTER, "MemberAdd", Unary),
-        row(M::MemberRemove, CLUSTER, "MemberRemove", Unary),
-        row(M::MemberUpdate, CLUSTER, "MemberUpdate", Unary),
-        row(M::MemberList, CLUSTER, "MemberList", Unary),
-        row(M::MemberPromote, CLUSTER, "MemberPromote", Unary),
-        row(M::Alarm, MAINTENANCE, "Alarm", Unary),
-        row(M::Status, MAINTENANCE, "Status", Unary),
-        row(M::Defragment, MAINTENANCE, "Defragment", Unary),
-        row(M::Hash, MAINTENANCE, "Hash", Unary),
-        row(M::HashKv, MAINTENANCE, "HashKV", Unary),
-        row(M::Snapshot, MAINTENANCE, "Snapshot", ServerStream),
-        row(M::MoveLeader, MAINTENANCE, "MoveLeader", Unary),
-        row(M::Downgrade, MAINTENANCE, "Downgrade", Unary),
-        row(M::AuthEnable, AUTH, "AuthEnable", Unary),
-        row(M::AuthDisable, AUTH, "AuthDisable", Unary),
-        row(M::AuthStatus, AUTH, "AuthStatus", Unary),
-        row(M::Authenticate, AUTH, "Authenticate", Unary),
-        row(M::UserAdd, AUTH, "UserAdd", Unary),
-        row(M::UserGet, AUTH, "UserGet", Unary),
-        row(M::UserList, AUTH, "UserList", Unary),
-        row(M::UserDelete, AUTH, "UserDelete", Unary),
-        row(M::UserChangePassword, AUTH, "UserChangePassword", Unary),
-        row(M::UserGrantRole, AUTH, "UserGrantRole", Unary),
-        row(M::UserRevokeRole, AUTH, "UserRevokeRole", Unary),
-        row(M::RoleAdd, AUTH, "RoleAdd", Unary),
-        row(M::RoleGet, AUTH, "RoleGet", Unary),
-        row(M::RoleList, AUTH, "RoleList", Unary),
-        row(M::RoleDelete, AUTH, "RoleDelete", Unary),
-        row(M::RoleGrantPermission, AUTH, "RoleGrantPermission", Unary),
-        row(M::RoleRevokePermission, AUTH, "RoleRevokePermission", Unary),
-        row(M::Lock, LOCK, "Lock", Unary),
-        row(M::Unlock, LOCK, "Unlock", Unary),
-        row(M::Campaign, ELECTION, "Campaign", Unary),
-        row(M::Proclaim, ELECTION, "Proclaim", Unary),
-        row(M::Leader, ELECTION, "Leader", Unary),
-        row(M::Observe, ELECTION, "Observe", ServerStream),
-        row(M::Resign, ELECTION, "Resign", Unary),
-        row(M::StandbyStep, STANDBY, "Step", Unary),
-        row(M::HealthCheck, HEALTH, "Check", Unary),
-        row(M::HealthWatch, HEALTH, "Watch", ServerStream),
-    ]
-};
+/// Defines [`Method`] and [`METHODS`] from the table, so that both have the same order.
+macro_rules! define_methods {
+    ($($method:ident: $kind:ident($handler:path), $row:expr;)*) => {
+        /// A method of the API. Its value is its index in [`METHODS`], and in the metrics.
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+        #[repr(usize)]
+        #[allow(missing_docs, reason = "each is named as the method it is")]
+        pub enum Method {
+            $($method,)*
+        }
+
+        /// All methods, in the order of [`Method`].
+        pub const METHODS: &[Description] =
+            &[$(Description { method: Method::$method, flow: flow!($kind), ..$row },)*];
+    };
+}
+
+method_table!(define_methods);
+
+/// A method's row of the table: its names, and the rules that apply before its handler runs.
+#[derive(Clone, Copy, Debug)]
+pub struct Description {
+    /// The method.
+    pub method: Method,
+    /// The service's full name.
+    pub service: &'static str,
+    /// The method's name.
+    pub name: &'static str,
+    pub(crate) flow: Flow,
+    /// Its paths in the JSON gateway.
+    pub(crate) json_paths: &'static [&'static str],
+    pub(crate) needs: Needs,
+    pub(crate) read_index: ReadIndex,
+    pub(crate) catching_up: CatchingUp,
+    pub(crate) quarantined: Quarantined,
+    /// Whether a learner serves it.
+    pub(crate) is_for_learners: bool,
+    /// Whether its errors lose their status codes.
+    pub(crate) hides_codes: bool,
+}
+
+/// Which sides of a call send more than one message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Flow {
+    Unary,
+    ServerStream,
+    Bidirectional,
+}
+
+/// What a method requires of its caller before its message is examined, as in etcd. It matters only
+/// while authentication is enabled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Needs {
+    /// Any client may call it, with a small message.
+    Nothing,
+    /// The message itself is a login, so the call has no credentials yet.
+    Password,
+    /// The permission depends on the message or on current state. **The handler must check it**, or
+    /// propose a command that carries the user and is authorised when it is applied.
+    Later,
+    /// The stream opens for any client, and each of its watchers is authorised.
+    PerWatcher,
+    /// An authenticated user.
+    Known,
+    /// A user with the role `root`.
+    Root,
+}
+
+/// Whether [`Needs::Known`] or [`Needs::Root`] is checked after a read index. A lagging member may
+/// still know a deleted user, so a method needs that if it causes a change that is not authorised
+/// again when it is applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadIndex {
+    /// Only to confirm a refusal.
+    OnRefusal,
+    /// Also before the call is allowed.
+    Always,
+    /// As `Always` while a leader is known. Without one, the change fails at once anyway.
+    WithLeader,
+}
+
+/// What a call does on a member that has started, but not yet caught up with a leader.
+///
+/// Such a member's state may be too old to authorise requests. After a crash, it may also be older
+/// than what a client has seen, so calls that would show only that state fail.
+///
+/// | | after a clean stop | while joining | after a crash |
+/// |---|---|---|---|
+/// | `Waits` | runs | waits | waits |
+/// | `AlwaysWaits` | waits | waits | waits |
+/// | `Serves` | runs | runs | runs |
+/// | `Reads` | runs | waits, unless the store is empty | runs |
+/// | `Reports` | runs | runs | fails |
+/// | `Inspects` | runs | waits | fails |
+/// | `Maintains` | runs | waits | runs |
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CatchingUp {
+    /// The usual case.
+    Waits,
+    /// A long-lived stream, for which a revoked permission would otherwise last as long as it does.
+    AlwaysWaits,
+    /// It does not use the store.
+    Serves,
+    /// A read that may be serializable. Its handler decides after a crash (`kv::before_read`).
+    Reads,
+    /// It reports the member's status, which includes its revision.
+    Reports,
+    /// It shows this member's copy of the store.
+    Inspects,
+    /// It works on this member's files, and shows nothing of them.
+    Maintains,
+}
+
+/// How a quarantined member, whose state may be wrong, answers a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Quarantined {
+    /// The handler runs. It fails if it calls the leader.
+    Runs,
+    /// With etcd's error for a corrupt cluster.
+    Corrupt,
+    /// With an error whose code makes clients try another member.
+    Unhealthy,
+}
+
+/// A row with the usual rules. `define_methods!` fills in `method` and `flow`.
+const fn row(service: &'static str, name: &'static str, needs: Needs) -> Description {
+    Description {
+        method: Method::Range,
+        service,
+        name,
+        flow: Flow::Unary,
+        json_paths: &[],
+        needs,
+        read_index: ReadIndex::OnRefusal,
+        catching_up: CatchingUp::Waits,
+        quarantined: Quarantined::Runs,
+        is_for_learners: false,
+        hides_codes: false,
+    }
+}
 
 impl Method {
     /// Finds the method at a gRPC path. The error is a text for the client that names the unknown
@@ -192,6 +396,35 @@ impl Method {
 }
 
 impl Description {
+    /// Offers the method at these paths of the JSON gateway.
+    const fn json(self, json_paths: &'static [&'static str]) -> Description {
+        Description { json_paths, ..self }
+    }
+
+    const fn read_index(self, read_index: ReadIndex) -> Description {
+        Description { read_index, ..self }
+    }
+
+    const fn catching_up(self, catching_up: CatchingUp) -> Description {
+        Description { catching_up, ..self }
+    }
+
+    const fn quarantined(self, quarantined: Quarantined) -> Description {
+        Description { quarantined, ..self }
+    }
+
+    /// Lets a learner serve the method.
+    const fn on_learners(self) -> Description {
+        Description { is_for_learners: true, ..self }
+    }
+
+    /// Turns the status codes of the handler's errors into `Unknown`, except those that make
+    /// clients retry. etcd serves locks and elections through an internal client, which drops the
+    /// code.
+    const fn hiding_codes(self) -> Description {
+        Description { hides_codes: true, ..self }
+    }
+
     /// The labels of the method's metrics, as in etcd.
     #[must_use]
     pub(crate) fn labels(&self) -> [(&'static str, &'static str); 3] {
@@ -215,7 +448,6 @@ mod tests {
             let path = format!("/{}/{}", row.service, row.name);
             assert_eq!(Method::of_path(&path), Ok(row.method));
         }
-        assert_eq!(Method::HealthWatch.place() + 1, METHODS.len());
     }
 
     #[test]

@@ -24,7 +24,7 @@ use jangada_kv::{Command, ReadHandle};
 use crate::errors::ApiError;
 use crate::jwt::Jwt;
 use crate::member_api::MemberApi;
-use crate::methods::Method;
+use crate::methods::{Method, Needs, ReadIndex};
 use crate::settings::{AuthSettings, TokenSettings};
 pub(crate) use open_call::{OpenCall, ended};
 use passwords::Passwords;
@@ -114,69 +114,6 @@ pub(crate) enum TokenIssueError {
     WithoutKey,
     /// This member has only the public key.
     VerifyOnly,
-}
-
-/// What a method requires before its message is examined.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Needs {
-    /// Any client may call it, or the permission is checked later.
-    Nothing,
-    /// An authenticated user.
-    Known,
-    /// A user with the role `root`.
-    Root,
-}
-
-/// A method's requirement, as in etcd. Those that depend on the message are checked by the handler,
-/// or when the command is applied.
-fn needs(method: Method) -> Needs {
-    use Method as M;
-    match method {
-        M::Authenticate | M::HealthCheck | M::HealthWatch => Needs::Nothing,
-        M::Range | M::RangeStream | M::Put | M::DeleteRange | M::Txn | M::Compact | M::Watch => {
-            Needs::Nothing
-        }
-        M::LeaseKeepAlive | M::UserGet | M::RoleGet => Needs::Nothing,
-        M::Lock | M::Unlock | M::Campaign | M::Proclaim | M::Leader | M::Observe | M::Resign => {
-            Needs::Nothing
-        }
-        // Authorised when the command is applied.
-        M::AuthEnable
-        | M::AuthDisable
-        | M::UserAdd
-        | M::UserDelete
-        | M::UserChangePassword
-        | M::UserGrantRole
-        | M::UserRevokeRole
-        | M::RoleAdd
-        | M::RoleDelete
-        | M::RoleGrantPermission
-        | M::RoleRevokePermission => Needs::Nothing,
-        // Authorised after the read index.
-        M::AuthStatus | M::UserList | M::RoleList => Needs::Nothing,
-        M::Alarm | M::LeaseLeases | M::LeaseTimeToLive => Needs::Nothing,
-        M::LeaseGrant | M::LeaseRevoke => Needs::Known,
-        M::MemberList | M::Status => Needs::Known,
-        M::StandbyStep => Needs::Root,
-        M::MemberAdd | M::MemberRemove | M::MemberUpdate | M::MemberPromote => Needs::Root,
-        M::Defragment | M::Hash | M::HashKv | M::Snapshot | M::MoveLeader | M::Downgrade => {
-            Needs::Root
-        }
-    }
-}
-
-/// Whether a method causes a change that is not authorised again when it is applied. Such a method
-/// is authorised after a read index, because a lagging member may still know a deleted user.
-fn needs_read_index(method: Method, has_leader: bool) -> bool {
-    use Method as M;
-    match method {
-        M::LeaseGrant | M::LeaseRevoke => true,
-        // Without a leader, a membership change fails at once anyway.
-        M::MemberAdd | M::MemberRemove | M::MemberUpdate | M::MemberPromote | M::MoveLeader => {
-            has_leader
-        }
-        _ => false,
-    }
 }
 
 /// The [auth version](ReadHandle::auth_version) at which a read was authorised.
@@ -341,20 +278,25 @@ impl Guard {
         method: Method,
         credentials: Credentials<'_>,
     ) -> Result<(), ApiError> {
-        let access = match needs(method) {
+        let row = method.description();
+        let access = match row.needs {
             // Watchers are authorised without waiting for a read index.
-            Needs::Nothing if method == Method::Watch => {
+            Needs::PerWatcher => {
                 return match credentials.token().filter(|_| api.store().is_auth_enabled()) {
                     Some(_) => Box::pin(self.know_time(api)).await,
                     None => Ok(()),
                 };
             }
-            Needs::Nothing => return Ok(()),
+            Needs::Nothing | Needs::Password | Needs::Later => return Ok(()),
             Needs::Known => Access::Known,
             Needs::Root => Access::Root,
         };
-        if api.store().is_auth_enabled() && needs_read_index(method, api.status().leader.is_some())
-        {
+        let needs_read_index = match row.read_index {
+            ReadIndex::OnRefusal => false,
+            ReadIndex::Always => true,
+            ReadIndex::WithLeader => api.status().leader.is_some(),
+        };
+        if needs_read_index && api.store().is_auth_enabled() {
             api.read_barrier().await.map_err(ApiError::from)?;
         }
         self.authorize_without_barrier(api, credentials, access).await
@@ -384,15 +326,13 @@ impl Guard {
         credentials: Credentials<'_>,
         is_small: bool,
     ) -> Result<(), ApiError> {
-        match method {
-            Method::Authenticate | Method::HealthCheck | Method::HealthWatch if is_small => {
-                return Ok(());
-            }
-            Method::Authenticate => return Err(ApiError::AuthFailed),
-            Method::HealthCheck | Method::HealthWatch => return Err(ApiError::RequestTooLarge),
+        match method.description().needs {
+            Needs::Nothing | Needs::Password if is_small => return Ok(()),
+            Needs::Nothing => return Err(ApiError::RequestTooLarge),
+            Needs::Password => return Err(ApiError::AuthFailed),
             // The stream begins anyway, and rejects each watcher.
-            Method::Watch if is_small => return Ok(()),
-            _ => {}
+            Needs::PerWatcher if is_small => return Ok(()),
+            Needs::PerWatcher | Needs::Later | Needs::Known | Needs::Root => {}
         }
         match self.caller(api, credentials).await? {
             Some(auth_info) if !is_small && auth_info.is_anonymous() => Err(ApiError::UserEmpty),

@@ -155,13 +155,16 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::methods::METHODS;
+    use crate::methods::{Flow, METHODS};
     use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, StatusResponse};
 
     #[test]
-    fn every_method_is_described() {
+    fn every_method_has_the_name_and_the_flow_of_its_proto_file() {
         for row in METHODS {
-            assert_eq!(described(row.method).name(), row.name);
+            let described = described(row.method);
+            assert_eq!(described.name(), row.name);
+            assert_eq!(described.is_client_streaming(), row.flow == Flow::Bidirectional, "{row:?}");
+            assert_eq!(described.is_server_streaming(), row.flow != Flow::Unary, "{row:?}");
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The format is etcd's: names from the proto files, 64-bit numbers as strings, bytes in base64,
 //! and default values omitted. Each request becomes a gRPC call, with the same checks and metrics.
-//! Descriptors drive the conversion, so a new method needs only a row in [`paths::PATHS`].
+//! Descriptors drive the conversion, so a new method needs only a path in its row of
+//! [`METHODS`](crate::methods::METHODS).
 
 mod answer;
 mod errors;

@@ -13,7 +13,7 @@ use jangada_kv::auth::{
 use jangada_kv::{Command, CommandResponse};
 use tonic::Status;
 
-use super::{decode, framing, header::header, kv};
+use super::{Received, decode, framing, header::header, kv};
 use crate::auth::{Credentials, Requester, TokenIssueError, random_source_failed};
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -33,126 +33,149 @@ const LOGIN_BYTES_MAX: usize = 8 << 10;
 /// etcd's error for a login at a member that has only the public key for tokens.
 const NO_SIGNING: &str = "auth: token signing attempted with verify-only key";
 
-/// Handles any method of the Auth service, and returns the encoded response.
-pub(crate) async fn answer<B: MemberApi>(
+pub(crate) async fn enable<B: MemberApi>(
     context: &Context<B>,
-    method: Method,
     credentials: Credentials<'_>,
-    message: Bytes,
+    _: Bytes,
 ) -> Result<Bytes, Status> {
-    match method {
-        Method::Authenticate => authenticate(context, credentials, message).await,
-        Method::AuthStatus => status(context, credentials).await,
-        Method::UserGet => {
-            user_get(context, credentials, decode(context, message).await?.message).await
-        }
-        Method::UserList => user_list(context, credentials).await,
-        Method::RoleGet => {
-            role_get(context, credentials, decode(context, message).await?.message).await
-        }
-        Method::RoleList => role_list(context, credentials).await,
-        _ => {
-            let command = command(context, method, credentials, message).await?;
-            let revision = change(context, credentials, command).await?;
-            // Every member logs the change when it applies it, but only this one knows the client's
-            // address.
-            tracing::info!(
-                remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default(),
-                method = method.description().name,
-                "served a change of users or roles"
-            );
-            let header = header(&context.api, revision);
-            // The response to every change is only a header, so they all have the same encoding.
-            framing::encode(&pb::AuthEnableResponse { header: Some(header) })
-        }
-    }
+    change(context, credentials, Method::AuthEnable, enable_command(context)?).await
 }
 
-/// Decodes a request that changes users or roles into its command, and hashes any password.
-async fn command<B: MemberApi>(
+pub(crate) async fn disable<B: MemberApi>(
     context: &Context<B>,
-    method: Method,
     credentials: Credentials<'_>,
-    message: Bytes,
-) -> Result<AuthCommand, Status> {
-    Ok(match method {
-        Method::AuthEnable => enable(context)?,
-        Method::AuthDisable => AuthCommand::Disable,
-        Method::UserAdd => {
-            let pb::AuthUserAddRequest { name, password, options, .. } =
-                decode(context, message).await?.message;
-            let no_password = options.is_some_and(|options| options.no_password);
-            let password = if no_password {
-                PasswordHash::default()
-            } else {
-                hash(context, credentials, &name, password).await?
-            };
-            AuthCommand::UserAdd { name, password, no_password }
-        }
-        Method::UserDelete => {
-            let pb::AuthUserDeleteRequest { name } = decode(context, message).await?.message;
-            AuthCommand::UserDelete { name }
-        }
-        Method::UserChangePassword => {
-            let pb::AuthUserChangePasswordRequest { name, password, hashed_password } =
-                decode(context, message).await?.message;
-            let password = if password.is_empty() {
-                decode_hash(&hashed_password)?
-            } else {
-                hash(context, credentials, &name, password).await?
-            };
-            AuthCommand::UserChangePassword { name, password }
-        }
-        Method::UserGrantRole => {
-            let pb::AuthUserGrantRoleRequest { user: name, role } =
-                decode(context, message).await?.message;
-            AuthCommand::UserGrantRole { name, role }
-        }
-        Method::UserRevokeRole => {
-            let pb::AuthUserRevokeRoleRequest { name, role } =
-                decode(context, message).await?.message;
-            AuthCommand::UserRevokeRole { name, role }
-        }
-        Method::RoleAdd => {
-            let pb::AuthRoleAddRequest { name: role } = decode(context, message).await?.message;
-            AuthCommand::RoleAdd { role }
-        }
-        Method::RoleDelete => {
-            let pb::AuthRoleDeleteRequest { role } = decode(context, message).await?.message;
-            AuthCommand::RoleDelete { role }
-        }
-        Method::RoleGrantPermission => {
-            let pb::AuthRoleGrantPermissionRequest { name: role, perm } =
-                decode(context, message).await?.message;
-            let permission = permission(perm.ok_or(ApiError::PermissionNotGiven)?)?;
-            AuthCommand::RoleGrantPermission { role, permission }
-        }
-        Method::RoleRevokePermission => {
-            let pb::AuthRoleRevokePermissionRequest { role, key, range_end } =
-                decode(context, message).await?.message;
-            AuthCommand::RoleRevokePermission { role, key, range_end }
-        }
-        other => unreachable!("{other:?} is no change of the Auth service"),
-    })
+    _: Bytes,
+) -> Result<Bytes, Status> {
+    change(context, credentials, Method::AuthDisable, AuthCommand::Disable).await
+}
+
+pub(crate) async fn user_add<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthUserAddRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthUserAddRequest { name, password, options, .. } = request.message;
+    let no_password = options.is_some_and(|options| options.no_password);
+    let password = if no_password {
+        PasswordHash::default()
+    } else {
+        hash(context, credentials, &name, password).await?
+    };
+    let command = AuthCommand::UserAdd { name, password, no_password };
+    change(context, credentials, Method::UserAdd, command).await
+}
+
+pub(crate) async fn user_delete<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthUserDeleteRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthUserDeleteRequest { name } = request.message;
+    let command = AuthCommand::UserDelete { name };
+    change(context, credentials, Method::UserDelete, command).await
+}
+
+pub(crate) async fn user_change_password<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthUserChangePasswordRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.message;
+    let password = if password.is_empty() {
+        decode_hash(&hashed_password)?
+    } else {
+        hash(context, credentials, &name, password).await?
+    };
+    let command = AuthCommand::UserChangePassword { name, password };
+    change(context, credentials, Method::UserChangePassword, command).await
+}
+
+pub(crate) async fn user_grant_role<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthUserGrantRoleRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthUserGrantRoleRequest { user: name, role } = request.message;
+    let command = AuthCommand::UserGrantRole { name, role };
+    change(context, credentials, Method::UserGrantRole, command).await
+}
+
+pub(crate) async fn user_revoke_role<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthUserRevokeRoleRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthUserRevokeRoleRequest { name, role } = request.message;
+    let command = AuthCommand::UserRevokeRole { name, role };
+    change(context, credentials, Method::UserRevokeRole, command).await
+}
+
+pub(crate) async fn role_add<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthRoleAddRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthRoleAddRequest { name: role } = request.message;
+    let command = AuthCommand::RoleAdd { role };
+    change(context, credentials, Method::RoleAdd, command).await
+}
+
+pub(crate) async fn role_delete<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthRoleDeleteRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthRoleDeleteRequest { role } = request.message;
+    let command = AuthCommand::RoleDelete { role };
+    change(context, credentials, Method::RoleDelete, command).await
+}
+
+pub(crate) async fn role_grant_permission<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthRoleGrantPermissionRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthRoleGrantPermissionRequest { name: role, perm } = request.message;
+    let permission = permission(perm.ok_or(ApiError::PermissionNotGiven)?)?;
+    let command = AuthCommand::RoleGrantPermission { role, permission };
+    change(context, credentials, Method::RoleGrantPermission, command).await
+}
+
+pub(crate) async fn role_revoke_permission<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::AuthRoleRevokePermissionRequest>,
+) -> Result<Bytes, Status> {
+    let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request.message;
+    let command = AuthCommand::RoleRevokePermission { role, key, range_end };
+    change(context, credentials, Method::RoleRevokePermission, command).await
 }
 
 /// The command that enables authentication, with a new random key for signing tokens.
-fn enable<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
+fn enable_command<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
     let mut key = [0; TOKEN_KEY_BYTES];
     context.api.draw_secret(&mut key).map_err(random_source_failed)?;
     Ok(AuthCommand::Enable { key: TokenKey(key) })
 }
 
-/// Proposes a change of users or roles. Returns the store's revision.
+/// Proposes a change of users or roles, and encodes the response.
 async fn change<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
+    method: Method,
     command: AuthCommand,
-) -> Result<i64, ApiError> {
+) -> Result<Bytes, Status> {
     let (revision, response) =
         kv::propose_for(context, credentials, Command::Auth(command)).await?;
     assert!(response == CommandResponse::Auth, "a change of users is answered as one");
-    Ok(revision)
+    // Every member logs the change when it applies it, but only this one knows its client.
+    tracing::info!(
+        remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default(),
+        method = method.description().name,
+        "served a change of users or roles"
+    );
+    // The response to every change is only a header, so they all have the same encoding.
+    framing::encode(&pb::AuthEnableResponse { header: Some(header(&context.api, revision)) })
 }
 
 /// Decodes a base64 hash that the client has computed. An empty hash disables login by password.
@@ -194,7 +217,7 @@ fn permission(permission: authpb::Permission) -> Result<Permission, ApiError> {
 ///
 /// The password is verified after a read index, so that every member rejects an old one at once.
 /// Neither the response nor its duration may reveal whether the user exists.
-async fn authenticate<B: MemberApi>(
+pub(crate) async fn authenticate<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     message: Bytes,
@@ -233,7 +256,7 @@ async fn authenticate<B: MemberApi>(
             Err(TokenIssueError::Changed) => {}
             // Users restored from an etcd snapshot come without a key.
             Err(TokenIssueError::WithoutKey) => {
-                kv::propose(context, Command::Auth(enable(context)?)).await?;
+                kv::propose(context, Command::Auth(enable_command(context)?)).await?;
             }
             Err(TokenIssueError::VerifyOnly) => return Err(Status::unknown(NO_SIGNING)),
         }
@@ -253,9 +276,10 @@ async fn authorize_read<B: MemberApi>(
     Ok(Some(header(&context.api, revision)))
 }
 
-async fn status<B: MemberApi>(
+pub(crate) async fn status<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
+    _: Bytes,
 ) -> Result<Bytes, Status> {
     let header = if context.settings.version.is_before(3, 7) {
         authorize_read(context, credentials, Access::Root).await?
@@ -272,11 +296,12 @@ async fn status<B: MemberApi>(
     framing::encode(&pb::AuthStatusResponse { header, enabled, auth_revision })
 }
 
-async fn user_get<B: MemberApi>(
+pub(crate) async fn user_get<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    request: pb::AuthUserGetRequest,
+    request: Received<pb::AuthUserGetRequest>,
 ) -> Result<Bytes, Status> {
+    let request = request.message;
     let header = authorize_read(context, credentials, Access::User(&request.name)).await?;
     let roles = {
         let guard = context.api.store().read();
@@ -286,20 +311,22 @@ async fn user_get<B: MemberApi>(
     framing::encode(&pb::AuthUserGetResponse { header, roles })
 }
 
-async fn user_list<B: MemberApi>(
+pub(crate) async fn user_list<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
+    _: Bytes,
 ) -> Result<Bytes, Status> {
     let header = authorize_read(context, credentials, Access::Root).await?;
     let users = context.api.store().read().auth().users().keys().cloned().collect();
     framing::encode(&pb::AuthUserListResponse { header, users })
 }
 
-async fn role_get<B: MemberApi>(
+pub(crate) async fn role_get<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    request: pb::AuthRoleGetRequest,
+    request: Received<pb::AuthRoleGetRequest>,
 ) -> Result<Bytes, Status> {
+    let request = request.message;
     let header = authorize_read(context, credentials, Access::Role(&request.role)).await?;
     let perm = {
         let guard = context.api.store().read();
@@ -326,9 +353,10 @@ fn permission_to_proto(permission: &Permission) -> authpb::Permission {
     }
 }
 
-async fn role_list<B: MemberApi>(
+pub(crate) async fn role_list<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
+    _: Bytes,
 ) -> Result<Bytes, Status> {
     let header = authorize_read(context, credentials, Access::Root).await?;
     let roles = context.api.store().read().auth().roles().keys().cloned().collect();

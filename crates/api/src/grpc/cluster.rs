@@ -2,7 +2,6 @@
 //! has applied.
 
 use bytes::Bytes;
-use http::HeaderMap;
 use jangada_kv::auth::Access;
 use tonic::Status;
 
@@ -39,11 +38,11 @@ pub(crate) async fn member_list<B: MemberApi>(
 /// [`CATCH_UP_METADATA`].
 pub(crate) async fn member_add<B: MemberApi>(
     context: &Context<B>,
-    metadata: &HeaderMap,
+    credentials: Credentials<'_>,
     request: Received<pb::MemberAddRequest>,
 ) -> Result<Bytes, Status> {
     let pb::MemberAddRequest { peer_ur_ls: mut peer_urls, is_learner } = request.message;
-    let at_once = metadata.get(CATCH_UP_METADATA).is_some_and(|value| value == "skip");
+    let at_once = credentials.headers.get(CATCH_UP_METADATA).is_some_and(|value| value == "skip");
     let role = match (is_learner, at_once) {
         (true, _) => NewRole::Learner,
         (false, true) => NewRole::VoterAtOnce,
@@ -63,6 +62,7 @@ pub(crate) async fn member_add<B: MemberApi>(
 
 pub(crate) async fn member_remove<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::MemberRemoveRequest>,
 ) -> Result<Bytes, Status> {
     change(context, Change::Remove { id: request.message.id }).await?;
@@ -72,6 +72,7 @@ pub(crate) async fn member_remove<B: MemberApi>(
 
 pub(crate) async fn member_update<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::MemberUpdateRequest>,
 ) -> Result<Bytes, Status> {
     let pb::MemberUpdateRequest { id, peer_ur_ls: mut peer_urls } = request.message;
@@ -83,6 +84,7 @@ pub(crate) async fn member_update<B: MemberApi>(
 
 pub(crate) async fn member_promote<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::MemberPromoteRequest>,
 ) -> Result<Bytes, Status> {
     let promoted = change(context, Change::Promote { id: request.message.id }).await;

@@ -1,13 +1,15 @@
 //! The Election service, which elects a leader among clients with the queue of `lock_queue.rs`.
 
 use bytes::Bytes;
+use http::Response;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
 use tonic::Status;
 
+use super::body::Body;
 use super::header::header;
 use super::lock_queue::{self, Changes, LockWaiter, QueuePosition};
-use super::streams::Outbound;
-use super::{Received, framing, kv};
+use super::streams::{Cancellation, Outbound, Streaming};
+use super::{Call, Received, framing, kv};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::convert;
@@ -93,6 +95,20 @@ pub(crate) async fn leader<B: MemberApi>(
 /// Streams the current leader, then each new leader and each new value. Skips changes that a later
 /// one has replaced.
 pub(crate) async fn observe<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::LeaderRequest>,
+    call: Call,
+) -> Response<Body> {
+    call.received();
+    let ends = Cancellation::of(context, credentials.headers);
+    let (context, credentials) = (context.clone(), credentials.into_owned());
+    let work = |outbound| send_leaders(context, credentials, request, outbound);
+    call.streaming(|call| Streaming::body(call, ends, work))
+}
+
+/// The work of [`observe`], which lasts as long as the call.
+async fn send_leaders<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
     request: Received<pb::LeaderRequest>,

@@ -60,6 +60,12 @@ pub(crate) enum EncodedResponse {
     Pieces(VecDeque<Piece>),
 }
 
+impl From<Bytes> for EncodedResponse {
+    fn from(frame: Bytes) -> EncodedResponse {
+        EncodedResponse::Whole(frame)
+    }
+}
+
 /// A part of a response message.
 #[derive(Debug)]
 pub(crate) enum Piece {

@@ -19,11 +19,11 @@ use tonic::Status;
 
 use super::deferred::{self, BuildError, ResponseBuilder};
 use super::encoded_response::{self, EncodedResponse, MessageEncoder, RANGE_KVS};
-use super::{Received, framing, header::header};
+use super::{Received, decode_checked, framing, header::header};
 use crate::admission::WritePermit;
 use crate::auth::{Authorized, Credentials};
 use crate::backlog::COUNTED_BYTES;
-use crate::context::Context;
+use crate::context::{self, Context};
 use crate::convert;
 use crate::errors::{ApiError, RequestError};
 use crate::member_api::{MemberApi, Startup};
@@ -448,8 +448,15 @@ pub(crate) async fn delete_range<B: MemberApi>(
 pub(crate) async fn txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    request: Received<pb::TxnRequest>,
+    message: Bytes,
 ) -> Result<EncodedResponse, Status> {
+    // Checking thousands of nested operations takes milliseconds, so the sender is checked first.
+    if message.len() > context::INLINE_BYTES_MAX && context.api.store().is_auth_enabled() {
+        Box::pin(context.guard.writer(&context.api, credentials)).await?;
+    }
+    let operations_max = context.settings.max_txn_ops;
+    let check = move |message: &[u8]| convert::check_encoded_txn(message, operations_max);
+    let request: Received<pb::TxnRequest> = decode_checked(context, message, check).await?;
     let serializable = convert::is_serializable(&request.message);
     let txn = convert::txn(request.message, context.settings.max_txn_ops)?;
     if jangada_kv::is_read_only(&txn) {

@@ -10,10 +10,11 @@ use jangada_kv::{
 };
 use tonic::Status;
 
+use super::body::StreamBody;
 use super::header::header;
 use super::messages::Requests;
-use super::streams::{Inbound, Outbound};
-use super::{Received, framing, kv, standby};
+use super::streams::{Cancellation, Inbound, Outbound, Streaming};
+use super::{Call, Received, framing, kv, standby};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -186,7 +187,20 @@ async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUi
 
 /// Renews leases, and responds in the order of the requests. Those that arrive together share one
 /// leader call, because a stream may keep thousands of leases alive.
-pub(crate) async fn keep_alive<B: MemberApi>(
+pub(crate) fn keep_alive<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    requests: impl Requests + Send + 'static,
+    call: Call,
+) -> StreamBody {
+    let inbound = Inbound::new(requests, &call);
+    let ends = Cancellation::of(context, credentials.headers);
+    let (context, credentials) = (context.clone(), credentials.into_owned());
+    Streaming::body(call, ends, |outbound| renew(context, credentials, inbound, outbound))
+}
+
+/// The work of [`keep_alive`], which lasts as long as the call.
+async fn renew<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
     mut inbound: Inbound<impl Requests>,

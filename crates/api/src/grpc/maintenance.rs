@@ -20,8 +20,9 @@ use crate::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
 /// Returns this member's status without calling other members.
-pub(crate) fn status<B: MemberApi>(
+pub(crate) async fn status<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     _: Received<pb::StatusRequest>,
 ) -> Result<Bytes, Status> {
     let status = context.api.status();
@@ -171,6 +172,7 @@ fn active_alarms<B: MemberApi>(
 /// Transfers leadership to a voter. Only the leader accepts this call.
 pub(crate) async fn move_leader<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::MoveLeaderRequest>,
 ) -> Result<Bytes, Status> {
     let (api, to) = (&context.api, request.message.target_id);
@@ -191,6 +193,7 @@ pub(crate) async fn move_leader<B: MemberApi>(
 /// Hashes this member's keys and their history up to a revision, without calling other members.
 pub(crate) async fn hash_kv<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::HashKvRequest>,
 ) -> Result<Bytes, Status> {
     let revision = request.message.revision;
@@ -207,6 +210,7 @@ pub(crate) async fn hash_kv<B: MemberApi>(
 /// Hashes everything that this member's snapshot file would contain, as etcd's tests ask for.
 pub(crate) async fn hash<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     _: Received<pb::HashRequest>,
 ) -> Result<Bytes, Status> {
     let exported = context.api.export().await?;
@@ -228,6 +232,7 @@ const FILES_MISSING: &str =
 /// deadline limits the call, and the work continues after it.
 pub(crate) async fn defragment<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     _: Received<pb::DefragmentRequest>,
 ) -> Result<Bytes, Status> {
     if context.api.are_files_missing() {
@@ -254,6 +259,7 @@ pub(crate) async fn defragment<B: MemberApi>(
 /// could read this member's files.
 pub(crate) async fn downgrade<B: MemberApi>(
     context: &Context<B>,
+    _: Credentials<'_>,
     request: Received<pb::DowngradeRequest>,
 ) -> Result<Bytes, Status> {
     use pb::downgrade_request::DowngradeAction;

@@ -1,4 +1,5 @@
-//! Dispatches, checks and counts gRPC calls. Each service has a module of its own.
+//! Checks and counts gRPC calls, by the rules in the table of methods (`crate::methods`).
+//! `dispatch.rs` then calls the handler. Each service has a module of its own.
 //!
 //! Messages are framed here instead of in tonic, which saves a fifth of a call's CPU time.
 //!
@@ -10,6 +11,7 @@ mod auth;
 pub(crate) mod body;
 pub(crate) mod cluster;
 mod deferred;
+mod dispatch;
 mod election;
 mod encoded_response;
 pub(crate) mod framing;
@@ -43,15 +45,14 @@ use tonic::{Code, Status};
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::auth::Credentials;
-use crate::context::{Answer, Context, INLINE_BYTES_MAX};
-use crate::convert;
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::member_api::{self, MemberApi, Startup};
-use crate::methods::{Flow, Method};
+use crate::methods::{CatchingUp, Flow, Method, Quarantined};
 use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
-use crate::shutdown::{Ended, ShutdownSignal};
+use crate::shutdown::Ended;
 pub(crate) use encoded_response::EncodedResponse;
 use gzip::Encoding;
 pub(crate) use kv::{LONG_KEYS, barrier, before_read, wait_to_scan};
@@ -59,7 +60,6 @@ pub(crate) use lock_queue::hexadecimal as lease_id_text;
 use once_then_pending::OnceThenPending;
 use outgoing::Outgoing;
 use slow_call::TimedCall;
-use streams::{Cancellation, Inbound, Streaming};
 
 /// Handles one gRPC call: finds the method for `path`, checks the caller, and runs the handler.
 pub(crate) async fn answer<B: MemberApi>(
@@ -88,19 +88,25 @@ pub(crate) async fn answer<B: MemberApi>(
         return call.failed(status);
     }
     context.note_credentials(credentials);
-    let response = if method.description().flow == Flow::Unary {
-        let message = match receive(context, method, credentials, body, encoding).await {
-            Ok(message) => message,
-            Err(status) => return call.failed(status),
-        };
-        match unary(context, method, credentials, message).await {
-            Ok(response) => call.succeeded(context, response.counted_in(&context.backlog)),
-            Err(status) => call.failed(status),
+    let response = match method.description().flow {
+        Flow::Unary => {
+            let message = match receive(context, method, credentials, body, encoding).await {
+                Ok(message) => message,
+                Err(status) => return call.failed(status),
+            };
+            match unary(context, method, credentials, message).await {
+                Ok(response) => call.succeeded(context, response.counted_in(&context.backlog)),
+                Err(status) => call.failed(status),
+            }
         }
-    } else {
-        // Boxed, to keep other calls' futures small.
-        let streaming = answer_streaming(context, method, credentials, body, encoding, call);
-        ServerResponse::Http(Box::pin(streaming).await)
+        Flow::ServerStream => {
+            // Boxed, to keep other calls' futures small.
+            let streaming = answer_server_stream(context, credentials, body, encoding, call);
+            ServerResponse::Http(Box::pin(streaming).await)
+        }
+        Flow::Bidirectional => {
+            ServerResponse::Http(answer_bidirectional(context, credentials, body, encoding, call))
+        }
     };
     let response = match method {
         Method::Status => maintenance::with_own_version(credentials.headers, response),
@@ -119,76 +125,38 @@ pub(crate) async fn answer<B: MemberApi>(
     }
 }
 
-/// Handles a call with a stream of responses, and perhaps a stream of requests.
-async fn answer_streaming<B: MemberApi>(
+/// Handles a call with one request and a stream of responses.
+async fn answer_server_stream<B: MemberApi>(
     context: &Context<B>,
-    method: Method,
     credentials: Credentials<'_>,
     body: RequestBody,
     encoding: Encoding,
     call: Call,
 ) -> Response<Body> {
-    if let Method::Watch | Method::LeaseKeepAlive = method {
-        let requests = match body {
-            RequestBody::Wire(body) if encoding == Encoding::Gzip => {
-                Box::new(gzip::requests(context, method, credentials, body))
-            }
-            body => messages::of_body(context, credentials, body),
-        };
-        return call.streaming(|call| stream_of(context, method, credentials, requests, call));
+    match receive(context, call.method, credentials, body, encoding).await {
+        Ok(message) => dispatch::server_stream(context, credentials, message, call).await,
+        Err(status) => call.refused(status),
     }
-    let message = match receive(context, method, credentials, body, encoding).await {
-        Ok(message) => message,
-        Err(status) => return call.refused(status),
-    };
-    let begun = match method {
-        Method::HealthWatch => match decode(context, message).await.and_then(health::watch) {
-            Ok(frame) => Ok(call.once_then_pending(frame, context.shutdown.watch())),
-            Err(status) => Err((call, status)),
-        },
-        Method::Snapshot => {
-            let begun = match decode(context, message).await {
-                Ok(request) => snapshot::begin(context, credentials, request).await,
-                Err(status) => Err(status),
-            };
-            match begun {
-                // However unhealthy this member is, it may hold the last copy.
-                Ok(messages) if context.api.are_files_missing() => {
-                    Ok(call.outgoing(messages, ShutdownSignal::default().watch()))
-                }
-                Ok(messages) => Ok(call.outgoing(messages, context.shutdown.watch())),
-                Err(status) => Err((call, status)),
-            }
+}
+
+/// Handles a call with streams in both directions.
+fn answer_bidirectional<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    body: RequestBody,
+    encoding: Encoding,
+    call: Call,
+) -> Response<Body> {
+    let requests = match body {
+        RequestBody::Wire(body) if encoding == Encoding::Gzip => {
+            Box::new(gzip::requests(context, call.method, credentials, body))
         }
-        Method::Observe => match decode(context, message).await {
-            Ok(request) => {
-                call.received();
-                let ends = Cancellation::of(context, credentials.headers);
-                let (credentials, context) = (credentials.into_owned(), context.clone());
-                Ok(call.streaming(|call| {
-                    Streaming::body(call, ends, |to| {
-                        election::observe(context, credentials, request, to)
-                    })
-                }))
-            }
-            Err(status) => Err((call, status)),
-        },
-        Method::RangeStream => {
-            let begun = match decode(context, message).await {
-                Ok(request) => {
-                    call.received();
-                    range_stream::range_stream(context, credentials, request).await
-                }
-                Err(status) => Err(status),
-            };
-            match begun {
-                Ok(answer) => Ok(call.streaming(|call| answer.into_body(call))),
-                Err(status) => Err((call, status)),
-            }
-        }
-        other => panic!("{other:?} has one answer"),
+        body => messages::of_body(context, credentials, body),
     };
-    begun.unwrap_or_else(|(call, status)| call.refused(status))
+    match dispatch::bidirectional(context, credentials, requests, call) {
+        Ok(body) => framing::success(Body::Stream(body)),
+        Err(status) => framing::failure(status),
+    }
 }
 
 /// Handles a unary call whose message was received already: [`answer`] without a connection.
@@ -232,27 +200,7 @@ where
         return Err(status);
     }
     let requests = messages::Messages::new(requests, message_bytes_max(context));
-    Ok(stream_of(context, method, credentials, requests, call))
-}
-
-/// Starts the handler of a bidirectional method, and returns its response body.
-fn stream_of<B: MemberApi>(
-    context: &Context<B>,
-    method: Method,
-    credentials: Credentials<'_>,
-    requests: impl messages::Requests + Send + 'static,
-    call: Call,
-) -> StreamBody {
-    match method {
-        Method::Watch => watch::watch(context, credentials, requests, call),
-        Method::LeaseKeepAlive => {
-            let inbound = Inbound::new(requests, &call);
-            let (context, ends) = (context.clone(), Cancellation::of(context, credentials.headers));
-            let credentials = credentials.into_owned();
-            Streaming::body(call, ends, |to| lease::keep_alive(context, credentials, inbound, to))
-        }
-        other => panic!("{other:?} takes one message"),
-    }
+    dispatch::bidirectional(context, credentials, requests, call)
 }
 
 /// Handles a unary call, and logs it if it was slow.
@@ -263,162 +211,12 @@ async fn unary<B: MemberApi>(
     message: Bytes,
 ) -> Result<EncodedResponse, Status> {
     let timed = TimedCall::begin(&context.metrics.slow, method, credentials, &message);
-    let answered = answer_unary(context, method, credentials, message).await;
+    let answered = dispatch::unary(context, method, credentials, message).await;
     let took = timed.end(&answered);
     if answered.is_ok() {
         context.metrics.overview.note_call(method, took);
     }
     answered
-}
-
-/// Decodes a unary call's message and runs its handler.
-async fn answer_unary<B: MemberApi>(
-    context: &Context<B>,
-    method: Method,
-    credentials: Credentials<'_>,
-    message: Bytes,
-) -> Result<EncodedResponse, Status> {
-    match method {
-        Method::Range => {
-            let reading = kv::range(context, credentials, decode(context, message).await?)?;
-            reading.await
-        }
-        Method::Put => {
-            let putting = kv::put(context, credentials, decode(context, message).await?)?;
-            putting.await.map(EncodedResponse::Whole)
-        }
-        // Each inline branch enlarges the future of every call, so the less frequent methods are
-        // boxed.
-        Method::Txn => {
-            // Checking thousands of nested operations takes milliseconds.
-            if message.len() > INLINE_BYTES_MAX && context.api.store().is_auth_enabled() {
-                Box::pin(context.guard.writer(&context.api, credentials)).await?;
-            }
-            let operations_max = context.settings.max_txn_ops;
-            let check = move |message: &[u8]| convert::check_encoded_txn(message, operations_max);
-            let request = decode_checked(context, message, check).await?;
-            Box::pin(kv::txn(context, credentials, request)).await
-        }
-        Method::DeleteRange => {
-            let request = decode(context, message).await?;
-            Box::pin(kv::delete_range(context, credentials, request)).await
-        }
-        _ => {
-            dispatch_other(context, method, credentials, message).await.map(EncodedResponse::Whole)
-        }
-    }
-}
-
-/// Decodes the message for a handler. Each handler gets its own box: as one future, they compile
-/// slowly.
-macro_rules! handle {
-    ($module:ident::$handler:ident($context:ident $(, $caller:expr)?), $message:ident) => {
-        Box::pin(async move {
-            $module::$handler($context, $($caller,)? decode($context, $message).await?).await
-        })
-    };
-}
-
-/// Starts the handler of any unary method but a range, put, deletion or transaction.
-fn dispatch_other<'a, B: MemberApi>(
-    context: &'a Context<B>,
-    method: Method,
-    credentials: Credentials<'a>,
-    message: Bytes,
-) -> Answer<'a> {
-    match method {
-        Method::LeaseGrant => handle!(lease::grant(context, credentials), message),
-        Method::LeaseRevoke => handle!(lease::revoke(context, credentials), message),
-        Method::LeaseTimeToLive => handle!(lease::time_to_live(context, credentials), message),
-        Method::Lock
-        | Method::Unlock
-        | Method::Campaign
-        | Method::Proclaim
-        | Method::Resign
-        | Method::Leader => Box::pin(dispatch_concurrency(context, method, credentials, message)),
-        _ => dispatch_rare(context, method, credentials, message),
-    }
-}
-
-/// Starts the handler of a rarely called method, such as an administrator's.
-fn dispatch_rare<'a, B: MemberApi>(
-    context: &'a Context<B>,
-    method: Method,
-    credentials: Credentials<'a>,
-    message: Bytes,
-) -> Answer<'a> {
-    match method {
-        Method::LeaseLeases => handle!(lease::leases(context, credentials), message),
-        Method::Compact => handle!(kv::compact(context, credentials), message),
-        Method::MemberList => handle!(cluster::member_list(context, credentials), message),
-        Method::MemberAdd => handle!(cluster::member_add(context, credentials.headers), message),
-        Method::MemberRemove => handle!(cluster::member_remove(context), message),
-        Method::MemberUpdate => handle!(cluster::member_update(context), message),
-        Method::MemberPromote => handle!(cluster::member_promote(context), message),
-        Method::MoveLeader => handle!(maintenance::move_leader(context), message),
-        Method::Hash => handle!(maintenance::hash(context), message),
-        Method::HashKv => handle!(maintenance::hash_kv(context), message),
-        Method::Defragment => handle!(maintenance::defragment(context), message),
-        Method::Downgrade => handle!(maintenance::downgrade(context), message),
-        Method::Alarm => handle!(maintenance::alarm(context, credentials), message),
-        Method::Status => {
-            Box::pin(async move { maintenance::status(context, decode(context, message).await?) })
-        }
-        Method::AuthEnable
-        | Method::AuthDisable
-        | Method::AuthStatus
-        | Method::Authenticate
-        | Method::UserAdd
-        | Method::UserGet
-        | Method::UserList
-        | Method::UserDelete
-        | Method::UserChangePassword
-        | Method::UserGrantRole
-        | Method::UserRevokeRole
-        | Method::RoleAdd
-        | Method::RoleGet
-        | Method::RoleList
-        | Method::RoleDelete
-        | Method::RoleGrantPermission
-        | Method::RoleRevokePermission => {
-            Box::pin(auth::answer(context, method, credentials, message))
-        }
-        Method::StandbyStep => Box::pin(standby::step(context, credentials, message)),
-        Method::HealthCheck => {
-            Box::pin(async move { health::check(decode(context, message).await?) })
-        }
-        _ => {
-            let row = method.description();
-            Box::pin(std::future::ready(Err(Status::unimplemented(format!(
-                "method {} of service {} is not served by this version",
-                row.name, row.service
-            )))))
-        }
-    }
-}
-
-/// Handles the unary methods of the Lock and Election services.
-async fn dispatch_concurrency<B: MemberApi>(
-    context: &Context<B>,
-    method: Method,
-    user: Credentials<'_>,
-    message: Bytes,
-) -> Result<Bytes, Status> {
-    let response: Answer<'_> = match method {
-        Method::Lock => handle!(lock::lock(context, user), message),
-        Method::Unlock => handle!(lock::unlock(context, user), message),
-        Method::Campaign => handle!(election::campaign(context, user), message),
-        Method::Proclaim => handle!(election::proclaim(context, user), message),
-        Method::Resign => handle!(election::resign(context, user), message),
-        Method::Leader => handle!(election::leader(context, user), message),
-        other => panic!("{other:?} belongs to another service"),
-    };
-    // etcd serves these methods through an internal client, which drops the status code. Only the
-    // codes that make clients retry are kept here.
-    response.await.map_err(|status| match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded => status,
-        _ => Status::unknown(status.message()),
-    })
 }
 
 /// A decoded request.
@@ -561,25 +359,20 @@ pub(crate) async fn check_call<B: MemberApi>(
     context.guard.check_method(&context.api, method, credentials).await
 }
 
-/// Whether the call waits for a restarted member to catch up, since its state may be too old to
-/// authorise requests. After a crash, calls that use only that state fail with
-/// [`ApiError::Crashed`], because the client may have seen a higher revision.
+/// Whether the call waits for a restarted member to catch up. [`CatchingUp`] gives the reasons.
 fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, ApiError> {
-    use Method as M;
-    let is_empty = status.applied_index == 0;
-    Ok(match (status.startup, method) {
-        (Startup::CaughtUp, _) | (_, M::HealthCheck | M::HealthWatch) => false,
-        // A revoked permission would otherwise last as long as the stream.
-        (Startup::Complete, _) => matches!(method, M::Watch | M::LeaseKeepAlive | M::Observe),
+    use CatchingUp::{AlwaysWaits, Inspects, Maintains, Reads, Reports, Serves, Waits};
+    let rule = method.description().catching_up;
+    Ok(match (status.startup, rule) {
+        (Startup::CaughtUp, _) | (_, Serves) => false,
+        (Startup::Complete, _) => rule == AlwaysWaits,
+        (Startup::Joining, Reports) => false,
         // An empty store has no data to protect.
-        (Startup::Joining, M::Range | M::RangeStream | M::Txn | M::MemberList) if is_empty => false,
-        (Startup::Joining, _) => method != M::Status,
-        (Startup::Crashed, M::Status | M::Hash | M::HashKv | M::Snapshot) => {
-            return Err(ApiError::Crashed);
-        }
-        // `kv::before_read` handles these.
-        (Startup::Crashed, M::Range | M::RangeStream | M::Txn | M::MemberList) => false,
-        (Startup::Crashed, _) => method != M::Defragment,
+        (Startup::Joining, Reads) if status.applied_index == 0 => false,
+        (Startup::Joining, Reads | Inspects | Maintains) => true,
+        (Startup::Crashed, Reports | Inspects) => return Err(ApiError::Crashed),
+        (Startup::Crashed, Reads | Maintains) => false,
+        (Startup::Joining | Startup::Crashed, Waits | AlwaysWaits) => true,
     })
 }
 
@@ -594,28 +387,15 @@ fn check_metadata(
     if status.is_removed {
         return Err(ApiError::Stopped);
     }
-    let for_learner = matches!(
-        method,
-        Method::Status
-            | Method::Range
-            | Method::Snapshot
-            | Method::HealthCheck
-            | Method::HealthWatch
-    );
-    if status.is_learner && !for_learner {
+    let row = method.description();
+    if status.is_learner && !row.is_for_learners {
         return Err(ApiError::NotSupportedForLearner);
     }
     if status.is_quarantined {
-        // A quarantined member's state may be wrong. Other requests fail when they call the leader.
-        match method {
-            Method::Range | Method::Txn => return Err(ApiError::Corrupt),
-            // This code makes clients try another member.
-            Method::Watch
-            | Method::RangeStream
-            | Method::LeaseKeepAlive
-            | Method::Observe
-            | Method::Snapshot => return Err(ApiError::Unhealthy),
-            _ => {}
+        match row.quarantined {
+            Quarantined::Corrupt => return Err(ApiError::Corrupt),
+            Quarantined::Unhealthy => return Err(ApiError::Unhealthy),
+            Quarantined::Runs => {}
         }
     }
     if let Some(version) = first_value(metadata, "client-api-version")

@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::task::{Context as Task, Poll, ready};
 
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, Response};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_kv::auth::Access;
@@ -25,12 +25,26 @@ use crate::auth::{Credentials, OpenCall};
 use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
-use crate::grpc::body::{BodyError, StreamBody};
+use crate::grpc::body::{self, BodyError, StreamBody};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-/// Checks and authorises a request. Nothing is read until the response is polled.
+/// Streams the keys of a range.
 pub(crate) async fn range_stream<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::RangeRequest>,
+    call: Call,
+) -> Response<body::Body> {
+    call.received();
+    match begin(context, credentials, request).await {
+        Ok(stream) => call.streaming(|call| stream.into_body(call)),
+        Err(status) => call.refused(status),
+    }
+}
+
+/// Checks and authorises a request. Nothing is read until the response is polled.
+async fn begin<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::RangeRequest>,
@@ -69,7 +83,7 @@ fn check(range: &RangeRequest) -> Result<(), Status> {
 }
 
 /// The rest of a response.
-pub(crate) struct RangeStream<B> {
+struct RangeStream<B> {
     context: Context<B>,
     /// `None` after the last message.
     next: Option<NextMessage>,
@@ -119,7 +133,7 @@ impl<B: MemberApi> RangeStream<B> {
         Ok(self.context.backlog.count_text(framing::encode(&response)?))
     }
 
-    pub(crate) fn into_body(self, call: Call) -> StreamBody {
+    fn into_body(self, call: Call) -> StreamBody {
         RangeBody { answer: self, call, room: None, done: false }.boxed_unsync()
     }
 }

@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
+use http::Response;
 use jangada_kv::auth::Access;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::body::Body;
 use super::outgoing::Messages;
-use super::{Received, framing};
+use super::{Call, Received, framing};
 use crate::auth::{Credentials, OpenCall};
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
+use crate::shutdown::ShutdownSignal;
 
 /// The most pieces of the file that wait for the client, which is 1 MiB.
 const PIECES_MAX: usize = 4;
@@ -25,11 +28,27 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 /// How long a client waits for its turn to take a snapshot before it is refused.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Starts the response. A separate thread produces the file as fast as the client reads it.
-pub(crate) async fn begin<B: MemberApi>(
+/// Streams the store as an etcd snapshot file.
+pub(crate) async fn snapshot<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     _: Received<pb::SnapshotRequest>,
+    call: Call,
+) -> Response<Body> {
+    match begin(context, credentials).await {
+        // However unhealthy this member is, it may hold the last copy.
+        Ok(messages) if context.api.are_files_missing() => {
+            call.outgoing(messages, ShutdownSignal::default().watch())
+        }
+        Ok(messages) => call.outgoing(messages, context.shutdown.watch()),
+        Err(status) => call.refused(status),
+    }
+}
+
+/// Starts the response. A separate thread produces the file as fast as the client reads it.
+async fn begin<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
 ) -> Result<Messages, Status> {
     let mut user = OpenCall::begin(&context.guard, &context.api, credentials, Access::Root).await?;
     let permit = tokio::time::timeout(WAIT_MAX, context.share.snapshot()).await;
