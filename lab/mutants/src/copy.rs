@@ -15,6 +15,14 @@ use crate::sources::Sources;
 /// The environment variable that names the active mutant.
 pub(crate) const ACTIVE: &str = "JANGADA_MUTANT";
 
+/// The profile of everything that is built in the copy: `test`, unless this program is a release
+/// build. With `dev`, the searches would be too slow, and the third-party crates that the
+/// workspace's tests have built would be compiled again.
+const PROFILE: &str = if cfg!(debug_assertions) { "test" } else { "release" };
+
+/// The folder in which Cargo puts the programs of [`PROFILE`].
+const PROFILE_FOLDER: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
+
 /// The folders in which the copy is written and built.
 pub(crate) struct Copy {
     /// Where the workspace is built. The copy shares the third-party crates there.
@@ -53,22 +61,15 @@ impl Copy {
         let variables: Vec<(&str, &str)> =
             std::iter::from_fn(|| words.next_if(|word| word.contains('='))?.split_once('='))
                 .collect();
-        let is_release = !cfg!(debug_assertions);
         let program = words.next();
         let mut command = match program {
-            Some("jangada") => {
-                let profile = if is_release { "release" } else { "debug" };
-                Command::new(self.target.join(profile).join("jangada"))
-            }
+            Some("jangada") => Command::new(self.target.join(PROFILE_FOLDER).join("jangada")),
             Some("cargo") => Command::new("cargo"),
             _ => return Err(format!("{line:?} runs neither jangada nor cargo")),
         };
         command.args(words.next()).envs(variables);
-        if is_release && program == Some("cargo") {
-            command.arg("--release");
-        } else if program == Some("cargo") {
-            // The tests' profile leaves it unoptimised, which would slow down the searches.
-            command.args(["--config", "profile.dev.package.jangada.opt-level=1"]);
+        if program == Some("cargo") {
+            command.args(["--profile", PROFILE]);
         }
         command
             .args(more)
@@ -105,18 +106,13 @@ impl Copy {
         Finders::of_program(finders.ok_or("cargo names no program of the finders")?)
     }
 
-    /// Runs a story of `jangada play` with an active mutant, and returns its recording. This builds
-    /// the library and the simulator without optimisation, and nothing of the server.
+    /// Runs a story of `jangada play` with an active mutant, and returns its recording.
     pub(crate) fn record(&self, mutant: &Mutant, story: &Path) -> Result<String, String> {
         let mut build = self.command("cargo build --workspace --example record", &[])?;
-        for package in ["jangada", "jangada-net", "jangada-play", "jangada-sim", "jangada-wal"] {
-            build.args(["--config", &format!("profile.dev.package.{package}.opt-level=0")]);
-        }
         if !build.status().map_err(|error| format!("cargo does not start: {error}"))?.success() {
             return Err(format!("the copy in {} does not build", self.sources.display()));
         }
-        let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
-        let mut record = Command::new(self.target.join(profile).join("examples/record"));
+        let mut record = Command::new(self.target.join(PROFILE_FOLDER).join("examples/record"));
         let output = record.arg(story).env(ACTIVE, &mutant.name).stderr(Stdio::inherit()).output();
         let output = output.ok().filter(|output| output.status.success());
         let output = output.ok_or(format!("{} cannot be recorded", story.display()))?;
