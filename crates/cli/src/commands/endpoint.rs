@@ -223,14 +223,13 @@ fn hashkv(options: &arguments::Client, cluster: bool, rev: i64) -> Result<(), Fa
     compare_hashes(&answers)
 }
 
-/// Fails if an endpoint's hash differs from the first one's. A hash depends on the compacted
-/// revision, so only endpoints that agree on that revision are compared.
+/// Fails if the hashes of any two endpoints differ. A hash depends on the compacted revision, so
+/// only endpoints that agree on that revision are compared.
 fn compare_hashes(answers: &[Hashed]) -> Result<(), Failure> {
-    let mut hashes = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let Some(first) = hashes.next() else { return Ok(()) };
-    let figures = |answer: &pb::HashKvResponse| (answer.compact_revision, answer.hash);
-    let differ = hashes
-        .any(|other| figures(other).0 == figures(first).0 && figures(other).1 != figures(first).1);
+    let mut first_hashes = BTreeMap::new();
+    let differ = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).any(|answer| {
+        *first_hashes.entry(answer.compact_revision).or_insert(answer.hash) != answer.hash
+    });
     if differ {
         return Err(Failure::Failed(
             "the endpoints hold different histories; see 'alarm list' and the members' logs"
@@ -301,6 +300,17 @@ mod tests {
             ["a", "b"]
         );
         client_urls(&[member(1, "a"), member(2, "a")]).expect_err("one would answer for both");
+    }
+
+    #[test]
+    fn hashes_are_compared_among_all_endpoints_with_the_same_compacted_revision() {
+        let answer = |compact_revision, hash| -> Hashed {
+            (String::new(), Ok(pb::HashKvResponse { compact_revision, hash, ..Default::default() }))
+        };
+        assert!(compare_hashes(&[answer(5, 1), answer(9, 2), answer(9, 2)]).is_ok());
+        assert!(compare_hashes(&[answer(5, 1), answer(9, 2), answer(5, 3)]).is_err());
+        // No other endpoint can be compared with the first.
+        assert!(compare_hashes(&[answer(5, 1), answer(9, 2), answer(9, 3)]).is_err());
     }
 
     #[test]
