@@ -1,5 +1,5 @@
 # Known bugs of the API. `lab/mutants/src/mutant.rs` describes the form.
-finders: [request world]
+finders: [store world]
 mutants:
 
 - name: new_leader_takes_leases_for_over

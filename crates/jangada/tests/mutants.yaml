@@ -1,5 +1,5 @@
 # Known bugs of a member and its sessions. `lab/mutants/src/mutant.rs` describes the form.
-finders: [tally world, store world, request world]
+finders: [tally world, store world]
 mutants:
 
 - name: gated_message_is_sent_at_once
@@ -102,7 +102,7 @@ mutants:
 - name: log_is_cut_ahead_of_the_engine
   bug: The log is purged beyond what the storage engine holds
   seen: "etcd #10219 in kind"
-  finders: [member histories, store world, request world]
+  finders: [member histories, store world]
   edits:
   - file: crates/jangada/src/member/own_log.rs
     before: let index = self.machine_durable();

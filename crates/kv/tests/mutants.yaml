@@ -5,7 +5,7 @@ mutants:
 - name: record_is_stored_apart_from_its_rows
   bug: "The applied index is stored apart from the rows: they are applied twice"
   seen: "etcd #13766"
-  finders: [store world, request world]
+  finders: [store world]
   edits:
   - file: crates/kv/src/machine/writer.rs
     before: open.live()?.set_meta(&self.next)?;
@@ -19,7 +19,7 @@ mutants:
 - name: transaction_reads_a_compacted_revision
   bug: A transaction may read a compacted revision
   seen: "etcd #18667"
-  finders: [request world]
+  finders: [store world]
   slow: true
   edits:
   - file: crates/kv/src/store/apply.rs
@@ -29,7 +29,7 @@ mutants:
 - name: every_member_loads_previous_values
   bug: Each member loads the values that a deletion returns, and may run out of memory
   seen: "etcd, DeleteRange with prev_kv"
-  finders: [request world]
+  finders: [store world]
   edits:
   - file: crates/kv/src/store/apply.rs
     before: reads.defer(deleted, self.last_change(changes));
@@ -43,7 +43,7 @@ mutants:
 
 - name: deferred_read_sees_later_writes
   bug: A range in a transaction sees the writes that follow it
-  finders: [request world]
+  finders: [store world]
   edits:
   - file: crates/kv/src/store/apply.rs
     before: |
@@ -57,7 +57,7 @@ mutants:
 - name: engine_is_ahead_of_the_log
   bug: The storage engine stores what the log does not hold durably
   seen: "etcd #14370 in kind"
-  finders: [store histories, store world, request world]
+  finders: [store histories, store world]
   edits:
   - file: crates/kv/src/machine/writer.rs
     before: waiting.take_while(|batch| batch.applied <= log_durable)
@@ -66,7 +66,7 @@ mutants:
 - name: compaction_is_off_by_one
   bug: A compaction removes the version at its own revision
   seen: "etcd #18089 in kind"
-  finders: [store world, request world]
+  finders: [store world]
   edits:
   - file: crates/kv/src/index/key_index.rs
     before: |
@@ -79,7 +79,7 @@ mutants:
 - name: refused_transaction_leaves_something_behind
   bug: A rejected transaction changes the store
   seen: etcd, checks before writes
-  finders: [request world]
+  finders: [store world]
   slow: true
   edits:
   - file: crates/kv/src/store/apply.rs
@@ -94,7 +94,7 @@ mutants:
 - name: revision_falls_after_a_compaction
   bug: The revision is taken from the rows that a compaction has left
   seen: "etcd #17780"
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/index/key_index.rs
     before: "!version_id.tombstone || version_id.revision.main == revision"
@@ -111,7 +111,7 @@ mutants:
 
 - name: restore_is_put_in_force_with_rows_missing
   bug: A snapshot is installed although rows of it were lost
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/snapshot/restore.rs
     before: rows != self.meta.stats
@@ -122,7 +122,7 @@ mutants:
 
 - name: rows_of_another_state_are_put_in_force
   bug: A diverged member's rows are installed with a healthy member's checksum
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/snapshot/restore.rs
     before: rows != self.meta.stats
@@ -130,7 +130,7 @@ mutants:
 
 - name: leftover_of_a_restoration_is_kept
   bug: Rows staged before a crash stay, and the next snapshot is staged after them
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/engine/redb_engine.rs
     before: |
@@ -142,7 +142,7 @@ mutants:
 - name: snapshot_is_read_from_two_transactions
   bug: The rows of a snapshot are read in newer states than its metadata
   seen: "etcd #13766 in kind"
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/snapshot/stream.rs
     before: Source::Engine { snapshot, .. } => {
@@ -152,7 +152,7 @@ mutants:
 
 - name: stream_goes_on_behind_a_compaction
   bug: An interrupted snapshot resumes in a state from which a deletion is compacted away
-  finders: [store copies, store world, request world]
+  finders: [store copies, store world]
   edits:
   - file: crates/kv/src/snapshot/chunk.rs
     before: let untouched = self.state.finished == state.scheduled;
@@ -161,7 +161,7 @@ mutants:
 - name: watch_progress_overtakes_events
   bug: A progress notification overtakes the events up to its revision
   seen: "etcd #15220, #15271"
-  finders: [store watchers, request world]
+  finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/stream.rs
     before: if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
@@ -174,7 +174,7 @@ mutants:
 - name: watch_progress_before_its_start
   bug: A watcher that starts at a future revision gets a progress notification
   seen: "etcd #20221"
-  finders: [store watchers, request world]
+  finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/stream.rs
     before: "|watcher: &Watcher| watcher.start_revision <= revision"
@@ -183,7 +183,7 @@ mutants:
 - name: watch_goes_on_below_a_compaction
   bug: A watcher skips compacted events without an error
   seen: "etcd #18089 in kind"
-  finders: [store watchers, request world]
+  finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/event_log.rs
     before: if from < compacted {
@@ -192,7 +192,7 @@ mutants:
 - name: watch_jumps_over_a_snapshot
   bug: Watchers never get the events that a snapshot brought
   seen: "etcd before 3.4, #17529 in kind"
-  finders: [store watchers, request world]
+  finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/event_log.rs
     before: inner.follow(watchable.registry.generation());
@@ -206,7 +206,7 @@ mutants:
 - name: watch_reads_a_joined_batch_twice
   bug: Watchers get events again after two batches were joined
   seen: "etcd #19179, #20271 in kind"
-  finders: [store watchers, request world]
+  finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/event_log.rs
     before: if self.recent.is_empty() { first.since } else { first.since.max(end) }

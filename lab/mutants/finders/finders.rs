@@ -5,12 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use jangada_raft::{Configuration, NodeId};
 use jangada_sim::checker::{Bounds, Next, Opening, Options, check};
 use jangada_sim::faults::FAULTS;
-use jangada_sim::run;
 use jangada_sim::run::plan::{FaultPlan, Plan};
 use jangada_sim::run::scenario::{CoreScenario, Scenario, SessionsScenario, TallyScenario};
 use jangada_sim::run::seed::Seed;
-use jangada_sim_etcd::store::StoreApplication;
-use jangada_sim_etcd::workload::{Workload, WorkloadOptions};
 use jangada_sim_etcd::worlds::StoreScenario;
 
 use crate::cluster::machines::{Streamed, Whole};
@@ -36,7 +33,7 @@ pub(crate) enum Finder {
 }
 
 /// The finders by the names that `mutants.yaml` uses.
-pub(crate) const FINDERS: [(&str, Finder); 16] = [
+pub(crate) const FINDERS: [(&str, Finder); 15] = [
     ("random schedules", Finder::Seeds(random_schedule)),
     ("core world", Finder::Seeds(core_world)),
     ("model checker", Finder::States(model_checker)),
@@ -52,7 +49,6 @@ pub(crate) const FINDERS: [(&str, Finder); 16] = [
     ("tally world", Finder::Seeds(tally_world)),
     ("sessions world", Finder::Seeds(sessions_world)),
     ("store world", Finder::Seeds(store_world)),
-    ("request world", Finder::Seeds(request_world)),
 ];
 
 fn random_schedule(seed: u64) -> Option<String> {
@@ -151,15 +147,6 @@ fn sessions_world(seed: u64) -> Option<String> {
 
 fn store_world(seed: u64) -> Option<String> {
     world(&StoreScenario, 3, seed)
-}
-
-/// The store's world, with clients that send every kind of request.
-fn request_world(seed: u64) -> Option<String> {
-    let plan = plan(3, seed);
-    let mut clients = Workload::new(WorkloadOptions::default());
-    let (world, choices) = (plan.world(), plan.seed.choices());
-    let run = run(StoreApplication, world, choices, plan.duration_us, &mut clients);
-    run.err().map(|failure| truncate(&failure.reason))
 }
 
 /// The initial configuration for a seed: mostly three or five voters, sometimes a single voter, a

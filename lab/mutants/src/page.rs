@@ -67,7 +67,7 @@ These *finders* (`lab/mutants/finders`) look for them:
 | `member histories`, `snapshot transfers` | one member: its log, its clock and its peers (`crates/jangada/tests`) |
 | `store copies` | the store alone, with crashes, lost chunks and compactions (`crates/kv/tests/harness`) |
 | `store watchers`, `store histories` | the store's watches; its leases and users |
-| `tally world`, `sessions world`, `store world`, `request world` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator); `request world` also runs the world `store` |
+| `tally world`, `sessions world`, `store world` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator) |
 
 Where seeds decide, results are medians of three starts. Seconds are CPU time of one thread.
 Assertions in the code also count as checks. \"Not found by\" names cheaper finders that searched for
