@@ -103,44 +103,46 @@
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-mod admin;
-mod applied_state;
-mod backup;
-mod clock;
 mod driver;
-mod durable_machine;
-mod entry_cache;
 mod handle;
-mod leader_calls;
-mod leadership;
-mod local;
+mod host;
 mod log;
-mod log_store;
 mod machine;
 mod member;
-mod metadata;
-mod node;
-mod pending_requests;
-mod queries;
-mod readers;
-mod saved;
-mod sessions;
-mod snapshot;
-mod spans;
-mod versions;
-mod worker;
 
-pub use admin::{MembershipWatch, ResponseFuture};
-pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
-pub use backup::{BackupError, BackupSummary};
-pub use durable_machine::{Durable, DurableStateMachine, StorageError};
+pub use driver::local::{LocalCluster, LocalMembers};
+pub use driver::network::{
+    LogWrites, Metrics, Node, NodeError, NodeMetrics, Opened, RestoreError, open, restore,
+};
+pub use driver::pending_requests::PendingRequests;
+pub use handle::admin::{MembershipWatch, ResponseFuture};
+pub use handle::backup::{BackupError, BackupSummary};
+pub use handle::leader_calls::LeaderCallStream;
+pub use handle::leadership::{Leadership, LeadershipWatch};
+pub use handle::queries::{Read, ReadContext, ReadLevel};
+pub use handle::readers::{ReaderKind, Readers};
+pub use handle::session::{Session, SessionAnswer, SessionError};
 pub use handle::{Handle, Proposed, ReadBarrier, ReadError};
-pub use leader_calls::LeaderCallStream;
-pub use leadership::{Leadership, LeadershipWatch};
-pub use local::{LocalCluster, LocalMembers};
+pub use host::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
+pub use host::forced::ForceError;
+pub use log::store::{LogStore, LogWrite};
 pub use log::{Log, MemoryLog, last_time_ms};
-pub use log_store::{LogStore, LogWrite};
+pub use machine::applied_state::{
+    AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX,
+};
+pub use machine::durable::{Durable, DurableStateMachine, StorageError};
+pub use machine::saved::{SavedError, SavedState, StateSaved, UnsavedState};
+pub use machine::sessions::{
+    SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionReply, Sessions,
+    SessionsError, StoredReply,
+};
+pub use machine::snapshot::{
+    CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateView, StepResult, WholeState,
+};
+pub use machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
 pub use machine::{ApplyResult, Placement, StateMachine};
+pub use member::metadata::{MemberMetadata, Quarantine};
 pub use member::{
     Bound, ChangeError, Effect, Event, LeaderCall, LeaderCallError, LeaderCaller, LogBatch,
     LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now, Options,
@@ -148,24 +150,6 @@ pub use member::{
     RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
     Status, StopReason, TransferError, ViewRequest,
 };
-pub use metadata::{MemberMetadata, Quarantine};
-pub use node::{
-    Config, ForceError, InitialClusterState, LogWrites, MemberAddress, Metrics, Node, NodeError,
-    NodeMetrics, Opened, RestoreError, SyncObserver, open, restore,
-};
-pub use pending_requests::PendingRequests;
-pub use queries::{Read, ReadContext, ReadLevel};
-pub use readers::{ReaderKind, Readers};
-pub use saved::{SavedError, SavedState, StateSaved, UnsavedState};
-pub use sessions::{
-    Session, SessionAnswer, SessionCommand, SessionError, SessionId, SessionLimits, SessionRefusal,
-    SessionReply, Sessions, SessionsError, StoredReply,
-};
-pub use snapshot::{
-    CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateView, StepResult, WholeState,
-};
-pub use versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
 
 macro_rules! debug_by_name {
     ($($name:ident<$($parameter:ident $(: $bound:path)?),*>,)*) => { $(
@@ -200,10 +184,11 @@ debug_by_name! {
 /// The parts of the networked runtime that the simulator runs, too.
 #[doc(hidden)]
 pub mod runtime {
-    pub use crate::node::{
-        Boots, Contacts, Directory, Force, Move, Moves, OwnAddresses, force_single_member,
-        own_list_entry,
-    };
+    pub use crate::driver::network::own_list_entry;
+    pub use crate::host::addresses::{Move, Moves, OwnAddresses};
+    pub use crate::host::boots::Boots;
+    pub use crate::host::forced::{Force, force_single_member};
+    pub use crate::host::peers::{Contacts, Directory};
 }
 
 pub use bytes::Bytes;

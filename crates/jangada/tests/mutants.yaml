@@ -211,7 +211,7 @@ mutants:
   seen: etcd client class of bugs
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/sessions/mod.rs
+  - file: crates/jangada/src/machine/sessions/mod.rs
     before: Verdict::Apply => {
     after: |
       Verdict::Again(_) => {
@@ -225,7 +225,7 @@ mutants:
   seen: LogCabin, by its design
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/sessions/mod.rs
+  - file: crates/jangada/src/machine/sessions/mod.rs
     before: Verdict::Apply => {
     after: |
       Verdict::Unknown => {
@@ -238,10 +238,10 @@ mutants:
   bug: A snapshot holds the state without the sessions
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/sessions/mod.rs
+  - file: crates/jangada/src/machine/sessions/mod.rs
     before: self.table.encode(&mut table);
     after: Table::new(*self.table.limits()).encode(&mut table);
-  - file: crates/jangada/src/sessions/snapshot.rs
+  - file: crates/jangada/src/machine/sessions/snapshot.rs
     before: let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
     after: |
       let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;

@@ -17,11 +17,13 @@ use jangada_raft::{Configuration, Index};
 
 use super::batches::is_checksum_due;
 use super::snapshots::WholeReader;
-use crate::applied_state::{AppliedState, Membership, mix};
+use crate::machine::applied_state::{AppliedState, Membership, mix};
+use crate::machine::saved::UnsavedState;
+use crate::machine::snapshot::{
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState,
+};
+use crate::machine::versions::Versions;
 use crate::machine::{ApplyResult, StateMachine};
-use crate::saved::UnsavedState;
-use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
-use crate::versions::Versions;
 
 /// What an applied entry means for the member itself: a new membership or cluster version.
 pub(super) enum Change {

@@ -16,8 +16,8 @@ use jangada_raft::{Index, Input, RoleKind};
 use super::applier::{Applier, Change};
 use super::batches::batch_len;
 use super::{Effect, LogRead, LogReader, Member, Now};
-use crate::entry_cache::bytes_of;
 use crate::machine::StateMachine;
+use crate::member::entry_cache::bytes_of;
 
 /// How long the member waits before it polls a stalled state machine again: about the time in which
 /// a disk writes a few megabytes.

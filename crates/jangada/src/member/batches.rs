@@ -13,7 +13,7 @@ use jangada_raft::Index;
 
 use super::Member;
 use crate::machine::StateMachine;
-use crate::versions::supports;
+use crate::machine::versions::supports;
 
 impl<M: StateMachine> Member<M> {
     /// The last entry that may be applied now; never below the applied index.

@@ -14,10 +14,10 @@ use super::{
     LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
     TransferError, ViewRequest,
 };
-use crate::applied_state::Membership;
-use crate::metadata::Quarantine;
-use crate::saved::{StateSaved, UnsavedState};
-use crate::versions::Versions;
+use crate::machine::applied_state::Membership;
+use crate::machine::saved::{StateSaved, UnsavedState};
+use crate::machine::versions::Versions;
+use crate::member::metadata::Quarantine;
 
 /// An event that the driver passes to a member.
 #[derive(Debug)]

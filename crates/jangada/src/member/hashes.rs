@@ -22,8 +22,8 @@ use jangada_raft::{Index, Input, NodeId, RoleKind};
 
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
-use crate::metadata::Quarantine;
-use crate::snapshot::SnapshotSupport;
+use crate::machine::snapshot::SnapshotSupport;
+use crate::member::metadata::Quarantine;
 
 /// How often the leader requests hashes. A request costs a few bytes for each member.
 const REQUEST_INTERVAL_US: u64 = 1_000_000;

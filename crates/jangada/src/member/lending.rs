@@ -20,9 +20,9 @@ use jangada_raft::Index;
 
 use super::Member;
 use super::applier::{Applier, RecentHashes};
-use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
-use crate::snapshot::SnapshotSupport;
+use crate::machine::applied_state::AppliedState;
+use crate::machine::snapshot::SnapshotSupport;
 
 /// Work that runs on the worker, and returns what the member then does with the result.
 type Task<M> = Box<dyn FnOnce(&mut Applier<M>) -> Completion<M> + Send>;

@@ -17,8 +17,8 @@ use jangada_net::PeerMessage;
 use jangada_raft::{Index, InitialState, LogId, NodeId, Raft, RecoveryNonce};
 
 use super::{Effect, LogRead, LogReader, Member};
-use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
+use crate::member::entry_cache::EntryCache;
 
 /// How often the next peer is asked for missing entries.
 const REQUEST_INTERVAL_US: u64 = 200_000;

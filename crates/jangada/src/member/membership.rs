@@ -17,8 +17,8 @@ use jangada_raft::{
 
 use super::admin::AdminCaller;
 use super::{Effect, Member, Options, PeerRejection, Peers, StopReason};
-use crate::applied_state::{Membership, members_of};
 use crate::machine::StateMachine;
+use crate::machine::applied_state::{Membership, members_of};
 
 /// For how many election timeouts a removed member stays connected, so that it can learn of its
 /// removal. The leader sends it entries for two quorum checks at most, and the last need time to

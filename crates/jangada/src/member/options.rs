@@ -3,7 +3,7 @@
 use jangada_raft::Limits;
 
 use super::StartError;
-use crate::snapshot::CHUNK_BYTES_MAX;
+use crate::machine::snapshot::CHUNK_BYTES_MAX;
 
 /// The limits and intervals of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

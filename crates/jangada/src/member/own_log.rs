@@ -7,9 +7,9 @@ use jangada_raft::{HardState, Index, Input, LogId, RoleKind, Write};
 use super::log::Writer;
 use super::proposals::UNSETTLED_BYTES_MAX;
 use super::{Effect, LogBatch, LogPurge, LogWritten, Member, Now};
-use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
-use crate::snapshot::SnapshotSupport;
+use crate::machine::snapshot::SnapshotSupport;
+use crate::member::entry_cache::EntryCache;
 
 /// How often the log is purged. Purging is cheap, and the log holds one interval of entries more
 /// than necessary.

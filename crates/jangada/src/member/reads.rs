@@ -15,8 +15,8 @@ use jangada_raft::{Index, Input, NodeId, Output, ReadRound, RoleKind};
 
 use super::requests::{Idempotent, LeaderRequests, Pending, earliest};
 use super::{Effect, Member, Options};
-use crate::applied_state::mix;
 use crate::machine::StateMachine;
+use crate::machine::applied_state::mix;
 
 /// Identifies a batch of reads. The driver assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -15,8 +15,8 @@ use super::admin::AdminCaller;
 use super::leader_calls::LeaderCaller;
 use super::reads::ReadIndexCaller;
 use super::{Effect, Member, ProposeError, RequestId, StopReason};
-use crate::applied_state::{PeerIncarnations, members_of};
 use crate::machine::StateMachine;
+use crate::machine::applied_state::{PeerIncarnations, members_of};
 
 /// Limits the messages kept for a peer while its incarnation ID is being persisted. Only a handful
 /// arrive in that time, and the protocol repeats any that are dropped.

@@ -23,7 +23,7 @@ use jangada_raft::{Input, LogId, Message, NodeId, RecoveryNonce};
 
 use super::{Effect, Member, RepairCommand};
 use crate::machine::StateMachine;
-use crate::metadata::MemberMetadata;
+use crate::member::metadata::MemberMetadata;
 
 /// Limits the peers whose newest start is remembered: more than a cluster can have, and few enough
 /// for the log's limit on metadata.

@@ -28,12 +28,12 @@ use super::timers::Timers;
 use super::transfer::Transfers;
 use super::version::Levels;
 use super::{Member, Now, Options, StopReason};
-use crate::applied_state::{AppliedState, Membership, MetadataError};
 use crate::machine::StateMachine;
-use crate::metadata::MemberMetadata;
-use crate::saved::SavedState;
-use crate::snapshot::{SnapshotError, SnapshotSupport};
-use crate::versions::{Versions, supports};
+use crate::machine::applied_state::{AppliedState, Membership, MetadataError};
+use crate::machine::saved::SavedState;
+use crate::machine::snapshot::{SnapshotError, SnapshotSupport};
+use crate::machine::versions::{Versions, supports};
+use crate::member::metadata::MemberMetadata;
 
 /// What a member starts from.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState};
 
 use super::{Member, PeerSnapshots};
-use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
-use crate::metadata::Quarantine;
-use crate::snapshot::SnapshotSupport;
+use crate::machine::applied_state::AppliedState;
+use crate::machine::snapshot::SnapshotSupport;
+use crate::member::metadata::Quarantine;
 
 /// A problem that does not prevent the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,9 +11,9 @@ use jangada_raft::{NodeId, Term};
 
 use super::proposals::{Submission, entry_builder};
 use super::{Member, StopReason};
-use crate::applied_state::members_of;
 use crate::machine::StateMachine;
-use crate::versions::{Versions, supports};
+use crate::machine::applied_state::members_of;
+use crate::machine::versions::{Versions, supports};
 
 /// The version of the encoding of a version entry.
 const PAYLOAD_VERSION: u16 = 1;

@@ -25,11 +25,11 @@ use super::{
     BACKOFF_MAX_US, BACKOFF_MIN_US, KEEPALIVE_INTERVAL_US, QUEUED_CHUNKS_MAX, RETRY_US,
     STAGE_KEPT_US, TRANSFER_TIMEOUT_US,
 };
-use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
-use crate::saved::UnsavedState;
-use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
-use crate::versions::supports;
+use crate::machine::applied_state::AppliedState;
+use crate::machine::saved::UnsavedState;
+use crate::machine::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
+use crate::machine::versions::supports;
 
 /// Where received chunks are collected.
 pub(super) enum Stage {

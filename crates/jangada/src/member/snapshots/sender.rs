@@ -17,10 +17,10 @@ use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 use super::super::Member;
 use super::work::{SnapshotWork, Task};
 use super::{KEEPALIVE_INTERVAL_US, RETRY_US, TRANSFER_TIMEOUT_US, TRANSFERS_MAX, WINDOW_CHUNKS};
-use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
+use crate::machine::applied_state::AppliedState;
+use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 use crate::member::Effect;
-use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 
 /// Who has asked for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

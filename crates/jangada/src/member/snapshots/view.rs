@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use super::super::Member;
 use crate::machine::StateMachine;
-use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport};
+use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport};
 
 type View = (SnapshotSupport, Result<Box<dyn SnapshotReader>, SnapshotError>);
 

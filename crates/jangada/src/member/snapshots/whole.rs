@@ -8,8 +8,8 @@ use jangada_raft::Index;
 
 use super::super::{Effect, Member};
 use crate::machine::StateMachine;
-use crate::saved::StateSaved;
-use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport, WholeState};
+use crate::machine::saved::StateSaved;
+use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport, WholeState};
 
 /// Limits a received state, because all of it is held in memory during the transfer.
 pub(super) const WHOLE_BYTES_MAX: usize = 1 << 30;

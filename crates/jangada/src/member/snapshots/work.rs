@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use jangada_raft::NodeId;
 
-use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
+use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
 /// Work on a snapshot. The driver calls [`SnapshotWork::step`] on any thread until the work is
 /// done, and then returns it to the member.

@@ -1,0 +1,228 @@
+//! The admin requests of a [`Handle`] (membership changes and leadership transfers), and a watch on
+//! the membership.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use jangada_entry::EntryBuilder;
+use jangada_net::ConfigurationTag;
+use jangada_raft::{Configuration, MemberChange, NodeId};
+
+use crate::handle::{Handle, Proposed, block_on, lock};
+use crate::machine::StateMachine;
+use crate::machine::applied_state::Membership;
+use crate::member::{ChangeError, Event, LeaderCallError, StopReason, TransferError};
+
+struct ResponseSlot<T> {
+    answer: Option<T>,
+    waker: Option<Waker>,
+}
+
+/// The sending side of a [`ResponseFuture`].
+pub(crate) struct Responder<T> {
+    slot: Arc<Mutex<ResponseSlot<T>>>,
+}
+
+impl<T> Responder<T> {
+    /// Whether the future was dropped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        Arc::strong_count(&self.slot) == 1
+    }
+
+    pub(crate) fn answer(self, answer: T) {
+        let mut slot = lock(&self.slot);
+        slot.answer = Some(answer);
+        let waker = slot.waker.take();
+        drop(slot);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// The response to a request, which is in flight even if this is never polled.
+///
+/// # Cancel safety
+/// Dropping this does not cancel the request.
+pub struct ResponseFuture<T> {
+    slot: Arc<Mutex<ResponseSlot<T>>>,
+}
+
+impl<T> ResponseFuture<T> {
+    pub(crate) fn new() -> (ResponseFuture<T>, Responder<T>) {
+        let slot = Arc::new(Mutex::new(ResponseSlot { answer: None, waker: None }));
+        (ResponseFuture { slot: slot.clone() }, Responder { slot })
+    }
+
+    /// Blocks until the response arrives.
+    #[must_use = "the answer says whether it happened"]
+    pub fn wait(self) -> T {
+        block_on(self)
+    }
+}
+
+impl<T> Future for ResponseFuture<T> {
+    type Output = T;
+
+    /// # Panics
+    /// If polled after completion.
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let mut slot = lock(&self.slot);
+        match slot.answer.take() {
+            Some(answer) => Poll::Ready(answer),
+            None => {
+                slot.waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+}
+
+/// An admin request or a leader call that has no response yet.
+pub(crate) enum PendingRequest {
+    Change(Responder<Result<Configuration, ChangeError>>),
+    Transfer(Responder<Result<NodeId, TransferError>>),
+    LeaderCall(Responder<Result<Bytes, LeaderCallError>>),
+}
+
+impl PendingRequest {
+    /// Fails the request, because the member is stopping.
+    pub(crate) fn stopped(self) {
+        match self {
+            PendingRequest::Change(responder) => responder.answer(Err(ChangeError::Stopped)),
+            PendingRequest::Transfer(responder) => responder.answer(Err(TransferError::Stopped)),
+            PendingRequest::LeaderCall(responder) => {
+                responder.answer(Err(LeaderCallError::Stopped))
+            }
+        }
+    }
+}
+
+impl<M: StateMachine> Handle<M> {
+    /// Changes the membership to the complete one that `change` lists. Any member accepts the
+    /// request, and the leader carries it out.
+    ///
+    /// Resolves with the configuration in force once this member has applied the change. New voters
+    /// that must catch up ([`CatchUp::First`](crate::CatchUp)) count as added when they are
+    /// learners. Removals wait until the new voters are promoted, so start those first.
+    pub fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> ResponseFuture<Result<Configuration, ChangeError>> {
+        self.change_members_if_match(ConfigurationTag::ANY, change)
+    }
+
+    /// As [`Handle::change_members`], but fails with [`ChangeError::Conflict`] unless the
+    /// membership still matches `tag`. A change lists all members, so without this check the later
+    /// of two concurrent changes would undo the earlier one.
+    pub fn change_members_if_match(
+        &self,
+        tag: ConfigurationTag,
+        mut change: MemberChange,
+    ) -> ResponseFuture<Result<Configuration, ChangeError>> {
+        change.voters.sort_unstable();
+        change.learners.sort_unstable();
+        let (response, responder) = ResponseFuture::new();
+        self.submit_request(PendingRequest::Change(responder), |request_id| Event::ChangeMembers {
+            request_id,
+            change,
+            tag,
+        });
+        response
+    }
+
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
+    /// leader. Any member accepts the request. Proposals wait for at most an election timeout.
+    pub fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> ResponseFuture<Result<NodeId, TransferError>> {
+        let (response, responder) = ResponseFuture::new();
+        self.submit_request(PendingRequest::Transfer(responder), |request_id| {
+            Event::TransferLeadership { request_id, to }
+        });
+        response
+    }
+
+    /// As [`Handle::stop`], but a leader first tries to transfer leadership, for at most an
+    /// election timeout. The other members then need not detect that their leader is gone.
+    pub fn transfer_leadership_and_stop(&self) {
+        self.begin_leaving(Event::LeaveLeadership);
+    }
+
+    /// The membership as of the last applied entry.
+    #[must_use]
+    pub fn membership(&self) -> Arc<Membership> {
+        self.with_status(|status| status.applied_state.membership.clone())
+    }
+
+    /// Watches the membership for changes.
+    #[must_use]
+    pub fn watch_membership(&self) -> MembershipWatch<M> {
+        let (place, membership) = self.begin_watch();
+        MembershipWatch { handle: self.clone(), place, seen: membership }
+    }
+
+    /// Why the member has stopped by itself, if it has.
+    #[must_use]
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.own_stop_reason()
+    }
+
+    /// Whether the cluster version is known to have reached `level`. It never falls.
+    #[must_use]
+    pub fn supports_version(&self, level: u16) -> bool {
+        level <= self.with_status(|status| status.applied_state.versions().feature_level)
+    }
+
+    /// The highest [`StateMachine::COMMAND_VERSION`] that every member supports, as of the last
+    /// applied entry. It begins at 1 and only rises.
+    #[must_use]
+    pub fn command_version(&self) -> u16 {
+        self.with_status(|status| status.applied_state.versions().commands)
+    }
+
+    /// As [`Handle::propose`], but rejected while `version` is above [`Handle::command_version`].
+    pub fn propose_version(&self, command: &[u8], version: u16) -> Proposed<M> {
+        let mut buffer = EntryBuilder::buffer(command.len());
+        buffer.extend_from_slice(command);
+        self.propose_buffer(buffer, version)
+    }
+}
+
+/// Watches the membership for changes.
+pub struct MembershipWatch<M: StateMachine> {
+    handle: Handle<M>,
+    place: u64,
+    seen: Arc<Membership>,
+}
+
+impl<M: StateMachine> MembershipWatch<M> {
+    /// The membership that was last seen.
+    #[must_use]
+    pub fn seen(&self) -> &Arc<Membership> {
+        &self.seen
+    }
+
+    /// Waits for a change, and may skip intermediate ones. `None` once the member has stopped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no change.
+    pub async fn changed(&mut self) -> Option<Arc<Membership>> {
+        let MembershipWatch { handle, place, seen } = self;
+        let next = std::future::poll_fn(|context| handle.poll_watch(*place, seen, context)).await;
+        if let Some(membership) = &next {
+            seen.clone_from(membership);
+        }
+        next
+    }
+}
+
+impl<M: StateMachine> Drop for MembershipWatch<M> {
+    fn drop(&mut self) {
+        self.handle.end_watch(self.place);
+    }
+}

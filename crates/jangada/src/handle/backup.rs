@@ -1,0 +1,252 @@
+//! Backups: a snapshot of one member as a byte stream.
+//!
+//! Each part has a checksum, so a state machine never receives a corrupted chunk, and a truncated
+//! backup is detected.
+//!
+//! All numbers are little-endian:
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 8 | magic: `jngbckup` |
+//! | 2 | version: 1 |
+//! | 1 | 1 for a whole state, 2 for the chunks of a streamed one |
+//! | | parts: the node's applied state, and then each chunk of the snapshot |
+//!
+//! | bytes of a part | field |
+//! |---|---|
+//! | 1 | 1 in the last part, otherwise 0 |
+//! | 4 | length of the content |
+//! | | content |
+//! | 4 | CRC-32C of all earlier bytes of the backup, except checksums |
+
+use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use jangada_raft::LogId;
+
+use crate::handle::admin::ResponseFuture;
+use crate::handle::{Handle, ReadError};
+use crate::machine::StateMachine;
+use crate::machine::applied_state::AppliedState;
+use crate::machine::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
+use crate::member::{Event, ViewRequest};
+
+const MAGIC: [u8; 8] = *b"jngbckup";
+const VERSION: u16 = 1;
+
+/// The requested size of a chunk: large enough to make the nine bytes of a part's framing
+/// negligible.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// What a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct BackupSummary {
+    /// The last included entry.
+    pub applied: LogId,
+    /// The cluster time of that entry, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// The checksum over all of it.
+    pub checksum: u32,
+}
+
+/// Why a backup failed. The partial output cannot be restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The member has no leader, is quarantined or is stopping.
+    #[error("no backup: {0}")]
+    Read(#[source] ReadError),
+    /// The state machine supports no snapshots.
+    #[error(
+        "no backup: the state machine supports no snapshots; implement StateMachine::snapshots, \
+         or DurableStateMachine"
+    )]
+    Unsupported,
+    /// The state machine has no snapshot at present.
+    #[error("no backup: {0}")]
+    Snapshot(#[source] SnapshotError),
+    /// This member is writing another backup.
+    #[error("this member is writing another backup; wait until it is complete")]
+    Busy,
+    /// The backup cannot be written.
+    #[error("cannot write the backup: {0}")]
+    Io(#[source] io::Error),
+}
+
+type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;
+
+impl<M: StateMachine> Handle<M> {
+    /// Writes a backup for [`restore`](crate::restore), on any member, sessions included. It needs
+    /// a quorum, and holds every command acknowledged before this call, unless a custom
+    /// [`StateMachine::snapshot`] returns an older state.
+    ///
+    /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
+    /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
+    pub fn backup(&self, to: impl Write + Send + 'static) -> Backup {
+        let barrier = self.read_barrier();
+        self.spawn_backup(to, move || barrier.wait())
+    }
+
+    /// As [`Handle::backup`], but without a quorum. [`BackupSummary::time_ms`] tells how old the
+    /// state is.
+    pub fn backup_local(&self, to: impl Write + Send + 'static) -> Backup {
+        self.spawn_backup(to, || Ok(()))
+    }
+
+    /// Writes a backup on a new thread, once `catch_up` has succeeded there.
+    fn spawn_backup(
+        &self,
+        to: impl Write + Send + 'static,
+        catch_up: impl FnOnce() -> Result<(), ReadError> + Send + 'static,
+    ) -> Backup {
+        let failed = |error| {
+            let (response, responder) = ResponseFuture::new();
+            responder.answer(Err(error));
+            response
+        };
+        // Each backup costs a thread and a copy of the state.
+        if self.shared().is_backing_up.swap(true, Ordering::AcqRel) {
+            return failed(BackupError::Busy);
+        }
+        let (handle, (response, responder)) = (self.clone(), ResponseFuture::new());
+        let thread = std::thread::Builder::new().name("jangada-backup".into()).spawn(move || {
+            let written = catch_unwind(AssertUnwindSafe(|| {
+                catch_up().map_err(BackupError::Read)?;
+                handle.write_backup(to)
+            }));
+            let panicked = |_| Err(BackupError::Io(io::Error::other("its thread has panicked")));
+            handle.shared().is_backing_up.store(false, Ordering::Release);
+            responder.answer(written.unwrap_or_else(panicked));
+        });
+        if let Err(error) = thread {
+            self.shared().is_backing_up.store(false, Ordering::Release);
+            return failed(BackupError::Io(error));
+        }
+        response
+    }
+
+    fn write_backup(&self, to: impl Write) -> Result<BackupSummary, BackupError> {
+        if self.with_status(|status| status.quarantine.is_some()) {
+            return Err(BackupError::Read(ReadError::Quarantined));
+        }
+        let (request, response) = ViewRequest::new();
+        self.shared().push_unless_stopped(Event::View(request));
+        let (support, view) = response.recv().map_err(|_| BackupError::Read(ReadError::Stopped))?;
+        let kind = kind_of(support).ok_or(BackupError::Unsupported)?;
+        let mut view = view.map_err(BackupError::Snapshot)?;
+        let record = view.applied_state();
+        let state = AppliedState::decode(&record).expect("a snapshot has the stored applied state");
+        let mut stream = Stream { inner: to, bytes: 0, crc: 0 };
+        let header = [&MAGIC[..], &VERSION.to_le_bytes(), &[kind]].concat();
+        stream.write(&header).map_err(BackupError::Io)?;
+        stream.write_part(&Part { content: record, is_last: false }).map_err(BackupError::Io)?;
+        loop {
+            let chunk = view.next(CHUNK_BYTES).map_err(BackupError::Snapshot)?;
+            let part = Part { content: chunk.bytes, is_last: chunk.is_last };
+            stream.write_part(&part).map_err(BackupError::Io)?;
+            if part.is_last {
+                stream.inner.flush().map_err(BackupError::Io)?;
+                return Ok(stream.summary(&state));
+            }
+        }
+    }
+}
+
+/// The byte in the header for this kind of snapshot.
+pub(crate) fn kind_of(support: SnapshotSupport) -> Option<u8> {
+    match support {
+        SnapshotSupport::None => None,
+        SnapshotSupport::Whole => Some(1),
+        SnapshotSupport::Streamed => Some(2),
+    }
+}
+
+pub(crate) struct Part {
+    pub(crate) content: Bytes,
+    pub(crate) is_last: bool,
+}
+
+/// A backup that is being written or read, with its size and checksum so far.
+pub(crate) struct Stream<T> {
+    inner: T,
+    bytes: u64,
+    crc: u32,
+}
+
+impl<T> Stream<T> {
+    pub(crate) fn summary(&self, state: &AppliedState) -> BackupSummary {
+        let AppliedState { applied, time_ms, .. } = *state;
+        BackupSummary { applied, time_ms, bytes: self.bytes, checksum: self.crc }
+    }
+
+    fn count(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+    }
+}
+
+impl<W: Write> Stream<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.count(bytes);
+        self.inner.write_all(bytes)
+    }
+
+    fn write_part(&mut self, part: &Part) -> io::Result<()> {
+        let length = u32::try_from(part.content.len()).map_err(io::Error::other)?;
+        self.write(&[&[u8::from(part.is_last)][..], &length.to_le_bytes()].concat())?;
+        self.write(&part.content)?;
+        self.bytes += 4;
+        self.inner.write_all(&self.crc.to_le_bytes())
+    }
+}
+
+fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
+}
+
+impl<R: Read> Stream<R> {
+    /// Reads the header, and returns the stream with the kind of snapshot in it.
+    pub(crate) fn open(inner: R) -> io::Result<(Stream<R>, u8)> {
+        let mut stream = Stream { inner, bytes: 0, crc: 0 };
+        if stream.read(MAGIC.len())? != MAGIC {
+            return Err(invalid("it is no backup of a Jangada state machine"));
+        }
+        let rest = stream.read(3)?;
+        match u16::from_le_bytes([rest[0], rest[1]]) {
+            VERSION => Ok((stream, rest[2])),
+            version => Err(invalid(format!("it has version {version}; use a newer program"))),
+        }
+    }
+
+    pub(crate) fn read_part(&mut self) -> io::Result<Part> {
+        let start = self.bytes;
+        let corrupted = || invalid(format!("it is corrupted after byte {start}; use another copy"));
+        let head = self.read(5)?;
+        let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        if length > CHUNK_BYTES_MAX {
+            return Err(corrupted());
+        }
+        let content = self.read(length)?.into();
+        let crc = self.crc;
+        if self.read(4)? != crc.to_le_bytes() {
+            return Err(corrupted());
+        }
+        self.crc = crc;
+        Ok(Part { content, is_last: head[0] == 1 })
+    }
+
+    fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.inner.read_exact(&mut bytes).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => invalid("it is truncated; use another copy"),
+            _ => error,
+        })?;
+        self.count(&bytes);
+        Ok(bytes)
+    }
+}

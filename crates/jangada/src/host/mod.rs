@@ -1,0 +1,10 @@
+//! What a process knows apart from any log's entries: its configuration, its identity, its own
+//! addresses and its peers. The networked driver and the simulator both start a member from these.
+
+pub(crate) mod addresses;
+pub(crate) mod boots;
+pub(crate) mod config;
+pub(crate) mod forced;
+pub(crate) mod keys;
+mod lines;
+pub(crate) mod peers;

@@ -1,0 +1,369 @@
+//! The state that the node keeps about the cluster, apart from the application's.
+//!
+//! The state machine stores [`AppliedState`] with every batch, and snapshots carry it.
+//! [`PeerIncarnations`] stays in this member's log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use jangada_entry::{ConfigurationError, decode_configuration, encode_configuration};
+use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
+
+use crate::machine::versions::Versions;
+
+/// The version of the encoding of [`AppliedState`].
+const RECORD_VERSION: u16 = 2;
+
+/// The bytes of the four words that follow the version: index, term, time and hash.
+const RECORD_BYTES: usize = 32;
+
+/// Limits the removed members that are remembered, since the list is stored with every batch. The
+/// handshake no longer rejects older ones, but they still have no vote.
+pub const REMOVED_MAX: usize = 128;
+
+/// What the node remembers of all applied entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AppliedState {
+    /// The last applied entry.
+    pub applied: LogId,
+    /// Its cluster time, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The running hash of every entry's index, term and effect digest.
+    pub hash: u64,
+    /// The encoded [`Versions`] that every member supports; 0 until a leader has determined them.
+    pub version: u16,
+    /// The membership at that entry.
+    pub membership: Arc<Membership>,
+}
+
+/// The present and the removed members as of an applied entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Membership {
+    configuration: Configuration,
+    removed: Vec<NodeId>,
+    /// Both, as [`AppliedState`] encodes them.
+    bytes: Bytes,
+}
+
+impl Default for Membership {
+    fn default() -> Membership {
+        Membership::new(Configuration::default())
+    }
+}
+
+impl Membership {
+    /// The membership of a cluster that has never removed a member.
+    #[must_use]
+    pub fn new(configuration: Configuration) -> Membership {
+        Membership::of(configuration, Vec::new())
+    }
+
+    fn of(configuration: Configuration, removed: Vec<NodeId>) -> Membership {
+        let payload = encode_configuration(&configuration);
+        let mut bytes = BytesMut::with_capacity(6 + removed.len() * 8 + payload.len());
+        bytes.put_u16_le(u16::try_from(removed.len()).expect("the length is within its limit"));
+        removed.iter().for_each(|id| bytes.put_u64_le(id.0));
+        bytes.put_slice(&payload);
+        Membership { configuration, removed, bytes: bytes.freeze() }
+    }
+
+    /// The configuration as of that entry.
+    #[must_use]
+    pub fn configuration(&self) -> &Configuration {
+        &self.configuration
+    }
+
+    /// Former members, oldest first; at most [`REMOVED_MAX`].
+    #[must_use]
+    pub fn removed(&self) -> &[NodeId] {
+        &self.removed
+    }
+
+    /// The membership once `next` is applied. Members that `next` does not list count as removed.
+    #[must_use]
+    pub fn followed_by(&self, next: Configuration) -> Membership {
+        let mut removed = self.removed.clone();
+        for id in members_of(&self.configuration) {
+            if !removed.contains(&id) {
+                removed.push(id);
+            }
+        }
+        removed.retain(|id| !members_of(&next).any(|member| member == *id));
+        let old = removed.len().saturating_sub(REMOVED_MAX);
+        removed.drain(..old);
+        Membership::of(next, removed)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Membership, MetadataError> {
+        let length = MetadataError::Length(bytes.len());
+        let (count, rest) = bytes.split_first_chunk::<2>().ok_or(length)?;
+        let count = usize::from(u16::from_le_bytes(*count));
+        let (ids, payload) = rest.split_at_checked(count * 8).ok_or(length)?;
+        if count > REMOVED_MAX {
+            return Err(length);
+        }
+        let removed: Vec<NodeId> = (0..count).map(|at| NodeId(word(ids, at))).collect();
+        let configuration = decode_configuration(payload).map_err(MetadataError::Configuration)?;
+        let twice = removed.iter().enumerate().any(|(at, id)| removed[..at].contains(id));
+        if twice || members_of(&configuration).any(|member| removed.contains(&member)) {
+            return Err(MetadataError::Order);
+        }
+        Ok(Membership::of(configuration, removed))
+    }
+}
+
+/// All members that the configuration lists in any role. Some may occur twice.
+pub(crate) fn members_of(configuration: &Configuration) -> impl Iterator<Item = NodeId> + '_ {
+    let Configuration { voters, outgoing, learners, pending_voters, .. } = configuration;
+    [voters, outgoing, learners, pending_voters].into_iter().flatten().copied()
+}
+
+/// Why stored metadata cannot be decoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum MetadataError {
+    /// An unsupported version.
+    #[error(
+        "the node's metadata has version {0}, which this program does not support; start a \
+         program that is at least as new as the program that wrote it"
+    )]
+    Version(u16),
+    /// It is truncated or too long.
+    #[error("the node's metadata has an impossible length of {0} bytes")]
+    Length(usize),
+    /// Peers are duplicated or out of order.
+    #[error("the node's metadata lists a peer twice, or peers out of order")]
+    Order,
+    /// It holds values that no member writes.
+    #[error("the node's metadata holds values that no member writes; it is corrupt")]
+    Encoding,
+    /// Its configuration cannot be decoded.
+    #[error("in the node's metadata: {0}")]
+    Configuration(#[source] ConfigurationError),
+}
+
+/// Hashes two words into one, by folding the halves of their product. The second factor is made
+/// odd, because a zero would cancel the other one. The last XOR makes that lowest bit of `b` count.
+pub(crate) fn mix(a: u64, b: u64) -> u64 {
+    let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd1b5_4a32_d192_ed03 | 1);
+    (product as u64) ^ ((product >> 64) as u64) ^ b
+}
+
+impl AppliedState {
+    /// The versions that every member supports.
+    #[must_use]
+    pub fn versions(&self) -> Versions {
+        Versions::decode(self.version)
+    }
+
+    /// Advances the applied state by one entry, and chains the entry's log ID and effect digest
+    /// into the running hash.
+    pub fn chain(&mut self, log_id: LogId, time_ms: u64, digest: u64) {
+        assert!(log_id.index == self.applied.index.next(), "entries are applied in order");
+        self.applied = log_id;
+        self.time_ms = time_ms;
+        let name = mix(log_id.index.0, log_id.term.0.rotate_left(32));
+        self.hash = mix(mix(self.hash, name), digest);
+    }
+
+    /// Encodes the applied state.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut head = [0; 2 + RECORD_BYTES + 2];
+        let words = [self.applied.index.0, self.applied.term.0, self.time_ms, self.hash];
+        head[..2].copy_from_slice(&RECORD_VERSION.to_le_bytes());
+        for (place, word) in head[2..].chunks_exact_mut(8).zip(words) {
+            place.copy_from_slice(&word.to_le_bytes());
+        }
+        head[2 + RECORD_BYTES..].copy_from_slice(&self.version.to_le_bytes());
+        let mut bytes = Vec::with_capacity(head.len() + self.membership.bytes.len());
+        bytes.extend_from_slice(&head);
+        bytes.extend_from_slice(&self.membership.bytes);
+        bytes.into()
+    }
+
+    /// Decodes an applied state.
+    ///
+    /// # Errors
+    /// The bytes are invalid or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<AppliedState, MetadataError> {
+        let length = MetadataError::Length(bytes.len());
+        let (version, body) = version_of(bytes)?;
+        if version != RECORD_VERSION {
+            return Err(MetadataError::Version(version));
+        }
+        let (body, rest) = body.split_at_checked(RECORD_BYTES).ok_or(length)?;
+        let (level, rest) = rest.split_first_chunk::<2>().ok_or(length)?;
+        Ok(AppliedState {
+            applied: LogId { index: Index(word(body, 0)), term: Term(word(body, 1)) },
+            time_ms: word(body, 2),
+            hash: word(body, 3),
+            version: u16::from_le_bytes(*level),
+            membership: Arc::new(Membership::decode(rest)?),
+        })
+    }
+}
+
+/// Splits the version off the front of an encoding.
+pub(crate) fn version_of(bytes: &[u8]) -> Result<(u16, &[u8]), MetadataError> {
+    let (version, body) =
+        bytes.split_first_chunk::<2>().ok_or(MetadataError::Length(bytes.len()))?;
+    Ok((u16::from_le_bytes(*version), body))
+}
+
+fn word(body: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(body[at * 8..at * 8 + 8].try_into().expect("eight bytes"))
+}
+
+/// Each peer's first reported incarnation ID. A server that lost its disk reports another one, and
+/// must not count: it has forgotten its votes and acknowledgements.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PeerIncarnations {
+    met: BTreeMap<NodeId, u64>,
+}
+
+impl PeerIncarnations {
+    /// The incarnation ID that `peer` first reported.
+    #[must_use]
+    pub fn of(&self, peer: NodeId) -> Option<u64> {
+        self.met.get(&peer).copied()
+    }
+
+    /// Forgets removed peers.
+    pub fn forget(&mut self, removed: &[NodeId]) {
+        self.met.retain(|peer, _| !removed.contains(peer));
+    }
+
+    /// Records the incarnation ID of a new peer.
+    ///
+    /// # Panics
+    /// If the peer has reported a different incarnation.
+    pub fn insert(&mut self, peer: NodeId, incarnation: u64) {
+        let before = self.met.insert(peer, incarnation);
+        assert!(before.is_none_or(|met| met == incarnation), "a peer keeps its incarnation");
+    }
+
+    /// All peers, ordered by member ID.
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        self.met.iter().map(|(peer, incarnation)| (*peer, *incarnation))
+    }
+
+    /// Encodes the incarnations, as the end of the member's metadata.
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(self.met.len() * 16);
+        for (peer, incarnation) in &self.met {
+            bytes.put_u64_le(peer.0);
+            bytes.put_u64_le(*incarnation);
+        }
+        bytes.freeze()
+    }
+
+    /// Decodes the incarnations, which must use all of `body`.
+    pub(crate) fn decode(body: &[u8]) -> Result<PeerIncarnations, MetadataError> {
+        if !body.len().is_multiple_of(16) {
+            return Err(MetadataError::Length(body.len()));
+        }
+        let mut met = BTreeMap::new();
+        for at in 0..body.len() / 16 {
+            let (peer, incarnation) = (NodeId(word(body, at * 2)), word(body, at * 2 + 1));
+            if met.last_key_value().is_some_and(|(before, _)| peer <= *before) {
+                return Err(MetadataError::Order);
+            }
+            met.insert(peer, incarnation);
+        }
+        Ok(PeerIncarnations { met })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_metadata_decodes_to_itself() {
+        let mut applied_state = AppliedState::default();
+        applied_state.chain(LogId { index: Index(1), term: Term(3) }, 1000, 42);
+        assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state.clone()));
+        applied_state.version = 7;
+        let two = Configuration::of_voters([NodeId(1), NodeId(2)]);
+        let three = Membership::new(Configuration::of_voters([1, 2, 3].map(NodeId)));
+        applied_state.membership = Arc::new(three.followed_by(two));
+        assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state));
+        let mut met = PeerIncarnations::default();
+        met.insert(NodeId(7), 99);
+        met.insert(NodeId(2), 98);
+        assert_eq!(PeerIncarnations::decode(&met.encode()), Ok(met));
+        assert_eq!(PeerIncarnations::decode(&[]), Ok(PeerIncarnations::default()));
+    }
+
+    #[test]
+    fn removed_members_are_remembered_and_can_return() {
+        let of = |ids: &[u64]| Configuration::of_voters(ids.iter().copied().map(NodeId));
+        let membership = Membership::new(of(&[1, 2, 3]));
+        let joint = Configuration { outgoing: of(&[1, 2, 3]).voters, ..of(&[3, 4]) };
+        let membership = membership.followed_by(joint);
+        assert_eq!(membership.removed(), [], "a joint configuration removes no member");
+        let membership = membership.followed_by(of(&[3, 4]));
+        assert_eq!(membership.removed(), [NodeId(1), NodeId(2)]);
+        assert_eq!(membership.followed_by(of(&[1, 3, 4])).removed(), [NodeId(2)]);
+    }
+
+    #[test]
+    fn the_list_of_removed_members_is_bounded() {
+        let mut membership = Membership::default();
+        for id in 1..=2 * REMOVED_MAX as u64 {
+            membership = membership.followed_by(Configuration::of_voters([NodeId(id)]));
+        }
+        let last = NodeId(2 * REMOVED_MAX as u64 - 1);
+        assert_eq!((membership.removed().len(), membership.removed().last()), (128, Some(&last)));
+    }
+
+    #[test]
+    fn unknown_versions_and_lengths_are_rejected() {
+        assert_eq!(AppliedState::decode(&[9, 0]), Err(MetadataError::Version(9)));
+        assert_eq!(AppliedState::decode(&[1]), Err(MetadataError::Length(1)));
+        assert_eq!(AppliedState::decode(&[2, 0, 5]), Err(MetadataError::Length(3)));
+        assert_eq!(PeerIncarnations::decode(&[1, 0, 5]), Err(MetadataError::Length(3)));
+    }
+
+    /// Otherwise the member cannot restart (store world, seed 10).
+    #[test]
+    fn a_member_of_two_lists_is_removed_once() {
+        let before = Configuration {
+            learners: vec![NodeId(4)],
+            pending_voters: vec![NodeId(1), NodeId(4)],
+            ..Configuration::of_voters([NodeId(1)])
+        };
+        let after = Membership::new(before).followed_by(Configuration::of_voters([NodeId(1)]));
+        assert_eq!(after.removed(), [NodeId(4)]);
+        assert_eq!(Membership::decode(&after.bytes), Ok(after));
+    }
+
+    #[test]
+    fn a_peer_that_occurs_twice_is_rejected() {
+        let mut met = PeerIncarnations::default();
+        met.insert(NodeId(7), 99);
+        let once = met.encode();
+        let twice = [&once[..], &once[..8], &98_u64.to_le_bytes()].concat();
+        assert_eq!(PeerIncarnations::decode(&twice), Err(MetadataError::Order));
+    }
+
+    #[test]
+    fn the_running_hash_depends_on_order_term_and_effects() {
+        let run = |entries: &[(u64, u64)]| {
+            let mut applied_state = AppliedState::default();
+            for (at, (term, digest)) in entries.iter().enumerate() {
+                let index = Index(at as u64 + 1);
+                applied_state.chain(LogId { index, term: Term(*term) }, 0, *digest);
+            }
+            applied_state.hash
+        };
+        let base = run(&[(1, 5), (1, 6), (2, 7)]);
+        assert_ne!(base, run(&[(1, 6), (1, 5), (2, 7)]));
+        assert_ne!(base, run(&[(1, 5), (2, 6), (2, 7)]));
+        assert_ne!(base, run(&[(1, 5), (1, 6), (2, 8)]));
+        assert_ne!(base, run(&[(1, 0), (1, 6), (2, 7)]));
+        assert_ne!(base, run(&[(1, 5), (1, 6), (2, 6)]), "the lowest bit counts");
+    }
+}

@@ -1,0 +1,164 @@
+//! The member's private metadata, which its log stores.
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 0..2 | version: 2 |
+//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back |
+//! | 4..8 | the boot count that the next start must exceed |
+//! | 8..32 | the quarantine: index, own hash, hash of the majority; else zeros |
+//! | 32..34 | the number of starts that follow |
+//! | 34.. | the newest start of each peer, in order: member ID (8), boot count (4), boot ID (8) |
+//! | then | the incarnation of each peer, in order: member ID (8), incarnation (8) |
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use jangada_net::handshake::Boot;
+use jangada_raft::{Index, NodeId};
+
+use crate::machine::applied_state::{MetadataError, PeerIncarnations, version_of};
+
+const VERSION: u16 = 2;
+
+/// The flag for a quarantined member.
+const QUARANTINED: u16 = 1;
+/// The flag for a member whose disk is an older image.
+const ROLLED_BACK: u16 = 2;
+
+/// The bytes before the peers' starts.
+const HEAD_BYTES: usize = 34;
+/// The bytes of one peer's start.
+const BOOT_BYTES: usize = 20;
+
+/// Why a member is quarantined.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Quarantine {
+    /// The index at which its state differed from the majority's.
+    pub index: Index,
+    /// Its own hash there.
+    pub own: u64,
+    /// The majority's hash there.
+    pub others: u64,
+}
+
+/// A member's private metadata.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MemberMetadata {
+    /// The incarnation IDs of its peers.
+    pub peer_incarnations: PeerIncarnations,
+    /// The quarantine, which survives a restart.
+    pub quarantine: Option<Quarantine>,
+    /// Whether the disk was recognised as an older image, and the member has not recovered yet.
+    pub is_rolled_back: bool,
+    /// The highest boot count that the member has shown since its start, if it has raised the
+    /// count. The next start must exceed it.
+    pub boots_min: u32,
+    /// The newest start of each peer.
+    pub peer_boots: BTreeMap<NodeId, Boot>,
+}
+
+impl MemberMetadata {
+    /// Encodes the metadata.
+    ///
+    /// # Panics
+    /// If it holds the starts of more than 65,535 peers.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let flag = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
+        let flags =
+            flag(self.quarantine.is_some(), QUARANTINED) | flag(self.is_rolled_back, ROLLED_BACK);
+        let mut bytes = BytesMut::new();
+        bytes.put_u16_le(VERSION);
+        bytes.put_u16_le(flags);
+        bytes.put_u32_le(self.boots_min);
+        let quarantine = self.quarantine.map_or([0; 3], |it| [it.index.0, it.own, it.others]);
+        quarantine.into_iter().for_each(|word| bytes.put_u64_le(word));
+        bytes.put_u16_le(u16::try_from(self.peer_boots.len()).expect("a member has few peers"));
+        for (peer, boot) in &self.peer_boots {
+            bytes.put_u64_le(peer.0);
+            bytes.put_u32_le(boot.count);
+            bytes.put_u64_le(boot.boot_id);
+        }
+        bytes.extend_from_slice(&self.peer_incarnations.encode());
+        bytes.freeze()
+    }
+
+    /// Decodes metadata. Empty input yields the default.
+    ///
+    /// # Errors
+    /// If the bytes are malformed or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<MemberMetadata, MetadataError> {
+        if bytes.is_empty() {
+            return Ok(MemberMetadata::default());
+        }
+        let (version, _) = version_of(bytes)?;
+        if version != VERSION {
+            return Err(MetadataError::Version(version));
+        }
+        let truncated = MetadataError::Length(bytes.len());
+        let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(truncated)?;
+        head.advance(2);
+        let (flags, boots_min) = (head.get_u16_le(), head.get_u32_le());
+        let (index, own, others) = (Index(head.get_u64_le()), head.get_u64_le(), head.get_u64_le());
+        let split = rest.split_at_checked(usize::from(head.get_u16_le()) * BOOT_BYTES);
+        let (mut boots, met) = split.ok_or(truncated)?;
+        let mut peer_boots = BTreeMap::new();
+        while boots.has_remaining() {
+            let peer = NodeId(boots.get_u64_le());
+            peer_boots
+                .insert(peer, Boot { count: boots.get_u32_le(), boot_id: boots.get_u64_le() });
+        }
+        let metadata = MemberMetadata {
+            peer_incarnations: PeerIncarnations::decode(met)?,
+            quarantine: (flags & QUARANTINED != 0).then_some(Quarantine { index, own, others }),
+            is_rolled_back: flags & ROLLED_BACK != 0,
+            boots_min,
+            peer_boots,
+        };
+        // This rejects unknown flags, and peers that are out of order.
+        if metadata.encode() == bytes { Ok(metadata) } else { Err(MetadataError::Encoding) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_metadata_decodes_to_itself() {
+        let mut metadata = MemberMetadata::default();
+        assert_eq!(MemberMetadata::decode(&[]), Ok(metadata.clone()));
+        for _ in 0..2 {
+            assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
+            metadata.peer_incarnations.insert(NodeId(7), 99);
+            assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
+            metadata.peer_boots.insert(NodeId(7), Boot { count: 3, boot_id: u64::MAX });
+            (metadata.is_rolled_back, metadata.boots_min) = (true, 4);
+            assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
+            metadata = MemberMetadata::default();
+            metadata.quarantine = Some(Quarantine { index: Index(5), own: 6, others: u64::MAX });
+        }
+    }
+
+    #[test]
+    fn metadata_of_an_unknown_version_is_rejected() {
+        assert_eq!(MemberMetadata::decode(&[3, 0]), Err(MetadataError::Version(3)));
+    }
+
+    #[test]
+    fn truncated_metadata_is_rejected() {
+        let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
+        let mut metadata = MemberMetadata { quarantine, ..MemberMetadata::default() };
+        metadata.peer_incarnations.insert(NodeId(7), 99);
+        metadata.peer_boots.insert(NodeId(7), Boot { count: 3, boot_id: 4 });
+        let bytes = metadata.encode();
+        let whole = [HEAD_BYTES + BOOT_BYTES, bytes.len()];
+        for length in (1..=bytes.len()).filter(|length| !whole.contains(length)) {
+            assert!(
+                MemberMetadata::decode(&bytes[..length]).is_err(),
+                "{length} of {}",
+                bytes.len()
+            );
+        }
+    }
+}
