@@ -94,8 +94,8 @@
 //! # Architecture
 //!
 //! [`Member`] joins the consensus module ([`raft`]), the log ([`wal`]), the state machine and the
-//! transport ([`net`]) as a sans-I/O component, which your own runtime can drive. A [`Node`] also
-//! takes your own [`LogStore`] and [`PeerTransport`].
+//! transport ([`net`]) as a sans-I/O component, which your own runtime can run with a [`driver`].
+//! A [`Node`] also takes your own [`LogStore`] and [`PeerTransport`].
 
 #![warn(missing_debug_implementations)]
 
@@ -103,7 +103,7 @@
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-mod driver;
+pub mod driver;
 mod handle;
 mod host;
 mod log;

@@ -104,15 +104,15 @@ fn the_cluster_version_rises_after_a_transfer_has_failed() {
         incarnation: peer.0,
         level,
     }));
-    assert_eq!(harness.member.status().last.0, 1, "the transfer keeps entries out");
+    assert_eq!(harness.member().status().last.0, 1, "the transfer keeps entries out");
     for _ in 0..100 {
         harness.sleep();
         harness.step([matched(TWO, 1, 1), matched(THREE, 1, 1)]);
-        if harness.member.status().last.0 == 2 {
-            return assert_eq!(harness.member.status().soft_state.term.0, 1);
+        if harness.member().status().last.0 == 2 {
+            return assert_eq!(harness.member().status().soft_state.term.0, 1);
         }
     }
-    panic!("no version entry: {:?}", harness.member.status());
+    panic!("no version entry: {:?}", harness.member().status());
 }
 
 #[test]

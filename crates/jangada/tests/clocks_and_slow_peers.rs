@@ -34,7 +34,7 @@ fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() 
         harness.wall_ms = begin_ms + random.u64(0..48 * HOUR_MS) - 24 * HOUR_MS;
         harness.now_us += 20_000;
         harness.step([propose(sequence), Event::Read(ReadBatch(sequence))]);
-        let last = harness.member.status().last.0;
+        let last = harness.member().status().last.0;
         harness.step([matched(TWO, 1, last)]);
         let confirmed = round(&harness);
         harness.step([alive(TWO, confirmed), alive(THREE, confirmed)]);
@@ -47,7 +47,7 @@ fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() 
             "{sequence}: {:?}",
             harness.observed
         );
-        let status = harness.member.status();
+        let status = harness.member().status();
         assert!(time_ms <= status.applied_state.time_ms, "the cluster's time fell");
         time_ms = status.applied_state.time_ms;
         first_ms = first_ms.min(time_ms);
@@ -81,7 +81,7 @@ fn a_stalled_peer_costs_bounded_memory_and_delays_no_commit() {
     for sequence in 1..=commands {
         harness.now_us += 10_000;
         harness.step([Event::Propose(builder(sequence, &command))]);
-        let last = harness.member.status().last.0;
+        let last = harness.member().status().last.0;
         sent += sent_bytes(&harness, THREE);
         harness.sent.clear();
         harness.step([matched(TWO, 1, last), alive(TWO, 0)]);
@@ -92,17 +92,17 @@ fn a_stalled_peer_costs_bounded_memory_and_delays_no_commit() {
         );
         harness.observed.clear();
         harness.sent.clear();
-        for bound in harness.member.bounds() {
+        for bound in harness.member().bounds() {
             assert!(bound.held <= bound.max + (1 << 21), "{bound:?}");
         }
-        assert!(harness.member.entry_cache_bytes() <= options.entry_cache_bytes_max + (2 << 20));
+        assert!(harness.member().entry_cache_bytes() <= options.entry_cache_bytes_max + (2 << 20));
     }
     let window = options.limits.inflight_bytes_max;
     assert!(sent <= window + options.limits.append_bytes_max + (2 << 20), "{sent} were sent");
-    assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
+    assert_eq!(harness.member().status().soft_state.role, RoleKind::Leader);
     // The peer returns: entries that are no longer in memory are read from the log, in pieces.
     let (mut held, mut reads) = (1, 0);
-    let last = harness.member.status().last.0;
+    let last = harness.member().status().last.0;
     harness.disk = single_member::Disk::Stalled;
     harness.step([Event::ConnectionLost(THREE), alive(THREE, 0)]);
     while held < last {
@@ -131,5 +131,5 @@ fn a_stalled_peer_costs_bounded_memory_and_delays_no_commit() {
         }
     }
     assert!(reads > 100, "{reads} reads");
-    assert!(harness.member.entry_cache_bytes() <= options.entry_cache_bytes_max + (2 << 20));
+    assert!(harness.member().entry_cache_bytes() <= options.entry_cache_bytes_max + (2 << 20));
 }

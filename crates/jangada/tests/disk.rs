@@ -19,10 +19,10 @@ fn options() -> Options {
 fn pass(harness: &mut Harness, us: u64) {
     let until_us = harness.now_us + us;
     while harness.now_us < until_us {
-        harness.now_us = harness.member.next_step_us().clamp(harness.now_us + 1, until_us);
-        let term = harness.member.status().soft_state.term.0;
+        harness.now_us = harness.member().next_step_us().clamp(harness.now_us + 1, until_us);
+        let term = harness.member().status().soft_state.term.0;
         harness.step([]);
-        if harness.member.status().soft_state.role == RoleKind::Leader {
+        if harness.member().status().soft_state.role == RoleKind::Leader {
             harness.step([TWO, THREE].map(|peer| alive(peer, term)));
         }
     }
@@ -45,7 +45,7 @@ fn summons(harness: &Harness) -> usize {
 }
 
 fn role(harness: &Harness) -> RoleKind {
-    harness.member.status().soft_state.role
+    harness.member().status().soft_state.role
 }
 
 #[test]
@@ -62,16 +62,16 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     assert_eq!(role(&harness), RoleKind::Leader);
     pass(&mut harness, timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower, "no voter took over, so it steps down");
-    assert_eq!(harness.member.status().soft_state.term, Term(1));
+    assert_eq!(harness.member().status().soft_state.term, Term(1));
     harness.sent.clear();
     pass(&mut harness, 10 * timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower);
     assert!(harness.sent.is_empty(), "{:?}", harness.sent);
-    assert!(11 * timeout_us < harness.member.status().log_stalled_us);
+    assert!(11 * timeout_us < harness.member().status().log_stalled_us);
     let written = harness.write();
     harness.disk = Disk::Prompt;
     harness.step(written);
-    assert_eq!(harness.member.status().log_stalled_us, 0);
+    assert_eq!(harness.member().status().log_stalled_us, 0);
     pass(&mut harness, 3 * timeout_us);
     assert_eq!(role(&harness), RoleKind::PreCandidate);
 }
@@ -179,7 +179,7 @@ fn a_full_follower_leaves_a_few_elections_to_the_others() {
         let mut harness = Harness::follower();
         harness.step([event]);
         while role(&harness) == RoleKind::Follower {
-            harness.now_us = harness.member.next_step_us().max(harness.now_us + 1);
+            harness.now_us = harness.member().next_step_us().max(harness.now_us + 1);
             harness.step([]);
         }
         harness.now_us
@@ -198,15 +198,15 @@ fn refused(harness: &Harness, sequence: u64) -> bool {
 fn a_leader_short_of_space_accepts_only_essential_commands() {
     let mut harness = Harness::leader();
     harness.step([Event::LogFull, no_quorum(true)]);
-    assert!(harness.member.status().log_full);
-    let last = harness.member.status().last;
+    assert!(harness.member().status().log_full);
+    let last = harness.member().status().last;
     harness.step([propose(1), Event::Propose(builder(2, b"!delete")), propose(3)]);
     assert!(
         refused(&harness, 1) && refused(&harness, 3) && !refused(&harness, 2),
         "{:?}",
         harness.observed
     );
-    assert_eq!(harness.member.status().last, last.next());
+    assert_eq!(harness.member().status().last, last.next());
     // Rejections of other members' commands are sent in a message of the protocol.
     let foreign = |sequence, payload: &'static [u8]| Proposal {
         kind: jangada::entry::EntryType::Command,
@@ -225,11 +225,11 @@ fn a_leader_short_of_space_accepts_only_essential_commands() {
         *message == expected
     });
     assert!(observed, "{:?}", harness.sent);
-    assert_eq!(harness.member.status().last, last.next().next());
+    assert_eq!(harness.member().status().last, last.next().next());
     harness.step([Event::LogHasSpace, no_quorum(false), propose(4)]);
     assert!(!refused(&harness, 4));
-    assert_eq!(harness.member.status().last, last.next().next().next());
-    assert!(!harness.member.status().log_full);
+    assert_eq!(harness.member().status().last, last.next().next().next());
+    assert!(!harness.member().status().log_full);
 }
 
 #[test]
@@ -270,13 +270,13 @@ fn a_new_leader_with_a_full_disk_keeps_its_role() {
     harness.step([matched(TWO, 1, 1), matched(THREE, 1, 1)]);
     pass(&mut harness, 5 * options().election_timeout_us);
     assert_eq!((role(&harness), summons(&harness)), (RoleKind::Leader, 0));
-    assert_eq!(harness.member.status().soft_state.leader, Some(SELF));
+    assert_eq!(harness.member().status().soft_state.leader, Some(SELF));
 }
 
 /// A leader whose state machine stalls writes until the flag is cleared.
 fn leader_behind() -> (Harness, Arc<AtomicBool>) {
     let mut harness = Harness::leader();
-    let is_write_stalled = harness.member.machine().is_write_stalled.clone();
+    let is_write_stalled = harness.member().machine().is_write_stalled.clone();
     is_write_stalled.store(true, Ordering::SeqCst);
     harness.step([]);
     (harness, is_write_stalled)
@@ -285,7 +285,7 @@ fn leader_behind() -> (Harness, Arc<AtomicBool>) {
 #[test]
 fn commands_wait_in_order_during_a_write_stall() {
     let (mut harness, is_write_stalled) = leader_behind();
-    let last = harness.member.status().last;
+    let last = harness.member().status().last;
     let forwarded = Proposal {
         kind: jangada::entry::EntryType::Command,
         version: 1,
@@ -295,11 +295,11 @@ fn commands_wait_in_order_during_a_write_stall() {
     harness.step([propose(1)]);
     harness.step([Event::Received { from: TWO, message: PeerMessage::Forward(vec![forwarded]) }]);
     harness.step([propose(2), propose(3)]);
-    assert_eq!(harness.member.status().last, last, "nothing enters the log");
+    assert_eq!(harness.member().status().last, last, "nothing enters the log");
     assert!(harness.observed.is_empty(), "no command is rejected: {:?}", harness.observed);
     is_write_stalled.store(false, Ordering::SeqCst);
     pass(&mut harness, 10_000);
-    assert_eq!(harness.member.status().last.0, last.0 + 4);
+    assert_eq!(harness.member().status().last.0, last.0 + 4);
     harness.step([matched(TWO, 1, last.0 + 4)]);
     let replies = [Observed::Reply(1, 1), Observed::Reply(2, 3), Observed::Reply(3, 4)];
     assert_eq!(harness.observed, replies, "in the order in which they came");
@@ -308,29 +308,29 @@ fn commands_wait_in_order_during_a_write_stall() {
 #[test]
 fn a_write_delay_holds_new_commands_but_applies_those_in_the_log() {
     let mut harness = Harness::leader();
-    let is_write_delayed = harness.member.machine().is_write_delayed.clone();
+    let is_write_delayed = harness.member().machine().is_write_delayed.clone();
     harness.step([propose(1)]);
-    let last = harness.member.status().last;
+    let last = harness.member().status().last;
     is_write_delayed.store(true, Ordering::SeqCst);
     harness.step([propose(2)]);
     harness.step([matched(TWO, 1, last.0)]);
     assert_eq!(harness.observed, [Observed::Reply(1, 1)]);
-    assert!(harness.member.next_step_us() <= harness.now_us + 10_000, "the member polls");
+    assert!(harness.member().next_step_us() <= harness.now_us + 10_000, "the member polls");
     harness.step([]);
-    assert!(harness.now_us < harness.member.next_step_us(), "the member does not spin");
-    assert_eq!(harness.member.status().last, last);
+    assert!(harness.now_us < harness.member().next_step_us(), "the member does not spin");
+    assert_eq!(harness.member().status().last, last);
     is_write_delayed.store(false, Ordering::SeqCst);
     pass(&mut harness, 10_000);
-    assert_eq!(harness.member.status().last, last.next());
+    assert_eq!(harness.member().status().last, last.next());
 }
 
 #[test]
 fn a_leader_transfers_leadership_after_a_write_delay_without_progress() {
     let mut harness = Harness::leader();
-    harness.member.machine().is_write_delayed.store(true, Ordering::SeqCst);
+    harness.member().machine().is_write_delayed.store(true, Ordering::SeqCst);
     harness.step([propose(1)]);
     for durable in [0, 1] {
-        harness.member.machine().durable.store(durable, Ordering::SeqCst);
+        harness.member().machine().durable.store(durable, Ordering::SeqCst);
         harness.step([]);
         pass(&mut harness, options().election_timeout_us * 9 / 10);
         assert_eq!(summons(&harness), 0);
@@ -375,16 +375,16 @@ fn a_full_follower_leaves_forwarded_commands_in_doubt_after_an_election_timeout(
 #[test]
 fn a_batch_waits_for_its_own_prefetch_only_and_a_stuck_leader_transfers() {
     let mut harness = Harness::leader();
-    let cold_from = harness.member.machine().cold_from.clone();
+    let cold_from = harness.member().machine().cold_from.clone();
     let set_cold_from = |index| *cold_from.lock().expect("no test panics with it") = Some(index);
-    let last = harness.member.status().last;
+    let last = harness.member().status().last;
     set_cold_from(last.next());
     for sequence in [1, 2] {
         harness.step([propose(sequence)]);
         harness.step([matched(TWO, 1, last.0 + sequence)]);
     }
     assert_eq!(harness.observed, []);
-    assert!(harness.now_us < harness.member.next_step_us(), "the member does not spin");
+    assert!(harness.now_us < harness.member().next_step_us(), "the member does not spin");
     set_cold_from(last.next().next());
     harness.step([Event::Prefetched]);
     assert_eq!(harness.observed, [Observed::Reply(1, 1)]);
@@ -398,7 +398,7 @@ fn a_batch_waits_for_its_own_prefetch_only_and_a_stuck_leader_transfers() {
 fn commands_do_not_wait_for_the_prefetch_of_a_later_one() {
     let mut harness = Harness::leader();
     let (cold_from, last) =
-        (harness.member.machine().cold_from.clone(), harness.member.status().last);
+        (harness.member().machine().cold_from.clone(), harness.member().status().last);
     *cold_from.lock().expect("no test panics with it") = Some(last.next().next());
     harness.step([1, 2, 3].map(propose));
     harness.step([matched(TWO, 1, last.0 + 3)]);

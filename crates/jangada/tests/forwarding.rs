@@ -37,9 +37,9 @@ fn a_forwarded_proposal_is_never_resent() {
     );
     // It does not enter this member's own log either, if this member becomes the leader.
     harness.win();
-    let own = harness.member.status().last;
+    let own = harness.member().status().last;
     harness.step([]);
-    assert_eq!(harness.member.status().last, own);
+    assert_eq!(harness.member().status().last, own);
     assert!(!harness.observed.iter().any(|observed| matches!(observed, Observed::Reply(1, _))));
 }
 

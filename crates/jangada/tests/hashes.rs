@@ -33,10 +33,10 @@ fn alive(peer: NodeId, term: u64) -> Event {
 
 /// Waits until the leader has requested the hash of its last applied entry.
 fn asked(harness: &mut Harness) -> (Index, u64) {
-    let applied = harness.member.status().applied_state.applied.index;
+    let applied = harness.member().status().applied_state.applied.index;
     for _ in 0..100 {
         if questions(harness, TWO).contains(&applied) {
-            return (applied, harness.member.status().applied_state.hash);
+            return (applied, harness.member().status().applied_state.hash);
         }
         harness.sleep();
         harness.step([TWO, THREE].map(|peer| alive(peer, 1)));
@@ -66,7 +66,7 @@ fn members_that_agree_are_asked_once_for_each_index() {
     // The leader asks now and then, and never for hashes that it knows.
     assert!(questions(&harness, TWO).len() <= 3, "{:?}", questions(&harness, TWO));
     assert!(differs(&harness).is_empty());
-    assert_eq!(harness.member.status().hashes_differ, None);
+    assert_eq!(harness.member().status().hashes_differ, None);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn the_leader_notifies_a_follower_whose_hash_differs() {
     assert!(differs(&harness).is_empty(), "one against one is no majority");
     harness.step([answer(TWO, index, hash)]);
     assert_eq!(differs(&harness), [THREE]);
-    assert!(harness.member.quarantine().is_none());
+    assert!(harness.member().quarantine().is_none());
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_leader_whose_hash_differs_is_quarantined_and_transfers_leadership() {
     let (index, hash) = asked(&mut harness);
     harness.step([propose(2), Event::Read(ReadBatch(1))]);
     harness.step([answer(TWO, index, hash ^ 1), answer(THREE, index, hash ^ 1)]);
-    let quarantine = harness.member.quarantine().unwrap();
+    let quarantine = harness.member().quarantine().unwrap();
     assert_eq!((quarantine.index, quarantine.own, quarantine.others), (index, hash, hash ^ 1));
     assert!(harness.observed.contains(&Observed::Quarantined(quarantine)));
     assert!(harness.observed.contains(&Observed::ReadRejected(1)), "{:?}", harness.observed);
@@ -113,7 +113,7 @@ fn a_leader_whose_hash_differs_is_quarantined_and_transfers_leadership() {
         harness.sleep();
         harness.step([TWO, THREE].map(|peer| alive(peer, 1)));
     }
-    assert_eq!(harness.member.status().soft_state.role, RoleKind::Follower);
+    assert_eq!(harness.member().status().soft_state.role, RoleKind::Follower);
     assert!(
         harness.observed.contains(&Observed::InDoubt(2)),
         "the client learns of the doubt: {:?}",
@@ -144,8 +144,8 @@ fn two_members_that_differ_are_reported_to_the_operator_once() {
         .filter(|observed| matches!(observed, Observed::HashesDiffer(..)))
         .count();
     assert_eq!(observed, 1, "{:?}", harness.observed);
-    assert_eq!(harness.member.status().hashes_differ, Some(index));
-    assert!(harness.member.quarantine().is_none() && differs(&harness).is_empty());
+    assert_eq!(harness.member().status().hashes_differ, Some(index));
+    assert!(harness.member().quarantine().is_none() && differs(&harness).is_empty());
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn three_members_that_all_differ_are_reported_to_the_operator() {
 fn follower() -> (Harness, u64) {
     let mut harness = Harness::follower();
     harness.step([append(TWO, 1, at(0, 0), 1, 1)]);
-    assert_eq!(harness.member.status().applied_state.applied.index, Index(1));
-    let hash = harness.member.status().applied_state.hash;
+    assert_eq!(harness.member().status().applied_state.applied.index, Index(1));
+    let hash = harness.member().status().applied_state.hash;
     (harness, hash)
 }
 
@@ -192,12 +192,12 @@ fn a_follower_answers_a_hash_request_once_the_index_is_applied() {
     assert_eq!(known[1].0, 3);
     assert_ne!(
         known[1].1,
-        harness.member.status().applied_state.hash,
+        harness.member().status().applied_state.hash,
         "that is the hash of the fourth"
     );
     // Many requests for much later indexes cost nothing.
     harness.step((0..1000).map(|n| ask(1000 + n)));
-    assert!(harness.member.bounds().iter().all(|bound| bound.held <= bound.max));
+    assert!(harness.member().bounds().iter().all(|bound| bound.held <= bound.max));
 }
 
 #[test]
@@ -206,9 +206,9 @@ fn a_follower_is_quarantined_only_by_its_leader_and_only_if_its_hash_differs() {
     harness.step([told_to_differ(THREE, 1, hash ^ 1)]);
     harness.step([told_to_differ(TWO, 1, hash)]);
     harness.step([told_to_differ(TWO, 7, hash ^ 1)]);
-    assert!(harness.member.quarantine().is_none());
+    assert!(harness.member().quarantine().is_none());
     harness.step([told_to_differ(TWO, 1, hash ^ 1)]);
-    assert!(harness.member.quarantine().is_some());
+    assert!(harness.member().quarantine().is_some());
 }
 
 #[test]
@@ -220,25 +220,25 @@ fn a_quarantined_follower_neither_serves_nor_votes_nor_campaigns() {
     assert!(harness.observed.contains(&Observed::ReadRejected(1)));
     harness.step([append(TWO, 1, at(1, 1), 2, 2)]);
     assert_eq!(
-        harness.member.status().applied_state.applied.index,
+        harness.member().status().applied_state.applied.index,
         Index(1),
         "nothing more is applied"
     );
-    assert_eq!(harness.member.status().commit, Index(2), "its log is as good as anyone's");
+    assert_eq!(harness.member().status().commit, Index(2), "its log is as good as anyone's");
     harness.sent.clear();
     harness.step([single_member::raft(TWO, Message::TimeoutNow(TimeoutNow { term: Term(1) }))]);
     for _ in 0..40 {
         harness.sleep();
     }
-    assert_eq!(harness.member.status().soft_state.role, RoleKind::Follower);
+    assert_eq!(harness.member().status().soft_state.role, RoleKind::Follower);
     let (term, last) = (Term(2), at(9, 1));
     harness
         .step([single_member::raft(THREE, Message::PreVoteRequest(PreVoteRequest { term, last }))]);
     let vote = VoteRequest { term, last, transfer: true };
     harness.step([single_member::raft(THREE, Message::VoteRequest(vote))]);
     assert!(harness.sent.is_empty(), "{:?}", harness.sent);
-    assert_eq!(harness.member.status().soft_state.term, Term(1));
-    assert_eq!(harness.member.id(), SELF);
+    assert_eq!(harness.member().status().soft_state.term, Term(1));
+    assert_eq!(harness.member().id(), SELF);
 }
 
 const LIE: u64 = 1 << 40;

@@ -119,11 +119,11 @@ fn propose_in_term_succeeds_only_in_that_term_and_is_never_forwarded() {
         term: Term(term),
     };
     let mut harness = Harness::leader();
-    let last = harness.member.status().last.0;
+    let last = harness.member().status().last.0;
     harness.step([in_term(1, 0), in_term(2, 1), in_term(3, 2)]);
     let refused = |sequence| Observed::Reject(sequence, ProposeError::NoLeader);
     assert_eq!(harness.observed, [refused(1), refused(3)]);
-    assert_eq!(harness.member.status().last.0, last + 1);
+    assert_eq!(harness.member().status().last.0, last + 1);
     for mut harness in [Harness::follower(), Harness::new()] {
         harness.step([in_term(1, 1)]);
         assert_eq!(harness.observed, [refused(1)]);

@@ -10,9 +10,9 @@ use jangada::raft::{
     NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
 use jangada::{
-    AppliedState, Configuration, Effect, Event, FEATURE_LEVEL, Log, LogBatch, Member,
-    MemberMetadata, MemberStart, MemoryLog, Now, Options, PeerRejection, ProposeError, ReadBatch,
-    RecoveryReport, StartError, StartupWarning, StopReason,
+    AppliedState, Configuration, Event, FEATURE_LEVEL, Log, LogBatch, Member, MemberMetadata,
+    MemberStart, MemoryLog, Now, Options, PeerRejection, ProposeError, ReadBatch, RecoveryReport,
+    StartError, StartupWarning, StopReason,
 };
 
 use crate::single_member::{
@@ -195,11 +195,11 @@ fn a_restart_replays_the_log_once_the_commit_index_is_known() {
     log.append(&batch).expect("in memory");
     let mut harness = Harness::start(log, LogIdRange::of_term(at(0, 0), Term(1), Index(5)));
     harness.connect();
-    assert!(harness.member.machine().commands.is_empty(), "nothing is known to be committed");
+    assert!(harness.member().machine().commands.is_empty(), "nothing is known to be committed");
     harness.step([append(TWO, 1, at(5, 1), 5, 4)]);
     let expected: Vec<Vec<u8>> = (1..=4u64).map(|n| n.to_le_bytes().to_vec()).collect();
-    assert_eq!(harness.member.machine().commands, expected);
-    assert_eq!(harness.member.status().applied_state.applied, at(4, 1));
+    assert_eq!(harness.member().machine().commands, expected);
+    assert_eq!(harness.member().status().applied_state.applied, at(4, 1));
 }
 
 #[test]
@@ -217,17 +217,17 @@ fn the_log_is_never_purged_without_snapshots() {
 fn a_peer_counts_once_its_incarnation_is_durable_and_an_unknown_one_never() {
     let mut harness = Harness::start(MemoryLog::default(), LogIdRange::empty(LogId::default()));
     harness.step([heartbeat(TWO, 1, 0)]);
-    assert_eq!(harness.member.status().soft_state.leader, None, "no handshake came before");
+    assert_eq!(harness.member().status().soft_state.leader, None, "no handshake came before");
     harness.disk = Disk::Stalled;
     harness.step([
         Event::HandshakeCompleted { peer: TWO, incarnation: 20, level: 0 },
         heartbeat(TWO, 1, 0),
     ]);
-    assert_eq!(harness.member.status().soft_state.leader, None, "the incarnation is not durable");
+    assert_eq!(harness.member().status().soft_state.leader, None, "the incarnation is not durable");
     let written = harness.write();
     harness.step(written);
     assert_eq!(
-        harness.member.status().soft_state.leader,
+        harness.member().status().soft_state.leader,
         Some(TWO),
         "what it said meanwhile counts"
     );
@@ -239,7 +239,7 @@ fn a_peer_counts_once_its_incarnation_is_durable_and_an_unknown_one_never() {
         heartbeat(TWO, 9, 0),
     ]);
     assert_eq!(harness.observed, [Observed::IncarnationMismatch(TWO)]);
-    assert_eq!(harness.member.status().soft_state.term, Term(1), "nothing of it counts");
+    assert_eq!(harness.member().status().soft_state.term, Term(1), "nothing of it counts");
 }
 
 const ROLLED_BACK: Observed = Observed::Recovery(RecoveryReport::RolledBack { witness: TWO });
@@ -251,7 +251,7 @@ fn a_member_that_has_forgotten_what_it_acknowledged_begins_to_recover() {
     assert_eq!(harness.observed, []);
     harness.step([heartbeat(TWO, 1, 3)]);
     assert_eq!(harness.observed, [ROLLED_BACK]);
-    assert!(harness.member.status().is_recovering);
+    assert!(harness.member().status().is_recovering);
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn an_older_image_with_replaced_entries_commits_none_of_them_and_begins_to_recov
     assert!(!harness.observed.contains(&ROLLED_BACK), "its entries could still be the leader's");
     harness.step([append(TWO, 2, at(3, 2), 4, 3)]);
     assert_eq!(harness.observed.last(), Some(&ROLLED_BACK));
-    assert_eq!(harness.member.raft().commit_index(), Index(1));
+    assert_eq!(harness.member().raft().commit_index(), Index(1));
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() 
     harness.disk = Disk::Stalled;
     harness.step([rejected()]);
     assert_eq!(harness.observed, [ROLLED_BACK], "the mark is not durable yet");
-    assert_eq!(harness.member.status().soft_state.role, RoleKind::Follower);
+    assert_eq!(harness.member().status().soft_state.role, RoleKind::Follower);
 
     let metadata = harness.unwritten.last().and_then(|batch| batch.metadata.clone());
     let metadata = MemberMetadata::decode(&metadata.unwrap()).unwrap();
@@ -307,32 +307,24 @@ fn a_lost_connection_does_not_multiply_log_reads() {
     log.append(&batch).expect("in memory");
     let mut harness = Harness::start(log, LogIdRange::of_term(at(0, 0), Term(1), Index(5)));
     harness.connect();
-    while harness.member.status().soft_state.role == RoleKind::Follower {
+    while harness.member().status().soft_state.role == RoleKind::Follower {
         harness.sleep();
     }
     let (term, granted) = (Term(2), true);
     harness.step([raft(TWO, Message::PreVoteResponse(PreVoteResponse { term, granted }))]);
     let last = at(5, 1);
     harness.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
-    assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
+    assert_eq!(harness.member().status().soft_state.role, RoleKind::Leader);
     // `TWO` holds nothing: all five entries are read back for it.
     let outcome = AppendOutcome::Conflict { rejected_index: Index(5), hint: LogId::default() };
     let refusal = Message::AppendResponse(AppendResponse { term, outcome, recovering: None });
-    let now = Now { monotonic_us: harness.now_us, wall_ms: 0 };
-    let mut effects = Vec::new();
-    harness.member.step(now, &mut vec![raft(TWO, refusal)], &mut effects);
-    let reads = |effects: &[Effect<usize>]| {
-        effects.iter().filter(|effect| matches!(effect, Effect::Read(_))).count()
-    };
-    assert_eq!(reads(&effects), 1);
+    harness.disk = Disk::Stalled;
+    harness.step([raft(TWO, refusal)]);
+    assert_eq!(harness.unread.len(), 1);
     for _ in 0..3 {
-        harness.member.step(
-            now,
-            &mut vec![Event::ConnectionLost(TWO), Event::PeerUp(TWO)],
-            &mut effects,
-        );
+        harness.step([Event::ConnectionLost(TWO), Event::PeerUp(TWO)]);
     }
-    assert_eq!(reads(&effects), 1, "one read is in flight");
+    assert_eq!(harness.unread.len(), 1, "one read is in flight");
 }
 
 /// Found by simulated seed 3161.
@@ -369,7 +361,9 @@ fn a_member_that_joined_recovers_though_its_log_begins_without_members() {
 fn a_durable_machine_without_snapshots_causes_a_startup_warning() {
     let warning = |begins: u64, machine: Journal| {
         let range = LogIdRange::empty(at(begins, u64::from(begins > 0)));
-        Harness::start_with(PROCESS, MemoryLog::default(), range, machine).member.startup_warning()
+        Harness::start_with(PROCESS, MemoryLog::default(), range, machine)
+            .member()
+            .startup_warning()
     };
     assert_eq!(warning(0, Journal::default()), None, "its state is rebuilt from its log");
     let durable = Journal { durable: Arc::new(1.into()), ..Journal::default() };
@@ -395,7 +389,7 @@ fn a_leader_that_lacks_committed_entries_stops_the_member_with_entries_lost() {
         assert_eq!(harness.observed, [Observed::Stopped(stop_reason)], "{request:?}");
     }
     let mut harness = Harness::leader();
-    harness.step([matched(TWO, harness.member.raft().term().0, 99)]);
+    harness.step([matched(TWO, harness.member().raft().term().0, 99)]);
     let stop_reason = StopReason::EntriesLost { holder: TWO, leader: SELF };
     assert_eq!(harness.observed, [Observed::Stopped(stop_reason)]);
 }

@@ -1,4 +1,4 @@
-//! The host's clocks, for the drivers. A member itself never reads a clock.
+//! The host's clocks, for the runtimes. A member itself never reads a clock.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -3,7 +3,7 @@
 //! Logs are purged up to what all members have applied, because no member restarts or joins later.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
@@ -15,18 +15,16 @@ use std::time::{Duration, Instant};
 
 use jangada_entry::CONFIGURATION_MEMBERS_MAX;
 use jangada_net::PeerMessage;
-use jangada_raft::{
-    Configuration, HardState, Index, LogId, LogIdRange, NodeId, RoleKind, SoftState,
-};
+use jangada_raft::{Configuration, HardState, LogId, LogIdRange, NodeId, RoleKind};
 
+use crate::driver::Io;
 use crate::driver::clock::Clock;
-use crate::driver::{Driver, Io};
+use crate::driver::serving::ServingDriver;
 use crate::handle::{CallerRuns, Handle, Inbox, Unpark, lock};
 use crate::log::{Log, MemoryLog};
 use crate::machine::StateMachine;
 use crate::machine::saved::{StateSaved, UnsavedState};
 use crate::machine::snapshot::StepResult;
-use crate::member::metadata::Quarantine;
 use crate::member::{
     Event, LogBatch, LogPurge, LogRead, Member, MemberStart, Now, Options, PeerRejection, Peers,
     RepairCommand, SnapshotWork, StartError,
@@ -154,7 +152,7 @@ impl<M: StateMachine> LocalMembers<M> {
                 saved: None,
             };
             let member = Member::new(clock.now(), start, machine(*id))?.writing_at_once();
-            let (mut driver, handle) = Driver::new(id.0, 0, member);
+            let (mut driver, handle) = ServingDriver::new(id.0, 0, member);
             workers.extend(driver.start_worker().expect("the host can start a thread"));
             for peer in ids.iter().filter(|peer| *peer != id) {
                 let (incarnation, level) = (peer.0, crate::Versions::of::<M>().encode());
@@ -270,7 +268,7 @@ impl<M: StateMachine> Lender<M> {
 
 /// One member, with its log in memory.
 struct LocalNode<M: StateMachine> {
-    driver: Driver<M>,
+    driver: ServingDriver<M>,
     log: MemoryLog,
     /// The snapshot work in progress, each piece with the time at which it continues
     /// (microseconds).
@@ -380,10 +378,6 @@ impl Io for Memory<'_> {
         self.sent.push((to, Event::Received { from: self.id, message }));
     }
 
-    fn flush(&mut self) {}
-
-    fn changed(&mut self, _: SoftState) {}
-
     fn incarnation_mismatch(&mut self, _: NodeId, _: u64, _: u64) {
         unreachable!("members of one process keep their incarnation")
     }
@@ -401,15 +395,6 @@ impl Io for Memory<'_> {
     fn raise_boot_count(&mut self, _: u32) {
         unreachable!("members of one process count no starts")
     }
-
-    /// The member's status shows it.
-    fn recovery(&mut self, _: crate::member::RecoveryReport) {}
-
-    /// The member's status shows it.
-    fn quarantined(&mut self, _: Quarantine) {}
-
-    /// The leader's status shows it.
-    fn hashes_differ(&mut self, _: Index, _: BTreeMap<NodeId, u64>) {}
 }
 
 /// Limits the rounds between two checks for client requests: several times what a command needs,

@@ -1,212 +1,148 @@
-//! Drives a member: feeds it events, and passes its effects to clients or to an [`Io`]. The
-//! networked and the in-process runtime share this code, and differ in their [`Io`].
+//! Drives a [`Member`]: feeds it events, and carries out its effects.
+//!
+//! The order of a member's effects matters for safety and for speed. If each runtime had its own
+//! loop over them, the simulator would test an order that no server runs. So there is only
+//! [`Driver::step`]. The networked runtime, the in-process runtime, the simulator and the tests all
+//! call it, and differ in their [`Process`] and its [`Io`]. A runtime of your own does the same.
 
 mod clock;
+mod io;
 pub(crate) mod local;
 pub(crate) mod network;
 pub(crate) mod pending_requests;
+mod serving;
 mod worker;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::task::{Wake, Waker};
-use std::thread::JoinHandle;
+pub use io::{Io, Process, Response};
 
-use jangada_net::PeerMessage;
-use jangada_raft::{Index, NodeId, SoftState};
+use crate::handle::ReadError;
+use crate::machine::StateMachine;
+use crate::member::{Effect, Event, Member, Now};
 
-use crate::driver::pending_requests::PendingRequests;
-use crate::driver::worker::Worker;
-use crate::handle::{Handle, Inbox, Shared};
-use crate::machine::saved::UnsavedState;
-use crate::machine::{Placement, StateMachine};
-use crate::member::metadata::Quarantine;
-use crate::member::{
-    Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RecoveryReport, RepairCommand,
-    SnapshotWork, StopReason,
-};
-
-/// The log, the transport and the operator, as a runtime provides them. Each method carries out an
-/// [`Effect`].
-pub(crate) trait Io {
-    /// Persists a batch. [`Event::LogWritten`] follows.
-    fn write(&mut self, batch: LogBatch);
-    /// Reads entries back. [`Event::LogRead`] follows.
-    fn read(&mut self, read: LogRead);
-    /// Purges the log. [`Event::LogPurged`] follows.
-    fn purge(&mut self, purge: LogPurge);
-    /// Carries out a repair command. [`Event::Repaired`] follows.
-    fn repair(&mut self, command: RepairCommand);
-    /// Works on a snapshot. [`Event::SnapshotWorked`] follows.
-    fn work(&mut self, work: SnapshotWork);
-    /// Serialises and saves a state. [`Event::StateSaved`] follows.
-    fn save(&mut self, state: UnsavedState);
-    /// Sends to a peer, with the next [`Io::flush`] at the latest. [`Event::ConnectionLost`]
-    /// follows if that fails.
-    fn send(&mut self, to: NodeId, message: PeerMessage);
-    /// Passes buffered messages to the operating system.
-    fn flush(&mut self);
-    /// Reports a change of role, term or leader.
-    fn changed(&mut self, soft_state: SoftState);
-    /// Reports that a peer shows another incarnation ID than it first did.
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
-    /// Sets the peers to connect to.
-    fn peers(&mut self, peers: Peers);
-    /// A write to the log has stalled, and the process must stop.
-    fn abort(&mut self, stalled_us: u64);
-    /// Handshakes show at least this boot count from now on.
-    fn raise_boot_count(&mut self, boots: u32);
-    /// Reports a step in this member's recovery.
-    fn recovery(&mut self, report: RecoveryReport);
-    /// Reports that this member's state differs from the majority's.
-    fn quarantined(&mut self, quarantine: Quarantine);
-    /// Reports that the members' states differ, and that no majority agrees on one.
-    fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>);
-}
-
-/// A member with its clients' requests and its worker.
-pub(crate) struct Driver<M: StateMachine> {
+/// A member with the events that wait for its next step.
+pub struct Driver<M: StateMachine> {
     member: Member<M>,
-    pending: PendingRequests<M>,
-    worker: Option<Worker<M>>,
-    /// The events for the next step.
+    /// The events for the next step, oldest first.
     events: Vec<Event>,
+    /// A buffer for the effects of a step, kept to save allocations.
     effects: Vec<Effect<M::Reply>>,
-    stop_reason: Option<StopReason>,
 }
 
-/// Steps the member again when its state machine has finished a prefetch.
-struct PrefetchWaker<M: StateMachine>(Arc<Shared<M>>);
-
-impl<M: StateMachine> Wake for PrefetchWaker<M> {
-    fn wake(self: Arc<Self>) {
-        self.0.push_unless_stopped(Event::Prefetched);
+impl<M: StateMachine> std::fmt::Debug for Driver<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Driver").field("events", &self.events).finish_non_exhaustive()
     }
 }
 
 impl<M: StateMachine> Driver<M> {
-    pub(crate) fn new(boot_id: u64, group: u64, mut member: Member<M>) -> (Driver<M>, Handle<M>) {
-        let (pending, handle) = PendingRequests::new(boot_id, group, member.status());
-        handle.shared().confirm_startup();
-        member.set_waker(Arc::new(PrefetchWaker(handle.shared().clone())).into());
-        let (events, effects) = (Vec::new(), Vec::new());
-        (Driver { member, pending, worker: None, events, effects, stop_reason: None }, handle)
+    /// A driver for `member`, with no events yet.
+    #[must_use]
+    pub fn new(member: Member<M>) -> Driver<M> {
+        Driver { member, events: Vec::new(), effects: Vec::new() }
     }
 
-    /// Starts a worker unless the state machine runs inline. The worker's thread outlives the
-    /// driver, and may hold the state machine until it ends.
-    pub(crate) fn start_worker(&mut self) -> std::io::Result<Option<JoinHandle<()>>> {
-        if self.member.machine().placement() == Placement::Inline {
-            return Ok(None);
-        }
-        let (worker, thread) = Worker::start(self.pending.shared().clone())?;
-        self.member.use_worker();
-        self.worker = Some(worker);
-        Ok(Some(thread))
-    }
-
-    /// Takes the clients' requests. If there are none, registers the waker.
-    pub(crate) fn collect(&mut self, waker: &Waker) -> Inbox {
-        self.pending.collect(&mut self.events, waker)
-    }
-
-    pub(crate) fn push(&mut self, event: Event) {
-        self.events.push(event);
-    }
-
-    pub(crate) fn has_events(&self) -> bool {
-        !self.events.is_empty()
-    }
-
-    pub(crate) fn events(&self) -> usize {
-        self.events.len()
-    }
-
-    /// Whether a client waits for this member.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.pending.is_awaited()
-    }
-
-    pub(crate) fn member(&self) -> &Member<M> {
+    /// The member, for inspection.
+    #[must_use]
+    pub fn member(&self) -> &Member<M> {
         &self.member
     }
 
-    /// Fails all requests. Returns the member if it [needs a flush](Member::needs_flush).
-    pub(crate) fn close(self) -> Option<Member<M>> {
-        (self.stop_reason.is_none() && self.member.needs_flush()).then_some(self.member)
+    /// The member, for calls between steps such as [`Member::lend_machine`].
+    pub fn member_mut(&mut self) -> &mut Member<M> {
+        &mut self.member
     }
 
-    /// Why the member has stopped by itself. Once this is set, the member must not be stepped.
-    pub(crate) fn ended(&self) -> Option<StopReason> {
-        self.stop_reason
+    /// Adds an event for the next step.
+    pub fn push(&mut self, event: Event) {
+        self.events.push(event);
     }
 
-    /// Runs one iteration, and returns whether a client received a response. Messages and log
-    /// writes leave before entries are applied, so that the disk and the followers work in
-    /// parallel.
-    pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
-        if let Some(worker) = &mut self.worker {
-            worker.collect(&mut self.member);
+    /// The events that wait for the next step, oldest first.
+    #[must_use]
+    pub fn events(&self) -> &[Event] {
+        &self.events
+    }
+
+    /// Passes all waiting events to the member of `process`, and carries out its effects. Call it
+    /// when events wait, and at [`Member::next_step_us`].
+    ///
+    /// Applying entries may take long. So a step has two halves, and messages and log writes leave
+    /// after the first: the disk and the followers then work while the member applies.
+    ///
+    /// This takes the process that owns the driver instead of `self`, so that the process can look
+    /// at its member, push events or crash while it carries out an effect.
+    pub fn step(process: &mut impl Process<Machine = M>, now: Now) {
+        let Some(driver) = process.driver() else { return };
+        let mut effects = std::mem::take(&mut driver.effects);
+        driver.member.take(now, &mut driver.events, &mut effects);
+        carry_out(process, &mut effects);
+        process.io().flush();
+
+        let Some(driver) = process.driver() else { return };
+        driver.member.apply_committed(&mut effects);
+        carry_out(process, &mut effects);
+        if let Some(driver) = process.driver() {
+            driver.effects = effects;
         }
-        self.member.take(now, &mut self.events, &mut self.effects);
-        let mut answered = self.carry_out(io);
-        io.flush();
-        self.member.apply_committed(&mut self.effects);
-        answered |= self.carry_out(io);
-        let status = self.member.status();
-        match &mut self.worker {
-            None => self.pending.answer(self.member.machine(), status),
-            Some(worker) => {
-                self.pending.answer_later(status, &mut worker.queries);
-                worker.dispatch(&mut self.member);
+    }
+}
+
+/// Carries out the effects of one half of a step, in order, and leaves `effects` empty.
+fn carry_out<M: StateMachine>(
+    process: &mut impl Process<Machine = M>,
+    effects: &mut Vec<Effect<M::Reply>>,
+) {
+    process.inspect_member();
+    for effect in effects.drain(..) {
+        if !process.admits(&effect) {
+            return;
+        }
+        match effect {
+            Effect::Write(batch) => process.io().write(batch),
+            Effect::Read(read) => process.io().read(read),
+            Effect::Purge(purge) => process.io().purge(purge),
+            Effect::Repair(command) => process.io().repair(command),
+            Effect::SnapshotWork(work) => process.io().work(work),
+            Effect::SaveState(state) => process.io().save(state),
+            Effect::Send { to, message } => process.io().send(to, message),
+            Effect::Peers(peers) => process.io().peers(peers),
+            Effect::RaiseBootCount(boots) => process.io().raise_boot_count(boots),
+            Effect::Abort { stalled_us } => process.io().abort(stalled_us),
+
+            Effect::SoftStateChanged(soft_state) => process.io().changed(soft_state),
+            Effect::IncarnationMismatch { peer, met, shown } => {
+                process.io().incarnation_mismatch(peer, met, shown);
             }
-        }
-        answered
-    }
+            Effect::Recovery(report) => process.io().recovery(report),
+            Effect::Quarantined(quarantine) => process.io().quarantined(quarantine),
+            Effect::HashesDiffer { index, hashes } => process.io().hashes_differ(index, hashes),
 
-    /// Carries out the collected effects, and returns whether one of them responds to a client.
-    fn carry_out(&mut self, io: &mut impl Io) -> bool {
-        let mut answered = false;
-        for effect in self.effects.drain(..) {
-            match effect {
-                Effect::Write(batch) => io.write(batch),
-                Effect::Read(read) => io.read(read),
-                Effect::Purge(purge) => io.purge(purge),
-                Effect::Repair(command) => io.repair(command),
-                Effect::SnapshotWork(work) => io.work(work),
-                Effect::SaveState(state) => io.save(state),
-                Effect::Send { to, message } => io.send(to, message),
-                Effect::SoftStateChanged(soft_state) => io.changed(soft_state),
-                Effect::IncarnationMismatch { peer, met, shown } => {
-                    io.incarnation_mismatch(peer, met, shown)
-                }
-                Effect::Peers(peers) => io.peers(peers),
-                Effect::Abort { stalled_us } => io.abort(stalled_us),
-                Effect::RaiseBootCount(boots) => io.raise_boot_count(boots),
-                Effect::Recovery(report) => io.recovery(report),
-                Effect::Quarantined(quarantine) => io.quarantined(quarantine),
-                Effect::HashesDiffer { index, hashes } => io.hashes_differ(index, hashes),
-                Effect::Stop(stop_reason) => {
-                    self.stop_reason = Some(stop_reason);
-                    self.pending.keep(Effect::Stop(stop_reason));
-                }
-                answer @ (Effect::Reply { .. }
-                | Effect::Reject { .. }
-                | Effect::InDoubt { .. }
-                | Effect::ReadReady(_)
-                | Effect::ReadExpired(_)
-                | Effect::ReadRejected(_)
-                | Effect::ChangeAnswered { .. }
-                | Effect::TransferAnswered { .. }
-                | Effect::LeaderCalled(_)
-                | Effect::LeaderResponded { .. }
-                | Effect::LeftLeadership) => {
-                    answered = true;
-                    let left = self.pending.keep(answer);
-                    assert!(left.is_none(), "`PendingRequests` keeps every response to a client");
-                }
+            Effect::Reply { sequence, reply } => {
+                process.respond(Response::Proposal { sequence, outcome: Ok(reply) });
             }
+            Effect::Reject { sequence, reason } => {
+                process.respond(Response::Proposal { sequence, outcome: Err(reason) });
+            }
+            Effect::InDoubt { sequence_max } => process.respond(Response::InDoubt { sequence_max }),
+            Effect::ReadReady(batch) => process.respond(Response::Read { batch, outcome: Ok(()) }),
+            Effect::ReadExpired(batch) => {
+                process.respond(Response::Read { batch, outcome: Err(ReadError::NoLeader) });
+            }
+            Effect::ReadRejected(batch) => {
+                process.respond(Response::Read { batch, outcome: Err(ReadError::Quarantined) });
+            }
+            Effect::ChangeAnswered { request_id, outcome } => {
+                process.respond(Response::Change { request_id, outcome });
+            }
+            Effect::TransferAnswered { request_id, outcome } => {
+                process.respond(Response::Transfer { request_id, outcome });
+            }
+            Effect::LeaderCalled(call) => process.respond(Response::LeaderCalled(call)),
+            Effect::LeaderResponded { request_id, outcome } => {
+                process.respond(Response::LeaderResponded { request_id, outcome });
+            }
+            Effect::LeftLeadership => process.respond(Response::LeftLeadership),
+            Effect::Stop(reason) => process.respond(Response::Stopped(reason)),
         }
-        answered
     }
 }

@@ -1,13 +1,14 @@
-//! The event loop's side of the client [`Handle`]s. A custom runtime that steps a
-//! [`Member`](crate::Member) creates its own.
+//! The event loop's side of the client [`Handle`]s. A custom runtime with a
+//! [`Driver`](super::Driver) creates its own.
 
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::Response;
 use crate::handle::queries::MachineQuery;
-use crate::handle::{Answered, Answers, Handle, Inbox, ReadError, Shared};
+use crate::handle::{Answered, Answers, Handle, Inbox, Shared};
 use crate::machine::StateMachine;
-use crate::member::{Effect, Event, Status};
+use crate::member::{Event, Status};
 
 /// The loop's side of a member's handles. Dropping it fails requests in flight with
 /// [`ProposeError::Stopped`](crate::ProposeError).
@@ -44,37 +45,26 @@ impl<M: StateMachine> PendingRequests<M> {
         self.shared.take(events, waker)
     }
 
-    /// Keeps an effect that responds to a client until [`PendingRequests::answer`]. Returns any
-    /// other effect.
-    pub fn keep(&mut self, effect: Effect<M::Reply>) -> Option<Effect<M::Reply>> {
-        match effect {
-            Effect::Reply { sequence, reply } => self.answers.proposals.push((sequence, Ok(reply))),
-            Effect::Reject { sequence, reason } => {
-                self.answers.proposals.push((sequence, Err(reason)));
+    /// Keeps a response until [`PendingRequests::answer`].
+    pub fn keep(&mut self, response: Response<M::Reply>) {
+        let answers = &mut self.answers;
+        match response {
+            Response::Proposal { sequence, outcome } => answers.proposals.push((sequence, outcome)),
+            Response::InDoubt { sequence_max } => answers.in_doubt_max = Some(sequence_max),
+            Response::Read { batch, outcome } => answers.reads.push((batch, outcome)),
+            Response::Change { request_id, outcome } => {
+                answers.requests.push((request_id, Answered::Change(outcome)));
             }
-            Effect::InDoubt { sequence_max } => self.answers.in_doubt_max = Some(sequence_max),
-            Effect::ReadReady(batch) => self.answers.reads.push((batch, Ok(()))),
-            Effect::ReadExpired(batch) => {
-                self.answers.reads.push((batch, Err(ReadError::NoLeader)));
+            Response::Transfer { request_id, outcome } => {
+                answers.requests.push((request_id, Answered::Transfer(outcome)));
             }
-            Effect::ReadRejected(batch) => {
-                self.answers.reads.push((batch, Err(ReadError::Quarantined)));
+            Response::LeaderCalled(call) => answers.leader_calls.push(call),
+            Response::LeaderResponded { request_id, outcome } => {
+                answers.requests.push((request_id, Answered::LeaderCall(outcome)));
             }
-            Effect::ChangeAnswered { request_id, outcome } => {
-                self.answers.requests.push((request_id, Answered::Change(outcome)));
-            }
-            Effect::TransferAnswered { request_id, outcome } => {
-                self.answers.requests.push((request_id, Answered::Transfer(outcome)));
-            }
-            Effect::LeaderCalled(call) => self.answers.leader_calls.push(call),
-            Effect::LeaderResponded { request_id, outcome } => {
-                self.answers.requests.push((request_id, Answered::LeaderCall(outcome)));
-            }
-            Effect::LeftLeadership => self.answers.left_leadership = true,
-            Effect::Stop(stop_reason) => self.answers.stop_reason = Some(stop_reason),
-            other => return Some(other),
+            Response::LeftLeadership => answers.left_leadership = true,
+            Response::Stopped(stop_reason) => answers.stop_reason = Some(stop_reason),
         }
-        None
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared<M>> {

@@ -1,5 +1,5 @@
 //! What a process knows apart from any log's entries: its configuration, its identity, its own
-//! addresses and its peers. The networked driver and the simulator both start a member from these.
+//! addresses and its peers. The networked runtime and the simulator both start from these.
 
 pub(crate) mod addresses;
 pub(crate) mod boots;

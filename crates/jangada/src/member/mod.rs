@@ -143,14 +143,8 @@ pub struct Member<M: StateMachine> {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Processes events, and appends the resulting effects to `effects`.
-    pub fn step(&mut self, now: Now, events: &mut Vec<Event>, effects: &mut Vec<Effect<M::Reply>>) {
-        self.take(now, events, effects);
-        self.apply_committed(effects);
-    }
-
-    /// The first half of a step: everything except applying, which may take long. A driver carries
-    /// out these effects first, so that the disk and the followers work in parallel.
+    /// The first half of a step (`Driver::step`): processes the events, and does
+    /// everything except applying, which may take long. Appends the results to `effects`.
     pub(crate) fn take(
         &mut self,
         now: Now,

@@ -6,13 +6,15 @@ pub(crate) mod machines;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use jangada::driver::{self, Driver, Io, Response};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::net::{ConnectionClass, PeerMessage};
 use jangada::raft::{Configuration, NodeId, RoleKind};
 use jangada::wal::{Identity, LastApplied, MemoryDisk, Wal};
 use jangada::{
-    AppliedState, Effect, Event, FEATURE_LEVEL, Log, LogWritten, Member, MemberStart, Now, Options,
-    SavedState, SnapshotWork, StartError, StepResult, UnsavedState,
+    AppliedState, Effect, Event, FEATURE_LEVEL, Log, LogBatch, LogPurge, LogRead, LogWritten,
+    Member, MemberStart, Now, Options, Peers, RepairCommand, SavedState, SnapshotWork, StartError,
+    StepResult, UnsavedState,
 };
 
 use machines::{Kept, Remembers};
@@ -26,14 +28,19 @@ pub(crate) struct Disks {
 }
 
 pub(crate) struct Process<M: Remembers> {
-    pub(crate) member: Member<M>,
+    driver: Driver<M>,
     wal: Wal<MemoryDisk>,
-    events: Vec<Event>,
     works: VecDeque<(u64, SnapshotWork)>,
     /// States that must be written and saved, and when.
     unsaved: VecDeque<(u64, UnsavedState)>,
     /// The end of a slow sync, and when it comes.
     syncing: Option<(u64, Event)>,
+}
+
+impl<M: Remembers> Process<M> {
+    pub(crate) fn member(&self) -> &Member<M> {
+        self.driver.member()
+    }
 }
 
 /// Long enough for more entries to be applied in the meantime.
@@ -138,9 +145,9 @@ impl<M: Remembers> Cluster<M> {
             seed: self.lives,
         };
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
-        let member = Member::new(now, start, machine)?;
-        let (events, works, unsaved) = (Vec::new(), VecDeque::new(), VecDeque::new());
-        self.running.insert(id, Process { member, wal, events, works, unsaved, syncing: None });
+        let driver = Driver::new(Member::new(now, start, machine)?);
+        let (works, unsaved) = (VecDeque::new(), VecDeque::new());
+        self.running.insert(id, Process { driver, wal, works, unsaved, syncing: None });
         for peer in self.disks.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
             for (one, other) in [(id, peer), (peer, id)] {
                 if let (true, Some(process)) =
@@ -148,8 +155,8 @@ impl<M: Remembers> Cluster<M> {
                 {
                     let level = FEATURE_LEVEL;
                     let (peer, incarnation) = (NodeId(other), other);
-                    process.events.push(Event::HandshakeCompleted { peer, incarnation, level });
-                    process.events.push(Event::PeerUp(peer));
+                    process.driver.push(Event::HandshakeCompleted { peer, incarnation, level });
+                    process.driver.push(Event::PeerUp(peer));
                 }
             }
         }
@@ -161,21 +168,21 @@ impl<M: Remembers> Cluster<M> {
         self.running.remove(&id);
         self.sent.retain(|(from, to, _)| *from != id && *to != id);
         for process in self.running.values_mut() {
-            process.events.push(Event::PeerDown(NodeId(id)));
-            process.events.push(Event::ConnectionLost(NodeId(id)));
-            process.events.push(Event::SnapshotsLost(NodeId(id)));
+            process.driver.push(Event::PeerDown(NodeId(id)));
+            process.driver.push(Event::ConnectionLost(NodeId(id)));
+            process.driver.push(Event::SnapshotsLost(NodeId(id)));
         }
     }
 
     pub(crate) fn member(&self, id: u64) -> &Member<M> {
-        &self.running[&id].member
+        self.running[&id].member()
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {
         let leads = |(_, process): &(&u64, &Process<M>)| {
-            process.member.status().soft_state.role == RoleKind::Leader
+            process.member().status().soft_state.role == RoleKind::Leader
         };
-        let term = |(_, process): &(&u64, &Process<M>)| process.member.status().soft_state.term;
+        let term = |(_, process): &(&u64, &Process<M>)| process.member().status().soft_state.term;
         self.running.iter().filter(leads).max_by_key(term).map(|(id, _)| *id)
     }
 
@@ -190,7 +197,7 @@ impl<M: Remembers> Cluster<M> {
                 cluster
                     .running
                     .get(&leader)
-                    .is_some_and(|p| wanted <= p.member.machine().rows().len())
+                    .is_some_and(|p| wanted <= p.member().machine().rows().len())
                     || cluster.leader() != Some(leader)
             });
         }
@@ -215,21 +222,21 @@ impl<M: Remembers> Cluster<M> {
         let proposal_id = ProposalId { boot_id: 1_000_000, sequence: self.proposed };
         let builder = EntryBuilder::new(buffer, EntryType::Command, 1, GROUP, proposal_id);
         let process = self.running.get_mut(&leader).unwrap();
-        process.events.push(Event::Propose(builder));
+        process.driver.push(Event::Propose(builder));
     }
 
     /// Waits until all running members have applied the same entries.
     pub(crate) fn settle(&mut self) {
         self.until("all have applied the same", |cluster| {
-            let commit = cluster.running.values().map(|p| p.member.status().commit).max();
+            let commit = cluster.running.values().map(|p| p.member().status().commit).max();
             let same =
-                |p: &Process<M>| Some(p.member.status().applied_state.applied.index) == commit;
+                |p: &Process<M>| Some(p.member().status().applied_state.applied.index) == commit;
             cluster.leader().is_some() && cluster.running.values().all(same)
         });
-        let all: Vec<_> = self.running.values().map(|p| p.member.machine().rows()).collect();
+        let all: Vec<_> = self.running.values().map(|p| p.member().machine().rows()).collect();
         assert!(all.iter().all(|rows| *rows == all[0]), "all hold the same");
         let hashes: BTreeSet<u64> =
-            self.running.values().map(|p| p.member.status().applied_state.hash).collect();
+            self.running.values().map(|p| p.member().status().applied_state.hash).collect();
         assert_eq!(hashes.len(), 1, "all have the same running hash");
     }
 
@@ -264,7 +271,7 @@ impl<M: Remembers> Cluster<M> {
         }
         let works = self.running.values().flat_map(|p| p.works.iter().map(|(at, _)| *at));
         let unsaved = self.running.values().flat_map(|p| p.unsaved.iter().map(|(at, _)| *at));
-        let next = self.running.values().map(|p| p.member.next_step_us());
+        let next = self.running.values().map(|p| p.member().next_step_us());
         let syncing = self.running.values().filter_map(|p| Some(p.syncing.as_ref()?.0));
         let next = next.chain(works).chain(unsaved).chain(syncing).min();
         self.now_us = next.unwrap_or(0).max(self.now_us + 1);
@@ -279,7 +286,7 @@ impl<M: Remembers> Cluster<M> {
                     ConnectionClass::Snapshots => Event::SnapshotsLost(NodeId(to)),
                     _ => Event::ConnectionLost(NodeId(to)),
                 };
-                process.events.push(lost);
+                process.driver.push(lost);
             }
             return;
         }
@@ -288,7 +295,7 @@ impl<M: Remembers> Cluster<M> {
             *self.chunks.entry(to).or_default() += 1;
         }
         let process = self.running.get_mut(&to).expect("just seen");
-        process.events.push(Event::Received { from: NodeId(from), message });
+        process.driver.push(Event::Received { from: NodeId(from), message });
     }
 
     fn step(&mut self, id: u64) -> bool {
@@ -304,7 +311,7 @@ impl<M: Remembers> Cluster<M> {
             }
             worked = true;
             match work.step().expect("the state machine is sound") {
-                StepResult::Done => process.events.push(Event::SnapshotWorked(work)),
+                StepResult::Done => process.driver.push(Event::SnapshotWorked(work)),
                 StepResult::More => process.works.push_back((now_us, work)),
                 StepResult::Wait(microseconds) => {
                     process.works.push_back((now_us + microseconds, work))
@@ -320,22 +327,15 @@ impl<M: Remembers> Cluster<M> {
             let (_, state) = process.unsaved.pop_front().expect("just seen");
             let state = state.write();
             state.save(&self.disks[&id].states).expect("in memory");
-            process.events.push(Event::StateSaved(state.saved_event()));
+            process.driver.push(Event::StateSaved(state.saved_event()));
         }
-        let synced = process.syncing.take_if(|(at, _)| *at <= self.now_us);
-        process.events.extend(synced.map(|(_, event)| event));
-        if process.events.is_empty() && self.now_us < process.member.next_step_us() {
+        if let Some((_, event)) = process.syncing.take_if(|(at, _)| *at <= self.now_us) {
+            process.driver.push(event);
+        }
+        if process.driver.events().is_empty() && self.now_us < process.member().next_step_us() {
             return worked;
         }
-        let mut events = std::mem::take(&mut process.events);
-        let mut effects = Vec::new();
-        process.member.step(now, &mut events, &mut effects);
-        for effect in effects {
-            if self.crashes_now(id) {
-                return true;
-            }
-            self.carry_out(id, effect);
-        }
+        Driver::step(&mut Stepping { cluster: self, id }, now);
         true
     }
 
@@ -353,50 +353,91 @@ impl<M: Remembers> Cluster<M> {
         true
     }
 
-    fn carry_out(&mut self, id: u64, effect: Effect<usize>) {
-        let process = self.running.get_mut(&id).unwrap();
-        let event = match effect {
-            Effect::Write(batch) => {
-                Log::append(&mut process.wal, &batch).expect("in memory");
-                let event =
-                    Event::LogWritten(LogWritten { number: batch.number, last: batch.last });
-                if self.slow_disk == Some(id) {
-                    process.syncing = Some((self.now_us + SLOW_SYNC_US, event));
-                    return;
-                }
-                event
-            }
-            Effect::Read(read) => {
-                let entries = Log::read(&mut process.wal, &read).expect("in memory");
-                Event::LogRead { reader: read.reader, entries }
-            }
-            Effect::Purge(purge) => {
-                Event::LogPurged(Log::purge(&mut process.wal, &purge).expect("in memory"))
-            }
-            Effect::Repair(command) => {
-                Event::Repaired(Log::repair(&mut process.wal, &command).expect("in memory"))
-            }
-            Effect::SaveState(state) => {
-                return process.unsaved.push_back((self.now_us + SAVING_US, state));
-            }
-            Effect::SnapshotWork(work) => {
-                let reads = matches!(work.name(), (_, _, "read"));
-                let trusted = process.member.quarantine().is_none();
-                assert!(trusted || !reads, "a quarantined member sends no snapshot");
-                let takes_us = if reads { self.read_us } else { 0 };
-                return process.works.push_back((self.now_us + takes_us, work));
-            }
-            Effect::Send { to, message } => return self.sent.push_back((id, to.0, message)),
-            Effect::InDoubt { sequence_max } => {
-                self.doubtful.insert(id, sequence_max);
-                return;
-            }
-            _ => return,
-        };
-        process.events.push(event);
-    }
-
     pub(crate) fn log_bytes(&self, id: u64) -> u64 {
         self.running[&id].wal.bytes()
     }
+}
+
+/// The cluster as one member's process, for one step.
+struct Stepping<'a, M: Remembers> {
+    cluster: &'a mut Cluster<M>,
+    id: u64,
+}
+
+impl<M: Remembers> Stepping<'_, M> {
+    fn process(&mut self) -> &mut Process<M> {
+        self.cluster.running.get_mut(&self.id).unwrap()
+    }
+}
+
+impl<M: Remembers> driver::Process for Stepping<'_, M> {
+    type Machine = M;
+
+    fn driver(&mut self) -> Option<&mut Driver<M>> {
+        Some(&mut self.cluster.running.get_mut(&self.id)?.driver)
+    }
+
+    fn io(&mut self) -> &mut impl Io {
+        self
+    }
+
+    fn respond(&mut self, response: Response<usize>) {
+        if let Response::InDoubt { sequence_max } = response {
+            self.cluster.doubtful.insert(self.id, sequence_max);
+        }
+    }
+
+    fn admits(&mut self, _: &Effect<usize>) -> bool {
+        !self.cluster.crashes_now(self.id)
+    }
+}
+
+impl<M: Remembers> Io for Stepping<'_, M> {
+    fn write(&mut self, batch: LogBatch) {
+        Log::append(&mut self.process().wal, &batch).expect("in memory");
+        let event = Event::LogWritten(LogWritten { number: batch.number, last: batch.last });
+        if self.cluster.slow_disk == Some(self.id) {
+            self.process().syncing = Some((self.cluster.now_us + SLOW_SYNC_US, event));
+        } else {
+            self.process().driver.push(event);
+        }
+    }
+
+    fn read(&mut self, read: LogRead) {
+        let entries = Log::read(&mut self.process().wal, &read).expect("in memory");
+        self.process().driver.push(Event::LogRead { reader: read.reader, entries });
+    }
+
+    fn purge(&mut self, purge: LogPurge) {
+        let begins = Log::purge(&mut self.process().wal, &purge).expect("in memory");
+        self.process().driver.push(Event::LogPurged(begins));
+    }
+
+    fn repair(&mut self, command: RepairCommand) {
+        let result = Log::repair(&mut self.process().wal, &command).expect("in memory");
+        self.process().driver.push(Event::Repaired(result));
+    }
+
+    fn work(&mut self, work: SnapshotWork) {
+        let reads = matches!(work.name(), (_, _, "read"));
+        let trusted = self.process().member().quarantine().is_none();
+        assert!(trusted || !reads, "a quarantined member sends no snapshot");
+        let due_us = self.cluster.now_us + if reads { self.cluster.read_us } else { 0 };
+        self.process().works.push_back((due_us, work));
+    }
+
+    fn save(&mut self, state: UnsavedState) {
+        let due_us = self.cluster.now_us + SAVING_US;
+        self.process().unsaved.push_back((due_us, state));
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) {
+        self.cluster.sent.push_back((self.id, to.0, message));
+    }
+
+    // All running members are connected, and no disk here stalls or is replaced.
+    fn peers(&mut self, _: Peers) {}
+    fn raise_boot_count(&mut self, _: u32) {}
+    fn abort(&mut self, _: u64) {}
+    fn incarnation_mismatch(&mut self, _: NodeId, _: u64, _: u64) {}
 }

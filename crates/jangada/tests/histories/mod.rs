@@ -101,7 +101,7 @@ pub(crate) fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
     assert_eq!(harness.log_durable(), 1, "entry 2 is durable and not committed");
     harness.disk = Disk::Stalled;
     harness.step([append(THREE, 2, at(1, 1), 2, 2)]);
-    assert_eq!(harness.member.status().applied_state.applied, at(2, 2));
+    assert_eq!(harness.member().status().applied_state.applied, at(2, 2));
     assert_eq!(harness.log_durable(), 1, "entry 2 of term 2 is applied and not durable here");
     let written = harness.write();
     harness.step(written);
@@ -118,7 +118,7 @@ pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     let mut harness = Harness::start_with(PROCESS, log, range, machine);
     harness.connect();
     harness.step([append(TWO, 1, at(0, 0), 3, 3)]);
-    assert_eq!(harness.member.status().applied_state.applied, at(3, 1));
+    assert_eq!(harness.member().status().applied_state.applied, at(3, 1));
     harness.sleep_until(3_000_000, TWO, 1);
     assert!(!harness.purges.is_empty(), "the log is purged now and then");
     assert!(harness.purges.iter().all(|purge| purge.up_to == at(1, 1)), "{:?}", harness.purges);

@@ -103,7 +103,7 @@ pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_remov
     );
     harness.step([matched(TWO, 1, 3)]);
     assert_eq!(responses(&harness), [done(3)]);
-    let membership = harness.member.status().applied_state.membership;
+    let membership = harness.member().status().applied_state.membership;
     assert_eq!((membership.configuration().voters.len(), membership.removed()), (2, &[THREE][..]));
     let named = |peers: &Peers| (peers.addresses.contains_key(&THREE), peers.removed.clone());
     assert!(harness.peers.iter().all(|peers| named(peers) == (true, vec![])), "it learns first");
@@ -123,7 +123,7 @@ pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_remov
 pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     let mut harness = Harness::leader();
     let tag =
-        ConfigurationTag::of(harness.member.status().applied_state.membership.configuration());
+        ConfigurationTag::of(harness.member().status().applied_state.membership.configuration());
     let of = |ticket: u64, voters: &[NodeId]| Event::ChangeMembers {
         request_id: RequestId(ticket),
         change: wanted(voters),
@@ -141,7 +141,7 @@ pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     assert_eq!(harness.observed, [Observed::Changed(2, Some(ChangeError::Conflict))]);
     harness.observed.clear();
     let tag =
-        ConfigurationTag::of(harness.member.status().applied_state.membership.configuration());
+        ConfigurationTag::of(harness.member().status().applied_state.membership.configuration());
     let change = wanted(&[SELF, TWO]);
     harness.step([Event::ChangeMembers { request_id: RequestId(3), change, tag }]);
     assert_eq!(harness.observed, [Observed::Changed(3, None)], "they are so already");

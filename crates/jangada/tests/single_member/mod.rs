@@ -1,10 +1,12 @@
 //! A single member whose log, clock and two peers the test provides.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use jangada::driver::{Driver, Io, Process, Response};
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
 use jangada::raft::{
@@ -12,9 +14,10 @@ use jangada::raft::{
     LogId, LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
 use jangada::{
-    ApplyResult, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, Log,
-    LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now, Options, Peers,
-    ProposeError, Quarantine, SnapshotSupport, StateMachine, StopReason, TransferError,
+    ApplyResult, ChangeError, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, Log, LogBatch,
+    LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now, Options, Peers,
+    ProposeError, Quarantine, ReadError, RecoveryReport, RepairCommand, SnapshotSupport,
+    SnapshotWork, StateMachine, StopReason, TransferError, UnsavedState,
 };
 
 pub(crate) const SELF: NodeId = NodeId(1);
@@ -96,7 +99,7 @@ pub(crate) enum Disk {
 }
 
 pub(crate) struct Harness {
-    pub(crate) member: Member<Journal>,
+    driver: Driver<Journal>,
     pub(crate) log: MemoryLog,
     pub(crate) disk: Disk,
     pub(crate) unwritten: Vec<LogBatch>,
@@ -130,7 +133,7 @@ pub(crate) enum Observed {
     ReadRejected(u64),
     Abort(u64),
     RaiseBootCount(u32),
-    Recovery(jangada::RecoveryReport),
+    Recovery(RecoveryReport),
     Quarantined(Quarantine),
     HashesDiffer(Index, usize),
 }
@@ -229,7 +232,7 @@ impl Harness {
         };
         let member = Member::new(Now::default(), start, machine).unwrap();
         Harness {
-            member,
+            driver: Driver::new(member),
             log,
             disk: Disk::Prompt,
             unwritten: Vec::new(),
@@ -266,20 +269,20 @@ impl Harness {
     pub(crate) fn follower() -> Harness {
         let mut harness = Harness::new();
         harness.step([heartbeat(TWO, 1, 0)]);
-        assert_eq!(harness.member.status().soft_state.leader, Some(TWO));
+        assert_eq!(harness.member().status().soft_state.leader, Some(TWO));
         harness.sent.clear();
         harness
     }
 
     /// Campaigns, with the vote of `TWO`.
     pub(crate) fn win(&mut self) {
-        while self.member.status().soft_state.role == RoleKind::Follower {
+        while self.member().status().soft_state.role == RoleKind::Follower {
             self.sleep();
         }
-        let term = Term(self.member.status().soft_state.term.0 + 1);
+        let term = Term(self.member().status().soft_state.term.0 + 1);
         let granted = true;
         self.step([raft(TWO, Message::PreVoteResponse(PreVoteResponse { term, granted }))]);
-        let last = self.member.raft().last_log_id();
+        let last = self.member().raft().last_log_id();
         self.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
     }
 
@@ -288,100 +291,26 @@ impl Harness {
         let mut harness = Harness::new();
         harness.win();
         harness.step([matched(TWO, 1, 1)]);
-        assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
-        assert_eq!(harness.member.status().commit, Index(1));
+        assert_eq!(harness.member().status().soft_state.role, RoleKind::Leader);
+        assert_eq!(harness.member().status().commit, Index(1));
         harness.sent.clear();
         harness
     }
 
     /// Steps until the member has nothing more to do at this moment.
     pub(crate) fn step(&mut self, events: impl IntoIterator<Item = Event>) {
-        let mut events: Vec<Event> = events.into_iter().collect();
-        let mut effects = Vec::new();
+        events.into_iter().for_each(|event| self.driver.push(event));
         loop {
             let now = Now { monotonic_us: self.now_us, wall_ms: self.wall_ms };
-            self.member.step(now, &mut events, &mut effects);
-            for effect in effects.drain(..) {
-                self.carry_out(effect, &mut events);
-            }
-            if events.is_empty() && self.now_us < self.member.next_step_us() {
+            Driver::step(&mut Stepping(self), now);
+            if self.driver.events().is_empty() && self.now_us < self.member().next_step_us() {
                 return;
             }
         }
     }
 
-    pub(crate) fn carry_out(&mut self, effect: Effect<usize>, events: &mut Vec<Event>) {
-        let observed = match effect {
-            Effect::Write(batch) => {
-                self.unwritten.push(batch);
-                if self.disk == Disk::Prompt {
-                    events.extend(self.write());
-                }
-                return;
-            }
-            Effect::Read(read) if self.disk == Disk::Stalled => {
-                self.unread.push(read);
-                return;
-            }
-            Effect::Read(read) => {
-                let entries = self.log.read(&read).expect("in memory");
-                events.push(Event::LogRead { reader: read.reader, entries });
-                return;
-            }
-            Effect::Purge(purge) => {
-                let begins = self.log.purge(&purge).expect("in memory");
-                self.purges.push(purge);
-                events.push(Event::LogPurged(begins));
-                return;
-            }
-            Effect::Repair(command) => {
-                events.push(Event::Repaired(self.log.repair(&command).expect("in memory")));
-                return;
-            }
-            effect @ (Effect::SnapshotWork(_) | Effect::SaveState(_)) => {
-                unreachable!("the journal has no snapshots: {effect:?}")
-            }
-            Effect::Send { to, message } => {
-                self.sent.push((to, message));
-                return;
-            }
-            Effect::SoftStateChanged(_) => return,
-            Effect::Reply { sequence, reply } => Observed::Reply(sequence, reply),
-            Effect::Reject { sequence, reason } => Observed::Reject(sequence, reason),
-            Effect::InDoubt { sequence_max } => Observed::InDoubt(sequence_max),
-            Effect::ReadReady(batch) => Observed::ReadReady(batch.0),
-            Effect::ReadExpired(batch) => Observed::ReadExpired(batch.0),
-            Effect::ReadRejected(batch) => Observed::ReadRejected(batch.0),
-            Effect::RaiseBootCount(boots) => Observed::RaiseBootCount(boots),
-            Effect::Recovery(report) => Observed::Recovery(report),
-            Effect::Abort { stalled_us } => Observed::Abort(stalled_us),
-            Effect::Quarantined(quarantine) => Observed::Quarantined(quarantine),
-            Effect::HashesDiffer { index, hashes } => Observed::HashesDiffer(index, hashes.len()),
-            Effect::IncarnationMismatch { peer, .. } => Observed::IncarnationMismatch(peer),
-            Effect::ChangeAnswered { request_id, outcome } => {
-                let error = outcome.as_ref().err().copied();
-                self.configurations.extend(outcome);
-                Observed::Changed(request_id.0, error)
-            }
-            Effect::TransferAnswered { request_id, outcome } => {
-                Observed::Transferred(request_id.0, outcome)
-            }
-            Effect::Peers(peers) => {
-                self.peers.push(peers);
-                return;
-            }
-            Effect::LeaderCalled(asked) => {
-                self.leader_calls.push(asked);
-                return;
-            }
-            Effect::LeaderResponded { request_id, outcome } => {
-                self.leader_responses.push((request_id.0, outcome));
-                return;
-            }
-            Effect::LeftLeadership => Observed::LeftLeadership,
-            Effect::Stop(stop_reason) => Observed::Stopped(stop_reason),
-        };
-        self.observed.push(observed);
+    pub(crate) fn member(&self) -> &Member<Journal> {
+        self.driver.member()
     }
 
     pub(crate) fn write(&mut self) -> Vec<Event> {
@@ -400,14 +329,14 @@ impl Harness {
 
     /// Advances the clock until the member must be stepped.
     pub(crate) fn sleep(&mut self) {
-        self.now_us = self.now_us.max(self.member.next_step_us());
+        self.now_us = self.now_us.max(self.member().next_step_us());
         self.step([]);
     }
 
     /// Advances the clock to `until_us`, with heartbeats of the leader all the time.
     pub(crate) fn sleep_until(&mut self, until_us: u64, leader: NodeId, term: u64) {
         while self.now_us < until_us {
-            let next = self.member.next_step_us().min(self.now_us + 50_000);
+            let next = self.member().next_step_us().min(self.now_us + 50_000);
             self.now_us = next.clamp(self.now_us + 1, until_us);
             self.step([heartbeat(leader, term, 0)]);
         }
@@ -418,6 +347,120 @@ impl Harness {
     }
 
     pub(crate) fn log_durable(&self) -> u64 {
-        *self.member.machine().log_durable.lock().expect("nothing panics under the lock")
+        *self.member().machine().log_durable.lock().expect("nothing panics under the lock")
+    }
+}
+
+/// The harness as its member's process, which records everything for the test.
+struct Stepping<'a>(&'a mut Harness);
+
+impl Process for Stepping<'_> {
+    type Machine = Journal;
+
+    fn driver(&mut self) -> Option<&mut Driver<Journal>> {
+        Some(&mut self.0.driver)
+    }
+
+    fn io(&mut self) -> &mut impl Io {
+        self
+    }
+
+    fn respond(&mut self, response: Response<usize>) {
+        let observed = match response {
+            Response::Proposal { sequence, outcome } => match outcome {
+                Ok(reply) => Observed::Reply(sequence, reply),
+                Err(reason) => Observed::Reject(sequence, reason),
+            },
+            Response::InDoubt { sequence_max } => Observed::InDoubt(sequence_max),
+            Response::Read { batch, outcome } => match outcome {
+                Ok(()) => Observed::ReadReady(batch.0),
+                Err(ReadError::NoLeader) => Observed::ReadExpired(batch.0),
+                Err(ReadError::Quarantined) => Observed::ReadRejected(batch.0),
+                Err(error) => unreachable!("only a handle fails a read with {error:?}"),
+            },
+            Response::Change { request_id, outcome } => {
+                let error = outcome.as_ref().err().copied();
+                self.0.configurations.extend(outcome);
+                Observed::Changed(request_id.0, error)
+            }
+            Response::Transfer { request_id, outcome } => {
+                Observed::Transferred(request_id.0, outcome)
+            }
+            Response::LeaderCalled(call) => return self.0.leader_calls.push(call),
+            Response::LeaderResponded { request_id, outcome } => {
+                return self.0.leader_responses.push((request_id.0, outcome));
+            }
+            Response::LeftLeadership => Observed::LeftLeadership,
+            Response::Stopped(stop_reason) => Observed::Stopped(stop_reason),
+        };
+        self.0.observed.push(observed);
+    }
+}
+
+impl Io for Stepping<'_> {
+    fn write(&mut self, batch: LogBatch) {
+        self.0.unwritten.push(batch);
+        if self.0.disk == Disk::Prompt {
+            self.0.write().into_iter().for_each(|event| self.0.driver.push(event));
+        }
+    }
+
+    fn read(&mut self, read: LogRead) {
+        if self.0.disk == Disk::Stalled {
+            return self.0.unread.push(read);
+        }
+        let entries = self.0.log.read(&read).expect("in memory");
+        self.0.driver.push(Event::LogRead { reader: read.reader, entries });
+    }
+
+    fn purge(&mut self, purge: LogPurge) {
+        let begins = self.0.log.purge(&purge).expect("in memory");
+        self.0.purges.push(purge);
+        self.0.driver.push(Event::LogPurged(begins));
+    }
+
+    fn repair(&mut self, command: RepairCommand) {
+        let result = self.0.log.repair(&command).expect("in memory");
+        self.0.driver.push(Event::Repaired(result));
+    }
+
+    fn work(&mut self, work: SnapshotWork) {
+        unreachable!("the journal has no snapshots: {work:?}")
+    }
+
+    fn save(&mut self, state: UnsavedState) {
+        unreachable!("the journal has no snapshots: {state:?}")
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) {
+        self.0.sent.push((to, message));
+    }
+
+    fn peers(&mut self, peers: Peers) {
+        self.0.peers.push(peers);
+    }
+
+    fn raise_boot_count(&mut self, boots: u32) {
+        self.0.observed.push(Observed::RaiseBootCount(boots));
+    }
+
+    fn abort(&mut self, stalled_us: u64) {
+        self.0.observed.push(Observed::Abort(stalled_us));
+    }
+
+    fn incarnation_mismatch(&mut self, peer: NodeId, _: u64, _: u64) {
+        self.0.observed.push(Observed::IncarnationMismatch(peer));
+    }
+
+    fn recovery(&mut self, report: RecoveryReport) {
+        self.0.observed.push(Observed::Recovery(report));
+    }
+
+    fn quarantined(&mut self, quarantine: Quarantine) {
+        self.0.observed.push(Observed::Quarantined(quarantine));
+    }
+
+    fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>) {
+        self.0.observed.push(Observed::HashesDiffer(index, hashes.len()));
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn crash_points<M: Remembers>() {
         cluster.start(3).expect("its disk is sound");
         cluster.until("it dies or is there", |cluster| {
             let Some(process) = cluster.running.get(&3) else { return true };
-            let status = process.member.status();
+            let status = process.member().status();
             status.snapshots_installed > 0 && status.applied_state.applied.index == status.commit
         });
         let survived = cluster.running.contains_key(&3);

@@ -69,7 +69,11 @@ impl Sandbox {
         let hosts = self.hosts.values();
         let members: Vec<&Raft> = hosts
             .filter_map(|host| {
-                host.node.running.as_ref().map(|it| it.member.raft()).or(host.last.as_ref())
+                host.node
+                    .running
+                    .as_ref()
+                    .map(|it| it.driver.member().raft())
+                    .or(host.last.as_ref())
             })
             .collect();
         for invariant in CLUSTER {

@@ -1,15 +1,21 @@
 //! Starts, steps and ends the members' processes, and runs the jobs of their logs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::{Effect, Now, Peers, RecoveryReport, StopReason};
+use jangada::driver::{Driver, Io, Process, Response};
+use jangada::{
+    Effect, LogBatch, LogPurge, LogRead, Now, Peers, Quarantine, ReadError, RecoveryReport,
+    RepairCommand, SnapshotWork, StopReason, UnsavedState,
+};
+use jangada_net::PeerMessage;
 use jangada_raft::{
     Configuration, HardState, Index, LogId, Message, NodeId, Raft, Timer, WriteNumber,
 };
 use jangada_wal::{Batch, LastApplied, OpenError};
 
 use super::Sandbox;
-use super::machine::Store;
+use super::machine::{Machine, Store};
+use crate::application::Witness;
 use crate::disk::corruption::zero_batches;
 use crate::exit_reason::ExitReason;
 use crate::specification::Fact;
@@ -75,7 +81,7 @@ impl Host {
     /// When the process has work next. That may be in the past.
     pub(super) fn next_us(&self) -> Option<u64> {
         let running = self.node.running.as_ref().filter(|_| !self.is_paused)?;
-        let events_us = (!running.inbox.is_empty()).then_some(0);
+        let events_us = (!running.driver.events().is_empty()).then_some(0);
         [events_us, self.job_us, self.node.step_at_us].into_iter().flatten().min()
     }
 
@@ -85,7 +91,7 @@ impl Host {
         let outcome = self.node.do_job()?;
         let running = self.node.running.as_mut().expect("the process runs");
         if let LogOutcome::Done(event) = outcome {
-            running.inbox.push(event);
+            running.driver.push(event);
         }
         while self.node.running.as_mut().is_some_and(Running::wants_preparation) {
             self.node.prepare()?;
@@ -133,8 +139,8 @@ impl Sandbox {
                 return self.note(id, format!("{id} cannot start: {reason}."));
             }
         };
-        running.member.keep_raft_inputs();
-        let (raft, peers) = (running.member.raft(), running.member.peers());
+        running.driver.member_mut().keep_raft_inputs();
+        let (raft, peers) = (running.driver.member().raft(), running.driver.member().peers());
         let HardState { term, vote } = running.hard_state;
         let (log, commit) = (Splice::from(&running.log), raft.commit_index());
         let fact = match raft.recovering() {
@@ -203,7 +209,7 @@ impl Sandbox {
         copy.disk = host.node.disk.durable_copy();
         let now = (self.now(), self.now_us());
         if let Ok(running) = copy.open(&host.store, &self.founders, self.options, now, 0) {
-            self.observe(Observation::Stored(Box::new(running.member.raft().clone())));
+            self.observe(Observation::Stored(Box::new(running.driver.member().raft().clone())));
         }
     }
 
@@ -230,8 +236,8 @@ impl Sandbox {
 
     pub(super) fn time_out(&mut self, id: NodeId) {
         let now_us = self.now_us();
-        let member =
-            &mut self.host(id).node.running.as_mut().expect("a responsive member runs").member;
+        let running = self.host(id).node.running.as_mut().expect("a responsive member runs");
+        let member = running.driver.member_mut();
         // The minimum timeout always passes first.
         if let Some(deadline_us) = member.timer_deadline_mut(Timer::MinElectionTimeout) {
             *deadline_us = now_us.min(*deadline_us);
@@ -242,73 +248,24 @@ impl Sandbox {
 
     pub(super) fn step(&mut self, id: NodeId) {
         let now = self.now();
-        let running = self.host(id).node.running.as_mut().expect("the member runs");
-        let mut effects = Vec::new();
-        let stepped = caught(|| running.member.step(now, &mut running.inbox, &mut effects));
-        let inputs = running.member.take_raft_inputs();
-        let module_holds = self.check_steps(id, inputs);
-        if let Err(panic) = stepped {
-            if module_holds {
+        let mut process = SandboxProcess { sandbox: self, id };
+        if let Err(panic) = caught(|| Driver::step(&mut process, now)) {
+            // A panic of the consensus module is reported with its input.
+            if self.check_new_steps(id) {
                 let text = format!("{id} stops at an assertion: {}.", panic.message);
                 self.observe(Observation::Violation(text));
             }
             return self.exit(id);
         }
-        for effect in effects {
-            if self.raft(id).is_some() {
-                self.carry_out(id, effect);
-            }
-        }
         self.schedule(id);
     }
 
-    /// Carries out one effect of a member.
-    fn carry_out(&mut self, id: NodeId, effect: Effect<Index>) {
-        let jobs = &mut self.host(id).node.running.as_mut().expect("the member runs").jobs;
-        match effect {
-            Effect::Write(batch) => jobs.push_back(Job::Write(batch)),
-            Effect::Read(read) => jobs.push_back(Job::Read(read)),
-            Effect::Repair(command) => jobs.push_back(Job::Mend(command)),
-            Effect::Send { to, message } => self.send(id, to, message),
-            Effect::Peers(peers) => self.update_peers(id, peers),
-            Effect::Reply { reply, .. } => {
-                self.respond(id, &format!("has applied entry {reply}, and responds to its client"));
-            }
-            Effect::InDoubt { .. } => {
-                self.respond(id, "responds that its pending writes may or may not be applied");
-            }
-            Effect::ReadReady(_) => self.respond(id, "responds to a read"),
-            Effect::Reject { reason, .. } => self.report_failed_request(id, &reason),
-            Effect::ReadExpired(_) => {
-                self.report_failed_request(id, &"no leader confirmed the read in time")
-            }
-            Effect::ChangeAnswered { outcome: Err(reason), .. } => {
-                self.report_failed_request(id, &reason)
-            }
-            Effect::TransferAnswered { outcome: Err(reason), .. } => {
-                self.report_failed_request(id, &reason)
-            }
-            Effect::Stop(StopReason::Removed(_)) => {
-                self.note(id, format!("{id} was removed from the cluster, and stops."));
-                self.exit(id);
-            }
-            Effect::Stop(StopReason::EntriesLost { holder, leader }) => {
-                let cause =
-                    format!("{holder} holds committed entries that its leader {leader} lacks");
-                self.observe(Observation::Violation(format!("{id} stops: {cause}.")));
-                self.exit(id);
-            }
-            // No disk is rolled back here, so a report of that is a violation.
-            Effect::Recovery(RecoveryReport::Waiting { .. } | RecoveryReport::Recovered)
-            | Effect::SoftStateChanged(_)
-            | Effect::ChangeAnswered { .. }
-            | Effect::TransferAnswered { .. } => {}
-            // Snapshots, stalled disks, diverged states and copied disks do not occur here.
-            effect => {
-                self.observe(Observation::Violation(format!("{id} has the effect {effect:?}.")));
-                self.exit(id);
-            }
-        }
+    /// Checks the steps of a member's consensus module since the last call. Returns false if the
+    /// module panics.
+    fn check_new_steps(&mut self, id: NodeId) -> bool {
+        let running = self.host(id).node.running.as_mut();
+        let inputs = running.map(|running| running.driver.member_mut().take_raft_inputs());
+        self.check_steps(id, inputs.unwrap_or_default())
     }
 
     /// Plans the next job and the next step of a running member.
@@ -321,7 +278,7 @@ impl Sandbox {
             host.job_us =
                 Some(now_us + if matches!(job, Job::Read(_)) { READ_US } else { sync_us });
         }
-        let member = &mut running.member;
+        let member = running.driver.member_mut();
         if is_manual {
             *member.timer_deadline_mut(Timer::Election) = None;
             *member.timer_deadline_mut(Timer::FastElectionTimeout) = None;
@@ -356,5 +313,140 @@ impl Sandbox {
         self.note(id, format!("A request to {id} fails: {reason}."));
         // An observer takes a note for the description of the next conditions.
         self.observe_conditions();
+    }
+}
+
+/// The sandbox as one member's process, for one step.
+struct SandboxProcess<'a> {
+    sandbox: &'a mut Sandbox,
+    id: NodeId,
+}
+
+impl SandboxProcess<'_> {
+    fn queue(&mut self, job: Job) {
+        let running = self.sandbox.host(self.id).node.running.as_mut();
+        running.expect("only a running process admits an effect").jobs.push_back(job);
+    }
+
+    /// Reports a violation, and ends the process. Snapshots, stalled disks, diverged states and
+    /// copied disks do not occur here, so their effects are violations too.
+    fn fail(&mut self, what: &str) {
+        self.sandbox.observe(Observation::Violation(format!("{} {what}.", self.id)));
+        self.sandbox.exit(self.id);
+    }
+}
+
+impl Process for SandboxProcess<'_> {
+    type Machine = Witness<Machine>;
+
+    fn driver(&mut self) -> Option<&mut Driver<Self::Machine>> {
+        Some(&mut self.sandbox.host(self.id).node.running.as_mut()?.driver)
+    }
+
+    fn io(&mut self) -> &mut impl Io {
+        self
+    }
+
+    fn respond(&mut self, response: Response<Index>) {
+        let (sandbox, id) = (&mut *self.sandbox, self.id);
+        match response {
+            Response::Proposal { outcome: Ok(index), .. } => {
+                let what = format!("has applied entry {index}, and responds to its client");
+                sandbox.respond(id, &what);
+            }
+            Response::InDoubt { .. } => {
+                sandbox.respond(id, "responds that its pending writes may or may not be applied");
+            }
+            Response::Read { outcome: Ok(()), .. } => sandbox.respond(id, "responds to a read"),
+            Response::Proposal { outcome: Err(reason), .. } => {
+                sandbox.report_failed_request(id, &reason);
+            }
+            Response::Read { outcome: Err(ReadError::NoLeader), .. } => {
+                sandbox.report_failed_request(id, &"no leader confirmed the read in time");
+            }
+            Response::Change { outcome: Err(reason), .. } => {
+                sandbox.report_failed_request(id, &reason);
+            }
+            Response::Transfer { outcome: Err(reason), .. } => {
+                sandbox.report_failed_request(id, &reason);
+            }
+            Response::Change { .. } | Response::Transfer { .. } => {}
+            Response::Stopped(StopReason::Removed(_)) => {
+                sandbox.note(id, format!("{id} was removed from the cluster, and stops."));
+                sandbox.exit(id);
+            }
+            Response::Stopped(StopReason::EntriesLost { holder, leader }) => self.fail(&format!(
+                "stops: {holder} holds committed entries that its leader {leader} lacks"
+            )),
+            response => self.fail(&format!("has the response {response:?}")),
+        }
+    }
+
+    fn inspect_member(&mut self) {
+        self.sandbox.check_new_steps(self.id);
+    }
+
+    fn admits(&mut self, _: &Effect<Index>) -> bool {
+        self.driver().is_some()
+    }
+}
+
+impl Io for SandboxProcess<'_> {
+    fn write(&mut self, batch: LogBatch) {
+        self.queue(Job::Write(batch));
+    }
+
+    fn read(&mut self, read: LogRead) {
+        self.queue(Job::Read(read));
+    }
+
+    fn purge(&mut self, _: LogPurge) {
+        self.fail("purges its log");
+    }
+
+    fn repair(&mut self, command: RepairCommand) {
+        self.queue(Job::Mend(command));
+    }
+
+    fn work(&mut self, _: SnapshotWork) {
+        self.fail("works on a snapshot");
+    }
+
+    fn save(&mut self, _: UnsavedState) {
+        self.fail("saves a snapshot");
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) {
+        self.sandbox.send(self.id, to, message);
+    }
+
+    fn peers(&mut self, peers: Peers) {
+        self.sandbox.update_peers(self.id, peers);
+    }
+
+    fn raise_boot_count(&mut self, _: u32) {
+        self.fail("raises its boot count");
+    }
+
+    fn abort(&mut self, _: u64) {
+        self.fail("gives up its disk as stalled");
+    }
+
+    fn incarnation_mismatch(&mut self, peer: NodeId, _: u64, _: u64) {
+        self.fail(&format!("meets another incarnation of {peer}"));
+    }
+
+    fn recovery(&mut self, report: RecoveryReport) {
+        if let RecoveryReport::RolledBack { .. } = report {
+            self.fail("takes its disk for an older image");
+        }
+    }
+
+    fn quarantined(&mut self, _: Quarantine) {
+        self.fail("is quarantined");
+    }
+
+    fn hashes_differ(&mut self, index: Index, _: BTreeMap<NodeId, u64>) {
+        self.fail(&format!("finds different states at entry {index}"));
     }
 }

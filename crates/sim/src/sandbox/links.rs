@@ -212,7 +212,7 @@ impl Sandbox {
 
     fn push_event(&mut self, id: NodeId, event: Event) {
         if let Some(running) = &mut self.host(id).node.running {
-            running.inbox.push(event);
+            running.driver.push(event);
         }
     }
 }

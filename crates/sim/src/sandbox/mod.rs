@@ -129,7 +129,7 @@ impl Sandbox {
     /// A member's consensus module, if its process runs.
     #[must_use]
     pub fn raft(&self, member: NodeId) -> Option<&Raft> {
-        Some(self.hosts.get(&member)?.node.running.as_ref()?.member.raft())
+        Some(self.hosts.get(&member)?.node.running.as_ref()?.driver.member().raft())
     }
 
     /// The observations since the last call, each with its time.
@@ -240,7 +240,7 @@ impl Sandbox {
                 let sequence = self.requests;
                 let running =
                     self.host(id).node.running.as_mut().expect("a responsive member runs");
-                running.inbox.push(event(ProposalId { boot_id: running.boot_id, sequence }));
+                running.driver.push(event(ProposalId { boot_id: running.boot_id, sequence }));
                 return self.step(id);
             }
             Some(id) => format!("The request fails: {id} does not respond."),
@@ -276,7 +276,7 @@ impl Sandbox {
             let after_us = self.choices.between(ELECTION_US, 2 * ELECTION_US);
             let due_us = self.now_us() + after_us;
             if let Some(running) = &mut self.host(id).node.running {
-                *running.member.timer_deadline_mut(Timer::Election) = Some(due_us);
+                *running.driver.member_mut().timer_deadline_mut(Timer::Election) = Some(due_us);
             }
             self.schedule(id);
         }

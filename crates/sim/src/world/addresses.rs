@@ -160,7 +160,8 @@ impl<A: Application> World<A> {
                     running.moves.insert(*peer, Move { addresses, replaces });
                 }
             }
-            if let Some((tag, change)) = running.moves.correction(&running.member.status()) {
+            if let Some((tag, change)) = running.moves.correction(&running.driver.member().status())
+            {
                 self.note(format_args!("{member} asks to list {:?}", change.addresses));
                 let request_id = self.request_id();
                 self.submit(member, Event::ChangeMembers { request_id, change, tag });

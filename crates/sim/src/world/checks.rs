@@ -57,8 +57,8 @@ impl<A: Application> World<A> {
     /// Checks a member's role, commit index, running hash and queues after a step.
     pub(crate) fn check_member(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
-        let status = running.member.status();
-        let raft = running.member.raft();
+        let status = running.driver.member().status();
+        let raft = running.driver.member().raft();
         raft.check_invariants();
         let term_at = |index| raft.term_at(index);
         let (soft_state, commit, last) = (status.soft_state, status.commit, status.last);
@@ -72,7 +72,7 @@ impl<A: Application> World<A> {
             self.mark_converged(member);
         }
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
-        for bound in running.member.bounds() {
+        for bound in running.driver.member().bounds() {
             self.bounds.check(bound)?;
         }
         self.check_role_change(member, soft_state)
@@ -82,7 +82,7 @@ impl<A: Application> World<A> {
     /// the operator's change should have been rejected.
     pub(crate) fn check_configuration(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
-        let raft = running.member.raft();
+        let raft = running.driver.member().raft();
         if raft.role() == RoleKind::Leader
             && let Some(index) = raft.configuration_index()
             && let Some(term) = raft.term_at(index)
@@ -125,7 +125,7 @@ impl<A: Application> World<A> {
     fn compare_logs(&self) -> Result<(), Violation> {
         let nodes = self.nodes.values().filter(|node| node.is_abandoned == self.is_past);
         let living = nodes.filter_map(|node| node.running.as_ref());
-        let rafts: Vec<&Raft> = living.map(|running| running.member.raft()).collect();
+        let rafts: Vec<&Raft> = living.map(|running| running.driver.member().raft()).collect();
         // A copied member's acknowledgement may cover entries that its other copy lacks.
         let are_copied = self.nodes.values().any(|node| node.was_copied && !node.gone);
         judge(&rafts, |invariant| !are_copied || invariant.number != COMMITS_ARE_DURABLE)
@@ -137,8 +137,8 @@ impl<A: Application> World<A> {
         let Some(running) = node.running.as_ref().filter(|_| !self.ledger.is_marked(member)) else {
             return Ok(());
         };
-        let raft = running.member.raft();
-        let index = running.member.status().machine_durable;
+        let raft = running.driver.member().raft();
+        let index = running.driver.member().status().machine_durable;
         // If the state machine is ahead of the log, the log is about to be reset.
         let Some(term) = raft.term_at(index) else { return Ok(()) };
         let Some(configuration) = raft.configuration_at(index).cloned() else { return Ok(()) };

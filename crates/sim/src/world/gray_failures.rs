@@ -136,7 +136,7 @@ impl<A: Application> World<A> {
         let stall_abort_us = self.options.member.stall_abort_us;
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let (Some(running), Some(write)) = (&node.running, &mut node.write) else { return Ok(()) };
-        let status = running.member.status();
+        let status = running.driver.member().status();
         // A paused process cannot react, and a lack of space is no stall.
         let since_us = write.since_us.max(node.paused_until_us);
         if status.log_full {

@@ -46,7 +46,7 @@ impl<A: Application> World<A> {
         if let Job::Write(batch) = job {
             let since_us = self.queue.now_us();
             let shown_us = node.clocks.now(since_us).monotonic_us;
-            let led = running.member.status().soft_state.role == RoleKind::Leader;
+            let led = running.driver.member().status().soft_state.role == RoleKind::Leader;
             node.write = Some(PendingWrite { since_us, shown_us, led });
             self.invariants.begin_write(member, batch.into());
             range = SYNC_US;

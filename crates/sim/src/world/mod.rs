@@ -373,7 +373,7 @@ impl<A: Application> World<A> {
     /// The status of a running member.
     #[must_use]
     pub fn status(&self, member: NodeId) -> Option<Status> {
-        Some(self.nodes[&member].running.as_ref()?.member.status())
+        Some(self.nodes[&member].running.as_ref()?.driver.member().status())
     }
 
     /// Whether two members run and can reach each other.
@@ -470,7 +470,7 @@ impl<A: Application> World<A> {
         for (member, node) in &self.nodes {
             let state = match &node.running {
                 Some(running) => {
-                    format!("{:?}, busy: {}", running.member.status(), running.is_busy())
+                    format!("{:?}, busy: {}", running.driver.member().status(), running.is_busy())
                 }
                 None if self.calm.leaves_out(*member) == Some(LeftOut::Down) => {
                     "down, and left so".to_owned()

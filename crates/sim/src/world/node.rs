@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range as Span;
 
+use jangada::driver::Driver;
 use jangada::runtime::{
     Boots, Directory, Force, Moves, OwnAddresses, force_single_member, own_list_entry,
 };
 use jangada::{
-    AppliedState, Effect, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten,
-    Member, MemberAddress, MemberStart, Now, RepairCommand, SavedState, SnapshotWork, StartError,
+    AppliedState, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten, Member,
+    MemberAddress, MemberStart, Now, RepairCommand, SavedState, SnapshotWork, StartError,
     StateMachine, StepResult, Versions, last_time_ms,
 };
 use jangada_net::handshake::NEWEST_VERSION;
@@ -159,7 +160,7 @@ struct RecoveredLog {
 
 /// A member's process. All of it is lost when the process ends.
 pub(crate) struct Running<A: Application> {
-    pub(crate) member: Member<Witness<A::StateMachine>>,
+    pub(crate) driver: Driver<Witness<A::StateMachine>>,
     wal: Wal<DiskHandle>,
     handle: DiskHandle,
     worker: A::Worker,
@@ -180,9 +181,6 @@ pub(crate) struct Running<A: Application> {
     /// The number of the last read.
     pub(crate) batch: u64,
     pub(crate) seen: SharedObservations,
-    /// The events for the next step.
-    pub(crate) inbox: Vec<Event>,
-    pub(crate) effects: Vec<Effect<<A::StateMachine as StateMachine>::Reply>>,
     /// The work of the log thread, in order.
     pub(crate) jobs: VecDeque<Job>,
     /// Whether the first job is in progress.
@@ -337,7 +335,7 @@ impl<A: Application> SimNode<A> {
             error => ExitReason::Start(error.to_string()),
         })?;
         Ok(Running {
-            member,
+            driver: Driver::new(member),
             wal,
             handle,
             worker,
@@ -353,8 +351,6 @@ impl<A: Application> SimNode<A> {
             sequence: self.sequence.saturating_sub(REUSED_SEQUENCES),
             batch: 0,
             seen,
-            inbox: Vec::new(),
-            effects: Vec::new(),
             jobs: VecDeque::new(),
             working: false,
             log_full: false,
@@ -599,11 +595,11 @@ impl<A: Application> Running<A> {
     /// The state machine, wherever it is.
     pub(crate) fn machine(&self) -> &A::StateMachine {
         let job = self.machine_worker.as_ref().and_then(|worker| worker.job.as_ref());
-        job.map_or_else(|| self.member.machine(), |(work, _)| work.machine()).machine()
+        job.map_or_else(|| self.driver.member().machine(), |(work, _)| work.machine()).machine()
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        !self.jobs.is_empty() || !self.inbox.is_empty()
+        !self.jobs.is_empty() || !self.driver.events().is_empty()
     }
 
     pub(crate) fn log_bytes(&self) -> u64 {

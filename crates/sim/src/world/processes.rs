@@ -82,7 +82,7 @@ impl<A: Application> World<A> {
     /// first step.
     fn finish_start(&mut self, member: NodeId, mut running: Running<A>) -> Result<(), Violation> {
         if self.options.placement.unwrap_or(running.machine().placement()) == Placement::Worker {
-            running.member.use_worker();
+            running.driver.member_mut().use_worker();
             running.machine_worker = Some(SimWorker::new());
         }
         let (hard_state, log) = (running.hard_state, running.log.clone());
@@ -106,7 +106,7 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.running = Some(running);
         let running = self.nodes[&member].running.as_ref().expect("the process runs");
-        let peers = running.member.peers();
+        let peers = running.driver.member().peers();
         self.update_peers(member, &peers)?;
         self.with_network(|network, context| network.started(context, member));
         if self.nodes[&member].is_known_to_clients() {

@@ -1,21 +1,29 @@
-//! Delivers events to members, steps them, and carries out their effects, as the runtimes do.
+//! Delivers events to members, and steps them with the runtimes' [`Driver`]. The world provides the
+//! I/O and the clients, and checks each effect.
 
+use std::collections::BTreeMap;
 use std::hash::Hash;
 
-use jangada::{Effect, Event, ProposeError, StateMachine};
+use jangada::driver::{Driver, Io, Process, Response};
+use jangada::{
+    Effect, Event, LogBatch, LogPurge, LogRead, Peers, ProposeError, Quarantine, RecoveryReport,
+    RepairCommand, SnapshotWork, StateMachine, UnsavedState,
+};
 use jangada_entry::ProposalId;
 use jangada_net::PeerMessage;
-use jangada_raft::NodeId;
+use jangada_raft::{Index, NodeId};
 
-use crate::application::{Application, take};
+use crate::application::{Application, Witness, take};
 use crate::invariants::Violation;
 use crate::world::gray_failures::check_snapshot_work;
 use crate::world::jobs::WORK_US;
 use crate::world::net::Repeat;
-use crate::world::node::Job;
+use crate::world::node::{Job, Running};
 use crate::world::observer::is_observed;
 use crate::world::panics::caught;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
+
+type Reply<A> = <<A as Application>::StateMachine as StateMachine>::Reply;
 
 /// The delay between an event and the step that handles it. Events that arrive within it share a
 /// step.
@@ -42,7 +50,7 @@ impl<A: Application> World<A> {
             let describe = || self.application.describe(builder.payload());
             self.timeline.proposed(now_us, builder.proposal_id(), describe);
         }
-        running.inbox.push(event);
+        running.driver.push(event);
         let after = self.choices.between(STEP_US.0, STEP_US.1);
         self.schedule_step(member, now_us + after);
     }
@@ -73,33 +81,22 @@ impl<A: Application> World<A> {
         }
         let now = node.clocks.now(self.queue.now_us());
         let Some(running) = node.running.as_mut() else { return Ok(()) };
-        let mut effects = std::mem::take(&mut running.effects);
-        self.bounds.record_inbox(&running.inbox);
+        self.bounds.record_inbox(running.driver.events());
         if is_observed() {
-            running.member.keep_raft_inputs();
+            running.driver.member_mut().keep_raft_inputs();
         }
-        let stepped = caught(|| running.member.step(now, &mut running.inbox, &mut effects));
-        self.observe_steps(member);
+        let mut process = SimProcess { world: self, member, violation: None };
+        let stepped = caught(|| Driver::step(&mut process, now));
+        if let Some(violation) = process.violation {
+            return Err(violation);
+        }
         if let Err(panic) = stepped {
+            self.observe_steps(member);
             return self.handle_panic(member, panic);
         }
-        self.check_configuration(member)?;
-        self.check_applied(member)?;
-        for effect in effects.drain(..) {
-            // If an effect ends the member, its earlier effects are already carried out.
-            if self.nodes[&member].running.is_none() {
-                break;
-            }
-            self.check_snapshot_effect(member, &effect)?;
-            self.effect(member, effect)?;
-        }
         self.lend_machine(member);
-        let Some(running) = self.nodes.get_mut(&member).and_then(|node| node.running.as_mut())
-        else {
-            return Ok(());
-        };
-        running.effects = effects;
-        let next_us = running.member.next_step_us();
+        let Some(running) = &self.nodes[&member].running else { return Ok(()) };
+        let next_us = running.driver.member().next_step_us();
         let next_us = self.nodes[&member].clocks.when(next_us, self.queue.now_us());
         self.schedule_work(member, self.queue.now_us() + WORK_US);
         self.check_member(member)?;
@@ -127,81 +124,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Traces and carries out one effect.
-    fn effect(
-        &mut self,
-        member: NodeId,
-        effect: Effect<<A::StateMachine as StateMachine>::Reply>,
-    ) -> Result<(), Violation> {
-        self.trace_effect(member, &effect);
-        let node = self.nodes.get_mut(&member).expect("there is such a member");
-        let running = node.running.as_mut().expect("a member that was just stepped runs");
-        let boot_id = running.boot_id;
-        match effect {
-            Effect::Write(batch) => {
-                self.operator.actions.snapshots += u64::from(batch.reset.is_some());
-                running.jobs.push_back(Job::Write(batch));
-            }
-            Effect::Read(read) => running.jobs.push_back(Job::Read(read)),
-            Effect::Purge(purge) => running.jobs.push_back(Job::Purge(purge)),
-            Effect::Repair(mend) => running.jobs.push_back(Job::Mend(mend)),
-            Effect::SnapshotWork(work) => {
-                let quarantine = running.member.quarantine();
-                running
-                    .jobs
-                    .push_back(Job::Snapshot(check_snapshot_work(member, quarantine, work)?));
-            }
-            Effect::SaveState(state) => running.jobs.push_back(Job::Save(state.write())),
-            Effect::Send { to, message } => self.send_to_peer(member, to, message)?,
-            Effect::Reply { sequence, reply } => {
-                self.reply_to_proposal(member, ProposalId { boot_id, sequence }, reply)?;
-            }
-            Effect::Reject { sequence, reason } => {
-                self.reject_proposal(member, ProposalId { boot_id, sequence }, reason)?;
-            }
-            Effect::InDoubt { sequence_max } => {
-                self.happened.push_back(Happened::Doubtful { boot_id, sequence_max });
-            }
-            Effect::ReadReady(batch) => match &mut running.machine_worker {
-                Some(worker) => worker.waiting.push(batch),
-                None => self.serve_read(member, batch),
-            },
-            Effect::ReadExpired(batch) | Effect::ReadRejected(batch) => {
-                self.happened.push_back(Happened::ReadExpired { member, batch });
-            }
-            Effect::Peers(peers) => self.update_peers(member, &peers)?,
-            Effect::ChangeAnswered { outcome, .. } => self.change_answered(member, &outcome),
-            Effect::TransferAnswered { outcome, .. } => self.transfer_answered(member, &outcome),
-            Effect::Stop(ended) => self.handle_stop(member, ended)?,
-            // The world reads the members' status directly.
-            Effect::SoftStateChanged(_) => {}
-            Effect::LeftLeadership => self.finish_shutdown(member),
-            Effect::LeaderCalled(call) => {
-                self.happened.push_back(Happened::LeaderCalled { boot_id, call });
-            }
-            Effect::LeaderResponded { request_id, outcome } => {
-                self.happened.push_back(Happened::LeaderResponded { boot_id, request_id, outcome });
-            }
-            Effect::RaiseBootCount(boots) => self.raise_boot_count(member, boots),
-            Effect::Recovery(report) => self.check_recovery_report(member, report)?,
-            Effect::Abort { stalled_us } => self.check_abort(member, stalled_us)?,
-            Effect::Quarantined(quarantine) => self.check_quarantine(member, quarantine)?,
-            Effect::HashesDiffer { index, hashes } => self.check_hash_mismatch(index, &hashes)?,
-            Effect::IncarnationMismatch { peer, met, shown } => {
-                return Err(Violation {
-                    invariant: "a peer keeps its incarnation",
-                    seen: format!("{member} met {peer} as {met:x} and is shown {shown:x}"),
-                });
-            }
-        }
-        Ok(())
-    }
-
-    fn trace_effect(
-        &mut self,
-        member: NodeId,
-        effect: &Effect<<A::StateMachine as StateMachine>::Reply>,
-    ) {
+    fn trace_effect(&mut self, member: NodeId, effect: &Effect<Reply<A>>) {
         let now_us = self.queue.now_us();
         self.trace.chain(
             |into| {
@@ -239,7 +162,7 @@ impl<A: Application> World<A> {
         &mut self,
         member: NodeId,
         proposal_id: ProposalId,
-        reply: <A::StateMachine as StateMachine>::Reply,
+        reply: Reply<A>,
     ) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.timeline.answered(now_us, member, proposal_id, format_args!("{reply:?}"));
@@ -266,6 +189,167 @@ impl<A: Application> World<A> {
         }
         self.happened.push_back(Happened::Refused { proposal_id, reason });
         Ok(())
+    }
+}
+
+/// The world as one member's process, for one step. The step ends early if an effect ends the
+/// process or a check fails.
+struct SimProcess<'a, A: Application> {
+    world: &'a mut World<A>,
+    member: NodeId,
+    /// The check that has failed. The driver's calls return nothing, so it waits here.
+    violation: Option<Violation>,
+}
+
+impl<A: Application> SimProcess<'_, A> {
+    fn running(&mut self) -> &mut Running<A> {
+        let node = self.world.nodes.get_mut(&self.member).expect("there is such a member");
+        node.running.as_mut().expect("only a running process admits an effect")
+    }
+
+    /// Lets the world act for this member, and keeps the violation that it finds.
+    fn checked(&mut self, act: impl FnOnce(&mut World<A>, NodeId) -> Result<(), Violation>) {
+        if let Err(violation) = act(self.world, self.member) {
+            self.violation.get_or_insert(violation);
+        }
+    }
+}
+
+impl<A: Application> Process for SimProcess<'_, A> {
+    type Machine = Witness<A::StateMachine>;
+
+    fn driver(&mut self) -> Option<&mut Driver<Self::Machine>> {
+        if self.violation.is_some() {
+            return None;
+        }
+        Some(&mut self.world.nodes.get_mut(&self.member)?.running.as_mut()?.driver)
+    }
+
+    fn io(&mut self) -> &mut impl Io {
+        self
+    }
+
+    fn respond(&mut self, response: Response<Reply<A>>) {
+        let (member, boot_id) = (self.member, self.running().boot_id);
+        match response {
+            Response::Proposal { sequence, outcome } => {
+                let proposal_id = ProposalId { boot_id, sequence };
+                self.checked(|world, member| match outcome {
+                    Ok(reply) => world.reply_to_proposal(member, proposal_id, reply),
+                    Err(reason) => world.reject_proposal(member, proposal_id, reason),
+                });
+            }
+            Response::InDoubt { sequence_max } => {
+                self.world.happened.push_back(Happened::Doubtful { boot_id, sequence_max });
+            }
+            Response::Read { batch, outcome: Ok(()) } => match &mut self.running().machine_worker {
+                Some(worker) => worker.waiting.push(batch),
+                None => self.world.serve_read(member, batch),
+            },
+            Response::Read { batch, outcome: Err(_) } => {
+                self.world.happened.push_back(Happened::ReadExpired { member, batch });
+            }
+            Response::Change { outcome, .. } => self.world.change_answered(member, &outcome),
+            Response::Transfer { outcome, .. } => self.world.transfer_answered(member, &outcome),
+            Response::LeaderCalled(call) => {
+                self.world.happened.push_back(Happened::LeaderCalled { boot_id, call });
+            }
+            Response::LeaderResponded { request_id, outcome } => {
+                let responded = Happened::LeaderResponded { boot_id, request_id, outcome };
+                self.world.happened.push_back(responded);
+            }
+            Response::LeftLeadership => self.world.finish_shutdown(member),
+            Response::Stopped(reason) => {
+                self.checked(|world, member| world.handle_stop(member, reason));
+            }
+        }
+    }
+
+    /// Records the configuration and the applied commands, by which the effects are judged.
+    fn inspect_member(&mut self) {
+        self.world.observe_steps(self.member);
+        self.checked(|world, member| {
+            world.check_configuration(member)?;
+            world.check_applied(member)
+        });
+    }
+
+    fn admits(&mut self, effect: &Effect<Reply<A>>) -> bool {
+        if self.driver().is_none() {
+            return false;
+        }
+        self.checked(|world, member| {
+            world.check_snapshot_effect(member, effect)?;
+            world.trace_effect(member, effect);
+            Ok(())
+        });
+        self.violation.is_none()
+    }
+}
+
+impl<A: Application> Io for SimProcess<'_, A> {
+    fn write(&mut self, batch: LogBatch) {
+        self.world.operator.actions.snapshots += u64::from(batch.reset.is_some());
+        self.running().jobs.push_back(Job::Write(batch));
+    }
+
+    fn read(&mut self, read: LogRead) {
+        self.running().jobs.push_back(Job::Read(read));
+    }
+
+    fn purge(&mut self, purge: LogPurge) {
+        self.running().jobs.push_back(Job::Purge(purge));
+    }
+
+    fn repair(&mut self, command: RepairCommand) {
+        self.running().jobs.push_back(Job::Mend(command));
+    }
+
+    fn work(&mut self, work: SnapshotWork) {
+        let quarantine = self.running().driver.member().quarantine();
+        match check_snapshot_work(self.member, quarantine, work) {
+            Ok(work) => self.running().jobs.push_back(Job::Snapshot(work)),
+            Err(violation) => self.violation = Some(violation),
+        }
+    }
+
+    fn save(&mut self, state: UnsavedState) {
+        self.running().jobs.push_back(Job::Save(state.write()));
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) {
+        self.checked(|world, member| world.send_to_peer(member, to, message));
+    }
+
+    fn peers(&mut self, peers: Peers) {
+        self.checked(|world, member| world.update_peers(member, &peers));
+    }
+
+    fn raise_boot_count(&mut self, boots: u32) {
+        self.world.raise_boot_count(self.member, boots);
+    }
+
+    fn abort(&mut self, stalled_us: u64) {
+        self.checked(|world, member| world.check_abort(member, stalled_us));
+    }
+
+    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
+        self.violation = Some(Violation {
+            invariant: "a peer keeps its incarnation",
+            seen: format!("{} met {peer} as {met:x} and is shown {shown:x}", self.member),
+        });
+    }
+
+    fn recovery(&mut self, report: RecoveryReport) {
+        self.checked(|world, member| world.check_recovery_report(member, report));
+    }
+
+    fn quarantined(&mut self, quarantine: Quarantine) {
+        self.checked(|world, member| world.check_quarantine(member, quarantine));
+    }
+
+    fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>) {
+        self.checked(|world, _| world.check_hash_mismatch(index, &hashes));
     }
 }
 

@@ -49,13 +49,16 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
         let Some(worker) = &mut running.machine_worker else { return };
-        if running.member.quarantine().is_some() {
+        if running.driver.member().quarantine().is_some() {
             let rejected = |batch| Happened::ReadExpired { member, batch };
             self.happened.extend(worker.waiting.drain(..).map(rejected));
         }
         let may_be_slow = self.injector.is_possible(Fault::MachineSlow);
         let local = usize::from(may_be_slow && self.choices.below(LOCAL_QUERY_ONE_IN) == 0);
-        let Some(work) = running.member.lend_machine(worker.waiting.len() + local) else { return };
+        let Some(work) = running.driver.member_mut().lend_machine(worker.waiting.len() + local)
+        else {
+            return;
+        };
         let reads =
             if work.admits_queries() { std::mem::take(&mut worker.waiting) } else { vec![] };
         worker.job = Some((work, reads));
@@ -112,7 +115,7 @@ impl<A: Application> World<A> {
             return self.handle_panic(member, panic);
         }
         let (work, _) = worker.job.take().expect("the worker has a job");
-        running.member.return_machine(work);
+        running.driver.member_mut().return_machine(work);
         self.check_applied(member)?;
         self.schedule_work(member, now_us + WORK_US);
         self.deliver(member, Event::MachineReturned);
@@ -137,9 +140,10 @@ impl<A: Application> World<A> {
                 })
             }
             Effect::SaveState(state) => {
-                let (status, index) = (running.member.status(), state.applied);
+                let (status, index) = (running.driver.member().status(), state.applied);
                 let is_own = !status.needs_snapshot && index <= status.applied_state.applied.index;
-                let durable = running.member.raft().durable_index().max(status.machine_durable);
+                let durable =
+                    running.driver.member().raft().durable_index().max(status.machine_durable);
                 if !is_own || index <= durable {
                     return Ok(());
                 }

@@ -25,8 +25,9 @@ use super::metrics::NodeMetrics;
 use super::open::Opened;
 use super::snapshot_thread::{self, SnapshotJob};
 use super::transport::Transport;
+use crate::driver::Io;
 use crate::driver::clock::Clock;
-use crate::driver::{Driver, Io};
+use crate::driver::serving::ServingDriver;
 use crate::handle::{Inbox, Shared};
 use crate::host::addresses::{Move, Moves, correct_list};
 use crate::host::keys;
@@ -124,7 +125,7 @@ impl<M: StateMachine> Opened<M> {
 /// Steps the member whenever it has events or a deadline passes. Returns why the member stopped by
 /// itself, if it did. Other tasks run between iterations, so batches form under load.
 async fn run_loop<M: StateMachine>(
-    driver: &mut Driver<M>,
+    driver: &mut ServingDriver<M>,
     clock: &Clock,
     mut io: Network,
     metrics: &NodeMetrics,

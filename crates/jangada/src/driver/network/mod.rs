@@ -1,4 +1,4 @@
-//! The networked driver: one member on a real disk and network.
+//! The networked runtime: one member on a real disk and network.
 //!
 //! [`open()`] prepares a member, and [`Opened::run`] runs it on the caller's event loop. [`Node`]
 //! does both on its own thread.

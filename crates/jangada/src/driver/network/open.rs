@@ -16,8 +16,8 @@ use super::event_loop::log_quarantine;
 use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
 use super::transport::TransportSource;
-use crate::driver::Driver;
 use crate::driver::clock::Clock;
+use crate::driver::serving::ServingDriver;
 use crate::handle::Handle;
 use crate::host::addresses::OwnAddresses;
 use crate::host::boots::Boots;
@@ -38,7 +38,7 @@ use crate::member::{Member, MemberStart, StartError, StopReason};
 
 /// An opened member, which sends and accepts nothing until it runs.
 pub struct Opened<M: StateMachine> {
-    pub(super) driver: Driver<M>,
+    pub(super) driver: ServingDriver<M>,
     pub(super) handle: Handle<M>,
     pub(super) clock: Clock,
     pub(super) log: OpenLog,
@@ -124,7 +124,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     }
     let proof = proof(&config, &disk)?;
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
-    let (driver, handle) = Driver::new(boot_id, config.group, member);
+    let (driver, handle) = ServingDriver::new(boot_id, config.group, member);
     let carrier = match config.transport.take() {
         Some(transport) => TransportSource::Custom(transport),
         None => TransportSource::Tcp(listen(&mut config)?),

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
-use jangada::{Effect, Event, NodeMetrics, PendingRequests};
+use jangada::driver::Response;
+use jangada::{Event, NodeMetrics, PendingRequests, ReadError};
 use jangada_api::errors::ApiError;
 use jangada_api::machine::KvMachine;
 use jangada_api::methods::Method;
@@ -601,21 +602,21 @@ impl Service {
         happened: Happened<jangada_kv::Reply>,
         ended: &mut Vec<CallId>,
     ) -> Option<u64> {
-        let (number, effect) = match happened {
-            Happened::Replied { proposal_id, reply } => {
-                (proposal_id.boot_id, Effect::Reply { sequence: proposal_id.sequence, reply })
+        let (number, response) = match happened {
+            Happened::Replied { proposal_id: ProposalId { boot_id, sequence }, reply } => {
+                (boot_id, Response::Proposal { sequence, outcome: Ok(reply) })
             }
-            Happened::Refused { proposal_id, reason } => {
-                (proposal_id.boot_id, Effect::Reject { sequence: proposal_id.sequence, reason })
+            Happened::Refused { proposal_id: ProposalId { boot_id, sequence }, reason } => {
+                (boot_id, Response::Proposal { sequence, outcome: Err(reason) })
             }
             Happened::Doubtful { boot_id, sequence_max } => {
-                (boot_id, Effect::InDoubt { sequence_max })
+                (boot_id, Response::InDoubt { sequence_max })
             }
             Happened::ReadReady { member, batch } => {
-                (self.number(member), Effect::ReadReady(batch))
+                (self.number(member), Response::Read { batch, outcome: Ok(()) })
             }
             Happened::ReadExpired { member, batch } => {
-                (self.number(member), Effect::ReadExpired(batch))
+                (self.number(member), Response::Read { batch, outcome: Err(ReadError::NoLeader) })
             }
             Happened::Ended { member, boot_id } => {
                 let lost = self.calls.iter().filter(|(_, call)| call.boot_id == boot_id);
@@ -632,17 +633,16 @@ impl Service {
                 }
                 return None;
             }
-            Happened::LeaderCalled { boot_id, call } => (boot_id, Effect::LeaderCalled(call)),
+            Happened::LeaderCalled { boot_id, call } => (boot_id, Response::LeaderCalled(call)),
             Happened::LeaderResponded { boot_id, request_id, outcome } => {
-                (boot_id, Effect::LeaderResponded { request_id, outcome })
+                (boot_id, Response::LeaderResponded { request_id, outcome })
             }
             Happened::Started { .. } => return None,
             Happened::Timer(token) => return Some(token),
         };
         let process = self.processes.values_mut().find(|process| process.number == number);
         if let Some(process) = process {
-            let left = process.pending.keep(effect);
-            assert!(left.is_none(), "what concerns clients is kept for them");
+            process.pending.keep(response);
             process.has_new_results = true;
         }
         None
