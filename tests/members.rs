@@ -10,6 +10,8 @@ use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::{run, until};
+use jangada::runtime::{LogStatus, StateRecord};
+use jangada::wal::FileDisk;
 use jangada_api::proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
@@ -471,8 +473,12 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
         })
         .await;
         cluster.process(new).logged("ready to serve client requests").await;
-        let saved = cluster.members[new].data.join("member/joined-members");
-        until(async || (!saved.exists()).then_some(())).await;
+        let log = FileDisk::read_only(cluster.members[new].data.join("member/wal")).unwrap();
+        until(async || {
+            let record = StateRecord::open(log.clone(), LogStatus::Present).ok()?;
+            record.state().joined_members.is_empty().then_some(())
+        })
+        .await;
     });
 }
 
@@ -885,6 +891,21 @@ fn a_member_that_is_forced_at_another_address_ignores_its_own_port() {
         command.arg(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
         command.arg(format!("--initial-cluster=default=http://127.0.0.1:{port}"));
         Process::start("forced", command, &cluster.home().join("forced.log")).logged(FORCED).await;
+    });
+}
+
+#[test]
+fn force_new_cluster_acts_again_after_a_start_without_it() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let force: &[&str] = &["--force-new-cluster"];
+        for (flags, bumps) in [(force, 1), (force, 1), (&[], 1), (force, 2)] {
+            cluster.kill(0).await;
+            cluster.start_with(0, flags);
+            cluster.ready(0).await;
+            let revision = cluster.client(0).put_key("key", "").await.unwrap();
+            assert_eq!(revision / 1_000_000_000, bumps);
+        }
     });
 }
 

@@ -125,6 +125,7 @@ pub use handle::session::{Session, SessionAnswer, SessionError};
 pub use handle::{Handle, Proposed, ReadBarrier, ReadError};
 pub use host::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
 pub use host::forced::ForceError;
+pub use host::record::OwnStateError;
 pub use log::store::{LogStore, LogWrite};
 pub use log::{Log, MemoryLog, last_time_ms};
 pub use machine::applied_state::{
@@ -188,7 +189,10 @@ pub mod runtime {
     pub use crate::host::addresses::{Move, Moves, OwnAddresses};
     pub use crate::host::boots::Boots;
     pub use crate::host::forced::{Force, force_single_member};
+    pub use crate::host::keys::create_identity;
+    pub use crate::host::own_state::OwnState;
     pub use crate::host::peers::{Contacts, Directory};
+    pub use crate::host::record::{LogStatus, OWN_STATE_FILES, StateRecord, is_disk_full};
 }
 
 pub use bytes::Bytes;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +15,9 @@ use jangada::net::{
     fetch_member_list,
 };
 use jangada::raft::{Message, Term, VoteResponse};
-use jangada::{Config, FEATURE_LEVEL, Node, NodeId};
+use jangada::runtime::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
+use jangada::wal::FileDisk;
+use jangada::{Config, FEATURE_LEVEL, Node, NodeError, NodeId, OwnStateError};
 use tokio::sync::Notify;
 
 /// Only ends a step that hangs.
@@ -55,6 +58,64 @@ fn an_impostor_of_a_member_is_ignored() {
     propose(&nodes[0], b"after");
     assert_eq!(journal(&nodes[2]), [b"before".to_vec(), b"after".to_vec()]);
     assert!(nodes[0].handle().status().soft_state.term < Term(term.0 + 1000));
+}
+
+/// What a member has saved in its log's directory.
+fn own_state(directory: &Path) -> OwnState {
+    let disk = FileDisk::read_only(directory).unwrap();
+    loop {
+        // A running member may change both copies while they are read.
+        match StateRecord::open(disk.clone(), LogStatus::Present) {
+            Err(OwnStateError::Damaged) => {}
+            record => return record.unwrap().state(),
+        }
+    }
+}
+
+#[test]
+fn a_member_keeps_its_peers_keys_with_one_copy_of_its_record_and_does_not_start_with_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let (places, log) = (places(2), directory.path().join("member-1"));
+    let start = |force_new_cluster| {
+        let config = Config { force_new_cluster, ..config(NodeId(1), &places, directory.path()) };
+        Node::start(config, Journal::default())
+    };
+    let mut nodes = start_all(&places, directory.path());
+    propose(&nodes[0], b"kept");
+    while own_state(&log).peer_keys.is_empty() {
+        std::thread::yield_now();
+    }
+    let other = nodes.pop().unwrap();
+    drop(nodes);
+    let files = OWN_STATE_FILES.map(|name| log.join(name));
+
+    // A force that is refused must not leave an empty record behind.
+    let aside = files.each_ref().map(|file| file.with_extension("aside"));
+    files.iter().zip(&aside).for_each(|(file, aside)| std::fs::rename(file, aside).unwrap());
+    assert!(matches!(start(true), Err(NodeError::Force(_))));
+    assert!(matches!(start(false), Err(NodeError::OwnState { error: OwnStateError::Missing, .. })));
+    files.iter().zip(&aside).for_each(|(file, aside)| std::fs::rename(aside, file).unwrap());
+    other.stop().unwrap();
+
+    for file in &files {
+        let before = own_state(&log);
+        std::fs::write(file, "damaged").unwrap();
+        start(false).unwrap().stop().unwrap();
+        let after = own_state(&log);
+        assert_eq!(
+            (after.peer_keys, after.boots.count),
+            (before.peer_keys, before.boots.count + 1)
+        );
+    }
+    files.iter().for_each(|file| std::fs::write(file, "damaged").unwrap());
+    for force in [false, true] {
+        let refused = start(force).map(drop).unwrap_err();
+        assert!(matches!(refused, NodeError::OwnState { error: OwnStateError::Damaged, .. }));
+    }
+    // The remedy that the error names.
+    files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    start(true).unwrap().stop().unwrap();
+    assert_eq!(journal(&start(false).unwrap()), [b"kept".to_vec()]);
 }
 
 /// A program without a key that dials the first member at `address`.
@@ -123,7 +184,7 @@ fn a_member_without_a_quorum_rejects_a_stranger_at_an_outdated_seed() {
         Node::start(config, Journal::default()).expect("the member starts")
     };
     let nodes = [start(1), start(2)];
-    while !directory.path().join("member-1/spent-seeds").exists() {
+    while own_state(&directory.path().join("member-1")).spent_seeds.is_empty() {
         propose(&nodes[0], b"with a quorum");
     }
     let cluster = config(NodeId(1), &places, directory.path()).cluster;
@@ -156,10 +217,7 @@ fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
         }
     };
     let of_member = |id: u64, file: &str| directory.path().join(format!("member-{id}")).join(file);
-    let knows_keys = || {
-        let keys = std::fs::read_to_string(of_member(1, "known-peers")).unwrap_or_default();
-        keys.lines().any(|line| line.starts_with("2 "))
-    };
+    let knows_keys = || own_state(&of_member(1, "")).peer_keys.contains_key(&NodeId(2));
 
     let mut nodes = start_all(&places, directory.path());
     while !knows_keys() {

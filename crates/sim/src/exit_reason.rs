@@ -3,7 +3,7 @@
 
 use std::io;
 
-use jangada::ForceError;
+use jangada::{ForceError, OwnStateError};
 use jangada_raft::NodeId;
 use jangada_wal::{OpenError, WalError};
 
@@ -32,6 +32,15 @@ impl From<ForceError> for ExitReason {
     fn from(error: ForceError) -> ExitReason {
         match error {
             ForceError::Log(error) => ExitReason::Wal(error),
+            error => ExitReason::Start(error.to_string()),
+        }
+    }
+}
+
+impl From<OwnStateError> for ExitReason {
+    fn from(error: OwnStateError) -> ExitReason {
+        match error {
+            OwnStateError::Io(error) => ExitReason::Io(error),
             error => ExitReason::Start(error.to_string()),
         }
     }

@@ -3,6 +3,7 @@
 mod embedding;
 mod members;
 mod membership;
+mod own_state;
 mod partitions;
 mod sessions;
 mod versions;

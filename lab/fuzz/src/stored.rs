@@ -2,6 +2,7 @@
 //! may make a member stop or diverge.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada::runtime::OwnState;
 use jangada::{AppliedState, Index, MemberMetadata, PeerIncarnations, Quarantine};
 use jangada_kv::fuzz::{check_command, check_member, check_row, check_row_key, row};
 use jangada_kv::{
@@ -101,6 +102,9 @@ fn notes(data: &[u8]) {
         Ok(applied_state) => assert_eq!(applied_state.encode(), data, "a record has one encoding"),
         Err(error) => check_error_message(&error),
     }
+    if let Some(state) = OwnState::decode(data) {
+        assert_eq!(state.encode(), data, "a member's own state has one encoding");
+    }
     match MemberMetadata::decode(data) {
         Ok(metadata) => {
             assert!(data.is_empty() || metadata.encode() == data, "notes have one encoding");
@@ -196,6 +200,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
     let metadata = MemberMetadata { peer_incarnations: met, quarantine, ..Default::default() };
     seeds.push([&[4][..], &metadata.encode()].concat());
+    let own_state = OwnState {
+        peer_keys: [(jangada_raft::NodeId(2), jangada_net::handshake::PublicKey([3; 32]))].into(),
+        spent_seeds: vec!["a:1".to_owned()],
+        joined_members: vec![4; 5],
+        ..OwnState::default()
+    };
+    seeds.push([&[4][..], &own_state.encode()].concat());
     seeds.extend(crate::entry::seeds().iter().map(|seed| [&[5][..], seed].concat()));
     seeds
 }

@@ -28,7 +28,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::time::Duration;
 
 use jangada_net::handshake::checksum_of;
@@ -37,21 +37,11 @@ use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 use jangada_wal::Disk;
 use tokio::sync::Notify;
 
-use super::lines;
+use super::record::{StateRecord, is_disk_full};
 use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::members_of;
 use crate::member::{Peers, Status};
-
-/// The file, next to the log, with the overruled addresses (rule 2), one on each line.
-const OVERRULED: &str = "overruled-addresses";
-
-const OVERRULED_HEADER: &str = "jangada addresses 1";
-
-/// The file with the unconfirmed addresses (rule 3). Each line holds those of one start.
-const UNCONFIRMED: &str = "unconfirmed-addresses";
-
-const UNCONFIRMED_HEADER: &str = "jangada unconfirmed addresses 1";
 
 /// Limits the starts whose addresses are remembered. The leader corrects the list within seconds,
 /// and a member rarely moves this often without a leader.
@@ -102,9 +92,9 @@ fn sorted(addresses: &[String]) -> Vec<String> {
 }
 
 impl OwnAddresses {
-    fn load<D: Disk>(disk: &D) -> OwnAddresses {
-        let overruled = lines::load(disk, OVERRULED, OVERRULED_HEADER);
-        let unconfirmed = lines::load(disk, UNCONFIRMED, UNCONFIRMED_HEADER);
+    fn load<D: Disk>(record: &StateRecord<D>) -> OwnAddresses {
+        let state = record.state();
+        let (overruled, unconfirmed) = (state.overruled_addresses, state.unconfirmed_addresses);
         OwnAddresses { overruled, unconfirmed, ..OwnAddresses::default() }
     }
 
@@ -112,11 +102,11 @@ impl OwnAddresses {
     ///
     /// # Errors
     /// If the disk is full or fails.
-    pub fn save<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        // The overruled addresses are saved first, because they also clear the unconfirmed ones if
-        // a crash comes in between.
-        lines::save(disk, OVERRULED, OVERRULED_HEADER, &self.overruled)?;
-        lines::save(disk, UNCONFIRMED, UNCONFIRMED_HEADER, &self.unconfirmed)
+    pub fn save<D: Disk>(&self, record: &StateRecord<D>) -> io::Result<()> {
+        record.update(|state| {
+            state.overruled_addresses.clone_from(&self.overruled);
+            state.unconfirmed_addresses.clone_from(&self.unconfirmed);
+        })
     }
 
     /// Compares the flags of a new start with the list (rule 1). Forgets what was overruled if the
@@ -150,18 +140,13 @@ impl OwnAddresses {
     pub(crate) fn open<D: Disk>(
         advertised: &[String],
         listed: &[String],
-        disk: &D,
+        record: &StateRecord<D>,
     ) -> io::Result<OwnAddresses> {
-        let saved = OwnAddresses::load(disk);
+        let saved = OwnAddresses::load(record);
         let own = saved.clone().started(advertised, listed);
         if (&own.overruled, &own.unconfirmed) != (&saved.overruled, &saved.unconfirmed) {
-            match own.save(disk) {
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-                    ) =>
-                {
+            match own.save(record) {
+                Err(error) if is_disk_full(&error) => {
                     tracing::warn!(%error, "cannot save the addresses that this member advertises");
                 }
                 saved => saved?,
@@ -400,18 +385,23 @@ mod tests {
     use jangada_wal::MemoryDisk;
 
     use super::*;
+    use crate::host::record::LogStatus;
+
+    fn record(disk: &MemoryDisk) -> StateRecord<MemoryDisk> {
+        StateRecord::open(disk.clone(), LogStatus::Absent).unwrap()
+    }
 
     fn at(address: &str) -> Vec<String> {
         vec![address.to_owned()]
     }
 
     fn start(flags: &str, listed: &str, disk: &MemoryDisk) -> OwnAddresses {
-        OwnAddresses::open(&at(flags), &at(listed), disk).expect("a sound disk")
+        OwnAddresses::open(&at(flags), &at(listed), &record(disk)).expect("a sound disk")
     }
 
     fn lists(own: &mut OwnAddresses, listed: &str, disk: &MemoryDisk) -> bool {
         if own.update(&at(listed)) {
-            own.save(disk).expect("a sound disk");
+            own.save(&record(disk)).expect("a sound disk");
         }
         own.replaces() != 0
     }
@@ -429,15 +419,16 @@ mod tests {
         assert!(!lists(&mut own, update, &disk), "the list has changed since the start");
         let second = start(again, update, &disk).replaces() != 0;
         assert_eq!((first, second), (expect.0, expect.1), "{flags} {listed} {update} {again}");
-        let overruled = OwnAddresses::load(&disk).overruled;
+        let overruled = OwnAddresses::load(&record(&disk)).overruled;
         assert_eq!(overruled, expect.2, "{flags} {listed} {update} {again}");
     }
 
     #[test]
     fn a_new_member_without_a_list_replaces_the_addresses_of_its_first_start() {
         let disk = MemoryDisk::new();
-        let replaces =
-            |flags| OwnAddresses::open(&at(flags), &[], &disk).expect("a sound disk").replaces();
+        let replaces = |flags| {
+            OwnAddresses::open(&at(flags), &[], &record(&disk)).expect("a sound disk").replaces()
+        };
         let first = checksum_of(&at("a"));
         assert_eq!(["a", "a", "b", "c"].map(replaces), [0, 0, first, first]);
     }
@@ -487,8 +478,8 @@ mod tests {
     #[test]
     fn a_new_member_that_moves_before_its_addition_is_applied_gets_its_new_address_listed() {
         let disk = MemoryDisk::new();
-        OwnAddresses::open(&at("b"), &[], &disk).expect("a sound disk");
-        let mut own = OwnAddresses::open(&at("c"), &[], &disk).expect("a sound disk");
+        OwnAddresses::open(&at("b"), &[], &record(&disk)).expect("a sound disk");
+        let mut own = OwnAddresses::open(&at("c"), &[], &record(&disk)).expect("a sound disk");
         assert!(lists(&mut own, "b", &disk), "it was added with its first address");
     }
 

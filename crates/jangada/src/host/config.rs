@@ -86,8 +86,8 @@ pub struct Config {
     /// The log's directory, if the caller has opened it already, in order to hold its lock while
     /// the state machine is opened.
     pub log_disk: Option<FileDisk>,
-    /// Replaces the built-in log. `log_directory` then holds only saved states and small files, and
-    /// `log_options` has no effect.
+    /// Replaces the built-in log. `log_directory` then holds only saved states and the member's own
+    /// state, but must last as long as the store. `log_options` has no effect.
     pub log_store: Option<Box<dyn LogStore>>,
     /// Carries the messages between members in place of the built-in transport. All members must
     /// use the same kind. The member then opens no socket, and addresses are any text that the

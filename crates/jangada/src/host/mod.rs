@@ -6,5 +6,6 @@ pub(crate) mod boots;
 pub(crate) mod config;
 pub(crate) mod forced;
 pub(crate) mod keys;
-mod lines;
+pub(crate) mod own_state;
 pub(crate) mod peers;
+pub(crate) mod record;

@@ -7,8 +7,8 @@
 //! ```text
 //! member/snap/db       the store's file, which etcd refuses to open
 //! member/snap/values/  the store's value log
-//! member/wal/          the log, unless --wal-dir names another directory
-//! member/*             the lock, and small files about the last run
+//! member/wal/          the log and the member's own state, unless --wal-dir names another place
+//! member/*             the lock, and the record of a clean shutdown
 //! ```
 //!
 //! The member's folder and the log's are both locked, or two processes with different log

@@ -7,11 +7,11 @@
 //! Left in the configuration, the flag would drop members that joined since, and their writes. So
 //! it is ignored until a start without it.
 
-use std::fs::File;
 use std::io;
-use std::path::PathBuf;
 
 use bytes::BytesMut;
+use jangada::runtime::{StateRecord, is_disk_full};
+use jangada::wal::FileDisk;
 use jangada_kv::Command;
 
 use crate::config::Config;
@@ -19,9 +19,6 @@ use crate::config::Config;
 /// How far the revision jumps: more writes than a member can lag by. It is also the default of
 /// `snapshot restore --bump-revision`.
 const REVISION_BUMP: u64 = 1_000_000_000;
-
-/// An empty file in the member's folder, which exists if the last start had the flag.
-const NAME: &str = "forced";
 
 /// The entry that follows the forced configuration.
 pub(super) fn command() -> Vec<u8> {
@@ -32,34 +29,42 @@ pub(super) fn command() -> Vec<u8> {
 
 /// Whether this start has the flag, to be recorded for the next start.
 pub(super) struct Forced {
-    directory: PathBuf,
     has_flag: bool,
 }
 
 impl Forced {
-    /// Clears the flag in `config` if it must not act.
-    pub(super) fn decide(config: &mut Config, has_log: bool) -> Forced {
-        let (directory, has_flag) = (config.member_dir(), config.force_new_cluster);
-        let file = directory.join(NAME);
-        if has_flag && !has_log {
-            // Installers pass the flag at every start, and etcd ignores it too.
-            let directory = config.wal_dir.display();
-            tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
-            config.force_new_cluster = false;
-        } else if has_flag && file.exists() {
-            tracing::warn!(
-                file = %file.display(),
-                "--force-new-cluster is ignored: the last start had it, too; remove the flag, or \
-                 delete the file to force a new cluster again"
-            );
-            config.force_new_cluster = false;
+    /// Clears the flag in `config` if it must not act. `record` is `None` if the member has no log.
+    ///
+    /// A start without the flag is recorded at once. It may still fail, as on a directory that is
+    /// marked as a clone, and the operator must then be able to force a new cluster again.
+    pub(super) fn decide(
+        config: &mut Config,
+        record: Option<StateRecord<FileDisk>>,
+    ) -> io::Result<Forced> {
+        let has_flag = config.force_new_cluster;
+        match record {
+            None if has_flag => {
+                // Installers pass the flag at every start, and etcd ignores it too.
+                let directory = config.wal_dir.display();
+                tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
+                config.force_new_cluster = false;
+            }
+            Some(record) if record.state().was_forced && has_flag => {
+                tracing::warn!(
+                    "--force-new-cluster is ignored: the last start had it, too; remove the flag; \
+                     to force a new cluster again, first start once without it"
+                );
+                config.force_new_cluster = false;
+            }
+            Some(record) if record.state().was_forced => clear(&record)?,
+            None | Some(_) => {}
         }
-        Forced { directory, has_flag }
+        Ok(Forced { has_flag })
     }
 
     /// Records durably whether this start had the flag. Call it once the log is open, before the
     /// member serves.
-    pub(super) fn record(self, config: &Config) -> io::Result<()> {
+    pub(super) fn record(self, config: &Config, record: &StateRecord<FileDisk>) -> io::Result<()> {
         if config.force_new_cluster {
             tracing::warn!(
                 by = REVISION_BUMP,
@@ -67,12 +72,21 @@ impl Forced {
                  writes; a standby keeps its revision"
             );
         }
-        let file = self.directory.join(NAME);
-        match (self.has_flag, file.exists()) {
-            (true, false) => drop(File::create(file)?),
-            (false, true) => std::fs::remove_file(file)?,
-            _ => return Ok(()),
+        match (self.has_flag, record.state().was_forced) {
+            (true, false) => record.update(|state| state.was_forced = true),
+            (false, true) => clear(record),
+            _ => Ok(()),
         }
-        File::open(self.directory)?.sync_all()
+    }
+}
+
+/// Records a start without the flag. If a full disk prevents that, the flag only stays ignored.
+fn clear(record: &StateRecord<FileDisk>) -> io::Result<()> {
+    match record.update(|state| state.was_forced = false) {
+        Err(error) if is_disk_full(&error) => {
+            tracing::warn!(%error, "cannot record that this start has no --force-new-cluster");
+            Ok(())
+        }
+        cleared => cleared,
     }
 }

@@ -4,38 +4,28 @@
 //! received the configuration could call no peer, and so could not tell them a new address. A
 //! failure to save the list does not stop the member, because the peers call it as well.
 
-use std::fs::File;
-use std::io::{self, Write};
-use std::path::Path;
-
 use jangada::net::MemberList;
+use jangada::runtime::StateRecord;
+use jangada::wal::FileDisk;
 use jangada::{InitialClusterState, MemberAddress, NodeId};
 
 use super::start::Start;
 
-/// The file in the member's folder, encoded like the response to a member list request.
-const NAME: &str = "joined-members";
-
-pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
+/// Saves the list in the member's record, encoded like the response to a member list request.
+pub(super) fn save(record: &StateRecord<FileDisk>, member_list: MemberList, own: u64) {
     let bytes = MemberList { member: Some(NodeId(own)), ..member_list }.encode();
-    let write = || {
-        let mut file = File::create(directory.join(NAME))?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        File::open(directory)?.sync_all()
-    };
-    if let Err(error) = write() {
-        tracing::warn!(%error, file = NAME, "cannot save the member list");
+    if let Err(error) = record.update(|state| state.joined_members = bytes.to_vec()) {
+        tracing::warn!(%error, "cannot save the member list");
     }
 }
 
 /// Adds the saved peers and their keys to `start`, if that names no peers.
-pub(super) fn restore(directory: &Path, start: &mut Start) {
+pub(super) fn restore(record: &StateRecord<FileDisk>, start: &mut Start) {
     if start.initial_cluster_state != InitialClusterState::Join || start.members.len() > 1 {
         return;
     }
     let own = NodeId(start.member);
-    let saved = std::fs::read(directory.join(NAME)).ok().and_then(|it| MemberList::decode(&it));
+    let saved = MemberList::decode(&record.state().joined_members);
     let is_own = |saved: &MemberList| (saved.cluster, saved.member) == (start.cluster, Some(own));
     let Some(MemberList { members, keys, .. }) = saved.filter(is_own) else { return };
     let peers = members.into_iter().filter(|peer| peer.id != own);
@@ -46,10 +36,11 @@ pub(super) fn restore(directory: &Path, start: &mut Start) {
 
 /// Removes the list. It must not outlive its use, because a stranger may later listen at a former
 /// member's address.
-pub(super) fn remove(directory: &Path) {
-    if let Err(error) = std::fs::remove_file(directory.join(NAME))
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(%error, file = NAME, "cannot remove the saved member list");
+pub(super) fn remove(record: &StateRecord<FileDisk>) {
+    if record.state().joined_members.is_empty() {
+        return;
+    }
+    if let Err(error) = record.update(|state| state.joined_members.clear()) {
+        tracing::warn!(%error, "cannot remove the saved member list");
     }
 }

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
+use jangada::runtime::{LogStatus, StateRecord};
 use jangada::wal::{FileDisk, Identity, OpenError};
 use jangada::{NodeError, Options, StopReason};
 use jangada_api::machine::{BeforeChange, KvMachine};
@@ -86,7 +87,6 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     if !has_log {
         config.discover()?;
     }
-    let forced = forced::Forced::decide(&mut config, has_log);
     start::check_flags(&config, has_log)?;
     raise_open_files_limit();
     let mut listeners = config.listen()?;
@@ -98,6 +98,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     if let Some(directories) = &existing {
         rollback::resolve(&config, &directories.log, engine_options)?;
     }
+    let with_log = existing.as_ref().filter(|_| has_log);
+    let record = with_log.map(|it| open_record(&config, &it.log, has_log)).transpose()?;
+    let forced = forced::Forced::decide(&mut config, record)?;
     let acceptor = security::of_clients(&config)?;
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
@@ -106,10 +109,14 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     // Holds the locks until the member has stopped.
     let directories = existing.map_or_else(|| config.open_directories(), Ok)?;
     let disk = directories.log.clone();
-    if let Some(member_list) = member_list {
-        joined_members::save(&config.member_dir(), member_list, start.member);
+    {
+        // The node opens the record again, and no other may be in use from then on.
+        let record = open_record(&config, &disk, has_log)?;
+        if let Some(member_list) = member_list {
+            joined_members::save(&record, member_list, start.member);
+        }
+        joined_members::restore(&record, &mut start);
     }
-    joined_members::restore(&config.member_dir(), &mut start);
     let metrics = Arc::new(new_metrics(&config));
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
@@ -132,7 +139,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
     let opened = jangada::open(node, machine)?;
-    forced.record(&config)?;
+    forced.record(&config, &opened.record())?;
     layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
     rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
@@ -157,6 +164,18 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         tracing::warn!(%error, "cannot remove the empty store and log of this rejected start");
     }
     ended
+}
+
+/// Reads the record of the member's own state, before the node is opened.
+fn open_record(
+    config: &Config,
+    log: &FileDisk,
+    has_log: bool,
+) -> Result<StateRecord<FileDisk>, NodeError> {
+    let status =
+        if has_log { LogStatus::of_existing(config.force_new_cluster) } else { LogStatus::Absent };
+    StateRecord::open(log.clone(), status)
+        .map_err(|error| NodeError::OwnState { directory: config.wal_dir.clone(), error })
 }
 
 /// Determines this member's identity: from its log, from the flags of a new cluster, or by asking

@@ -20,7 +20,7 @@ use jangada::runtime::Boots;
 use jangada::wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 use jangada_kv::{EngineError, Options, VALUES_FOLDER};
 
-use super::{CleanShutdown, RunError, machine};
+use super::{CleanShutdown, RunError, machine, open_record};
 use crate::config::{Config, ConfigError};
 use crate::etcd_file::log::files;
 
@@ -100,7 +100,7 @@ fn resolve_overlay(
     let newer = match overlay.newer_log(log) {
         Ok(newer) if !is_alone(&newer.configuration) => {
             // The copy has put the count of starts back, but the member has forgotten nothing.
-            Boots::add_starts(log, overlay.segments_begun())?;
+            Boots::add_starts(&open_record(config, log, true)?, overlay.segments_begun())?;
             return Ok(keep_newer_log(config, log, options)?);
         }
         Ok(newer) if newer.is_whole => Some(newer),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::net::Security as PeerSecurity;
+use jangada::runtime::StateRecord;
 use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
 use jangada_api::machine::KvMachine;
@@ -54,7 +55,7 @@ pub(super) async fn serve(
     service: ApiService<LocalMember>,
     resources: ServeResources,
 ) -> Result<(), RunError> {
-    let handle = opened.handle();
+    let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
     let ServeResources { listeners, acceptor, security, accepting, clean_shutdown, metrics } =
         resources;
@@ -67,7 +68,7 @@ pub(super) async fn serve(
     );
     let lessor = spawn_lessor(&api, metrics, election_timeout);
     let mut member = spawn_local(opened.run());
-    let mut background = spawn_tasks(config, &api, &service, security)?;
+    let mut background = spawn_tasks(config, &api, &service, security, record)?;
     background.push(lessor);
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
@@ -168,6 +169,7 @@ fn spawn_tasks(
     api: &LocalMember,
     service: &ApiService<LocalMember>,
     security: Arc<dyn PeerSecurity>,
+    record: StateRecord<FileDisk>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
@@ -176,7 +178,7 @@ fn spawn_tasks(
     if let Some(settings) = config.auto_compaction {
         tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
-    tasks.push(spawn_local(publish(api.clone(), config)));
+    tasks.push(spawn_local(publish(api.clone(), config, record)));
     Ok(tasks)
 }
 
@@ -278,10 +280,10 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// Publishes this member's name and client URLs, then notifies the service manager. Without a
 /// leader it notifies after a timeout, because the manager may start the other members only
 /// afterwards.
-async fn publish(api: LocalMember, config: Config) {
+async fn publish(api: LocalMember, config: Config, record: StateRecord<FileDisk>) {
     let (ready_timeout, supervisor) =
         (config.limits.ready_timeout, std::env::var_os("NOTIFY_SOCKET"));
-    let published = publish_until_known(api, config);
+    let published = publish_until_known(api, config, record);
     let mut published = std::pin::pin!(published);
     let in_time = tokio::time::timeout(ready_timeout, published.as_mut()).await.is_ok();
     if let Some(supervisor) = supervisor
@@ -295,7 +297,7 @@ async fn publish(api: LocalMember, config: Config) {
 }
 
 /// Proposes this member's attributes until the store has them.
-async fn publish_until_known(api: LocalMember, config: Config) {
+async fn publish_until_known(api: LocalMember, config: Config, record: StateRecord<FileDisk>) {
     let own = jangada_kv::MemberAttributes {
         id: api.status().member_id,
         name: config.name.clone(),
@@ -308,14 +310,13 @@ async fn publish_until_known(api: LocalMember, config: Config) {
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
-    let member_dir = config.member_dir();
     tokio::spawn(async move {
         // Until the store persists the members, a corrupt log would lose them.
         let applied = api.status().applied_index;
         while api.store().durable_index() < applied {
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
-        super::joined_members::remove(&member_dir);
+        tokio::task::spawn_blocking(move || super::joined_members::remove(&record));
     });
     tracing::info!(
         name = config.name,

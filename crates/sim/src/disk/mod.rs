@@ -638,11 +638,13 @@ pub(crate) fn is_of_log(name: &str) -> bool {
     name.starts_with("segment-") || name.starts_with("spare-")
 }
 
-/// The files with a member's own state, which belong neither to the log nor to the storage engine.
-const MEMBER_FILES: [&str; 3] = ["boots", "overruled-addresses", "unconfirmed-addresses"];
+/// Whether a file is a copy of the member's own state.
+pub(crate) fn is_of_own_state(name: &str) -> bool {
+    jangada::runtime::OWN_STATE_FILES.contains(&name)
+}
 
 pub(crate) fn is_of_engine(name: &str) -> bool {
-    !is_of_log(name) && !MEMBER_FILES.iter().any(|file| name.starts_with(file))
+    !is_of_log(name) && !is_of_own_state(name)
 }
 
 impl State {

@@ -103,6 +103,8 @@ impl Host {
     fn corrupt_log(&self) -> Result<(), ExitReason> {
         let nothing =
             LastApplied { applied: LogId::default(), configuration: Configuration::default() };
+        // A host that has never started gets a log here, which needs a record.
+        self.node.open_record(&self.node.disk.handle())?;
         let (mut wal, log) = match self.node.open_log(&self.node.disk.handle(), &nothing, &[], 0) {
             // The only voter has lost its log before.
             Err(ExitReason::Open(OpenError::Alone { .. })) => return Ok(()),

@@ -11,10 +11,12 @@
 //!    so for a rollback.
 
 use jangada::RecoveryReport;
+use jangada::runtime::{LogStatus, StateRecord};
 use jangada_net::ConnectionClass;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
+use crate::disk::is_of_own_state;
 use crate::faults::Fault;
 use crate::invariants::{Violation, require};
 use crate::world::node::{Image, SimNode};
@@ -26,9 +28,6 @@ const IMAGES_ONE_IN: u64 = 40;
 
 /// How long a clone runs before the operator removes it.
 const CLONE_US: (u64, u64) = (1_000_000, 20_000_000);
-
-/// The file that holds a member's boot count.
-pub(crate) const BOOTS_FILE: &str = "boots";
 
 /// The first ID of a clone's node. Servers have lower IDs if they join without the API, and much
 /// higher ones if they join through it.
@@ -92,7 +91,10 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&machine];
         match report {
             RecoveryReport::RolledBack { witness } => {
-                let is_copy = node.was_copied || node.is_miscounted;
+                // A member's count of starts survives one corruption, but two may set it back.
+                let corruptions = self.ledger.corruptions(machine).iter();
+                let is_miscounted = corruptions.filter(|it| is_of_own_state(&it.file)).count() > 1;
+                let is_copy = node.was_copied || is_miscounted;
                 require(is_copy, "only a copy is taken for one", || {
                     format!("member {witness} makes member {machine} recover")
                 })?;
@@ -147,7 +149,8 @@ impl<A: Application> World<A> {
             node.disk = image.disk.durable_copy();
             // An image from before the first start has no count of starts. The next start resets it
             // to a value above all others.
-            let is_counted = image.disk.listing().iter().any(|(name, _)| name == BOOTS_FILE);
+            let record = StateRecord::open(image.disk.durable_copy().handle(), LogStatus::Absent);
+            let is_counted = record.is_ok_and(|record| record.state().boots.count > 0);
             node.forgotten = is_counted.then_some(image.taken_us..now_us);
             if image.has_diverged {
                 self.ledger.mark_diverged(member);

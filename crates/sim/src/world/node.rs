@@ -9,7 +9,8 @@ use std::ops::Range as Span;
 
 use jangada::driver::Driver;
 use jangada::runtime::{
-    Boots, Directory, Force, Moves, OwnAddresses, force_single_member, own_list_entry,
+    Boots, Directory, Force, LogStatus, Moves, OwnAddresses, StateRecord, force_single_member,
+    own_list_entry,
 };
 use jangada::{
     AppliedState, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten, Member,
@@ -91,9 +92,6 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) was_copied: bool,
     /// Whether the host is a clone or has had one, so that peers may make it stop.
     pub(crate) was_cloned: bool,
-    /// Whether the file that counts its starts was corrupted. Peers may then take its disk for an
-    /// older image.
-    pub(crate) is_miscounted: bool,
     /// The older image to which a rollback returns.
     pub(crate) image: Option<Image>,
     /// The period whose data the disk has lost by the restore of an older image. Cleared when a
@@ -163,6 +161,7 @@ pub(crate) struct Running<A: Application> {
     pub(crate) driver: Driver<Witness<A::StateMachine>>,
     wal: Wal<DiskHandle>,
     handle: DiskHandle,
+    record: StateRecord<DiskHandle>,
     worker: A::Worker,
     /// `None` if the state machine runs inline.
     pub(super) machine_worker: Option<SimWorker<A::StateMachine>>,
@@ -243,7 +242,6 @@ impl<A: Application> SimNode<A> {
             disk: SimDisk::new(),
             was_copied: false,
             was_cloned: false,
-            is_miscounted: false,
             image: None,
             forgotten: None,
             meets_since_us: None,
@@ -296,9 +294,9 @@ impl<A: Application> SimNode<A> {
         seed: u64,
     ) -> Result<Running<A>, ExitReason> {
         let handle = self.disk.handle();
-        let boots = Boots::load(&handle).map_err(OpenError::Io)?;
+        let record = self.open_record(&handle)?;
         if let Some(witness) =
-            boots.and_then(|boots| boots.copy_seen_by).filter(|_| !self.forces_new_cluster)
+            record.state().boots.copy_seen_by.filter(|_| !self.forces_new_cluster)
         {
             return Err(ExitReason::Copy(witness));
         }
@@ -312,7 +310,7 @@ impl<A: Application> SimNode<A> {
             None => AppliedState::default(),
         };
         let RecoveredLog { wal, recovered, own, hard_state, log } =
-            self.recover_log(&handle, &applied_state, members, seed)?;
+            self.recover_log(&handle, &record, &applied_state, members, seed)?;
         let decided = Written::since(log.last_log_id(), &recovered);
         let time_ms = last_time_ms(&wal, &recovered)?;
         self.peers = KnownPeers::default();
@@ -322,7 +320,7 @@ impl<A: Application> SimNode<A> {
             .map_err(|error| ExitReason::Start(error.to_string()))?;
         self.peers.remember(&metadata);
         let boots =
-            Boots::count(&handle, boot_id, time_s, metadata.boots_min).map_err(OpenError::Io)?;
+            Boots::count(&record, boot_id, time_s, metadata.boots_min).map_err(OpenError::Io)?;
         let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
         let directory =
             Directory::new(self.id, self.initial_cluster_state(), &self.given(), own, newest);
@@ -338,6 +336,7 @@ impl<A: Application> SimNode<A> {
             driver: Driver::new(member),
             wal,
             handle,
+            record,
             worker,
             machine_worker: None,
             boot_id,
@@ -363,10 +362,25 @@ impl<A: Application> SimNode<A> {
         })
     }
 
+    /// Reads the record of the member's own state. Creates it if the member has no log yet.
+    pub(crate) fn open_record(
+        &self,
+        handle: &DiskHandle,
+    ) -> Result<StateRecord<DiskHandle>, ExitReason> {
+        if Wal::exists(handle)? {
+            let log = LogStatus::of_existing(self.forces_new_cluster);
+            return Ok(StateRecord::open(handle.clone(), log)?);
+        }
+        let record = StateRecord::open(handle.clone(), LogStatus::Absent)?;
+        record.save()?;
+        Ok(record)
+    }
+
     /// Opens the log, after flipping a planned bit. Forces a new cluster if the flags ask for that.
     fn recover_log(
         &mut self,
         handle: &DiskHandle,
+        record: &StateRecord<DiskHandle>,
         applied_state: &AppliedState,
         members: &[NodeId],
         seed: u64,
@@ -392,7 +406,7 @@ impl<A: Application> SimNode<A> {
             let force = Force { own: self.id, addresses: &at, command: None };
             force_single_member(force, &mut wal, &mut recovered, applied_state, |_| Ok(()))?;
         }
-        let own = own_list_entry(self.id, &at, handle, &mut wal, &mut recovered, applied_state)?;
+        let own = own_list_entry(self.id, &at, record, &mut wal, &mut recovered, applied_state)?;
         Ok(RecoveredLog { wal, recovered, own, hard_state, log })
     }
 
@@ -560,13 +574,13 @@ impl<A: Application> SimNode<A> {
 
 impl<A: Application> Running<A> {
     pub(crate) fn save_addresses(&self, addresses: &OwnAddresses) -> io::Result<()> {
-        addresses.save(&self.handle)
+        addresses.save(&self.record)
     }
 
     /// If marking the disk fails, the peers will recognise the copy again.
     pub(crate) fn mark_copy(&self, witness: NodeId) {
         if let Some(boots) = self.boots {
-            let _ = boots.mark_copy(&self.handle, witness);
+            let _ = boots.mark_copy(&self.record, witness);
         }
     }
 

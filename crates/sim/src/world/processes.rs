@@ -16,7 +16,7 @@ use crate::world::net::Ending;
 use crate::world::node::{Job, Opened, Running};
 use crate::world::timeline::Who;
 use crate::world::workers::SimWorker;
-use crate::world::{Happened, ScheduledEvent, World, copies};
+use crate::world::{Happened, ScheduledEvent, World};
 
 /// How a process ends. A kill keeps the page cache, and a power failure may lose it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -297,8 +297,6 @@ impl<A: Application> World<A> {
     pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
         self.note(format_args!("{member}'s disk is corrupt, {corruption}"));
         self.record(Who::Member(member), format_args!("has a corrupt disk: {corruption}"));
-        let node = self.nodes.get_mut(&member).expect("there is such a member");
-        node.is_miscounted |= corruption.file == copies::BOOTS_FILE;
         self.ledger.record(member, corruption);
     }
 

@@ -6,6 +6,7 @@ use jangada_raft::NodeId;
 use jangada_wal::{Identity, OpenError, WalError};
 
 use crate::host::forced::ForceError;
+use crate::host::record::OwnStateError;
 use crate::machine::applied_state::MetadataError;
 use crate::machine::saved::SavedError;
 use crate::member::{StartError, StopReason};
@@ -22,6 +23,15 @@ pub enum NodeError {
         /// Why.
         #[source]
         error: OpenError,
+    },
+    /// The record of the member's own state, such as its peers' keys, cannot be read.
+    #[error("this member's own state in {} cannot be read: {error}", directory.display())]
+    OwnState {
+        /// The log's directory.
+        directory: PathBuf,
+        /// Why.
+        #[source]
+        error: OwnStateError,
     },
     /// The [`LogStore`](crate::LogStore) fails, or does not hold what was written to it.
     #[error("the log store cannot be opened: {0}")]

@@ -30,7 +30,6 @@ use crate::driver::clock::Clock;
 use crate::driver::serving::ServingDriver;
 use crate::handle::{Inbox, Shared};
 use crate::host::addresses::{Move, Moves, correct_list};
-use crate::host::keys;
 use crate::host::peers::Directory;
 use crate::machine::StateMachine;
 use crate::machine::saved::UnsavedState;
@@ -48,15 +47,16 @@ impl<M: StateMachine> Opened<M> {
     /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member
     /// stops by itself.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Opened { mut driver, handle, clock, log, disk, metrics, .. } = self;
+        let Opened { mut driver, handle, clock, log, disk, record, metrics, .. } = self;
         let stall_abort_us = driver.member().options().stall_abort_us;
         let shared = handle.shared().clone();
         let worker_thread = driver.start_worker().map_err(NodeError::System)?;
-        let (snapshot_disk, boots_disk) = (disk.clone(), disk.clone());
+        let snapshot_disk = disk.clone();
         let (jobs, log_thread) =
             log_thread::start(log, disk, shared.clone(), self.sync_observer, metrics.clone())?;
         let (snapshots, snapshot_thread) =
-            snapshot_thread::start(snapshot_disk, shared.clone()).map_err(NodeError::System)?;
+            snapshot_thread::start(snapshot_disk, record.clone(), shared.clone())
+                .map_err(NodeError::System)?;
         let events: Rc<RefCell<Vec<Event>>> = Rc::default();
         let own = driver.member().id();
         let moves = Rc::new(Moves::new(own));
@@ -65,7 +65,7 @@ impl<M: StateMachine> Opened<M> {
             Rc::new(move |event| transport_event(&shared, &moves, event))
         };
         let (options, met) = (driver.member().options(), &self.peer_incarnations);
-        let spent_seeds = keys::load_spent_seeds(&boots_disk);
+        let spent_seeds = record.state().spent_seeds;
         let fresh_seeds = Some(self.transport.seeds.clone()).filter(|seeds| *seeds != spent_seeds);
         let boots = driver.member().peer_boots();
         let transport = Transport::start(self.transport, self.carrier, options, met, boots, sink)
@@ -116,7 +116,7 @@ impl<M: StateMachine> Opened<M> {
             (stop_reason, self.boots)
         {
             // If it fails, the peers recognise the copy again.
-            let _ = boots.mark_copy(&boots_disk, witness);
+            let _ = boots.mark_copy(&record, witness);
         }
         stop_reason.map_or(Ok(()), |stop_reason| Err(NodeError::Ended(stop_reason)))
     }

@@ -9,7 +9,7 @@
 //! | `jangada-worker` | the state machine and its queries, unless they run inline | `worker` |
 //! | `jangada-log` | writes, syncs and reads the log | `log_thread` |
 //! | `jangada-prepare` | preallocates segments of the log | `log_thread` |
-//! | `jangada-snapshot` | reads, stages and saves snapshots, and small files | `snapshot_thread` |
+//! | `jangada-snapshot` | reads, stages and saves snapshots, and the record | `snapshot_thread` |
 //!
 //! A failed write or sync stops the process, since the file's state is then unknown (Rebello et
 //! al., ATC '20).

@@ -1,11 +1,11 @@
 //! Opens a member: recovers its log, and checks that the log and the state machine belong to it.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use jangada_net::handshake::PeerKey;
 use jangada_net::transport::Proof;
 use jangada_net::{PeerListener, TransportConfig, host_port, is_secured};
 use jangada_raft::{Configuration, Index, LogId, NodeId};
@@ -27,6 +27,7 @@ use crate::host::forced::{
 };
 use crate::host::keys;
 use crate::host::peers::Directory;
+use crate::host::record::{LogStatus, StateRecord, is_disk_full};
 use crate::log::last_time_ms;
 use crate::log::store::{LogStore, StoredLog};
 use crate::machine::StateMachine;
@@ -43,6 +44,7 @@ pub struct Opened<M: StateMachine> {
     pub(super) clock: Clock,
     pub(super) log: OpenLog,
     pub(super) disk: FileDisk,
+    pub(super) record: StateRecord<FileDisk>,
     pub(super) transport: TransportConfig,
     /// This start's boot count; `None` if the disk was too full to record it.
     pub(super) boots: Option<Boots>,
@@ -67,6 +69,13 @@ impl<M: StateMachine> Opened<M> {
         self.metrics.clone()
     }
 
+    /// The record of the member's own state, in which the server keeps its part.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn record(&self) -> StateRecord<FileDisk> {
+        self.record.clone()
+    }
+
     /// A summary of the log's recovery.
     #[must_use]
     pub fn recovered(&self) -> &str {
@@ -89,7 +98,8 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         None => FileDisk::open(directory)
             .map_err(|error| NodeError::Log { directory: directory.clone(), error })?,
     };
-    if let Some(witness) = copy_seen_by(&config, &disk)? {
+    let record = open_record(&mut config, &disk)?;
+    if let Some(witness) = copy_seen_by(&config, &record) {
         return Err(NodeError::Ended(StopReason::ClonedDirectory { id: config.id, witness }));
     }
     let saved = SavedState::load(&disk).map_err(NodeError::Saved)?;
@@ -100,8 +110,8 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     let applied_state =
         applied.map(|bytes| AppliedState::decode(&bytes)).transpose()?.unwrap_or_default();
     let RecoveredLog { log, recovered, own, time_ms } = match config.log_store.take() {
-        Some(store) => recover_store(&config, store, &disk, &applied_state)?,
-        None => recover_wal(&config, &disk, &applied_state)?,
+        Some(store) => recover_store(&config, store, &disk, &record, &applied_state)?,
+        None => recover_wal(&config, &disk, &record, &applied_state)?,
     };
     log_corruption(&recovered);
     let boot_id = random()?;
@@ -113,7 +123,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         );
     }
     let clock = Clock::start();
-    let boots = count_boot(&config, &disk, &clock, boots_min)?;
+    let boots = count_boot(&config, &record, &clock, boots_min)?;
     let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
     let member = Member::new(clock.now(), start, machine)?;
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
@@ -122,7 +132,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     if let Some(warning) = member.startup_warning() {
         tracing::warn!("{warning}");
     }
-    let proof = proof(&config, &disk)?;
+    let proof = proof(&config, &disk, &record)?;
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
     let (driver, handle) = ServingDriver::new(boot_id, config.group, member);
     let carrier = match config.transport.take() {
@@ -142,6 +152,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         clock,
         log,
         disk,
+        record,
         transport,
         boots,
         carrier,
@@ -193,7 +204,7 @@ fn transport_config<M: StateMachine>(
     member: &Member<M>,
     incarnation: u64,
     boots: Option<Boots>,
-    proof: Option<Proof>,
+    proof: Proof,
 ) -> TransportConfig {
     TransportConfig {
         cluster: config.cluster,
@@ -207,7 +218,7 @@ fn transport_config<M: StateMachine>(
         peers: directory.peers(&member.peers()),
         limits: config.transport_limits.clone(),
         security: config.security.clone(),
-        proof,
+        proof: Some(proof),
     }
 }
 
@@ -225,9 +236,10 @@ struct RecoveredLog {
 fn recover_wal(
     config: &Config,
     disk: &FileDisk,
+    record: &StateRecord<FileDisk>,
     applied_state: &AppliedState,
 ) -> Result<RecoveredLog, NodeError> {
-    let (mut wal, recovered) = open_log(config, disk.clone(), applied_state)?;
+    let (mut wal, recovered) = open_log(config, disk.clone(), record, applied_state)?;
     // Opening has begun a segment, even if this start fails.
     wal.record_newest();
     let (mut wal, mut recovered) = force(config, wal, recovered, applied_state)?;
@@ -238,8 +250,9 @@ fn recover_wal(
         write_metadata(&marked, &mut wal, &mut recovered).map_err(NodeError::Read)?;
     }
     let advertised = config.advertised_addresses();
-    let own = own_list_entry(config.id, &advertised, disk, &mut wal, &mut recovered, applied_state)
-        .map_err(NodeError::Read)?;
+    let own =
+        own_list_entry(config.id, &advertised, record, &mut wal, &mut recovered, applied_state)
+            .map_err(NodeError::Read)?;
     let time_ms = last_time_ms(&wal, &recovered).map_err(NodeError::Read)?;
     Ok(RecoveredLog { log: OpenLog::Wal(Box::new(wal)), recovered, own, time_ms })
 }
@@ -249,6 +262,7 @@ fn recover_store(
     config: &Config,
     mut store: Box<dyn LogStore>,
     disk: &FileDisk,
+    record: &StateRecord<FileDisk>,
     applied_state: &AppliedState,
 ) -> Result<RecoveredLog, NodeError> {
     let directory = config.log_directory.clone();
@@ -271,13 +285,16 @@ fn recover_store(
         None if applied_state.applied != LogId::default() => {
             return Err(StartError::NoLog { applied: applied_state.applied }.into());
         }
-        None => StoredLog::create(&mut *store, identity(random()?), &config.first_configuration())
-            .map_err(NodeError::LogStore)?,
+        None => {
+            save_identity(config, disk, record)?;
+            StoredLog::create(&mut *store, identity(random()?), &config.first_configuration())
+                .map_err(NodeError::LogStore)?;
+        }
     }
     let (log, recovered, time_ms) = StoredLog::open(store, &last_applied(config, applied_state))
         .map_err(NodeError::LogStore)?;
     let listed = recovered.configuration.addresses.get(&config.id).map_or(&[][..], |listed| listed);
-    let own = OwnAddresses::open(&config.advertised_addresses(), listed, disk)
+    let own = OwnAddresses::open(&config.advertised_addresses(), listed, record)
         .map_err(|error| disk_failed(config, error))?;
     Ok(RecoveredLog { log: OpenLog::Store(Box::new(log)), recovered, own, time_ms })
 }
@@ -292,43 +309,81 @@ fn last_applied(config: &Config, applied_state: &AppliedState) -> LastApplied {
     LastApplied { applied: applied_state.applied, configuration }
 }
 
+/// Reads the record of the member's own state. It changes nothing, so a start that fails later
+/// leaves no empty record in place of a lost one.
+fn open_record(config: &mut Config, disk: &FileDisk) -> Result<StateRecord<FileDisk>, NodeError> {
+    let directory = config.log_directory.clone();
+    let has_log = match &mut config.log_store {
+        // Another member's log is reported as such when it is opened.
+        Some(store) => StoredLog::owner(&mut **store).map_err(NodeError::LogStore)?.is_some_and(
+            |Identity { cluster, member, group, .. }| {
+                (cluster, member, group) == (config.cluster, config.id.0, config.group)
+            },
+        ),
+        None => Wal::exists(disk)
+            .map_err(|error| NodeError::Log { directory: directory.clone(), error })?,
+    };
+    let log =
+        if has_log { LogStatus::of_existing(config.force_new_cluster) } else { LogStatus::Absent };
+    StateRecord::open(disk.clone(), log).map_err(|error| NodeError::OwnState { directory, error })
+}
+
+/// Makes the record and the key durable at the first start, so that no log exists without them.
+fn save_identity(
+    config: &Config,
+    disk: &FileDisk,
+    record: &StateRecord<FileDisk>,
+) -> Result<(), NodeError> {
+    let saved = record.save().and_then(|()| keys::own(disk)).map(drop);
+    let directory = config.log_directory.clone();
+    saved.map_err(|error| NodeError::Log { directory, error: error.into() })
+}
+
 /// The peer that has recognised this directory as a clone. It is ignored when a new cluster is
 /// forced, since no other member is then left that could hold more.
-fn copy_seen_by(config: &Config, disk: &FileDisk) -> Result<Option<NodeId>, NodeError> {
-    let boots = Boots::load(disk).map_err(|error| disk_failed(config, error))?;
-    Ok(boots.and_then(|boots| boots.copy_seen_by).filter(|_| !config.force_new_cluster))
+fn copy_seen_by(config: &Config, record: &StateRecord<FileDisk>) -> Option<NodeId> {
+    record.state().boots.copy_seen_by.filter(|_| !config.force_new_cluster)
 }
 
 fn count_boot(
     config: &Config,
-    disk: &FileDisk,
+    record: &StateRecord<FileDisk>,
     clock: &Clock,
     boots_min: u32,
 ) -> Result<Option<Boots>, NodeError> {
     let time_s = u32::try_from(clock.now().wall_ms / 1000).unwrap_or(u32::MAX / 2);
-    Boots::count(disk, random()?, time_s, boots_min).map_err(|error| disk_failed(config, error))
+    Boots::count(record, random()?, time_s, boots_min).map_err(|error| disk_failed(config, error))
 }
 
-/// Loads the keys by which members prove their identity. On a full disk, a member starts without a
-/// key and neither gives nor demands proof.
-fn proof(config: &Config, disk: &FileDisk) -> Result<Option<Proof>, NodeError> {
-    let key = match keys::own(disk) {
-        Ok(key) => Arc::new(key),
-        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            tracing::warn!(%error, "cannot make the key by which this member proves who it is");
-            return Ok(None);
+/// Loads the keys by which members prove their identity. A member that has lost its key makes a new
+/// one. If a full disk cannot hold that, the key lasts only for this run.
+fn proof(
+    config: &Config,
+    disk: &FileDisk,
+    record: &StateRecord<FileDisk>,
+) -> Result<Proof, NodeError> {
+    let key = Arc::new(match keys::own(disk) {
+        Ok(key) => key,
+        Err(error) if is_disk_full(&error) => {
+            tracing::warn!(%error, "cannot save the key by which this member proves who it is");
+            PeerKey::generate()
         }
         Err(error) => return Err(disk_failed(config, error)),
-    };
+    });
     if !config.demand_proof {
         // A peer that has lost its key shows a new one.
-        keys::save(disk, &BTreeMap::new()).map_err(|error| disk_failed(config, error))?;
-        return Ok(Some(Proof { key, peers: BTreeMap::new(), is_demanded: false }));
+        match record.update(|state| state.peer_keys.clear()) {
+            Err(error) if is_disk_full(&error) => {
+                tracing::warn!(%error, "cannot forget the keys of the other members");
+            }
+            forgotten => forgotten.map_err(|error| disk_failed(config, error))?,
+        }
+        return Ok(Proof { key, peers: BTreeMap::new(), is_demanded: false });
     }
     let mut peers = config.peer_keys.clone();
-    peers.extend(keys::load(disk));
+    peers.extend(record.state().peer_keys);
     peers.remove(&config.id);
-    Ok(Some(Proof { key, peers, is_demanded: true }))
+    Ok(Proof { key, peers, is_demanded: true })
 }
 
 fn disk_failed(config: &Config, error: std::io::Error) -> NodeError {
@@ -344,6 +399,7 @@ fn random() -> Result<u64, NodeError> {
 fn open_log(
     config: &Config,
     disk: FileDisk,
+    record: &StateRecord<FileDisk>,
     applied_state: &AppliedState,
 ) -> Result<(Wal<FileDisk>, Recovered), NodeError> {
     let directory = config.log_directory.clone();
@@ -370,6 +426,7 @@ fn open_log(
         if applied_state.applied != LogId::default() {
             return Err(StartError::NoLog { applied: applied_state.applied }.into());
         }
+        save_identity(config, &disk, record)?;
         let (options, first) = (config.log_options.clone(), config.first_configuration());
         return Wal::create(disk, options, identity, first).map_err(failed);
     }
@@ -428,13 +485,13 @@ fn is_left_over(
 pub fn own_list_entry<D: Disk>(
     id: NodeId,
     advertised: &[String],
-    disk: &D,
+    record: &StateRecord<D>,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
 ) -> Result<OwnAddresses, WalError> {
     let listed = recovered.configuration.addresses.get(&id).map_or(&[][..], |listed| listed);
-    let own = OwnAddresses::open(advertised, listed, disk).map_err(WalError::Io)?;
+    let own = OwnAddresses::open(advertised, listed, record).map_err(WalError::Io)?;
     match move_alone(id, &own, wal, recovered, applied_state) {
         Ok(_) => Ok(own),
         Err(error @ (WalError::Full | WalError::Reserved)) => {

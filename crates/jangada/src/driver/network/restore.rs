@@ -12,6 +12,7 @@ use jangada_wal::{FileDisk, Identity, LogReset, Wal};
 
 use crate::handle::backup::{BackupSummary, Stream, kind_of};
 use crate::host::config::{Config, InitialClusterState};
+use crate::host::keys::create_identity;
 use crate::log::store::StoredLog;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{AppliedState, Membership};
@@ -104,6 +105,7 @@ pub fn restore<M: StateMachine>(
     } else {
         install(&mut stream, &mut machine, applied.index, record)?;
     }
+    create_identity(&disk).map_err(log_failed)?;
     let Config { cluster, id, group, .. } = *config;
     let identity = Identity { cluster, member: id.0, incarnation: 0, group };
     if let Some(store) = &mut config.log_store {

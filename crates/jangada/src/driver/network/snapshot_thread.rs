@@ -1,4 +1,4 @@
-//! The snapshot thread, which reads views, stages chunks, and saves states and small files, so that
+//! The snapshot thread, which reads views, stages chunks, and saves states and the record, so that
 //! neither the event thread nor the log waits for them.
 //!
 //! Pieces of work alternate, so that a slow transfer does not delay the others.
@@ -17,7 +17,7 @@ use jangada_wal::Disk;
 use super::abort::{StopOnPanic, abort_with};
 use crate::handle::Shared;
 use crate::host::addresses::OwnAddresses;
-use crate::host::keys;
+use crate::host::record::StateRecord;
 use crate::machine::StateMachine;
 use crate::machine::saved::{SavedState, UnsavedState};
 use crate::machine::snapshot::StepResult;
@@ -37,10 +37,11 @@ const FULL_RETRY: Duration = Duration::from_secs(1);
 /// Starts the thread. It ends once the sender is dropped, even if work is in progress.
 pub(super) fn start<M: StateMachine, D: Disk>(
     disk: D,
+    record: StateRecord<D>,
     shared: Arc<Shared<M>>,
 ) -> std::io::Result<(mpsc::Sender<SnapshotJob>, JoinHandle<()>)> {
     let (jobs, receiver) = mpsc::channel();
-    let thread = SnapshotThread { disk, shared, works: VecDeque::new(), unsaved: None };
+    let thread = SnapshotThread { disk, record, shared, works: VecDeque::new(), unsaved: None };
     let handle = std::thread::Builder::new()
         .name("jangada-snapshot".into())
         .spawn(move || thread.run(&receiver))?;
@@ -49,6 +50,7 @@ pub(super) fn start<M: StateMachine, D: Disk>(
 
 struct SnapshotThread<M: StateMachine, D: Disk> {
     disk: D,
+    record: StateRecord<D>,
     shared: Arc<Shared<M>>,
     /// The work in progress, each piece with the time at which it continues.
     works: VecDeque<(Instant, SnapshotWork)>,
@@ -76,17 +78,17 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                     self.unsaved = Some((Instant::now(), state.write()));
                 }
                 Ok(SnapshotJob::SaveAddresses(addresses)) => {
-                    if let Err(error) = addresses.save(&self.disk) {
+                    if let Err(error) = addresses.save(&self.record) {
                         tracing::warn!(%error, "cannot save the addresses that this member advertises");
                     }
                 }
                 Ok(SnapshotJob::SaveKeys(keys)) => {
-                    if let Err(error) = keys::save(&self.disk, &keys) {
+                    if let Err(error) = self.record.update(|state| state.peer_keys = keys) {
                         tracing::warn!(%error, "cannot save the keys of the other members");
                     }
                 }
                 Ok(SnapshotJob::SaveSpentSeeds(seeds)) => {
-                    if let Err(error) = keys::save_spent_seeds(&self.disk, &seeds) {
+                    if let Err(error) = self.record.update(|state| state.spent_seeds = seeds) {
                         tracing::warn!(%error, "cannot save the addresses of the flags");
                     }
                 }
