@@ -152,7 +152,7 @@ fn a_guest_is_accepted_only_if_it_responds_at_its_claimed_address() {
     });
 }
 
-/// The stranger has no key, and listens where the member's flags or its member list name a peer.
+/// The stranger listens where the member's flags or its member list name a peer.
 #[test]
 fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
     for (voters, has_key) in [(&[1][..], false), (&[1, 2, 3], true)] {
@@ -168,6 +168,7 @@ fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
             // Before this time has passed, the member rejects every guest, and no event marks it.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let mut config = config(9, vec![peer(1, one_at)]);
+            config.proof = proof(&key(), &[]);
             config.advertised.addresses = vec![stale.to_string()];
             Member::start(config, stranger).until_refused("does not know member 9").await;
             assert!(one.transport.stats().iter().all(|stats| stats.peer != NodeId(9)));
