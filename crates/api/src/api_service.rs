@@ -1,20 +1,19 @@
 //! The service that all connections share. It dispatches requests to gRPC or HTTP by their content
 //! type.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, header};
-use jangada_http2::{Budget, Incoming, ServerResponse};
+use jangada_http2::{Incoming, ServerResponse};
+use jangada_listen::admission::Share;
+use jangada_listen::backlog::Backlog;
+use jangada_listen::{Client, ConnectionSlots, Limits};
 use tonic::Status;
 
-use crate::admission::{Admission, Share};
 use crate::auth::{Credentials, Guard};
-use crate::backlog::Backlog;
-use crate::connection_slots::ConnectionSlots;
-use crate::context::{Context, Remote, Transport};
+use crate::context::{Context, Remote};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::http_api::{self, Scope};
@@ -22,8 +21,7 @@ use crate::http_common::HttpBody;
 use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::metrics::Metrics;
-use crate::settings::Settings;
-use crate::shutdown::ShutdownSignal;
+use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
 
 /// The API of one member. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -39,32 +37,13 @@ struct Inner<B> {
     scope: Scope,
     /// Whether the service accepts gRPC calls.
     calls: bool,
-    /// Limits the number of open connections.
-    slots: Arc<ConnectionSlots>,
     /// The limits that all clients share.
-    admission: Admission,
-}
-
-/// What is known about the other end of a connection.
-#[derive(Clone, Debug)]
-pub(crate) struct Client {
-    pub(crate) transport: Transport,
-    /// The common name of its verified client certificate.
-    pub(crate) common_name: Option<Arc<str>>,
-    /// Its address; `None` on a Unix socket.
-    pub(crate) remote: Option<SocketAddr>,
+    limits: Limits,
 }
 
 /// The most connections to the metrics addresses. They have slots of their own, so that API clients
 /// cannot lock out a scraper.
 const METRICS_CONNECTIONS_MAX: usize = 32;
-
-/// How many threads may do clients' offloaded work at once. Half the processors are left to the
-/// member.
-fn client_threads() -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    (processors / 2).max(1)
-}
 
 impl<B: MemberApi> ApiService<B> {
     /// Creates the API of a member.
@@ -72,15 +51,19 @@ impl<B: MemberApi> ApiService<B> {
     pub fn new(api: B, settings: Settings, metrics: Arc<Metrics>) -> ApiService<B> {
         let guard = Arc::new(Guard::new(&settings.auth));
         let reservable_bytes = api.store().read().reservable_cache_bytes();
-        let backlog = Backlog::new(reservable_bytes, api.store().cache_reservations());
+        let backlog = Backlog::new(
+            reservable_bytes,
+            Some(Box::new(ValueCache(api.store().cache_reservations()))),
+        );
         let shutdown = Default::default();
         let settings = Arc::new(settings);
-        let admission = Admission::new(&settings, client_threads());
-        let share = admission.connection(None);
+        let message_bytes_max = settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
+        let limits =
+            Limits::new(settings.connections_max, message_bytes_max, settings.stop_timeout);
+        let share = limits.admission.connection(None);
         let context = Context { api, settings, metrics, guard, shutdown, backlog, share };
         let scope = Scope::All;
-        let slots = ConnectionSlots::new(context.settings.connections_max);
-        ApiService { inner: Arc::new(Inner { context, scope, calls: true, slots, admission }) }
+        ApiService { inner: Arc::new(Inner { context, scope, calls: true, limits }) }
     }
 
     /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
@@ -92,8 +75,8 @@ impl<B: MemberApi> ApiService<B> {
         let context = Context { settings: Arc::new(settings), ..context.clone() };
         let scope = Scope::MetricsAndHealth;
         let slots = ConnectionSlots::new(METRICS_CONNECTIONS_MAX);
-        let admission = self.inner.admission.clone();
-        ApiService { inner: Arc::new(Inner { context, scope, calls: false, slots, admission }) }
+        let limits = Limits { slots, ..self.inner.limits.clone() };
+        ApiService { inner: Arc::new(Inner { context, scope, calls: false, limits }) }
     }
 
     /// The service for `--listen-client-http-urls`: everything but gRPC.
@@ -103,42 +86,23 @@ impl<B: MemberApi> ApiService<B> {
     }
 
     /// The service for a new connection, with its own backlog and its client's admission limits.
-    pub(crate) fn for_connection(&self, remote: Option<&SocketAddr>) -> ApiService<B> {
-        let Inner { context, scope, calls, slots, admission } = &*self.inner;
-        let share = admission.connection(remote);
+    pub(crate) fn for_connection(&self, share: Share) -> ApiService<B> {
+        let Inner { context, scope, calls, limits } = &*self.inner;
         if !context.api.store().is_auth_enabled() {
             share.budget().trust();
         }
         let backlog = context.backlog.of_another(share.unread());
         let context = Context { backlog, share, ..context.clone() };
-        let (scope, slots, admission) = (*scope, Arc::clone(slots), admission.clone());
-        ApiService { inner: Arc::new(Inner { context, scope, calls: *calls, slots, admission }) }
+        let (scope, calls, limits) = (*scope, *calls, limits.clone());
+        ApiService { inner: Arc::new(Inner { context, scope, calls, limits }) }
+    }
+
+    pub(crate) fn client_limits(&self) -> &Limits {
+        &self.inner.limits
     }
 
     pub(crate) fn context(&self) -> &Context<B> {
         &self.inner.context
-    }
-
-    pub(crate) fn share(&self) -> &Share {
-        &self.inner.context.share
-    }
-
-    pub(crate) fn budget(&self) -> &Budget {
-        self.share().budget()
-    }
-
-    pub(crate) fn slots(&self) -> &Arc<ConnectionSlots> {
-        &self.inner.slots
-    }
-
-    #[must_use]
-    pub(crate) fn shutdown(&self) -> &ShutdownSignal {
-        &self.inner.context.shutdown
-    }
-
-    #[must_use]
-    pub(crate) fn settings(&self) -> &Settings {
-        &self.inner.context.settings
     }
 
     /// Handles one unary gRPC call without a connection or a runtime.
@@ -218,6 +182,15 @@ impl<B: MemberApi> ApiService<B> {
             request.extensions_mut().insert(Remote(remote));
         }
         http_api::answer(context, *scope, client.transport, request).await
+    }
+}
+
+#[derive(Debug)]
+struct ValueCache(jangada_kv::CacheReservations);
+
+impl jangada_listen::backlog::Lender for ValueCache {
+    fn lend(&self, bytes: usize) -> Box<dyn Send> {
+        Box::new(self.0.reserve(bytes))
     }
 }
 

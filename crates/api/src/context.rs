@@ -11,21 +11,14 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
+use jangada_listen::ShutdownSignal;
+use jangada_listen::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
+use jangada_listen::backlog::Backlog;
 
-use crate::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
 use crate::auth::{Credentials, Guard};
-use crate::backlog::Backlog;
 use crate::member_api::MemberApi;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
-use crate::shutdown::ShutdownSignal;
-
-/// How a connection is secured.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Transport {
-    Plain,
-    Tls,
-}
 
 /// The client's address, as an extension of an HTTP request.
 #[derive(Clone, Copy, Debug)]

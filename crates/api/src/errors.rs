@@ -5,6 +5,7 @@
 //! 2. The code is the one on the wire, even where etcd's client library shows another.
 
 use jangada_kv::{EngineError, KvError};
+use jangada_listen::NotServing;
 use tonic::{Code, Status};
 
 /// Why a watch on an empty range is cancelled. As in etcd, this ends the watcher and not the call.
@@ -387,6 +388,16 @@ pub(crate) fn unknown_downgrade_action() -> Status {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         Status::new(error.code(), error.text())
+    }
+}
+
+/// Both errors make clients try another member.
+impl From<NotServing> for ApiError {
+    fn from(reason: NotServing) -> ApiError {
+        match reason {
+            NotServing::Stopped => ApiError::Stopped,
+            NotServing::Unhealthy => ApiError::Unhealthy,
+        }
     }
 }
 

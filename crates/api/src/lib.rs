@@ -6,12 +6,9 @@
 //! A request passes through `connection.rs`, [`ApiService`] and `grpc/mod.rs` to its handler, which
 //! calls the member through [`MemberApi`].
 
-mod admission;
 mod api_service;
 mod auth;
-mod backlog;
 mod connection;
-mod connection_slots;
 mod context;
 mod convert;
 mod duration;
@@ -31,7 +28,6 @@ mod member;
 mod member_api;
 mod membership;
 mod memory;
-mod metered;
 pub mod methods;
 mod metrics;
 pub mod names;
@@ -39,9 +35,7 @@ mod overview;
 mod prometheus;
 mod protocol;
 mod request_text;
-mod rlimit;
 pub mod settings;
-mod shutdown;
 mod slow;
 pub mod timestamp;
 mod ui;
@@ -51,8 +45,7 @@ mod url;
 mod api_tests;
 
 pub use api_service::ApiService;
-pub use connection::{ClientListener, Security, serve_secured, tune_socket};
-pub use connection_slots::{ConnectionSlot, ConnectionSlots};
+pub use connection::Opening;
 pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;
 pub use grpc::maintenance::VERSION_METADATA;
@@ -66,8 +59,7 @@ pub use member::{
     SpaceObservation, Timer, TokioTimer, broken, spawn_monitors,
 };
 pub use member_api::{MemberApi, Startup};
-pub use memory::{default_memory_budget, memory_limit};
+pub use memory::default_memory_budget;
 pub use metrics::Metrics;
-pub use rlimit::raise_open_files_limit;
 pub use settings::{Settings, WatchResponseLimits};
 pub use url::{Scheme, Url, UrlError};

@@ -8,12 +8,12 @@
 //! 4. A command may still take effect after its future is dropped.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use jangada_entry::EntryBuilder;
 use jangada_kv::{Command, ReadHandle, Reply};
+use jangada_listen::Pause;
 
 use crate::errors::{ApiError, RequestError};
 use crate::etcd_file::Exported;
@@ -84,9 +84,6 @@ pub struct Sizes {
     /// The quota; 0 for none.
     pub quota: u64,
 }
-
-/// A future that resolves after some time.
-pub(crate) type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The member behind the API.
 pub trait MemberApi: Clone + Send + Sync + 'static {

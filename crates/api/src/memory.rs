@@ -1,8 +1,7 @@
-//! The memory that this process may use, and the default of `--memory-budget`.
-
-use std::path::Path;
+//! The default of `--memory-budget`.
 
 use jangada_kv::MEMORY_BUDGET_MIN;
+use jangada_listen::memory_limit;
 
 /// The default budget is one part in this many of the memory. The index, the connections and the
 /// page cache, which holds evicted values, need the rest.
@@ -18,82 +17,20 @@ pub fn default_memory_budget() -> u64 {
     budget_within(memory_limit())
 }
 
-/// The lower of the host's memory and the cgroup's limit, in bytes; `None` if neither is known.
-#[must_use]
-pub fn memory_limit() -> Option<u64> {
-    limit_under(Path::new("/"))
-}
-
-fn limit_under(root: &Path) -> Option<u64> {
-    machine_bytes(root).into_iter().chain(cgroup_limits(root)).min()
-}
-
 fn budget_within(memory: Option<u64>) -> u64 {
     memory
         .map_or(DEFAULT_MAX, |bytes| (bytes / MEMORY_DIVISOR).clamp(MEMORY_BUDGET_MIN, DEFAULT_MAX))
-}
-
-fn machine_bytes(root: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.split_ascii_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
-}
-
-/// The limits of this process's cgroup and its ancestors, in version 2 or 1 (`cgroups(7)`). A
-/// container may see its own cgroup as the root, which is among the ancestors.
-fn cgroup_limits(root: &Path) -> Vec<u64> {
-    let text = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let mut limits = Vec::new();
-    for line in text.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (mount, file) = match fields.next() {
-            Some("") => ("sys/fs/cgroup", "memory.max"),
-            Some(controllers) if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => continue,
-        };
-        let cgroup = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
-        limits.extend(cgroup.ancestors().filter_map(|cgroup| {
-            let limit = std::fs::read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
-            limit.trim().parse::<u64>().ok()
-        }));
-    }
-    limits
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn budget_mib(files: &[(&str, &str)]) -> u64 {
-        let root = tempfile::tempdir().expect("there is a temporary directory");
-        for (name, text) in files {
-            let path = root.path().join(name);
-            std::fs::create_dir_all(path.parent().expect("it has one")).expect("it is writable");
-            std::fs::write(path, text).expect("it is writable");
-        }
-        budget_within(limit_under(root.path())) >> 20
-    }
-
     #[test]
-    fn the_default_is_a_quarter_of_the_lowest_limit() {
-        let machine = ("proc/meminfo", "MemTotal:        2097152 kB\nMemFree: 1 kB\n");
-        assert_eq!(budget_mib(&[]), 1024);
-        assert_eq!(budget_mib(&[machine]), 512);
-        assert_eq!(budget_mib(&[("proc/meminfo", "MemTotal: 99999999 kB\n")]), 1024);
-        let version_2 = [
-            machine,
-            ("proc/self/cgroup", "0::/pods/own\n"),
-            ("sys/fs/cgroup/pods/own/memory.max", "max\n"),
-            ("sys/fs/cgroup/pods/memory.max", "1073741824\n"),
-        ];
-        assert_eq!(budget_mib(&version_2), 256);
-        let container_of_version_1 = [
-            machine,
-            ("proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/own\n"),
-            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "134217728\n"),
-        ];
-        assert_eq!(budget_mib(&container_of_version_1), 64);
+    fn the_default_is_a_quarter_of_the_memory_within_bounds() {
+        assert_eq!(budget_within(None), 1 << 30);
+        assert_eq!(budget_within(Some(2 << 30)), 512 << 20);
+        assert_eq!(budget_within(Some(100 << 30)), 1 << 30);
+        assert_eq!(budget_within(Some(128 << 20)), 64 << 20);
     }
 }

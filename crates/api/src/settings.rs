@@ -150,7 +150,7 @@ impl Default for Settings {
             watch_progress_interval: Duration::from_secs(10 * 60),
             watch_response_limits: WatchResponseLimits::default(),
             election_timeout: Duration::from_secs(1),
-            connections_max: connections_max(),
+            connections_max: jangada_listen::connections_max(),
             stop_timeout: Duration::from_secs(1),
             strict_reconfig: true,
             learners_max: 1,
@@ -161,31 +161,6 @@ impl Default for Settings {
             auth: AuthSettings::default(),
         }
     }
-}
-
-/// File descriptors reserved for the log, the storage engine and peer connections, as in etcd.
-const FILES_RESERVED: usize = 150;
-
-/// One in this many file descriptors is also reserved, for the value log's segments. A store of 30
-/// GB has about 250.
-const VALUE_LOG_FILES_PART: usize = 8;
-
-/// Memory that a connection may use outside its client's budget. Nearly all use only some KiB.
-const CONNECTION_BYTES_MAX: u64 = 128 << 10;
-
-/// The default limit on connections. They must fit into the unreserved file descriptors, and into
-/// half the memory whatever their clients send.
-fn connections_max() -> usize {
-    let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
-    connections_within(files, crate::memory::memory_limit().unwrap_or(u64::MAX))
-}
-
-fn connections_within(files: usize, memory_bytes: u64) -> usize {
-    let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
-    files
-        .saturating_sub(FILES_RESERVED + files / VALUE_LOG_FILES_PART)
-        .min(fitting)
-        .clamp(64, 1 << 20)
 }
 
 /// The type of auth token.
@@ -236,17 +211,4 @@ const HASHES_AT_ONCE_MAX: usize = 4;
 fn hashes_at_once() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     (processors / 2).clamp(1, HASHES_AT_ONCE_MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connections_keep_within_files_and_memory() {
-        assert_eq!(connections_within(1024, 8 << 30), 746);
-        assert_eq!(connections_within(1 << 20, 4 << 30), 16 << 10);
-        assert_eq!(connections_within(usize::MAX, u64::MAX), 1 << 20);
-        assert_eq!(connections_within(100, 1 << 20), 64);
-    }
 }

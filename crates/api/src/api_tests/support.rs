@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{Command, CommittedCommand, Options, ReadHandle, Reply, WriteHandle};
+use jangada_listen::{ClientListener, Front, Pause, Security, ShutdownSignal, serve_secured};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -14,14 +15,12 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use crate::connection::{ClientListener, Security, serve_secured};
 use crate::errors::{ApiError, RequestError};
 use crate::etcd_file::Exported;
-use crate::member_api::{MemberApi, Pause, Sizes, Startup, Status};
+use crate::member_api::{MemberApi, Sizes, Startup, Status};
 use crate::membership::{self, Change, Connection, Member, NewRole, Rules};
 use crate::prometheus::{Exposition, Kind as MetricKind};
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::shutdown::ShutdownSignal;
 use crate::{ApiService, Metrics, Settings};
 
 pub(crate) const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;

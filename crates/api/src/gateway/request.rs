@@ -15,12 +15,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_http2::{Budget, Taken};
+use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
 use tonic::Status;
 
 use super::translate::{Pending, Translator};
-use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::context::INLINE_BYTES_MAX;
 use crate::grpc::body::BodyError;
 use crate::grpc::{framing, message_timed_out};

@@ -14,6 +14,8 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
+use jangada_listen::ConnectionSlot;
+use jangada_listen::metered::Meter;
 use tokio::sync::{Mutex, mpsc};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
@@ -23,11 +25,9 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::request::Rest;
 use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
-use crate::connection_slots::ConnectionSlot;
 use crate::context::Context;
 use crate::http_common::{self, HttpBody};
 use crate::member_api::MemberApi;
-use crate::metered::Meter;
 use crate::methods::Method;
 
 /// The subprotocol with which browsers send a token: `Sec-WebSocket-Protocol: Bearer, <token>`.

@@ -15,12 +15,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use jangada_http2::{Incoming, Taken};
+use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
 use super::messages::WireMessages;
 use super::{message_bytes_max, message_timed_out};
-use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::grpc::body::{Body, BodyError};

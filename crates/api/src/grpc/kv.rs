@@ -15,14 +15,14 @@ use jangada_kv::{
     RangeResponse, RangeSlices, ReadHandle, Reply, RequestOp, ResponseOp, SortTarget, TxnRequest,
     TxnResponse,
 };
+use jangada_listen::admission::WritePermit;
+use jangada_listen::backlog::COUNTED_BYTES;
 use tonic::Status;
 
 use super::deferred::{self, BuildError, ResponseBuilder};
 use super::encoded_response::{self, EncodedResponse, MessageEncoder, RANGE_KVS};
 use super::{Received, decode_checked, framing, header::header};
-use crate::admission::WritePermit;
 use crate::auth::{Authorized, Credentials};
-use crate::backlog::COUNTED_BYTES;
 use crate::context::{self, Context};
 use crate::convert;
 use crate::errors::{ApiError, RequestError};

@@ -238,7 +238,7 @@ impl<'a, B: MemberApi> Changes<'a, B> {
         let mut slept = false;
         std::future::poll_fn(|task| {
             if let Poll::Ready(reason) = ended.poll(task) {
-                return Poll::Ready(Err(reason));
+                return Poll::Ready(Err(reason.into()));
             }
             let woken = std::mem::replace(&mut slept, true);
             self.of.iter().for_each(|changes| changes.arm(task.waker()));

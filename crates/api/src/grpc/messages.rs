@@ -10,15 +10,16 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::stream::{BoxStream, StreamExt};
 use jangada_http2::Incoming;
+use jangada_listen::Pause;
+use jangada_listen::admission::MESSAGE_TIMEOUT;
 use tonic::Status;
 
 use super::framing::{PREFIX_BYTES, check_prefix, message_bytes, read_failed};
 use super::{message_bytes_max, message_timed_out};
-use crate::admission::MESSAGE_TIMEOUT;
 use crate::auth::Credentials;
 use crate::context;
 use crate::grpc::body::RequestBody;
-use crate::member_api::{MemberApi, Pause};
+use crate::member_api::MemberApi;
 
 /// The request messages of a streaming call.
 pub(crate) trait Requests: Unpin {

@@ -4,10 +4,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::Frame;
+use jangada_listen::Ended;
 use tonic::Status;
 
 use super::{Call, framing};
-use crate::shutdown::Ended;
+use crate::errors::ApiError;
 
 /// One message on a stream that then stays open, until the client cancels the call or the member
 /// stops serving.
@@ -33,7 +34,7 @@ impl OnceThenPending {
         if self.ended {
             return Poll::Ready(None);
         }
-        let status = Status::from(ready!(self.serving.poll(context)));
+        let status = Status::from(ApiError::from(ready!(self.serving.poll(context))));
         self.ended = true;
         self.call.end(status.code());
         Poll::Ready(Some(Frame::trailers(framing::trailers(&status))))

@@ -5,10 +5,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::Frame;
+use jangada_listen::Ended;
 use tonic::{Code, Status};
 
 use super::{Call, framing};
-use crate::shutdown::Ended;
+use crate::errors::ApiError;
 
 /// The source of such a response.
 pub(crate) struct Messages {
@@ -37,7 +38,7 @@ impl Outgoing {
             return Poll::Ready(None);
         }
         let status = match self.serving.poll(context) {
-            Poll::Ready(reason) => reason.into(),
+            Poll::Ready(reason) => ApiError::from(reason).into(),
             Poll::Pending => match ready!(self.messages.receiver.poll_recv(context)) {
                 Some(Ok(message)) => match (self.messages.is_permitted)() {
                     Ok(()) => {

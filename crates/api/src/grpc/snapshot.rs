@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::Response;
 use jangada_kv::auth::Access;
+use jangada_listen::ShutdownSignal;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -16,7 +17,6 @@ use crate::errors::ApiError;
 use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
-use crate::shutdown::ShutdownSignal;
 
 /// The most pieces of the file that wait for the client, which is 1 MiB.
 const PIECES_MAX: usize = 4;

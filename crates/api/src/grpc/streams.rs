@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
+use jangada_listen::Ended;
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -27,7 +28,6 @@ use crate::errors::ApiError;
 use crate::grpc::body::{BodyError, StreamBody};
 use crate::member_api::MemberApi;
 use crate::methods::Method;
-use crate::shutdown::Ended;
 
 /// The most responses that wait for the client: enough to send several at a time, and cheap if the
 /// client does not read.
@@ -120,7 +120,7 @@ impl Cancellation {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         if let Poll::Ready(reason) = self.serving.poll(context) {
-            return Poll::Ready(reason.into());
+            return Poll::Ready(ApiError::from(reason).into());
         }
         let Some(lost) = &mut self.lost else { return Poll::Pending };
         lost.as_mut().poll(context).map(|()| ApiError::NoLeader.into())

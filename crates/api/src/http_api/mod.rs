@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, ready};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
+use jangada_listen::Transport;
 use serde::Serialize;
 
-use crate::context::{Context, Transport};
+use crate::context::Context;
 use crate::gateway;
 use crate::grpc::body::Body;
 use crate::http_common::{

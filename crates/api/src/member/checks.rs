@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use jangada_kv::{Alarm, AlarmAction, AlarmKind, Command, DefragmentStatus};
+use jangada_listen::ShutdownSignal;
 
 use super::broken;
 use super::local_member::LocalMember;
@@ -12,7 +13,6 @@ use super::reports::Reports;
 use super::space::{Space, SpaceObservation};
 use crate::member_api::{MemberApi, Sizes};
 use crate::membership::Connection;
-use crate::shutdown::ShutdownSignal;
 
 /// How often the checks run.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -15,6 +15,7 @@ use jangada::{
     TransferError,
 };
 use jangada_kv::{COMMAND_VERSION, Command, KvError, ReadHandle, Reply};
+use jangada_listen::Pause;
 
 use super::clock::{ClusterClock, EntryTime};
 use super::disks::{DiskReport, DiskResponse, Disks};
@@ -23,7 +24,7 @@ use crate::errors::{ApiError, RequestError};
 use crate::etcd_file::Exported;
 use crate::lease::{self, LeaseInternalRequest};
 use crate::machine::KvMachine;
-use crate::member_api::{MemberApi, Pause, Sizes, Startup, Status};
+use crate::member_api::{MemberApi, Sizes, Startup, Status};
 use crate::membership::{self, Change, Connection, Connectivity, Member, Rules};
 use crate::prometheus::{Exposition, Kind};
 

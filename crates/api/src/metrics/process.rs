@@ -1,8 +1,8 @@
 //! Process metrics, read from `/proc` on each scrape and omitted on systems without it.
 
-use crate::rlimit::open_files_limit;
 use std::sync::OnceLock;
 
+use jangada_listen::open_files_limit;
 use serde_json::{Value, json};
 
 use crate::prometheus::{Exposition, Kind};

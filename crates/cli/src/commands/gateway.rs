@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use jangada_api::ConnectionSlots;
+use jangada_listen::ConnectionSlots;
 use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -31,7 +31,7 @@ struct Member {
 }
 
 pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<(), Failure> {
-    jangada_api::raise_open_files_limit();
+    jangada_listen::raise_open_files_limit();
     Client::block_on(async {
         let mut signals = Signals::open()?;
         let addresses = addresses(client, options).await?;
@@ -118,8 +118,8 @@ async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Dura
         let members = Arc::clone(&members);
         let work = async move {
             let mut member = connect(&members, first, retry_delay).await?;
-            jangada_api::tune_socket(&client);
-            jangada_api::tune_socket(&member);
+            jangada_listen::tune_socket(&client);
+            jangada_listen::tune_socket(&member);
             relay(&mut client, &mut member).await
         };
         tokio::spawn(async move { slot.hold(work).await });

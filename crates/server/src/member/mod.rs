@@ -36,9 +36,10 @@ use jangada_api::machine::{BeforeChange, KvMachine};
 use jangada_api::settings::Versions;
 use jangada_api::{
     ApiService, LocalMember, LocalMemberOptions, Metrics, Settings, Startup, TokioTimer, broken,
-    names, raise_open_files_limit,
+    names,
 };
 use jangada_kv::{EngineError, ReadHandle};
+use jangada_listen::raise_open_files_limit;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
@@ -199,7 +200,7 @@ fn engine_options(config: &Config) -> jangada_kv::Options {
     let options = jangada_kv::Options { quota_bytes, ..jangada_kv::Options::within(memory_budget) };
     let value_cache_bytes = options.value_cache_bytes;
     tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
-    if let Some(memory_limit) = jangada_api::memory_limit().filter(|it| *it <= memory_budget) {
+    if let Some(memory_limit) = jangada_listen::memory_limit().filter(|it| *it <= memory_budget) {
         tracing::warn!(
             memory_budget,
             memory_limit,

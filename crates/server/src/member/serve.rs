@@ -17,14 +17,14 @@ use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
 use jangada_api::machine::KvMachine;
 use jangada_api::{
-    ApiService, ClientListener, Lessor, LessorDriver, LocalMember, MemberApi, Metrics, Monitored,
-    Security, Startup, TokioTimer, serve_secured, spawn_monitors,
+    ApiService, Lessor, LessorDriver, LocalMember, MemberApi, Metrics, Monitored, Startup,
+    TokioTimer, spawn_monitors,
 };
 use jangada_kv::{Command, EngineThread};
+use jangada_listen::{Security, Server};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::security::certificate_files;
@@ -106,34 +106,14 @@ pub(super) async fn serve(
     }
 }
 
-/// The tasks that serve clients, one for each listener.
-struct ClientTasks {
-    /// Set to make them stop.
-    stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl ClientTasks {
-    /// Closes the listeners, and drains the requests. Fails if a task has panicked.
-    async fn stop(self) -> io::Result<()> {
-        self.stop.send_replace(true);
-        for task in self.tasks {
-            task.await.map_err(io::Error::other)?;
-        }
-        Ok(())
-    }
-}
-
 /// Accepts connections on the runtime `accepting`, and serves their requests on the current one.
 fn accept_clients(
     service: &ApiService<LocalMember>,
     listeners: Listeners,
     acceptor: &Option<Arc<Handshakes>>,
     accepting: &Runtime,
-) -> io::Result<ClientTasks> {
-    let calls = Runtime::current();
-    let _entered = accepting.enter();
-    let (stop, mut tasks) = (watch::Sender::new(false), Vec::new());
+) -> io::Result<Server> {
+    let mut server = Server::new(accepting.clone());
     for (listeners, service, what) in [
         (listeners.client, service.clone(), "client requests"),
         (listeners.http, service.without_grpc(), "HTTP requests"),
@@ -142,15 +122,10 @@ fn accept_clients(
         for listener in listeners {
             tracing::info!("listening for {what} on {}", listener.url.authority());
             let security = security_of(&listener, acceptor.clone())?;
-            let listener = ClientListener::new(listener.socket)?;
-            let mut stop = stop.subscribe();
-            let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-            let serving =
-                serve_secured(service.clone(), listener, security, calls.clone(), stopped);
-            tasks.push(accepting.spawn(serving));
+            server.listen(service.clone(), listener.socket, security)?;
         }
     }
-    Ok(ClientTasks { stop, tasks })
+    Ok(server)
 }
 
 /// Spawns the task that renews and expires leases.

@@ -17,13 +17,14 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 use jangada_kv::auth::Access;
 use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, WatchStream};
+use jangada_listen::Ended;
+use jangada_listen::admission::WatcherMemory;
 use tonic::Status;
 
 use super::leader::LeaderWatch;
 use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
-use crate::admission::WatcherMemory;
 use crate::auth::{Credentials, OpenCall, ended};
 use crate::context::Context;
 use crate::errors::{ApiError, status_text};
@@ -35,7 +36,6 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
-use crate::shutdown::Ended;
 
 /// How much is collected for the connection at a time: a few HTTP/2 frames.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -281,7 +281,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
     /// may be more work without waiting.
     fn advance(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
         if let Poll::Ready(reason) = self.serving.poll(task) {
-            return Err(reason.into());
+            return Err(ApiError::from(reason).into());
         }
         if !self.check_permissions()? {
             return Ok(true);

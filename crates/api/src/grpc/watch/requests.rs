@@ -2,8 +2,8 @@
 
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
+use jangada_listen::admission::WatcherMemory;
 
-use crate::admission::WatcherMemory;
 use crate::auth::OpenCall;
 use crate::context::Context;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};

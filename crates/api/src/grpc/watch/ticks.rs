@@ -3,7 +3,9 @@
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::member_api::{MemberApi, Pause};
+use jangada_listen::Pause;
+
+use crate::member_api::MemberApi;
 
 /// Ticks once per period. Each period starts when the last tick was seen, so missed ticks are
 /// skipped.

@@ -21,7 +21,7 @@ const ITERATION_BYTES: usize = 64 << 10;
 
 /// Counts the bytes of a connection's incomplete message. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct Meter(Arc<Mutex<State>>);
+pub struct Meter(Arc<Mutex<State>>);
 
 struct State {
     budget: Budget,
@@ -38,7 +38,8 @@ struct State {
 }
 
 /// A stream whose reads a [`Meter`] counts.
-pub(crate) struct Metered<S> {
+#[derive(Debug)]
+pub struct Metered<S> {
     /// The bytes that protocol detection has read, which are returned first.
     prefix: Bytes,
     stream: S,
@@ -47,8 +48,15 @@ pub(crate) struct Metered<S> {
     iteration_bytes: usize,
 }
 
+impl std::fmt::Debug for Meter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Meter").finish_non_exhaustive()
+    }
+}
+
 impl Meter {
-    pub(crate) fn new(budget: Budget) -> Meter {
+    /// A meter that takes the memory for large messages from `budget`.
+    pub fn new(budget: Budget) -> Meter {
         let state = State {
             budget,
             message_bytes_max: None,
@@ -61,25 +69,25 @@ impl Meter {
     }
 
     /// Wraps `stream`, of which `prefix` has been read already.
-    pub(crate) fn watch<S>(&self, prefix: Bytes, stream: S) -> Metered<S> {
+    pub fn watch<S>(&self, prefix: Bytes, stream: S) -> Metered<S> {
         Metered { prefix, stream, meter: self.clone(), iteration_bytes: 0 }
     }
 
     /// Starts counting messages, once the connection has been upgraded.
-    pub(crate) fn begin(&self, message_bytes_max: usize) {
+    pub fn begin(&self, message_bytes_max: usize) {
         self.lock().message_bytes_max = Some(message_bytes_max);
     }
 
     /// Resets the count after the library has handed out a message. The memory stays reserved,
     /// because the library's buffer never shrinks.
-    pub(crate) fn was_taken(&self) {
+    pub fn was_taken(&self) {
         let mut state = self.lock();
         (state.read, state.reservation, state.deadline) = (0, None, None);
     }
 
     /// Subtracts a control frame from the count. It may come between the fragments of a message,
     /// which must go on counting.
-    pub(crate) fn skip_control_frame(&self, payload_bytes: usize) {
+    pub fn skip_control_frame(&self, payload_bytes: usize) {
         /// The header of a client's control frame, with the masking key (RFC 6455 §5.2).
         const HEADER_BYTES: usize = 6;
         let mut state = self.lock();

@@ -10,22 +10,21 @@
 //! 2. A client builds one multi-part response at a time. A partly built response delays only new
 //!    ones.
 //! 3. A response counts until its memory is freed.
-//! 4. Its encoded bytes take room in the value cache. Only those that invariant 1 admits, and the
-//!    last of each connection, exceed the memory budget.
+//! 4. Its encoded bytes are borrowed from a [`Lender`], such as the value cache. Only those that
+//!    invariant 1 admits, and the last of each connection, exceed the memory budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use jangada_kv::{CacheReservation, CacheReservations};
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 /// The backlog at which a connection's reads wait. It is enough to serve a client that keeps
 /// reading without a pause.
-pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
+pub const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
 /// The lowest limit for the backlog of all connections. Between this and [`TOTAL_BYTES_MAX`], the
-/// limit is what the value cache can lend.
+/// limit is what the lender can spare.
 const TOTAL_BYTES_MIN: u64 = 4 << 20;
 /// The highest limit for the backlog of all connections. At the limit, every connection with a
 /// backlog waits.
@@ -33,10 +32,16 @@ const TOTAL_BYTES_MAX: usize = 512 << 20;
 
 /// The backlog at which all of a client's connections wait. Without it, a client could open any
 /// number of connections and request the whole store on each.
-pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
+pub const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
 
 /// The size from which a response counts. A thousand smaller ones take no more than one large one.
-pub(crate) const COUNTED_BYTES: usize = 32 << 10;
+pub const COUNTED_BYTES: usize = 32 << 10;
+
+/// A cache that shrinks while responses need its memory, so that one budget covers both.
+pub trait Lender: std::fmt::Debug + Send + Sync {
+    /// Gives up `bytes` until the result is dropped.
+    fn lend(&self, bytes: usize) -> Box<dyn Send>;
+}
 
 /// The unread responses of one connection, one client or all of them.
 #[derive(Debug, Default)]
@@ -61,8 +66,8 @@ impl Responses {
 #[derive(Debug, Default)]
 struct Total {
     bytes_max: usize,
-    /// Takes room for responses from the value cache (invariant 4).
-    reservations: CacheReservations,
+    /// Makes room for responses (invariant 4).
+    lender: Option<Box<dyn Lender>>,
     responses: Responses,
     /// Notified whenever a response stops counting.
     freed: Notify,
@@ -70,7 +75,7 @@ struct Total {
 
 /// The backlog of one client's connections.
 #[derive(Debug, Default)]
-pub(crate) struct Unread {
+pub struct Unread {
     responses: Responses,
     /// Held while a multi-part response is built (invariant 2).
     building: Mutex<()>,
@@ -78,7 +83,7 @@ pub(crate) struct Unread {
 
 /// The backlog of one connection. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Backlog {
+pub struct Backlog {
     own: Arc<ConnectionBacklog>,
 }
 
@@ -97,7 +102,8 @@ impl ConnectionBacklog {
 }
 
 /// Permission to build a multi-part response (invariant 2).
-pub(crate) struct BuildPermit<'a> {
+#[derive(Debug)]
+pub struct BuildPermit<'a> {
     backlog: &'a Backlog,
     /// Bytes that existed before the wait. They are part of [`Responses::begun`].
     begun: usize,
@@ -116,7 +122,7 @@ impl Drop for BuildPermit<'_> {
 
 /// Counts bytes until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Count {
+pub struct Count {
     own: Arc<ConnectionBacklog>,
     bytes: usize,
 }
@@ -125,7 +131,7 @@ pub(crate) struct Count {
 struct Counted {
     /// Dropped first (invariant 3).
     part: Bytes,
-    _reservation: CacheReservation,
+    _loan: Option<Box<dyn Send>>,
     _count: Count,
 }
 
@@ -137,9 +143,9 @@ impl AsRef<[u8]> for Counted {
 
 impl Count {
     /// Ties the count to `part`, so that it ends when that memory is freed (invariant 3).
-    pub(crate) fn attach(self, part: Bytes) -> Bytes {
-        let _reservation = self.own.total.reservations.reserve(part.len());
-        Bytes::from_owner(Counted { part, _reservation, _count: self })
+    pub fn attach(self, part: Bytes) -> Bytes {
+        let _loan = self.own.total.lender.as_ref().map(|lender| lender.lend(part.len()));
+        Bytes::from_owner(Counted { part, _loan, _count: self })
     }
 }
 
@@ -153,14 +159,16 @@ impl Drop for Count {
 }
 
 impl Backlog {
-    pub(crate) fn new(reservable_bytes: u64, reservations: CacheReservations) -> Backlog {
+    /// The first backlog of a member, whose `lender` can spare `reservable_bytes`.
+    #[must_use]
+    pub fn new(reservable_bytes: u64, lender: Option<Box<dyn Lender>>) -> Backlog {
         let bytes_max = reservable_bytes.clamp(TOTAL_BYTES_MIN, TOTAL_BYTES_MAX as u64) as usize;
-        let total = Arc::new(Total { bytes_max, reservations, ..Total::default() });
+        let total = Arc::new(Total { bytes_max, lender, ..Total::default() });
         Backlog { own: Arc::new(ConnectionBacklog { total, ..ConnectionBacklog::default() }) }
     }
 
     /// An empty backlog for a new connection of `client`, with the same total.
-    pub(crate) fn of_another(&self, client: &Arc<Unread>) -> Backlog {
+    pub fn of_another(&self, client: &Arc<Unread>) -> Backlog {
         let (client, total) = (Arc::clone(client), Arc::clone(&self.own.total));
         let own = ConnectionBacklog { client, total, ..ConnectionBacklog::default() };
         Backlog { own: Arc::new(own) }
@@ -174,17 +182,18 @@ impl Backlog {
             && (own == 0 || (own < CONNECTION_BYTES_MAX && total < self.own.total.bytes_max))
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    /// Whether a new response would have to wait.
+    pub fn is_full(&self) -> bool {
         !self.has_room(Responses::all)
     }
 
     /// Waits until the client has read enough of its backlog.
-    pub(crate) async fn room(&self) {
+    pub async fn room(&self) {
         self.wait(|| !self.is_full()).await;
     }
 
     /// Waits to build a multi-part response, of which `begun` bytes exist.
-    pub(crate) async fn permit(&self, begun: usize) -> BuildPermit<'_> {
+    pub async fn permit(&self, begun: usize) -> BuildPermit<'_> {
         for level in self.own.levels() {
             level.begun.fetch_add(begun, Ordering::SeqCst);
         }
@@ -208,12 +217,12 @@ impl Backlog {
     }
 
     /// Counts `text` if it is large enough to matter.
-    pub(crate) fn count_text(&self, text: Bytes) -> Bytes {
+    pub fn count_text(&self, text: Bytes) -> Bytes {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }
 
     /// Waits for room for `bytes`, which count until the result is dropped.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Option<Bytes> {
+    pub async fn reserve(&self, bytes: usize) -> Option<Bytes> {
         if bytes < COUNTED_BYTES {
             return None;
         }
@@ -221,11 +230,13 @@ impl Backlog {
         Some(self.count(bytes).attach(Bytes::new()))
     }
 
-    pub(crate) fn counted(&self, part: Bytes) -> Bytes {
+    /// Counts `part` until its memory is freed.
+    pub fn counted(&self, part: Bytes) -> Bytes {
         self.count(part.len()).attach(part)
     }
 
-    pub(crate) fn count(&self, bytes: usize) -> Count {
+    /// Counts `bytes` until the result is dropped.
+    pub fn count(&self, bytes: usize) -> Count {
         for level in self.own.levels() {
             level.complete.fetch_add(bytes, Ordering::SeqCst);
         }
@@ -245,19 +256,7 @@ mod tests {
     }
 
     fn largest() -> Backlog {
-        Backlog::new(u64::MAX, CacheReservations::default())
-    }
-
-    #[test]
-    fn responses_share_the_memory_of_the_value_cache() {
-        let reservations = CacheReservations::default();
-        let backlog = Backlog::new(10 << 20, reservations.clone());
-        let first = backlog.counted(answer(9 << 20));
-        assert!(!backlog.is_full());
-        let second = backlog.counted(answer(1 << 20));
-        assert!(backlog.is_full() && reservations.bytes() == 10 << 20);
-        drop((first, second));
-        assert_eq!(reservations.bytes(), 0);
+        Backlog::new(u64::MAX, None)
     }
 
     fn answer(bytes: usize) -> Bytes {

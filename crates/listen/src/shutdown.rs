@@ -14,16 +14,23 @@ use std::task::{Context, Poll};
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
-use crate::errors::ApiError;
-
 /// The state bit for a member that is shutting down.
 const STOPPED: u8 = 1;
 /// The state bit for a member whose state could be wrong, or no longer follows the log.
 const UNHEALTHY: u8 = 2;
 
+/// Why a member does not serve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NotServing {
+    /// It is shutting down.
+    Stopped,
+    /// Its state could be wrong, or no longer follows the log.
+    Unhealthy,
+}
+
 /// Whether a member serves. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ShutdownSignal {
+pub struct ShutdownSignal {
     inner: Arc<Inner>,
 }
 
@@ -34,20 +41,21 @@ struct Inner {
 }
 
 /// One call's wait for the member to stop serving.
-pub(crate) struct Ended {
+#[derive(Debug)]
+pub struct Ended {
     shutdown: ShutdownSignal,
     changed: Pin<Box<OwnedNotified>>,
 }
 
 impl ShutdownSignal {
     /// Ends streams, so that their clients fail over.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.inner.state.fetch_or(STOPPED, Ordering::SeqCst);
         self.inner.changed.notify_waiters();
     }
 
     /// Ends streams while the member is unhealthy.
-    pub(crate) fn set_unhealthy(&self, is_unhealthy: bool) {
+    pub fn set_unhealthy(&self, is_unhealthy: bool) {
         let before = if is_unhealthy {
             self.inner.state.fetch_or(UNHEALTHY, Ordering::SeqCst)
         } else {
@@ -58,23 +66,25 @@ impl ShutdownSignal {
         }
     }
 
-    /// Why the member does not serve, if it does not. Both errors make clients try another member.
-    fn reason(&self) -> Option<ApiError> {
+    /// Why the member does not serve, if it does not.
+    fn reason(&self) -> Option<NotServing> {
         match self.inner.state.load(Ordering::SeqCst) {
             0 => None,
-            state if state & STOPPED != 0 => Some(ApiError::Stopped),
-            _ => Some(ApiError::Unhealthy),
+            state if state & STOPPED != 0 => Some(NotServing::Stopped),
+            _ => Some(NotServing::Unhealthy),
         }
     }
 
-    pub(crate) fn watch(&self) -> Ended {
+    /// Begins to wait for the member to stop serving.
+    pub fn watch(&self) -> Ended {
         let changed = Box::pin(Arc::clone(&self.inner.changed).notified_owned());
         Ended { shutdown: self.clone(), changed }
     }
 }
 
 impl Ended {
-    pub(crate) fn poll(&mut self, task: &mut Context<'_>) -> Poll<ApiError> {
+    /// Ready with the reason, once the member does not serve.
+    pub fn poll(&mut self, task: &mut Context<'_>) -> Poll<NotServing> {
         loop {
             let waits = self.changed.as_mut().poll(task).is_pending();
             // Checked after registering the wait, so that no signal is lost (invariant 1).

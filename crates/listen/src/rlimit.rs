@@ -17,7 +17,7 @@ pub fn raise_open_files_limit() {
 
 /// The limit of open files; `None` if there is none.
 #[must_use]
-pub(crate) fn open_files_limit() -> Option<f64> {
+pub fn open_files_limit() -> Option<f64> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     limit.current.map(|limit| limit as f64)
 }

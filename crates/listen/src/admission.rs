@@ -24,17 +24,16 @@ use jangada_http2::Budget;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use crate::Pause;
 use crate::backlog::Unread;
-use crate::member_api::Pause;
-use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
 
 /// How many bytes of a message are read before credentials are checked and memory is reserved.
 /// Nearly all messages are smaller, and need no reservation.
-pub(crate) const UNCHECKED_BYTES_MAX: usize = 32 << 10;
+pub const UNCHECKED_BYTES_MAX: usize = 32 << 10;
 
 /// How long a message may take from its first byte to its last, so that a stalled upload frees its
 /// memory. It is enough for the largest message at half a megabit per second.
-pub(crate) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory for one client's unanswered requests: about 60 uploads of the largest default size.
 /// Further uploads wait.
@@ -113,7 +112,7 @@ const CPU_BURST: Duration = Duration::from_secs(1);
 
 /// A member's admission control. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Admission {
+pub struct Admission {
     member: Arc<MemberLimits>,
 }
 
@@ -195,7 +194,7 @@ struct Client {
 
 /// One connection's access to the limits. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Share {
+pub struct Share {
     /// The connection's only permit for CPU-intensive work (invariant 1).
     permit: Arc<Semaphore>,
     client: Arc<Client>,
@@ -206,19 +205,19 @@ pub(crate) struct Share {
 
 /// Permission for one piece of CPU-intensive work, released on drop.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub struct Permit {
     _permits: [OwnedSemaphorePermit; 3],
 }
 
 /// Permission for one offloaded read or one snapshot, released on drop.
 #[derive(Debug)]
-pub(crate) struct LargeResponsePermit {
+pub struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
 /// Counts a write's bytes as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct WritePermit<'a> {
+pub struct WritePermit<'a> {
     share: &'a Share,
     bytes: u32,
     /// False if the write bypassed the queues.
@@ -239,19 +238,20 @@ impl Drop for WritePermit<'_> {
 
 /// The memory of one stream's watchers, counted for its client until this is dropped.
 #[derive(Debug)]
-pub(crate) struct WatcherMemory {
+pub struct WatcherMemory {
     share: Share,
     bytes: usize,
 }
 
 impl WatcherMemory {
     /// Whether the client may create another watcher.
-    pub(crate) fn has_room(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         let [of_client, of_all] = self.counts().map(|count| count.load(Ordering::Relaxed));
         of_client < WATCHER_BYTES_MAX && of_all < CLIENTS_AT_ONCE * WATCHER_BYTES_MAX
     }
 
-    pub(crate) fn set(&mut self, bytes: usize) {
+    /// Sets the bytes that the stream's watchers use.
+    pub fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
             for count in self.counts() {
@@ -286,10 +286,12 @@ fn thread_cpu_time() -> Duration {
 }
 
 impl Admission {
-    pub(crate) fn new(settings: &Settings, threads: usize) -> Admission {
+    /// Admission control for messages of at most `message_bytes_max` bytes, with this many threads
+    /// for CPU-intensive work.
+    #[must_use]
+    pub fn new(message_bytes_max: usize, threads: usize) -> Admission {
         let permits = Arc::new(Semaphore::new(threads));
-        let largest = settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
-        let largest = largest.min(u32::MAX as usize).next_multiple_of(1 << 20);
+        let largest = message_bytes_max.min(u32::MAX as usize).next_multiple_of(1 << 20);
         let client_bytes = CLIENT_BYTES_MAX.max(LARGEST_REQUESTS * largest);
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
         let large_responses = LargeResponses::for_member();
@@ -310,7 +312,7 @@ impl Admission {
     }
 
     /// The share of a new connection from `remote`.
-    pub(crate) fn connection(&self, remote: Option<&SocketAddr>) -> Share {
+    pub fn connection(&self, remote: Option<&SocketAddr>) -> Share {
         let address = client(remote);
         let mut clients = self.member.clients.lock().expect("nothing panics under the lock");
         let client = clients.by_address.get(&address).cloned();
@@ -323,7 +325,7 @@ impl Admission {
 
 /// The key under which connections from this address share limits. Requests from within the member
 /// have no address, and share one key.
-pub(crate) fn client(remote: Option<&SocketAddr>) -> IpAddr {
+pub fn client(remote: Option<&SocketAddr>) -> IpAddr {
     remote.map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), |remote| site(remote.ip()))
 }
 
@@ -369,7 +371,7 @@ impl Clients {
 impl Share {
     /// Waits for permission to run CPU-intensive work. Permits are granted in the order of the
     /// calls.
-    pub(crate) async fn permit(&self, pause: impl FnOnce(Duration) -> Pause) -> Permit {
+    pub async fn permit(&self, pause: impl FnOnce(Duration) -> Pause) -> Permit {
         let own = acquire(&self.permit).await;
         let of_client = acquire(&self.client.permit).await;
         self.wait_for_cpu(pause).await;
@@ -388,13 +390,13 @@ impl Share {
     }
 
     /// Wraps `work` so that its CPU time is charged to the client (invariant 2).
-    pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
+    pub fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
         self.charged_times(1.0, CONTENTION_MAX, work)
     }
 
     /// Like [`Share::charged`], for a read of events that the event thread then sends. Waiting is
     /// not charged, because it is mostly for the disk.
-    pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
+    pub fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
         is_replay: bool,
         read: W,
@@ -426,25 +428,26 @@ impl Share {
         *until = Instant::now().max(*until) + cpu_time * CPU_SHARE_DIVISOR / self.member.threads;
     }
 
-    pub(crate) async fn long_read(&self) -> LargeResponsePermit {
+    /// Waits for permission for a long read on another thread.
+    pub async fn long_read(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.long_reads).await
     }
 
-    pub(crate) async fn disk_read(&self) -> LargeResponsePermit {
+    /// Waits for permission for a short read from the store's files.
+    pub async fn disk_read(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.disk_reads).await
     }
 
-    pub(crate) async fn history_read(
-        &self,
-        pause: impl FnOnce(Duration) -> Pause,
-    ) -> LargeResponsePermit {
+    /// Waits for permission to read old events for a watch.
+    pub async fn history_read(&self, pause: impl FnOnce(Duration) -> Pause) -> LargeResponsePermit {
         let of_client = acquire(&self.client.large_responses.history_reads).await;
         self.wait_for_cpu(pause).await;
         let of_member = acquire(&self.member.large_responses.history_reads).await;
         LargeResponsePermit { _permits: [of_client, of_member] }
     }
 
-    pub(crate) async fn snapshot(&self) -> LargeResponsePermit {
+    /// Waits for permission to send a snapshot.
+    pub async fn snapshot(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.snapshots).await
     }
 
@@ -459,7 +462,7 @@ impl Share {
 
     /// Waits until the client may block others for about `takes`, with work that cannot leave the
     /// event thread. The first call never waits.
-    pub(crate) async fn may_block(&self, takes: Duration, pause: impl FnOnce(Duration) -> Pause) {
+    pub async fn may_block(&self, takes: Duration, pause: impl FnOnce(Duration) -> Pause) {
         // One at a time per connection, so that it cannot starve the client's other connections.
         let _own = self.permit.acquire().await.expect("the semaphore is never closed");
         let mut next = self.client.may_block.lock().await;
@@ -469,18 +472,19 @@ impl Share {
         *next = Some(Instant::now() + COOLDOWN_FACTOR * takes);
     }
 
-    pub(crate) async fn compressed_message(&self) -> OwnedSemaphorePermit {
+    /// Waits for permission to hold a compressed message.
+    pub async fn compressed_message(&self) -> OwnedSemaphorePermit {
         acquire(&self.client.compressed_messages).await
     }
 
     /// Waits for permission for `count` puts with `ignore_value`. A transaction with more than the
     /// limit runs alone.
-    pub(crate) async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
+    pub async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
         acquire_many(&self.client.kept_values, count.min(KEPT_VALUES_MAX)).await
     }
 
     /// Admits a small write at once, unless many are in flight.
-    pub(crate) fn bypass_write(&self, bytes: usize) -> Option<WritePermit<'_>> {
+    pub fn bypass_write(&self, bytes: usize) -> Option<WritePermit<'_>> {
         let bytes = Some(bytes + WRITE_OVERHEAD_BYTES).filter(|it| *it < SMALL_WRITE_BYTES)?;
         let add = |all| Some(all + bytes).filter(|all| *all <= BYPASS_BYTES_MAX);
         self.member.bypassing_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
@@ -489,7 +493,7 @@ impl Share {
 
     /// Waits until a write of `bytes` fits among those in flight. A write that is larger than the
     /// client's limit runs as that client's only one.
-    pub(crate) async fn write(&self, bytes: usize) -> WritePermit<'_> {
+    pub async fn write(&self, bytes: usize) -> WritePermit<'_> {
         let bytes = (bytes + WRITE_OVERHEAD_BYTES).min(WRITES_BYTES_MAX);
         let of_client = acquire_many(&self.client.writes, bytes).await;
         acquire_many(&self.member.writes, bytes).await.forget();
@@ -497,15 +501,18 @@ impl Share {
         WritePermit { share: self, bytes: bytes as u32, has_queued: true }
     }
 
-    pub(crate) fn watcher_memory(&self) -> WatcherMemory {
+    /// A new stream's count of its watchers' memory.
+    pub fn watcher_memory(&self) -> WatcherMemory {
         WatcherMemory { share: self.clone(), bytes: 0 }
     }
 
-    pub(crate) fn unread(&self) -> &Arc<Unread> {
+    /// The responses that the client has not read yet.
+    pub fn unread(&self) -> &Arc<Unread> {
         &self.client.unread
     }
 
-    pub(crate) fn budget(&self) -> &Budget {
+    /// The memory for the client's unanswered requests.
+    pub fn budget(&self) -> &Budget {
         &self.client.budget
     }
 }
@@ -518,7 +525,7 @@ mod tests {
     use super::*;
 
     fn admission(threads: usize) -> Admission {
-        Admission::new(&Settings::default(), threads)
+        Admission::new(2 << 20, threads)
     }
 
     fn from(address: &str) -> SocketAddr {
