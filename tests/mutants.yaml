@@ -52,7 +52,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults disk-filled=0.001 --seconds 40
   prints: writes succeed while a quorum is healthy and connected is violated
   edits:
-  - file: crates/api/src/member/disks.rs
+  - file: crates/ops/src/member/disks.rs
     before: observed.configuration.is_quorum(is_there) && !observed.configuration.is_quorum(has_space)
     after: "!self.full.is_empty()"
 
@@ -151,13 +151,13 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults membership-requested=0.02,member-stopped=0.003
   prints: leaves a quorum that runs
   edits:
-  - file: crates/api/src/member/local_member.rs
+  - file: crates/ops/src/member/changes.rs
     before: self.status().leader.is_some()
     after: "false"
-  - file: crates/api/src/membership/connectivity.rs
+  - file: crates/ops/src/membership/connectivity.rs
     before: self.0.get(&id)
     after: self.0.get(&id).filter(|lasted| HEALTHY_AFTER <= **lasted)
-  - file: crates/api/src/member/local_member.rs
+  - file: crates/ops/src/member/changes.rs
     before: "!membership::keeps_quorum(&before, &steps, &connectivity)"
     after: "false"
 

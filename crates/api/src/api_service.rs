@@ -8,8 +8,8 @@ use http::request::Parts;
 use http::{HeaderMap, Request, Response, header};
 use jangada_http2::{Incoming, ServerResponse};
 use jangada_listen::admission::Share;
-use jangada_listen::backlog::Backlog;
 use jangada_listen::{Client, ConnectionSlots, Limits};
+use jangada_store::{MemberApi, backlog_of};
 use tonic::Status;
 
 use crate::auth::{Credentials, Guard};
@@ -18,7 +18,6 @@ use crate::grpc;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::http_api::{self, Scope};
 use crate::http_common::HttpBody;
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::metrics::Metrics;
 use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
@@ -50,12 +49,8 @@ impl<B: MemberApi> ApiService<B> {
     #[must_use]
     pub fn new(api: B, settings: Settings, metrics: Arc<Metrics>) -> ApiService<B> {
         let guard = Arc::new(Guard::new(&settings.auth));
-        let reservable_bytes = api.store().read().reservable_cache_bytes();
-        let backlog = Backlog::new(
-            reservable_bytes,
-            Some(Box::new(ValueCache(api.store().cache_reservations()))),
-        );
-        let shutdown = Default::default();
+        let backlog = backlog_of(api.store());
+        let shutdown = api.shutdown().clone();
         let settings = Arc::new(settings);
         let message_bytes_max = settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
         let limits =
@@ -95,6 +90,12 @@ impl<B: MemberApi> ApiService<B> {
         let context = Context { backlog, share, ..context.clone() };
         let (scope, calls, limits) = (*scope, *calls, limits.clone());
         ApiService { inner: Arc::new(Inner { context, scope, calls, limits }) }
+    }
+
+    /// The settings that the service was created with.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.inner.context.settings
     }
 
     pub(crate) fn client_limits(&self) -> &Limits {
@@ -182,15 +183,6 @@ impl<B: MemberApi> ApiService<B> {
             request.extensions_mut().insert(Remote(remote));
         }
         http_api::answer(context, *scope, client.transport, request).await
-    }
-}
-
-#[derive(Debug)]
-struct ValueCache(jangada_kv::CacheReservations);
-
-impl jangada_listen::backlog::Lender for ValueCache {
-    fn lend(&self, bytes: usize) -> Box<dyn Send> {
-        Box::new(self.0.reserve(bytes))
     }
 }
 

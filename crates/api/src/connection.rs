@@ -12,11 +12,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada_listen::metered::{Meter, Metered};
 use jangada_listen::{Client, Connection, ConnectionSlot, Front, Limits, ShutdownSignal};
+use jangada_store::MemberApi;
 use jangada_tls::{Socket, Stream};
 
 use crate::api_service::ApiService;
 use crate::http_common::HttpBody;
-use crate::member_api::MemberApi;
 use crate::protocol::{self, Protocol};
 use crate::settings::Settings;
 
@@ -73,7 +73,7 @@ impl<B: MemberApi> Front for ApiService<B> {
         let service = self.for_connection(share);
         match protocol {
             Protocol::Http2 => {
-                let limits = http2_limits(&service.context().settings);
+                let limits = http2_limits(service.settings());
                 let (service, client) = (&service, &client);
                 let service = move |head, body| service.answer(head, body, client);
                 jangada_http2::serve(stream, &prefix, limits, budget, stopping.wait(), service)

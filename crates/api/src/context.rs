@@ -14,9 +14,9 @@ use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
 use jangada_listen::ShutdownSignal;
 use jangada_listen::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
 use jangada_listen::backlog::Backlog;
+use jangada_store::MemberApi;
 
 use crate::auth::{Credentials, Guard};
-use crate::member_api::MemberApi;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 

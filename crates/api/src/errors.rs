@@ -6,6 +6,8 @@
 
 use jangada_kv::{EngineError, KvError};
 use jangada_listen::NotServing;
+use jangada_ops::{MembershipError, RequestError};
+use jangada_store::ExportError;
 use tonic::{Code, Status};
 
 /// Why a watch on an empty range is cancelled. As in etcd, this ends the watcher and not the call.
@@ -457,42 +459,32 @@ impl From<RequestError> for ApiError {
     }
 }
 
-/// Why the member could not complete a request. A proposal is in doubt unless the variant's
-/// documentation says that nothing was proposed.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
-#[error("{}", ApiError::from(*self).text())]
-#[non_exhaustive]
-pub enum RequestError {
-    /// The member knows no leader.
-    NoLeader,
-    /// No leader accepted the proposal in time; nothing was proposed.
-    NotProposed,
-    /// Only the leader can serve the request.
-    NotLeader,
-    /// The leader changed while the request was in flight.
-    LeaderChanged,
-    /// The request timed out.
-    Timeout,
-    /// A timeout during which the leader was lost.
-    InDoubt,
-    /// A timeout during which the connection to the leader was lost.
-    TimeoutConnectionLost,
-    /// This member did not apply up to the read index in time.
-    TimeoutApplied,
-    /// Too many requests are in flight; nothing was proposed.
-    Busy,
-    /// The member is stopping.
-    Stopped,
-    /// The command is too large for an entry; nothing was proposed.
-    TooLarge,
-    /// Some members do not support the command's version; nothing was proposed.
-    NotCapable,
-    /// The leader's disk is nearly full; nothing was proposed.
-    NoSpace,
-    /// This member's disk is full; nothing was proposed.
-    DiskFull,
-    /// The member's state differs from the majority's; nothing was proposed.
-    Corrupt,
+impl From<MembershipError> for ApiError {
+    fn from(error: MembershipError) -> ApiError {
+        match error {
+            MembershipError::MemberExists => ApiError::MemberExists,
+            MembershipError::PeerUrlsExist => ApiError::PeerUrlsExist,
+            MembershipError::NotEnoughStarted => ApiError::MemberNotEnoughStarted,
+            MembershipError::BadUrls => ApiError::MemberBadUrls,
+            MembershipError::MemberNotFound => ApiError::MemberNotFound,
+            MembershipError::NotLearner => ApiError::MemberNotLearner,
+            MembershipError::LearnerNotReady => ApiError::LearnerNotReady,
+            MembershipError::TooManyLearners => ApiError::TooManyLearners,
+            MembershipError::Unhealthy => ApiError::Unhealthy,
+            MembershipError::BadTransferee => ApiError::BadLeaderTransferee,
+            MembershipError::TransferTimeout => ApiError::TimeoutLeaderTransfer,
+            MembershipError::Request(error) => error.into(),
+        }
+    }
+}
+
+impl From<ExportError> for ApiError {
+    fn from(error: ExportError) -> ApiError {
+        match error {
+            ExportError::DiskFull => ApiError::DiskFull,
+            ExportError::Store(error) => error.into(),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -20,26 +20,12 @@ mod gateway;
 mod grpc;
 mod http_api;
 mod http_common;
-mod ids;
 mod jwt;
-mod lease;
-pub mod machine;
-mod member;
-mod member_api;
-mod membership;
-mod memory;
 pub mod methods;
 mod metrics;
-pub mod names;
-mod overview;
-mod prometheus;
 mod protocol;
-mod request_text;
 pub mod settings;
-mod slow;
-pub mod timestamp;
 mod ui;
-mod url;
 
 #[cfg(test)]
 mod api_tests;
@@ -50,16 +36,7 @@ pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;
 pub use grpc::maintenance::VERSION_METADATA;
 pub use http_common::StreamBody;
-pub use ids::{ClusterId, MemberId};
 pub use jangada_etcd_proto as proto;
 pub use jwt::{Jwt, JwtError};
-pub use lease::{Lessor, lease_ttl_min};
-pub use member::{
-    BackgroundTask, FATAL_TARGET, LessorDriver, LocalMember, LocalMemberOptions, Monitored, Space,
-    SpaceObservation, Timer, TokioTimer, broken, spawn_monitors,
-};
-pub use member_api::{MemberApi, Startup};
-pub use memory::default_memory_budget;
 pub use metrics::Metrics;
 pub use settings::{Settings, WatchResponseLimits};
-pub use url::{Scheme, Url, UrlError};

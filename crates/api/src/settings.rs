@@ -131,7 +131,8 @@ impl Default for Versions {
 impl Settings {
     /// Whether the web page is served. It is a client of the gateway, so with the gateway disabled
     /// it would reopen the API to browsers.
-    pub(crate) fn has_page(&self) -> bool {
+    #[must_use]
+    pub fn has_page(&self) -> bool {
         self.grpc_gateway && self.ui != UiMode::Off
     }
 }

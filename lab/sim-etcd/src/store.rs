@@ -5,7 +5,6 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use jangada::{Bound, Overshoot};
-use jangada_api::machine::KvMachine;
 use jangada_kv::{
     COMMAND_VERSION, Command, EngineError, EngineWriter, Folder, Options, ReadHandle, Replacement,
     StepResult, Storage, StorageBackend, ValueLogOptions, WriteHandle, in_smallest_pieces,
@@ -13,6 +12,7 @@ use jangada_kv::{
 use jangada_raft::NodeId;
 use jangada_sim::disk::DiskHandle;
 use jangada_sim::{Application, Choices};
+use jangada_store::KvMachine;
 use jangada_wal::Disk;
 
 use crate::engine_file::EngineFile;

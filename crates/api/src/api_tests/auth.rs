@@ -2,6 +2,7 @@
 
 use jangada_kv::auth::{AuthCommand, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_ops::RequestError;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -16,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::support::{Server, assert_refused, bytes};
 use super::watch_support::{Watching, on};
-use crate::errors::{ApiError as E, RequestError};
+use crate::errors::ApiError as E;
 use crate::proto::authpb::{Permission, UserAddOptions, permission::Type};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::v3lockpb::LockRequest;

@@ -1,9 +1,10 @@
 //! The Cluster service.
 
+use jangada_ops::RequestError;
 use pb::cluster_client::ClusterClient;
 
 use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused};
-use crate::errors::{ApiError, RequestError};
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb as pb;
 
 #[tokio::test]

@@ -1,10 +1,10 @@
 //! The API over HTTP.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_ops::RequestError;
 
 use super::support::{Server, bytes};
 use crate::Settings;
-use crate::errors::RequestError;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::settings::Versions;
 

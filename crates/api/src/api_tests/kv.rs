@@ -1,6 +1,7 @@
 //! The KV service.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_ops::RequestError;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
@@ -9,7 +10,7 @@ use tonic::Code;
 
 use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
 use crate::Settings;
-use crate::errors::{ApiError, RequestError};
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 

@@ -1,11 +1,12 @@
 //! The Lease service.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_ops::RequestError;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
-use crate::errors::{ApiError, RequestError};
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,

@@ -70,7 +70,7 @@ async fn a_lock_without_a_lease_is_given_one() {
     let key = lock(&server, "name", 0).await.expect("it is free");
     let held = get(&server, &key).await.expect("it is there");
     assert_eq!(key, format!("name/{:x}", held.lease));
-    let store = crate::MemberApi::store(&server.fake);
+    let store = jangada_store::Store::store(&server.fake);
     assert_eq!(store.read().lease(held.lease).map(|lease| lease.ttl), Some(60));
 }
 

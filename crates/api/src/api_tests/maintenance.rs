@@ -1,13 +1,14 @@
 //! The Maintenance service.
 
 use jangada_kv::{AlarmAction as Action, AlarmKind, Command};
+use jangada_ops::RequestError;
+use jangada_store::Store;
 use pb::alarm_request::AlarmAction;
 use pb::maintenance_client::MaintenanceClient;
 
 use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
 use crate::Settings;
-use crate::errors::{ApiError, RequestError};
-use crate::member_api::MemberApi;
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb as pb;
 use crate::settings::Versions;
 

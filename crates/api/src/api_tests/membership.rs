@@ -1,5 +1,7 @@
 //! Membership changes and leadership transfer.
 
+use jangada_ops::MembershipError;
+use jangada_ops::membership::{Change, Connection, NewRole};
 use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::Request;
@@ -8,7 +10,6 @@ use tonic::transport::Channel;
 use super::support::{MEMBER_ID, Server, assert_refused, member};
 use crate::Settings;
 use crate::errors::ApiError;
-use crate::membership::{Change, Connection, NewRole};
 use crate::proto::etcdserverpb as pb;
 
 const URL: &str = "http://localhost:32380";
@@ -74,8 +75,8 @@ async fn invalid_member_add_requests_are_rejected_as_in_etcd() {
     assert_eq!(server.fake.changes(), []);
 }
 
-fn unstarted(id: u64) -> crate::membership::Member {
-    crate::membership::Member { is_learner: false, name: String::new(), ..member(id, "", 7) }
+fn unstarted(id: u64) -> jangada_ops::membership::Member {
+    jangada_ops::membership::Member { is_learner: false, name: String::new(), ..member(id, "", 7) }
 }
 
 #[tokio::test]
@@ -119,7 +120,7 @@ async fn members_are_removed_updated_and_promoted() {
 async fn promotions_are_counted_with_the_reasons_of_those_that_failed() {
     let (server, mut cluster) = started().await;
     let promote = pb::MemberPromoteRequest { id: 1 };
-    server.fake.script(|script| script.changes = Some(ApiError::LearnerNotReady));
+    server.fake.script(|script| script.changes = Some(MembershipError::LearnerNotReady));
     assert_refused(cluster.member_promote(promote).await, ApiError::LearnerNotReady);
     server.fake.script(|script| script.changes = None);
     cluster.member_promote(promote).await.expect("it is served");
@@ -139,7 +140,7 @@ async fn move_leader_needs_the_leader_and_a_voter_as_target() {
     assert_refused(maintenance.move_leader(to(99)).await, ApiError::BadLeaderTransferee);
     assert_refused(maintenance.move_leader(to(1)).await, ApiError::BadLeaderTransferee);
     maintenance.move_leader(to(MEMBER_ID)).await.expect("it leads already");
-    server.fake.script(|script| script.changes = Some(ApiError::TimeoutLeaderTransfer));
+    server.fake.script(|script| script.changes = Some(MembershipError::TransferTimeout));
     assert_refused(maintenance.move_leader(to(3)).await, ApiError::TimeoutLeaderTransfer);
     server.fake.script(|script| script.changes = None);
     let answer = maintenance.move_leader(to(3)).await.expect("it is served").into_inner();

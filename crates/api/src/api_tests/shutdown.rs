@@ -1,5 +1,6 @@
 //! Streams end with a status that makes clients try another member.
 
+use jangada_ops::{RequestError, Startup};
 use pb::cluster_client::ClusterClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -10,8 +11,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::support::{Server, assert_refused, bytes};
 use super::watch_support::{Watching, on};
-use crate::errors::{ApiError, RequestError};
-use crate::member_api::Startup;
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::health::HealthCheckRequest;
 use crate::proto::health::health_client::HealthClient;

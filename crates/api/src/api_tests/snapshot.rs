@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use jangada_kv::auth::{AuthCommand, PasswordHash};
 use jangada_kv::{AlarmAction, AlarmKind, Command, DeleteRangeRequest, LeaseCommand, PutRequest};
+use jangada_store::Store;
 use pb::maintenance_client::MaintenanceClient;
 use ring::digest::{SHA256, digest};
 
 use super::support::{Fake, Server, bytes};
 use crate::etcd_file::file_of;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 fn put(fake: &Fake, key: &str, value: &str, lease: i64) {

@@ -8,6 +8,10 @@ use bytes::{Bytes, BytesMut};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{Command, CommittedCommand, Options, ReadHandle, Reply, WriteHandle};
 use jangada_listen::{ClientListener, Front, Pause, Security, ShutdownSignal, serve_secured};
+use jangada_ops::membership::{self, Change, Connection, Member, NewRole, Rules};
+use jangada_ops::prometheus::{Exposition, Kind as MetricKind};
+use jangada_ops::{Cluster, MembershipError, RequestError, Runtime, Startup, Status, TokioRuntime};
+use jangada_store::{ExportError, Exported, Sizes, Store};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -15,11 +19,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use crate::errors::{ApiError, RequestError};
-use crate::etcd_file::Exported;
-use crate::member_api::{MemberApi, Sizes, Startup, Status};
-use crate::membership::{self, Change, Connection, Member, NewRole, Rules};
-use crate::prometheus::{Exposition, Kind as MetricKind};
+use crate::errors::ApiError;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::{ApiService, Metrics, Settings};
 
@@ -44,6 +44,7 @@ struct Inner {
     open: watch::Sender<bool>,
     waiting: watch::Sender<usize>,
     hashes: Semaphore,
+    shutdown: ShutdownSignal,
     /// Applied during the next leader call about full disks.
     meanwhile: Mutex<Option<Command>>,
 }
@@ -59,7 +60,7 @@ pub(crate) struct Script {
     pub(crate) proposals: Option<RequestError>,
     pub(crate) barriers: Option<RequestError>,
     pub(crate) barriers_taken: u64,
-    pub(crate) changes: Option<ApiError>,
+    pub(crate) changes: Option<MembershipError>,
     pub(crate) is_disk_full: bool,
     pub(crate) quota: Option<u64>,
     pub(crate) time_ms: u64,
@@ -103,6 +104,7 @@ impl Fake {
             open: watch::channel(true).0,
             waiting: watch::channel(0).0,
             hashes: Semaphore::new(Semaphore::MAX_PERMITS),
+            shutdown: ShutdownSignal::default(),
             meanwhile: Mutex::default(),
         };
         Fake { store, inner: Arc::new(inner) }
@@ -189,28 +191,12 @@ fn one_of(members: &mut [Member], id: u64) -> &mut Member {
     members.iter_mut().find(|member| member.id == id).expect("it was checked")
 }
 
-impl MemberApi for Fake {
-    async fn propose_encoded(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
-        let mut open = self.inner.open.subscribe();
-        if !*open.borrow_and_update() {
-            self.inner.waiting.send_modify(|waiting| *waiting += 1);
-            open.wait_for(|open| *open).await.expect("the member outlives its proposals");
-        }
-        match self.scripted().proposals {
-            Some(error) => Err(error),
-            None => Ok(self.commit(buffer)),
-        }
-    }
-
-    async fn read_barrier(&self) -> Result<(), RequestError> {
-        self.script(|script| script.barriers_taken += 1);
-        self.scripted().barriers.map_or(Ok(()), Err)?;
-        self.script(|script| script.startup = Startup::CaughtUp);
-        Ok(())
-    }
-
-    fn store(&self) -> &ReadHandle {
-        &self.store
+impl Runtime for Fake {
+    async fn within<F>(&self, after: Duration, future: F) -> Option<F::Output>
+    where
+        F: Future<Output: Send> + Send,
+    {
+        TokioRuntime.within(after, future).await
     }
 
     async fn compute<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
@@ -222,11 +208,12 @@ impl MemberApi for Fake {
         Box::pin(tokio::time::sleep(time))
     }
 
-    async fn export(&self) -> Result<Exported, ApiError> {
-        let state = self.store.export().map_err(ApiError::from)?;
-        Ok(Exported { state, term: TERM, members: self.members(), removed: vec![7, 0xf00] })
+    fn now(&self) -> Duration {
+        TokioRuntime.now()
     }
+}
 
+impl Cluster for Fake {
     fn status(&self) -> Status {
         let script = self.scripted();
         let applied = self.inner.machine.lock().expect("the machine does not panic").1;
@@ -249,6 +236,13 @@ impl MemberApi for Fake {
         }
     }
 
+    async fn read_barrier(&self) -> Result<(), RequestError> {
+        self.script(|script| script.barriers_taken += 1);
+        self.scripted().barriers.map_or(Ok(()), Err)?;
+        self.script(|script| script.startup = Startup::CaughtUp);
+        Ok(())
+    }
+
     fn time_ms(&self) -> u64 {
         self.scripted().time_ms
     }
@@ -265,8 +259,8 @@ impl MemberApi for Fake {
         Ok(())
     }
 
-    fn sizes(&self) -> Sizes {
-        Sizes { allocated: 4096, in_use: 1024, quota: 2 << 30 }
+    fn is_disk_full(&self) -> bool {
+        self.scripted().is_disk_full
     }
 
     async fn full_disks(&self) -> Vec<u64> {
@@ -275,8 +269,71 @@ impl MemberApi for Fake {
         Vec::new()
     }
 
-    fn is_disk_full(&self) -> bool {
-        self.scripted().is_disk_full
+    fn members(&self) -> Vec<Member> {
+        self.inner.members.lock().expect("no test thread panics while it looks").clone()
+    }
+
+    async fn change_members(&self, change: Change, rules: Rules) -> Result<(), MembershipError> {
+        membership::check(&change, MEMBER_ID, &self.members(), rules)?;
+        if let Some(error) = self.scripted().changes {
+            return Err(error);
+        }
+        self.set_members(|members| match change.clone() {
+            Change::Add { id, peer_urls, role } => {
+                let is_learner = role == NewRole::Learner;
+                members.push(Member { id, peer_urls, is_learner, ..Member::default() });
+            }
+            Change::Remove { id } => members.retain(|member| member.id != id),
+            Change::Update { id, peer_urls } => one_of(members, id).peer_urls = peer_urls,
+            Change::Promote { id } => one_of(members, id).is_learner = false,
+        });
+        self.inner.changes.lock().expect("nor while it changes").push(change);
+        Ok(())
+    }
+
+    async fn transfer_leadership(&self, to: u64) -> Result<(), MembershipError> {
+        if let Some(error) = self.scripted().changes {
+            return Err(error);
+        }
+        self.script(|script| script.leader = Some(to));
+        Ok(())
+    }
+
+    fn expose(&self, exposition: &mut Exposition) {
+        exposition
+            .family("etcd_network_peer_sent_bytes_total", MetricKind::Counter, "Sent.")
+            .sample(&[("To", "1")], 42);
+    }
+
+    fn shutdown(&self) -> &ShutdownSignal {
+        &self.inner.shutdown
+    }
+}
+
+impl Store for Fake {
+    async fn propose_encoded(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
+        let mut open = self.inner.open.subscribe();
+        if !*open.borrow_and_update() {
+            self.inner.waiting.send_modify(|waiting| *waiting += 1);
+            open.wait_for(|open| *open).await.expect("the member outlives its proposals");
+        }
+        match self.scripted().proposals {
+            Some(error) => Err(error),
+            None => Ok(self.commit(buffer)),
+        }
+    }
+
+    fn store(&self) -> &ReadHandle {
+        &self.store
+    }
+
+    async fn export(&self) -> Result<Exported, ExportError> {
+        let state = self.store.export()?;
+        Ok(Exported { state, term: TERM, members: self.members(), removed: vec![7, 0xf00] })
+    }
+
+    fn sizes(&self) -> Sizes {
+        Sizes { allocated: 4096, in_use: 1024, quota: 2 << 30 }
     }
 
     fn quota(&self) -> Option<u64> {
@@ -305,42 +362,6 @@ impl MemberApi for Fake {
     fn new_lease_id(&self) -> i64 {
         self.script(|script| script.lease_ids += 1);
         1000 + self.scripted().lease_ids / 2
-    }
-
-    fn members(&self) -> Vec<Member> {
-        self.inner.members.lock().expect("no test thread panics while it looks").clone()
-    }
-
-    async fn change_members(&self, change: Change, rules: Rules) -> Result<(), ApiError> {
-        membership::check(&change, MEMBER_ID, &self.members(), rules)?;
-        if let Some(error) = self.scripted().changes {
-            return Err(error);
-        }
-        self.set_members(|members| match change.clone() {
-            Change::Add { id, peer_urls, role } => {
-                let is_learner = role == NewRole::Learner;
-                members.push(Member { id, peer_urls, is_learner, ..Member::default() });
-            }
-            Change::Remove { id } => members.retain(|member| member.id != id),
-            Change::Update { id, peer_urls } => one_of(members, id).peer_urls = peer_urls,
-            Change::Promote { id } => one_of(members, id).is_learner = false,
-        });
-        self.inner.changes.lock().expect("nor while it changes").push(change);
-        Ok(())
-    }
-
-    async fn transfer_leadership(&self, to: u64) -> Result<(), ApiError> {
-        if let Some(error) = self.scripted().changes {
-            return Err(error);
-        }
-        self.script(|script| script.leader = Some(to));
-        Ok(())
-    }
-
-    fn expose(&self, exposition: &mut Exposition) {
-        exposition
-            .family("etcd_network_peer_sent_bytes_total", MetricKind::Counter, "Sent.")
-            .sample(&[("To", "1")], 42);
     }
 }
 

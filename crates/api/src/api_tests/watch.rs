@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use jangada_kv::{Command, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use jangada_store::Store;
 use pb::watch_create_request::FilterType;
 
 use super::support::{CLUSTER_ID, Fake, MEMBER_ID, Server, TERM, assert_refused, bytes};
 use super::watch_support::{Watching, in_short, on, on_all};
 use crate::Settings;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE};
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 fn put(fake: &Fake, key: &str, value: &str) -> i64 {

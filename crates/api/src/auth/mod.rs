@@ -20,10 +20,10 @@ use std::net::SocketAddr;
 use http::HeaderMap;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{Command, ReadHandle};
+use jangada_store::MemberApi;
 
 use crate::errors::ApiError;
 use crate::jwt::Jwt;
-use crate::member_api::MemberApi;
 use crate::methods::{Method, Needs, ReadIndex};
 use crate::settings::{AuthSettings, TokenSettings};
 pub(crate) use open_call::{OpenCall, ended};

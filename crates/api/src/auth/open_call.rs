@@ -8,11 +8,11 @@
 
 use jangada_kv::ReadHandle;
 use jangada_kv::auth::{Access, AuthInfo};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Credentials, Guard, OwnedCredentials};
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 
 /// The user of an open call, and how current its authorisation is.
 #[derive(Clone, Debug)]

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bcrypt::Version;
 use bytes::Bytes;
 use jangada_kv::auth::PasswordHash;
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::hash_queue::{Full, HashQueue};
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 
 /// The longest password that can be set, because bcrypt ignores further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;

@@ -1,11 +1,11 @@
 //! The content of etcd's buckets, in the file's order.
 
 use jangada_kv::{Alarm, AlarmKind, EngineError, Lease};
+use jangada_ops::membership::Member;
 use prost::Message;
 use serde_json::{Value, json};
 
 use super::{Exported, auth};
-use crate::membership::Member;
 use crate::proto::etcdserverpb as pb;
 
 /// The bucket with all versions of all keys, by revision.
@@ -252,7 +252,7 @@ mod tests {
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
             is_learner: false,
-            connection: crate::membership::Connection::default(),
+            connection: jangada_ops::membership::Connection::default(),
         };
         let members = [0x0901_7aa3_bbec_8181, 0x1231_b920_f913_7579, 0xce91_44d0_f4b1_b8a7];
         let names: Vec<_> =

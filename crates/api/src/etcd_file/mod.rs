@@ -10,9 +10,8 @@ pub(crate) use send::{Piece, send};
 
 pub use auth::{AuthReader, MalformedEntry};
 
-use jangada_kv::{EngineError, Export};
-
-use crate::membership::Member;
+use jangada_kv::EngineError;
+use jangada_store::Exported;
 
 /// The whole snapshot file, in memory.
 ///
@@ -26,22 +25,4 @@ pub fn file_of(exported: &Exported) -> Result<Vec<u8>, EngineError> {
         true
     })?;
     Ok(file)
-}
-
-/// A consistent copy of everything that etcd's file contains.
-pub struct Exported {
-    /// The store's state.
-    pub state: Export,
-    /// The term of the last applied entry.
-    pub term: u64,
-    /// The members at that entry.
-    pub members: Vec<Member>,
-    /// The IDs of removed members.
-    pub removed: Vec<u64>,
-}
-
-impl std::fmt::Debug for Exported {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Exported").field("term", &self.term).finish_non_exhaustive()
-    }
 }

@@ -5,9 +5,9 @@
 //! 2. The length is known before the first piece, from a scan that reads no large value.
 
 use jangada_kv::EngineError;
+use jangada_store::Exported;
 use ring::digest::{Context, SHA256};
 
-use super::Exported;
 use super::buckets::{Pass, fill};
 
 /// The size of a snapshot's messages. It is eight times etcd's, since each piece changes threads,

@@ -10,6 +10,7 @@ use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use jangada_listen::backlog::Backlog;
+use jangada_store::MemberApi;
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
 use tonic::{Code, Status};
@@ -22,7 +23,6 @@ use crate::context;
 use crate::grpc::body::{Body, BodyError};
 use crate::grpc::framing::{PREFIX_BYTES, message_bytes};
 use crate::http_common::HttpBody;
-use crate::member_api::MemberApi;
 
 /// A response up to this length is converted at once, so that it has a `Content-Length` and any
 /// failure has an HTTP status. That covers every single key.

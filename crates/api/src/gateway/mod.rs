@@ -16,6 +16,7 @@ mod translate;
 mod websocket;
 
 use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, StatusCode, header};
+use jangada_store::MemberApi;
 use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
 
@@ -24,7 +25,6 @@ use crate::context::{Context, Remote};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody};
 use crate::http_common::{self, HttpBody, HttpResponse};
-use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};

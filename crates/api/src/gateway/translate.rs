@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use jangada_store::MemberApi;
 use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
 use super::json;
 use crate::context;
-use crate::member_api::MemberApi;
 
 type Work = Box<dyn FnOnce() -> Result<Bytes, Status> + Send>;
 

@@ -16,6 +16,7 @@ use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use jangada_listen::ConnectionSlot;
 use jangada_listen::metered::Meter;
+use jangada_store::MemberApi;
 use tokio::sync::{Mutex, mpsc};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
@@ -27,7 +28,6 @@ use super::request::Rest;
 use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
 use crate::context::Context;
 use crate::http_common::{self, HttpBody};
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 
 /// The subprotocol with which browsers send a token: `Sec-WebSocket-Protocol: Bearer, <token>`.

@@ -11,13 +11,13 @@ use jangada_kv::auth::{
     TokenKey,
 };
 use jangada_kv::{Command, CommandResponse};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Received, decode, framing, header::header, kv};
 use crate::auth::{Credentials, Requester, TokenIssueError, random_source_failed};
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;

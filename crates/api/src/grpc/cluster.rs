@@ -3,16 +3,16 @@
 
 use bytes::Bytes;
 use jangada_kv::auth::Access;
+use jangada_ops::membership::{Change, Member, NewRole, Rules};
+use jangada_ops::{MemberId, Url};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Received, framing, header::header, kv};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
-use crate::membership::{Change, Member, NewRole, Rules};
 use crate::proto::etcdserverpb as pb;
-use crate::{MemberId, Url};
 
 /// The metadata key with which a caller of `MemberAdd` skips the learner phase. With the value
 /// `skip`, a new voter votes at once, so the cluster may lack a quorum until it has caught up.
@@ -97,7 +97,7 @@ pub(crate) async fn member_promote<B: MemberApi>(
 async fn change<B: MemberApi>(context: &Context<B>, change: Change) -> Result<(), ApiError> {
     let Context { api, settings, .. } = context;
     let rules = Rules { strict: settings.strict_reconfig, learners_max: settings.learners_max };
-    api.change_members(change, rules).await
+    Ok(api.change_members(change, rules).await?)
 }
 
 /// Chooses the ID of a new member. Like etcd's, it is a hash of the URLs, with this member's

@@ -5,6 +5,7 @@
 //! large values are read only when the connection takes them.
 
 use jangada_kv::{CommandResponse, DeferredResponse, KvError, RangeSlices, ReadHandle};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::encoded_response::{EncodedResponse, MessageEncoder, RANGE_KVS};
@@ -12,7 +13,6 @@ use super::framing;
 use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 /// The field number of `prev_kv` of `PutResponse`.

@@ -17,6 +17,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::Response;
+use jangada_store::MemberApi;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -29,7 +30,6 @@ use super::{
 };
 use crate::auth::Credentials;
 use crate::context::Context;
-use crate::member_api::MemberApi;
 use crate::methods::{Method, method_table};
 
 /// Defines one function for each flow. Each has an arm for every row, which the macro of the same

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::Response;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::body::Body;
@@ -13,7 +14,6 @@ use super::{Call, Received, framing, kv};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::convert;
-use crate::member_api::MemberApi;
 use crate::proto::v3electionpb as pb;
 
 /// etcd's error for a candidate that is not the leader.

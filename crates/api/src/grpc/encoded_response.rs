@@ -17,6 +17,7 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, ReadHandle};
 use jangada_listen::backlog::{Backlog, COUNTED_BYTES, Count};
+use jangada_store::MemberApi;
 use prost::encoding::{self, WireType};
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
 use tokio::sync::mpsc;
@@ -29,7 +30,6 @@ use super::snapshot::STALL_MAX;
 use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 /// The protobuf tag of `header` in `RangeResponse`: field 1, length-delimited.

@@ -16,6 +16,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use jangada_http2::{Incoming, Taken};
 use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
@@ -24,7 +25,6 @@ use super::{message_bytes_max, message_timed_out};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::grpc::body::{Body, BodyError};
-use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");

@@ -1,6 +1,7 @@
 //! The response header.
 
-use crate::member_api::MemberApi;
+use jangada_store::MemberApi;
+
 use crate::proto::etcdserverpb::ResponseHeader;
 
 /// The header of a response at `revision`, with this member's cluster, ID and term. The Cluster

@@ -17,6 +17,8 @@ use jangada_kv::{
 };
 use jangada_listen::admission::WritePermit;
 use jangada_listen::backlog::COUNTED_BYTES;
+use jangada_ops::{RequestError, Startup};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::deferred::{self, BuildError, ResponseBuilder};
@@ -25,8 +27,7 @@ use super::{Received, decode_checked, framing, header::header};
 use crate::auth::{Authorized, Credentials};
 use crate::context::{self, Context};
 use crate::convert;
-use crate::errors::{ApiError, RequestError};
-use crate::member_api::{MemberApi, Startup};
+use crate::errors::ApiError;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 
@@ -79,7 +80,7 @@ pub(crate) fn range<B: MemberApi>(
             }
         };
         authorized.still_holds(store)?;
-        context.metrics.ranges.increment();
+        context.metrics.store.ranges.increment();
         Ok(EncodedResponse::Whole(frame))
     })
 }
@@ -101,7 +102,7 @@ async fn long_range<B: MemberApi>(
     };
     let response = offload(context, examined, read).await.map_err(BuildError::of_read)?;
     authorized.still_holds(context.api.store())?;
-    context.metrics.ranges.increment();
+    context.metrics.store.ranges.increment();
     Ok(response)
 }
 
@@ -299,7 +300,7 @@ async fn range_in_slices_once<B: MemberApi>(
         framing::prefix(encoder.bytes())?;
     }
     authorized.still_holds(store)?;
-    context.metrics.ranges.increment();
+    context.metrics.store.ranges.increment();
     encoder.fields(&deferred::range_end(&slices));
     encoder.finish()
 }
@@ -405,7 +406,7 @@ pub(crate) fn put<B: MemberApi>(
             answer = Box::pin(deferred::complete(context, revision, answer)).await?;
         }
         let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
-        context.metrics.puts.increment();
+        context.metrics.store.puts.increment();
         if response.prev_kv.is_some() {
             Box::pin(room_for(context, bytes_of(response.prev_kv.as_slice()))).await;
         }
@@ -440,7 +441,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
     let room = admit_write(context, request.bytes).await?;
     let (revision, answer) = propose(context, command).await?;
     drop(room);
-    context.metrics.deletes.increment();
+    context.metrics.store.deletes.increment();
     respond(context, revision, answer, examined).await
 }
 
@@ -573,7 +574,7 @@ fn count_txn(metrics: &Metrics, response: &CommandResponse) {
     match response {
         CommandResponse::Deferred(deferred) => count_txn(metrics, deferred.outline()),
         CommandResponse::Txn(response) => {
-            metrics.txns.increment();
+            metrics.store.txns.increment();
             count_operations(metrics, response);
         }
         other => panic!("a transaction is answered as one, not by {other:?}"),
@@ -584,9 +585,9 @@ fn count_txn(metrics: &Metrics, response: &CommandResponse) {
 fn count_operations(metrics: &Metrics, response: &TxnResponse) {
     for operation in &response.responses {
         match operation {
-            ResponseOp::Range(_) => metrics.ranges.increment(),
-            ResponseOp::Put(_) => metrics.puts.increment(),
-            ResponseOp::DeleteRange(_) => metrics.deletes.increment(),
+            ResponseOp::Range(_) => metrics.store.ranges.increment(),
+            ResponseOp::Put(_) => metrics.store.puts.increment(),
+            ResponseOp::DeleteRange(_) => metrics.store.deletes.increment(),
             ResponseOp::Txn(nested) => count_operations(metrics, nested),
         }
     }

@@ -1,5 +1,5 @@
 //! The Lease service, with etcd's order of checks. The leader counts TTLs, and other members ask it
-//! with leader calls (`crate::lease`).
+//! with leader calls (`jangada_store`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +8,7 @@ use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{
     Command, CommandResponse, KvError, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid,
 };
+use jangada_store::{LEASES_ASKED_MAX, MemberApi};
 use tonic::Status;
 
 use super::body::StreamBody;
@@ -18,8 +19,6 @@ use super::{Call, Received, framing, kv, standby};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::lease::LEASES_ASKED_MAX;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 /// The most renewals of one stream in a single leader call.
@@ -66,9 +65,9 @@ pub(super) async fn grant_lease<B: MemberApi>(
         let command = Command::Lease(LeaseCommand::Grant { id: own, ttl });
         match kv::propose_for(context, credentials, command).await {
             Ok((revision, CommandResponse::Lease(LeaseResponse::Granted(lease)))) => {
-                context.metrics.leases.granted.increment();
+                context.metrics.store.leases.granted.increment();
                 let seconds = u64::try_from(lease.ttl).unwrap_or_default();
-                context.metrics.leases.ttl.observe(std::time::Duration::from_secs(seconds));
+                context.metrics.store.leases.ttl.observe(std::time::Duration::from_secs(seconds));
                 return Ok((revision, lease));
             }
             Ok(other) => panic!("a grant is answered as a grant, not by {other:?}"),
@@ -90,7 +89,7 @@ pub(crate) async fn revoke<B: MemberApi>(
         response == CommandResponse::Lease(LeaseResponse::Revoked),
         "the end of a lease is answered as one"
     );
-    context.metrics.leases.revoked.increment();
+    context.metrics.store.leases.revoked.increment();
     framing::encode(&pb::LeaseRevokeResponse { header: Some(header(&context.api, revision)) })
 }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use jangada_kv::{Command, CommandResponse, DeleteRangeRequest};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::header::header;
@@ -13,7 +14,6 @@ use super::lock_queue::{self, QueuePosition};
 use super::{Received, framing, kv};
 use crate::auth::Credentials;
 use crate::context::Context;
-use crate::member_api::MemberApi;
 use crate::proto::v3lockpb as pb;
 
 /// etcd's error for a client whose lease has expired while it waited.

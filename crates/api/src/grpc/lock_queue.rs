@@ -18,13 +18,13 @@ use jangada_kv::{
     PutRequest, RangeRequest, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest,
     TxnResponse,
 };
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{deferred, kv, lease};
 use crate::auth::{Credentials, OpenCall};
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 
 /// The TTL in seconds of the lease that the server grants to a client without one. Nothing renews
 /// that lease.

@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue};
 use jangada_http2::ServerResponse;
 use jangada_kv::auth::Access;
 use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandResponse, EngineError};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::body::Body;
@@ -15,7 +16,6 @@ use super::{Received, framing, header::header, kv};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
@@ -184,7 +184,7 @@ pub(crate) async fn move_leader<B: MemberApi>(
         return Err(ApiError::BadLeaderTransferee.into());
     }
     if to != status.member_id {
-        api.transfer_leadership(to).await?;
+        api.transfer_leadership(to).await.map_err(ApiError::from)?;
     }
     // As in etcd, there is no header.
     framing::encode(&pb::MoveLeaderResponse { header: None })
@@ -213,7 +213,7 @@ pub(crate) async fn hash<B: MemberApi>(
     _: Credentials<'_>,
     _: Received<pb::HashRequest>,
 ) -> Result<Bytes, Status> {
-    let exported = context.api.export().await?;
+    let exported = context.api.export().await.map_err(ApiError::from)?;
     let revision = exported.state.revision();
     let hashed = context.api.offload(move |_| crate::etcd_file::hash(&exported)).await;
     let hash = hashed.map_err(|error| ApiError::of_export(&error))?;
@@ -250,7 +250,7 @@ pub(crate) async fn defragment<B: MemberApi>(
         EngineError::NoSpace(_) => Status::resource_exhausted(error.to_string()),
         _ => Status::internal(error.to_string()),
     })?;
-    context.metrics.defragment.observe(began.elapsed());
+    context.metrics.store.defragment.observe(began.elapsed());
     // As in etcd, there is no header.
     framing::encode(&pb::DefragmentResponse { header: None })
 }

@@ -12,6 +12,7 @@ use futures_util::stream::{BoxStream, StreamExt};
 use jangada_http2::Incoming;
 use jangada_listen::Pause;
 use jangada_listen::admission::MESSAGE_TIMEOUT;
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::framing::{PREFIX_BYTES, check_prefix, message_bytes, read_failed};
@@ -19,7 +20,6 @@ use super::{message_bytes_max, message_timed_out};
 use crate::auth::Credentials;
 use crate::context;
 use crate::grpc::body::RequestBody;
-use crate::member_api::MemberApi;
 
 /// The request messages of a streaming call.
 pub(crate) trait Requests: Unpin {

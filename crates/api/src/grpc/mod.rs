@@ -42,6 +42,8 @@ use http_body::Body as _;
 use jangada_http2::{Incoming, ServerResponse};
 use jangada_listen::Ended;
 use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use jangada_ops::Startup;
+use jangada_store::MemberApi;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -49,7 +51,6 @@ use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
-use crate::member_api::{self, MemberApi, Startup};
 use crate::methods::{CatchingUp, Flow, Method, Quarantined};
 use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
@@ -210,11 +211,11 @@ async fn unary<B: MemberApi>(
     credentials: Credentials<'_>,
     message: Bytes,
 ) -> Result<EncodedResponse, Status> {
-    let timed = TimedCall::begin(&context.metrics.slow, method, credentials, &message);
+    let timed = TimedCall::begin(&context.metrics.ops.slow, method, credentials, &message);
     let answered = dispatch::unary(context, method, credentials, message).await;
     let took = timed.end(&answered);
     if answered.is_ok() {
-        context.metrics.overview.note_call(method, took);
+        context.metrics.note_call(method, took);
     }
     answered
 }
@@ -360,7 +361,7 @@ pub(crate) async fn check_call<B: MemberApi>(
 }
 
 /// Whether the call waits for a restarted member to catch up. [`CatchingUp`] gives the reasons.
-fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, ApiError> {
+fn waits_for_leader(status: jangada_ops::Status, method: Method) -> Result<bool, ApiError> {
     use CatchingUp::{AlwaysWaits, Inspects, Maintains, Reads, Reports, Serves, Waits};
     let rule = method.description().catching_up;
     Ok(match (status.startup, rule) {
@@ -379,7 +380,7 @@ fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, 
 /// Rejects a call that this member cannot serve in its present role, or whose metadata demands what
 /// it lacks.
 fn check_metadata(
-    status: member_api::Status,
+    status: jangada_ops::Status,
     method: Method,
     metadata: &HeaderMap,
 ) -> Result<(), ApiError> {

@@ -18,6 +18,7 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_kv::auth::Access;
 use jangada_kv::{KeyValue, RangeRequest, RangeSlices, SortOrder, SortTarget};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Call, Received, framing, header::header, kv};
@@ -26,7 +27,6 @@ use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
 use crate::grpc::body::{self, BodyError, StreamBody};
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 /// Streams the keys of a range.
@@ -127,7 +127,7 @@ impl<B: MemberApi> RangeStream<B> {
         self.user.check(guard, api, Access::Read(&self.key, &self.range_end))?;
         let last = response.header.is_some();
         if last {
-            self.context.metrics.ranges.increment();
+            self.context.metrics.store.ranges.increment();
         }
         let response = pb::RangeStreamResponse { range_response: Some(response) };
         Ok(self.context.backlog.count_text(framing::encode(&response)?))

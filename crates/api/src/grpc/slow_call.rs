@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jangada_kv::{RequestOp, TxnRequest};
+use jangada_ops::{SlowCall, SlowRequests};
+use jangada_store::request_text;
 use prost::Message;
 use tonic::Status;
 
 use super::{EncodedResponse, framing};
 use crate::auth::Credentials;
+use crate::convert;
 use crate::methods::Method;
 use crate::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
-use crate::slow::{SlowCall, SlowRequests};
-use crate::{convert, request_text};
 
 /// How much of a put's key is kept for the log line. Every put pays for the copy.
 const KEY_BYTES_MAX: usize = 256;

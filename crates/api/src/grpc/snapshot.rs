@@ -5,6 +5,7 @@ use std::time::Duration;
 use http::Response;
 use jangada_kv::auth::Access;
 use jangada_listen::ShutdownSignal;
+use jangada_store::MemberApi;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -15,7 +16,6 @@ use crate::auth::{Credentials, OpenCall};
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::etcd_file::{self, Piece};
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
 /// The most pieces of the file that wait for the client, which is 1 MiB.
@@ -53,7 +53,7 @@ async fn begin<B: MemberApi>(
     let mut user = OpenCall::begin(&context.guard, &context.api, credentials, Access::Root).await?;
     let permit = tokio::time::timeout(WAIT_MAX, context.share.snapshot()).await;
     let permit = permit.map_err(|_| Status::from(ApiError::TooManyRequests))?;
-    let exported = context.api.export().await?;
+    let exported = context.api.export().await.map_err(ApiError::from)?;
     let version = context.settings.version.storage.clone();
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     let runtime = tokio::runtime::Handle::current();

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use jangada_kv::auth::Access;
 use jangada_kv::{Command, CommandResponse, KeyChange, SourceReport, StandbyCommand};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{decode, framing, kv};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::MemberApi;
 use crate::proto::jangadapb::{self as pb, change::Kind, step_request::Step};
 
 /// Carries out one step of a migration, and returns the state afterwards.

@@ -15,6 +15,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_listen::Ended;
+use jangada_store::MemberApi;
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -26,7 +27,6 @@ use super::{Call, Metrics, wants_leader};
 use crate::context;
 use crate::errors::ApiError;
 use crate::grpc::body::{BodyError, StreamBody};
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 
 /// The most responses that wait for the client: enough to send several at a time, and cheap if the

@@ -6,12 +6,13 @@
 
 use http::{Method, StatusCode, Uri};
 use jangada_kv::{AlarmKind, RangeRequest};
+use jangada_ops::Startup;
+use jangada_store::MemberApi;
 use serde::Serialize;
 
 use super::{HttpResponse, method_not_allowed, not_found, text, with_type};
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::{MemberApi, Startup};
 use crate::metrics::HEALTH_CHECKS;
 
 /// The body of `/health`. The fields are in etcd's order.

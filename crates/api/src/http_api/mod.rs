@@ -10,6 +10,7 @@ use futures_util::future::{BoxFuture, ready};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use jangada_listen::Transport;
+use jangada_store::MemberApi;
 use serde::Serialize;
 
 use crate::context::Context;
@@ -18,8 +19,6 @@ use crate::grpc::body::Body;
 use crate::http_common::{
     HttpBody, HttpResponse, allowed_origin, method_not_allowed, not_found, text, with_type,
 };
-use crate::member_api::MemberApi;
-use crate::metrics;
 use crate::settings::Settings;
 use crate::ui;
 
@@ -138,7 +137,7 @@ fn variables(settings: &Settings, method: &Method) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
     }
-    let variables = metrics::variables(&settings.command_line);
+    let variables = jangada_ops::variables(&settings.command_line);
     with_type("application/json; charset=utf-8", variables.to_string())
 }
 
@@ -158,7 +157,7 @@ async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
         }
     }
     let body = context.metrics.render(&context.api, &context.settings);
-    with_type(crate::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
+    with_type(jangada_ops::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
 }
 
 /// Whether `--host-whitelist` allows the request's host, which prevents DNS rebinding

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use jangada_ops::prometheus::{Counter, Exposition, Histogram, Kind};
 use tonic::Code;
 
 use crate::methods::{METHODS, Method};
-use crate::prometheus::{Counter, Exposition, Histogram, Kind};
 
 /// The number of gRPC status codes, including `OK`.
 const CODES: usize = 17;

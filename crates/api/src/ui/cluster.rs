@@ -4,18 +4,19 @@
 use std::time::Duration;
 
 use jangada_kv::AlarmKind;
+use jangada_ops::membership::{Connection, Member};
+use jangada_ops::overview::Board;
+use jangada_ops::{Startup, names};
+use jangada_store::MemberApi;
 use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::{MemberApi, Startup};
-use crate::membership::{Connection, Member};
+use crate::grpc;
 use crate::methods::Method;
-use crate::overview::Board;
 use crate::settings::UiMode;
-use crate::{grpc, names};
 
 /// About how long the event thread takes to write an hour of samples.
 const HISTORY_TIME: Duration = Duration::from_millis(1);
@@ -46,7 +47,7 @@ pub(super) async fn state<B: MemberApi>(
     }
     let caller = context.guard.caller(api, credentials).await?;
     authorize(context, credentials).await?;
-    metrics.overview.update(Board::view);
+    metrics.ops.overview.update(Board::view);
 
     let (status, members) = (api.status(), api.members());
     let store = api.store().read();
@@ -54,7 +55,7 @@ pub(super) async fn state<B: MemberApi>(
         let kind = if alarm.kind == AlarmKind::NoSpace { "NOSPACE" } else { "CORRUPT" };
         json!({"kind": kind, "member": names::name_of(alarm.member)})
     });
-    let (board, now_ms) = (metrics.overview.board(), metrics.overview.now_ms());
+    let (board, now_ms) = (metrics.ops.overview.board(), metrics.ops.overview.now_ms());
     let is_reachable = |member: &Member| {
         let is_connected = member.connection != Connection::None;
         let Some(leader) = status.leader else {
@@ -114,7 +115,7 @@ pub(super) async fn history<B: MemberApi>(
 ) -> Result<String, Status> {
     context.share.may_block(HISTORY_TIME, |time| context.api.pause(time)).await;
     authorize(context, credentials).await?;
-    let samples = serde_json::to_string(context.metrics.overview.board().samples());
+    let samples = serde_json::to_string(context.metrics.ops.overview.board().samples());
     Ok(samples.expect("a sample has only text as keys"))
 }
 

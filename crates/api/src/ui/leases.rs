@@ -10,6 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{KeyValue, KvError, Lease, RangeRequest, ReadGuard, SortOrder, SortTarget};
+use jangada_store::MemberApi;
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -18,7 +19,6 @@ use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::grpc::{self, lease_id_text};
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 
 /// The most leases or locks in a response. A search finds the others.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
+use jangada_store::MemberApi;
 use memchr::memmem::Finder;
 use tonic::Status;
 
@@ -26,7 +27,6 @@ use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::gateway;
 use crate::http_common::{HttpBody, HttpResponse, method_not_allowed, not_found, text, with_type};
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::settings::UiMode;
 

@@ -19,7 +19,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use jangada::wal::{FileDisk, OpenError};
-use jangada_api::machine::STORE_FILE;
+use jangada_store::STORE_FILE;
 
 use super::Config;
 use super::error::ConfigError;

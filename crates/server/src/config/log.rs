@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use jangada_api::{FATAL_TARGET, names, timestamp};
+use jangada_ops::{FATAL_TARGET, names, timestamp};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};

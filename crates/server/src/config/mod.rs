@@ -49,7 +49,7 @@ pub(crate) use directory::{Directories, RESTORING, real};
 pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
 pub use error::ConfigError;
-pub use jangada_api::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
+pub use jangada_ops::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
 pub(crate) use listen::{Listener, Listeners};
 pub(crate) use log::flush_log;
 pub use log::{LogConfig, LogFormat, LogGuard, LogLevel, install_log};

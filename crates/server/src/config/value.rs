@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use jangada_api::{Url, UrlError, parse_duration};
+use jangada_api::parse_duration;
+use jangada_ops::{Url, UrlError};
 
 use super::setting::Kind;
 

@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use jangada::raft::{Index, LogId};
-use jangada_api::Startup;
+use jangada_ops::Startup;
 
 /// The file in the member's folder. It contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";

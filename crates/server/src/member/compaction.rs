@@ -12,8 +12,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use jangada_api::{LocalMember, MemberApi};
+use jangada_api::errors::ApiError;
 use jangada_kv::{Command, KvError};
+use jangada_ops::Cluster;
+use jangada_store::{KvMember, Store};
 
 use crate::config::AutoCompaction;
 
@@ -127,7 +129,7 @@ impl Compactor {
 }
 
 /// Drives a [`Compactor`] and proposes its compactions, until the task is aborted.
-pub(super) async fn run_compactor(settings: AutoCompaction, api: LocalMember) {
+pub(super) async fn run_compactor(settings: AutoCompaction, api: KvMember) {
     let begin = Instant::now();
     let revision = || api.store().read().revision();
     let mut compactor = Compactor::new(settings, begin.elapsed(), revision());
@@ -146,7 +148,10 @@ pub(super) async fn run_compactor(settings: AutoCompaction, api: LocalMember) {
             Ok(reply) => {
                 tracing::warn!(revision = to, answer = ?reply.result, "auto compaction failed");
             }
-            Err(error) => tracing::warn!(revision = to, %error, "auto compaction failed"),
+            Err(error) => {
+                let error = ApiError::from(error);
+                tracing::warn!(revision = to, %error, "auto compaction failed");
+            }
         }
     }
 }

@@ -32,14 +32,13 @@ use jangada::raft::NodeId;
 use jangada::runtime::{LogStatus, StateRecord};
 use jangada::wal::{FileDisk, Identity, OpenError};
 use jangada::{NodeError, Options, StopReason};
-use jangada_api::machine::{BeforeChange, KvMachine};
+use jangada_api::errors::ApiError;
 use jangada_api::settings::Versions;
-use jangada_api::{
-    ApiService, LocalMember, LocalMemberOptions, Metrics, Settings, Startup, TokioTimer, broken,
-    names,
-};
+use jangada_api::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
+use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
+use jangada_store::{BeforeChange, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
@@ -118,15 +117,17 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         }
         joined_members::restore(&record, &mut start);
     }
-    let metrics = Arc::new(new_metrics(&config));
+    let metrics = Arc::new(Metrics::new(config.warning_unary_request, config.warning_apply));
+    let store_metrics = Arc::new(jangada_store::Metrics::default());
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
         machine::report_if_lost(&config.store_dir());
     }
     config.create_store_dir()?;
     let (machine, engine) =
-        machine::open(&config.store_dir(), engine_options, metrics.clone(), others)?;
-    let machine = machine.reporting(Arc::clone(&metrics));
+        machine::open(&config.store_dir(), engine_options, store_metrics.clone(), others)?;
+    let error_text = |error| ApiError::from(error).text();
+    let machine = machine.reporting(Reporting { metrics: Arc::clone(&metrics), error_text });
     let store = machine.reader().clone();
     start::check_restore(&config, &start, &store)?;
     start::check_owner(&config, start.member, &store)?;
@@ -147,13 +148,15 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
     warn_of_crash(startup);
-    let member = member_options(&config, &opened, store, ids, startup);
-    let api = LocalMember::new(member, TokioTimer);
-    let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
+    let member = member_options(&config, &opened, Arc::clone(&metrics), ids, startup);
+    let store = LocalStore::new(store_options(&config, store, Arc::clone(&store_metrics)));
+    let api = KvMember::new(member, store, TokioRuntime);
+    let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
+    let service = ApiService::new(api.clone(), settings(&config), metrics);
     let (_is_running, stop) = oneshot::channel();
     let accepting = accepting_runtime(stop)?;
     let outside =
-        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown, metrics };
+        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown };
     let runtime = member_runtime()?;
     let serving = serve::serve(config.clone(), opened, engine, api, service, outside);
     let ended = run_locally(&runtime, serving)?;
@@ -195,7 +198,7 @@ fn find_start(
 }
 
 fn engine_options(config: &Config) -> jangada_kv::Options {
-    let memory_budget = config.memory_budget.unwrap_or_else(jangada_api::default_memory_budget);
+    let memory_budget = config.memory_budget.unwrap_or_else(jangada_store::default_memory_budget);
     let quota_bytes = config.limits.quota_backend_bytes.unwrap_or(u64::MAX);
     let options = jangada_kv::Options { quota_bytes, ..jangada_kv::Options::within(memory_budget) };
     let value_cache_bytes = options.value_cache_bytes;
@@ -211,8 +214,12 @@ fn engine_options(config: &Config) -> jangada_kv::Options {
     options
 }
 
-fn new_metrics(config: &Config) -> Metrics {
-    let metrics = Metrics::new(config.warning_unary_request, config.warning_apply);
+fn etcd_metrics(
+    config: &Config,
+    ops: Arc<Metrics>,
+    store: Arc<jangada_store::Metrics>,
+) -> jangada_api::Metrics {
+    let metrics = jangada_api::Metrics::new(ops, store);
     if config.metrics_extensive { metrics.extensive() } else { metrics }
 }
 
@@ -233,22 +240,33 @@ fn warn_of_crash(startup: Startup) {
 fn member_options(
     config: &Config,
     opened: &jangada::Opened<KvMachine>,
-    store: ReadHandle,
+    metrics: Arc<Metrics>,
     (cluster_id, member_id): (u64, u64),
     startup: Startup,
-) -> LocalMemberOptions {
+) -> LocalMemberOptions<KvMachine> {
     LocalMemberOptions {
         startup,
         handle: opened.handle(),
-        metrics: opened.metrics(),
-        store,
+        node_metrics: opened.metrics(),
+        metrics,
         cluster_id,
         member_id,
         election_timeout: config.election_timeout,
         request_timeout: request_timeout(config),
-        quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
         retry_bytes_max: RETRY_BYTES_MAX,
-        lease_ttl_min: jangada_api::lease_ttl_min(
+    }
+}
+
+fn store_options(
+    config: &Config,
+    store: ReadHandle,
+    metrics: Arc<jangada_store::Metrics>,
+) -> LocalStoreOptions {
+    LocalStoreOptions {
+        store,
+        metrics,
+        quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
+        lease_ttl_min: jangada_store::lease_ttl_min(
             config.heartbeat_interval,
             config.election_timeout,
         ),

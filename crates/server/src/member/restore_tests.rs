@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
-use jangada_api::etcd_file::{Exported, file_of};
+use jangada_api::etcd_file::file_of;
 use jangada_kv::auth::{AuthCommand, PasswordHash};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest,
     LeaseCommand, Options, PutRequest, RangeRequest, WriteHandle,
 };
+use jangada_store::Exported;
 use tempfile::TempDir;
 
 use crate::config::{Config, Invocation};

@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ use jangada::net::Security as PeerSecurity;
 use jangada::runtime::StateRecord;
 use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
-use jangada_api::machine::KvMachine;
-use jangada_api::{
-    ApiService, Lessor, LessorDriver, LocalMember, MemberApi, Metrics, Monitored, Startup,
-    TokioTimer, spawn_monitors,
-};
+use jangada_api::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
+use jangada_ops::{
+    Cluster, LeaderCallRouter, Monitored, Spawn, Startup, TokioRuntime, cluster_tasks,
+};
+use jangada_store::{KvMachine, KvMember, Lessor, LessorDriver, Store};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -43,7 +44,6 @@ pub(super) struct ServeResources {
     /// The runtime that accepts client connections.
     pub(super) accepting: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
-    pub(super) metrics: Arc<Metrics>,
 }
 
 /// Serves clients until a termination signal arrives or the member stops by itself.
@@ -51,14 +51,13 @@ pub(super) async fn serve(
     config: Config,
     opened: jangada::Opened<KvMachine>,
     engine: EngineThread,
-    api: LocalMember,
-    service: ApiService<LocalMember>,
+    api: KvMember,
+    service: ApiService<KvMember>,
     resources: ServeResources,
 ) -> Result<(), RunError> {
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
-    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown, metrics } =
-        resources;
+    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = resources;
     let clients = accept_clients(&service, listeners, &acceptor, &accepting)?;
     let ids = api.status();
     tracing::info!(
@@ -66,10 +65,9 @@ pub(super) async fn serve(
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let lessor = spawn_lessor(&api, metrics, election_timeout);
+    let mut background = spawn_cluster_tasks(&api);
     let mut member = spawn_local(opened.run());
-    let mut background = spawn_tasks(config, &api, &service, security, record)?;
-    background.push(lessor);
+    background.extend(spawn_tasks(config, &api, service.settings().has_page(), security, record)?);
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
         () = signals.stop() => None,
@@ -108,7 +106,7 @@ pub(super) async fn serve(
 
 /// Accepts connections on the runtime `accepting`, and serves their requests on the current one.
 fn accept_clients(
-    service: &ApiService<LocalMember>,
+    service: &ApiService<KvMember>,
     listeners: Listeners,
     acceptor: &Option<Arc<Handshakes>>,
     accepting: &Runtime,
@@ -128,28 +126,31 @@ fn accept_clients(
     Ok(server)
 }
 
-/// Spawns the task that renews and expires leases.
-fn spawn_lessor(
-    api: &LocalMember,
-    metrics: Arc<Metrics>,
-    election_timeout: Duration,
-) -> JoinHandle<()> {
-    let lessor = Lessor::new(election_timeout);
-    let spawn = Box::new(|task| drop(spawn_local(task)));
-    spawn_local(LessorDriver::new(api, metrics, lessor, TokioTimer, spawn).run())
+/// Spawns the tasks that expire leases, react to full disks and answer leader calls.
+fn spawn_cluster_tasks(api: &KvMember) -> Vec<JoinHandle<()>> {
+    let spawn: Spawn = Rc::new(|task| drop(spawn_local(task)));
+    let mut router = LeaderCallRouter::default();
+    let mut tasks = cluster_tasks(api, &TokioRuntime, &spawn, &mut router);
+    let lessor = Lessor::new(api.election_timeout());
+    let lessor = LessorDriver::new(api.clone(), lessor, TokioRuntime, Rc::clone(&spawn));
+    tasks.push(lessor.start(&mut router));
+    tasks.push(router.into_task(api.handle().clone(), spawn));
+    tasks.into_iter().map(spawn_local).collect()
 }
 
+/// Spawns the monitors and the compactor, and publishes this member's name.
 fn spawn_tasks(
     config: Config,
-    api: &LocalMember,
-    service: &ApiService<LocalMember>,
+    api: &KvMember,
+    has_page: bool,
     security: Arc<dyn PeerSecurity>,
     record: StateRecord<FileDisk>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
-    let monitored = Monitored { data, log, certificates: certificate_files(&config), security };
-    let mut tasks = spawn_monitors(service, monitored);
+    let monitored = Monitored { certificates: certificate_files(&config), security, has_page };
+    let mut tasks = jangada_ops::spawn_monitors(api, monitored);
+    tasks.extend(jangada_store::spawn_monitors(api, data, log));
     if let Some(settings) = config.auto_compaction {
         tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
@@ -161,7 +162,7 @@ fn spawn_tasks(
 fn record_clean_shutdown(
     clean_shutdown: &CleanShutdown,
     handle: &Handle<KvMachine>,
-    api: &LocalMember,
+    api: &KvMember,
 ) {
     let applied = handle.status().applied_state.applied;
     // After a crash, the member may still lack state that clients have seen.
@@ -255,7 +256,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// Publishes this member's name and client URLs, then notifies the service manager. Without a
 /// leader it notifies after a timeout, because the manager may start the other members only
 /// afterwards.
-async fn publish(api: LocalMember, config: Config, record: StateRecord<FileDisk>) {
+async fn publish(api: KvMember, config: Config, record: StateRecord<FileDisk>) {
     let (ready_timeout, supervisor) =
         (config.limits.ready_timeout, std::env::var_os("NOTIFY_SOCKET"));
     let published = publish_until_known(api, config, record);
@@ -272,7 +273,7 @@ async fn publish(api: LocalMember, config: Config, record: StateRecord<FileDisk>
 }
 
 /// Proposes this member's attributes until the store has them.
-async fn publish_until_known(api: LocalMember, config: Config, record: StateRecord<FileDisk>) {
+async fn publish_until_known(api: KvMember, config: Config, record: StateRecord<FileDisk>) {
     let own = jangada_kv::MemberAttributes {
         id: api.status().member_id,
         name: config.name.clone(),

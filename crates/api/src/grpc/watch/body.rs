@@ -19,6 +19,7 @@ use jangada_kv::auth::Access;
 use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, WatchStream};
 use jangada_listen::Ended;
 use jangada_listen::admission::WatcherMemory;
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::leader::LeaderWatch;
@@ -32,7 +33,6 @@ use crate::grpc::body::BodyError;
 use crate::grpc::header::header;
 use crate::grpc::messages::Requests;
 use crate::grpc::{Call, framing, wants_leader};
-use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
@@ -244,7 +244,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                         header.revision = response.revision;
                     }
                     head.fragment = response.fragment;
-                    self.context.metrics.watch_events.add(response.events as u64);
+                    self.context.metrics.store.watch_events.add(response.events as u64);
                     self.send(&head, response.slices, response.bytes)?;
                 }
                 Ok(())

@@ -6,8 +6,9 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use jangada_store::MemberApi;
+
 use super::ticks::Ticks;
-use crate::member_api::MemberApi;
 
 /// How many election timeouts the member may be without a leader before the stream ends. This is
 /// etcd's value, and lets a stream survive an ordinary election.

@@ -10,13 +10,13 @@ mod requests;
 mod ticks;
 
 use http_body_util::BodyExt;
+use jangada_store::MemberApi;
 
 use super::Call;
 use super::messages::Requests;
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::grpc::body::StreamBody;
-use crate::member_api::MemberApi;
 use body::WatchBody;
 
 pub(crate) fn watch<B: MemberApi>(

@@ -3,12 +3,12 @@
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
 use jangada_listen::admission::WatcherMemory;
+use jangada_store::MemberApi;
 
 use crate::auth::OpenCall;
 use crate::context::Context;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
 use crate::grpc::header::header;
-use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;

@@ -4,8 +4,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use jangada_listen::Pause;
-
-use crate::member_api::MemberApi;
+use jangada_store::MemberApi;
 
 /// Ticks once per period. Each period starts when the last tick was seen, so missed ticks are
 /// skipped.

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs, io, process};
 
 use jangada::AppliedState;
-use jangada_api::etcd_file::{self, Exported};
-use jangada_api::machine::KvMachine;
+use jangada_api::etcd_file;
 use jangada_raft::{Index, NodeId};
 use jangada_server::Restoration;
 use jangada_server::config::{Config, Invocation};
 use jangada_sim::disk::SimDisk;
 use jangada_sim::world::restored::RestoredServer;
+use jangada_store::{Exported, KvMachine};
 use jangada_wal::{Disk, File};
 
 use crate::store::{ENGINE_FILE, VALUES_PREFIX};

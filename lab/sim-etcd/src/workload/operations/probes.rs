@@ -5,10 +5,10 @@
 //! 3. The alarm CORRUPT keeps no healthy member from serving reads.
 
 use http::{HeaderMap, HeaderValue};
-use jangada_api::Startup;
 use jangada_api::errors::ApiError;
 use jangada_api::methods::Method;
 use jangada_api::proto::etcdserverpb as pb;
+use jangada_ops::Startup;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;

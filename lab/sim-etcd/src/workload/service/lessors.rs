@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use jangada_api::{BackgroundTask, Lessor, LessorDriver, LocalMember, Metrics};
 use jangada_entry::{EntryBuilder, ProposalId};
 use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
+use jangada_ops::{BackgroundTask, LeaderCallRouter, Spawn, cluster_tasks};
 use jangada_raft::{NodeId, Term};
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::World;
+use jangada_store::{KvMember, Lessor, LessorDriver};
 
 use super::{ELECTION_TIMEOUT, LATE_TURNS, Ready, Service, SimTimer, lock};
 use crate::store::StoreApplication;
@@ -45,7 +46,8 @@ impl LessorProposal {
     }
 }
 
-/// The lessor of one process, with its tasks and its own clock.
+/// The lessor of one process, with its own clock. The member's other background tasks, such as the
+/// check of its disks, run along with it.
 pub(super) struct ProcessLessor {
     timer: SimTimer,
     tasks: Vec<BackgroundTask>,
@@ -67,25 +69,24 @@ impl Wake for LessorWaker {
 }
 
 impl ProcessLessor {
-    pub(super) fn new(
-        api: &LocalMember<SimTimer>,
-        metrics: &Arc<Metrics>,
-        boot_id: u64,
-        ready: &Arc<Ready>,
-    ) -> ProcessLessor {
+    pub(super) fn new(api: &KvMember<SimTimer>, boot_id: u64, ready: &Arc<Ready>) -> ProcessLessor {
         let spawned: Rc<RefCell<Vec<BackgroundTask>>> = Rc::default();
         let other = Rc::clone(&spawned);
-        let spawn = Box::new(move |task| other.borrow_mut().push(task));
+        let spawn: Spawn = Rc::new(move |task| other.borrow_mut().push(task));
         let mut lessor = Lessor::new(ELECTION_TIMEOUT);
         // After a checkpoint, a renewal goes through the log, which hides its race with an expiry.
         if mix(boot_id).is_multiple_of(2) {
             lessor = lessor.checkpoint_every(CHECKPOINT_INTERVAL);
         }
         let timer = SimTimer::default();
-        let desk = LessorDriver::new(api, Arc::clone(metrics), lessor, timer.clone(), spawn);
+        let mut router = LeaderCallRouter::default();
+        let mut tasks = cluster_tasks(api, &timer, &spawn, &mut router);
+        let lessor = LessorDriver::new(api.clone(), lessor, timer.clone(), Rc::clone(&spawn));
+        tasks.push(lessor.start(&mut router));
+        tasks.push(router.into_task(api.handle().clone(), spawn));
         let waker = Waker::from(Arc::new(LessorWaker { boot_id, ready: Arc::clone(ready) }));
         waker.wake_by_ref();
-        ProcessLessor { timer, tasks: vec![Box::pin(desk.run())], spawned, waker, due_us: 0 }
+        ProcessLessor { timer, tasks, spawned, waker, due_us: 0 }
     }
 
     /// Advances its clock (invariant 2).

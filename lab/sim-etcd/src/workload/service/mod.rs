@@ -20,20 +20,20 @@ use http::{HeaderMap, HeaderValue};
 use jangada::driver::Response;
 use jangada::{Event, NodeMetrics, PendingRequests, ReadError};
 use jangada_api::errors::ApiError;
-use jangada_api::machine::KvMachine;
 use jangada_api::methods::Method;
 use jangada_api::proto::etcdserverpb as pb;
 use jangada_api::settings::{AuthSettings, TokenSettings};
-use jangada_api::{
-    ApiService, LocalMember, LocalMemberOptions, MemberApi, Metrics, Settings, Space,
-    SpaceObservation, Startup, Timer, WatchResponseLimits,
-};
+use jangada_api::{ApiService, Metrics, Settings, WatchResponseLimits};
 use jangada_entry::ProposalId;
 use jangada_kv::auth::RequestHeader;
 use jangada_kv::{AlarmAction, AlarmKind, COMMAND_VERSION, Command};
+use jangada_ops::{Cluster, LocalMemberOptions, Runtime, Startup};
 use jangada_raft::{Index, NodeId};
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::{Happened, World};
+use jangada_store::{
+    KvMachine, KvMember, LocalStore, LocalStoreOptions, Space, SpaceObservation, Store,
+};
 use prost::Message;
 
 use super::credentials::Credential;
@@ -159,8 +159,8 @@ struct Process {
     /// The boot ID.
     number: u64,
     pending: PendingRequests<KvMachine>,
-    service: ApiService<LocalMember<SimTimer>>,
-    api: LocalMember<SimTimer>,
+    service: ApiService<KvMember<SimTimer>>,
+    api: KvMember<SimTimer>,
     /// Whether there are results that the waiting requests have not received yet.
     has_new_results: bool,
     space: Space,
@@ -243,8 +243,8 @@ impl SimTimer {
     }
 }
 
-impl Timer for SimTimer {
-    async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+impl Runtime for SimTimer {
+    async fn compute<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
         self.has_offloaded.store(true, Ordering::Relaxed);
         // A stream that waits counts as idle, so its own work must take no time.
         if !self.polls_stream.load(Ordering::Relaxed) {
@@ -564,19 +564,23 @@ impl Service {
             let served = LocalMemberOptions {
                 handle,
                 startup: *self.startups.entry(member).or_insert(Startup::Joining),
-                metrics: Arc::new(NodeMetrics::default()),
-                store,
+                node_metrics: Arc::new(NodeMetrics::default()),
+                metrics: Arc::default(),
                 cluster_id: CLUSTER_ID,
                 member_id: member.0,
                 election_timeout: ELECTION_TIMEOUT,
                 request_timeout: REQUEST_TIMEOUT,
-                quota_bytes: 0,
                 // A call must make at most one proposal, because the history relies on it.
                 retry_bytes_max: 0,
-                lease_ttl_min: LEASE_TTL_MIN,
             };
-            let api = LocalMember::new(served, self.timer.clone());
-            let lessor = ProcessLessor::new(&api, &self.metrics, number, &self.ready);
+            let store = LocalStore::new(LocalStoreOptions {
+                store,
+                metrics: Arc::default(),
+                quota_bytes: 0,
+                lease_ttl_min: LEASE_TTL_MIN,
+            });
+            let api = KvMember::new(served, store, self.timer.clone());
+            let lessor = ProcessLessor::new(&api, number, &self.ready);
             let service =
                 ApiService::new(api.clone(), self.settings.clone(), Arc::clone(&self.metrics));
             self.processes.insert(

@@ -1,0 +1,45 @@
+//! Operates a member of a Raft cluster, whatever its state machine and its clients' protocol.
+//!
+//! The library `jangada` replicates commands. A server also has to tell its operator what is wrong,
+//! survive a full disk, and refuse a membership change that would cost the quorum. This crate does
+//! that once for all protocols.
+//!
+//! - [`LocalMember`] wraps the node's handle. Request handlers use it through [`Cluster`] and
+//!   [`Runtime`], so that tests can replace it.
+//! - [`Application`] is all that this crate knows of the replicated state.
+//! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so
+//!   also run in the simulator. [`spawn_monitors`] starts those that measure and log.
+//!
+//! Metrics and log lines have etcd's names where etcd has them, so that existing dashboards and
+//! alerts work.
+
+mod application;
+mod cluster;
+mod errors;
+mod fatal;
+mod ids;
+mod leader_calls;
+mod member;
+pub mod membership;
+mod metrics;
+mod monitors;
+pub mod names;
+pub mod overview;
+pub mod prometheus;
+mod runtime;
+mod slow;
+pub mod timestamp;
+mod url;
+
+pub use application::{Application, Published, Usage};
+pub use cluster::{Cluster, Startup, Status};
+pub use errors::{MembershipError, RequestError};
+pub use fatal::{FATAL_TARGET, broken};
+pub use ids::{ClusterId, MemberId};
+pub use leader_calls::{BackgroundTask, LeaderCallRouter, Spawn};
+pub use member::{LocalMember, LocalMemberOptions, cluster_tasks};
+pub use metrics::{Metrics, variables};
+pub use monitors::{Monitored, spawn_monitors};
+pub use runtime::{Runtime, TokioRuntime};
+pub use slow::{SlowCall, SlowRequests};
+pub use url::{Scheme, Url, UrlError};
