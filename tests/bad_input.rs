@@ -11,7 +11,7 @@ use crate::support::ports::is_free;
 use crate::support::process::Process;
 use crate::support::third_party;
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
 use tonic::{Code, Status};

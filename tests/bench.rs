@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::ports::free_base_port;
 use crate::support::third_party;
 use bytes::Bytes;
-use jangada_api::proto::etcdserverpb::RangeRequest;
+use jangada_etcd::proto::etcdserverpb::RangeRequest;
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(180);

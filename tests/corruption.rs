@@ -11,8 +11,8 @@ use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::disk::SmallDisk;
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb::alarm_request::AlarmAction;
-use jangada_api::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
+use jangada_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
+use jangada_etcd::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
 
 const LIMIT: Duration = Duration::from_secs(300);
 

@@ -170,6 +170,22 @@ fn the_library_has_few_dependencies() {
 }
 
 #[test]
+fn the_crates_below_a_front_know_no_protocol() {
+    let protocol = ["jangada-etcd", "tonic", "prost", "hyper"];
+    let store = ["jangada-kv", "jangada-store"];
+    for (name, banned) in [
+        ("listen", [&protocol[..], &store].concat()),
+        ("ops", [&protocol[..], &store].concat()),
+        ("store", protocol.to_vec()),
+    ] {
+        let manifest = read(&root().join("crates").join(name).join("Cargo.toml"));
+        let is_banned = |line: &&str| banned.iter().any(|package| line.starts_with(package));
+        let found: Vec<&str> = manifest.lines().filter(is_banned).collect();
+        assert!(found.is_empty(), "crates/{name} must not depend on {found:?}");
+    }
+}
+
+#[test]
 fn each_published_crate_has_its_readme_licences_and_metadata() {
     for (name, sources) in crates() {
         let folder = sources.parent().expect("it is in the crate's folder");

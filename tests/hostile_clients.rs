@@ -9,7 +9,7 @@ use crate::support::raw::{
 };
 use crate::support::target::{GROWTH_BYTES_MAX, Target};
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use tonic::{Code, Request};
 

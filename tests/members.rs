@@ -12,7 +12,7 @@ use crate::support::process::Process;
 use crate::support::{run, until};
 use jangada::runtime::{LogStatus, StateRecord};
 use jangada::wal::FileDisk;
-use jangada_api::proto::etcdserverpb::{PutRequest, RangeRequest};
+use jangada_etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
 use tonic::{Code, Status};

@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::process::Process;
 use crate::support::third_party;
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use rustix::process::Signal;
 use serde_json::Value;

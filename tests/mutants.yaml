@@ -43,7 +43,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-restarted=0.01
   prints: a new token is accepted
   edits:
-  - file: crates/api/src/auth/mod.rs
+  - file: crates/etcd/src/auth/mod.rs
     before: Ok(api.know_time().await?)
     after: Ok(())
 
@@ -88,10 +88,10 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-stopped=0.002,member-restarted=0.01
   prints: a new or cleanly stopped member serves serializable reads
   edits:
-  - file: crates/api/src/grpc/mod.rs
+  - file: crates/etcd/src/grpc/mod.rs
     before: status.applied_index == 0
     after: "false"
-  - file: crates/api/src/grpc/mod.rs
+  - file: crates/etcd/src/grpc/mod.rs
     before: rule == AlwaysWaits
     after: "true"
 
@@ -166,7 +166,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults process-killed=0.01
   prints: no member shows a lower revision than before
   edits:
-  - file: crates/api/src/grpc/mod.rs
+  - file: crates/etcd/src/grpc/mod.rs
     before: waits_for_leader(status, method)?
     after: "false"
 
@@ -175,7 +175,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-stopped=0.002
   prints: a member without a leader refuses a watch that requires one
   edits:
-  - file: crates/api/src/grpc/mod.rs
+  - file: crates/etcd/src/grpc/mod.rs
     before: status.leader.is_none() && wants_leader(metadata)
     after: status.leader.is_none() && wants_leader(metadata) && method != Method::Watch
 

@@ -8,7 +8,7 @@ use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::third_party::{self, Etcd};
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use serde_json::Value;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::raw::{self, DATA, END_HEADERS, END_STREAM, HEADERS, Raw};
 use crate::support::{run, third_party, until, users};
-use jangada_api::methods::{METHODS, Method};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::methods::{METHODS, Method};
+use jangada_etcd::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 
@@ -53,7 +53,7 @@ struct Response {
 
 fn encode(method: Method, json: &str) -> Vec<u8> {
     let row = method.description();
-    let pool = DescriptorPool::decode(jangada_api::proto::DESCRIPTORS).expect("it is complete");
+    let pool = DescriptorPool::decode(jangada_etcd::proto::DESCRIPTORS).expect("it is complete");
     let service = pool.get_service_by_name(row.service).expect("it is described");
     let kind = service.methods().find(|one| one.name() == row.name).expect("it exists").input();
     let message = DynamicMessage::deserialize(kind, &mut serde_json::Deserializer::from_str(json));

@@ -1,7 +1,7 @@
 //! A client for requests written as words.
 
-use jangada_api::proto::authpb::{Permission, permission::Type};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::authpb::{Permission, permission::Type};
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb::{AlarmRequest, CompactionRequest, RangeRequest};
+use jangada_etcd::proto::etcdserverpb::{AlarmRequest, CompactionRequest, RangeRequest};
 
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;

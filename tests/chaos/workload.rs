@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use jangada_etcd::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
     request_op, response_op,
 };
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use jangada_sim::history::{
     Action, Change, Consistency, Contents, Found, Guard, History, OperationId, Outcome,
 };

@@ -1,6 +1,6 @@
 //! Strips IDs and terms from responses.
 
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::{
     CompactionResponse, DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader,
     TxnResponse, response_op,
 };

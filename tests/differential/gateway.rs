@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
@@ -16,7 +16,7 @@ use crate::support::http::{Answered, Http};
 const REQUESTS: usize = 3_000;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(jangada_api::proto::DESCRIPTORS)
+    DescriptorPool::decode(jangada_etcd::proto::DESCRIPTORS)
         .expect("the committed descriptors are complete")
 });
 

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb::compare::TargetUnion;
-use jangada_api::proto::etcdserverpb::request_op;
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::compare::TargetUnion;
+use jangada_etcd::proto::etcdserverpb::request_op;
+use jangada_etcd::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 

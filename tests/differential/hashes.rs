@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-use jangada_api::proto::etcdserverpb::HashKvResponse;
+use jangada_etcd::proto::etcdserverpb::HashKvResponse;
 
 use crate::support::client::Client;
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use jangada_api::proto::etcdserverpb::alarm_request::AlarmAction;
-use jangada_api::proto::etcdserverpb::{AlarmRequest, AlarmType, Member};
+use jangada_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
+use jangada_etcd::proto::etcdserverpb::{AlarmRequest, AlarmType, Member};
 use tonic::Status;
 
 use crate::support::cluster::Cluster;
@@ -168,7 +168,7 @@ impl<'c> Recorder<'c> {
         let request = AlarmRequest { action: action.into(), member_id, alarm: kind.into() };
         let answer = self.cluster.client(0).alarm(request).await;
         let text = refusal_or(answer, |answer| {
-            let alarm = |alarm: &jangada_api::proto::etcdserverpb::AlarmMember| {
+            let alarm = |alarm: &jangada_etcd::proto::etcdserverpb::AlarmMember| {
                 format!("{} of {}", alarm.alarm().as_str_name(), alarm.member_id)
             };
             let alarms: Vec<String> = answer.alarms.iter().map(alarm).collect();

@@ -23,7 +23,7 @@ use crate::support::http::Http;
 use crate::support::third_party::{self, Etcd};
 use answers::{ComparableResponse, ask};
 use generator::{Generator, Request};
-use jangada_api::proto::etcdserverpb::RangeRequest;
+use jangada_etcd::proto::etcdserverpb::RangeRequest;
 
 const REQUESTS: usize = 10_000;
 

@@ -1,7 +1,7 @@
 //! Requests under a NOSPACE alarm or an exhausted quota.
 
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::lease_client::LeaseClient;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};

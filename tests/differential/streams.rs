@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::Event;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::Event;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;

@@ -1,10 +1,10 @@
 //! The known differences from etcd.
 
-use jangada_api::proto::etcdserverpb::range_request::SortTarget;
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::range_request::SortTarget;
+use jangada_etcd::proto::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op, response_op,
 };
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::mvccpb::KeyValue;
 
 use super::answers::ComparableResponse;
 use super::generator::Request;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::{Event, KeyValue};
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::{Event, KeyValue};
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use jangada_api::proto::etcdserverpb::CompactionRequest;
+use jangada_etcd::proto::etcdserverpb::CompactionRequest;
 
 use super::{LIMIT, checksums, text, value};
 use crate::support::cluster::{Cluster, Plan, Program};

@@ -13,8 +13,8 @@ use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::ports::free_port;
 use crate::support::third_party::{self, Etcd};
 use crate::support::{run, until};
-use jangada_api::proto::etcdserverpb::alarm_request::AlarmAction;
-use jangada_api::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use jangada_etcd::proto::etcdserverpb::alarm_request::AlarmAction;
+use jangada_etcd::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(180);

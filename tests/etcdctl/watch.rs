@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use jangada_api::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+use jangada_etcd::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use serde_json::Value;
 
 use crate::support::cluster::Cluster;

@@ -1,7 +1,7 @@
 //! Compares random lease requests with etcd.
 
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::lease_client::LeaseClient;
 use pb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,

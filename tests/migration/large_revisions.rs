@@ -2,7 +2,7 @@
 //! of both histories, so it succeeds only if each revision has the same events in the same order.
 
 use bytes::Bytes;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::load::txn;

@@ -14,9 +14,9 @@ use crate::support::third_party::{self, compare_with_etcds};
 use crate::support::{run, until, users};
 use futures_util::stream;
 use gate::Gate;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::jangadapb::{
     Change, Open, Replay, Revision, StepRequest, standby_client::StandbyClient, step_request::Step,
 };
 use load::{Load, channel};

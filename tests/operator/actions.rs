@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb::Member;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb::Member;
 use tonic::Code;
 
 use super::{Operator, Role, SMALL, Standing, TOKEN_SECONDS, patiently};

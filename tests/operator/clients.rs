@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use jangada_etcd::proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
     request_op,
 };

@@ -237,7 +237,7 @@ impl Operator {
 
     async fn newest(&self, member: usize) -> i64 {
         let read = until(async || {
-            let request = jangada_api::proto::etcdserverpb::RangeRequest {
+            let request = jangada_etcd::proto::etcdserverpb::RangeRequest {
                 key: "writer 0".into(),
                 ..Default::default()
             };

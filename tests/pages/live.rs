@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use jangada_api::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
+use jangada_etcd::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

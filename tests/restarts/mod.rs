@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::users::{enable, login, read_with, users};
 use crate::support::{run, until};
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
 use tonic::Status;
 
 const LIMIT: Duration = Duration::from_secs(180);

@@ -1,6 +1,6 @@
 //! The store's file on a real disk.
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 
 use super::LIMIT;
 use crate::support::client::Client;

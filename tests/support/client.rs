@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
-use jangada_api::proto::etcdserverpb::kv_client::KvClient;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
+use jangada_etcd::proto::etcdserverpb::kv_client::KvClient;
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest,
     DeleteRangeRequest, DeleteRangeResponse, HashKvRequest, HashKvResponse, MemberAddRequest,
     MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,

@@ -1,6 +1,6 @@
 //! Authentication: the user `root`, and tokens.
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};

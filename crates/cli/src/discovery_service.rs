@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb::kv_client::KvClient;
-use jangada_api::proto::etcdserverpb::{PutRequest, RangeRequest};
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::etcdserverpb::kv_client::KvClient;
+use jangada_etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
+use jangada_etcd::proto::mvccpb::KeyValue;
 use jangada_server::config::{Config, DiscoveryService};
 
 use crate::arguments::{self, Login, Tls};

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets};
-use jangada_api::proto::etcdserverpb::ResponseHeader;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::etcdserverpb::ResponseHeader;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
 /// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is closed.

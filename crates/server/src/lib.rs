@@ -1,6 +1,6 @@
 //! A member of the key-value store: etcd's flags, start, stop and restore.
 //!
-//! A server starts in [`run`]. The package `jangada-api` serves its requests.
+//! A server starts in [`run`]. The package `jangada-etcd` serves its requests.
 
 pub mod config;
 pub mod etcd_file;

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada_api::fuzz::{Method, Request, change_answer, range_answer, read_message, request};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::fuzz::{Method, Request, change_answer, range_answer, read_message, request};
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_kv::{COMMAND_VERSION, CommittedCommand, Options, WriteHandle};
 use prost::Message;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use jangada_bolt::{Content, Item, Reader, WalkError, plan, write};
+use jangada_etcd::bolt::{Content, Item, Reader, WalkError, plan, write};
 
 use crate::{Input, check_error_message};
 

@@ -1,7 +1,7 @@
 //! Runs many seeds with gray failures: stalled disks, faulty state machines, full disks, and
 //! corruption during membership changes.
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::Fault;

@@ -1,7 +1,7 @@
 //! Runs many seeds with the whole API of the production server, and compares every response with a
 //! model.
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Clients, Failure, FaultRates, Report, WorldOptions, run};
 use jangada_sim_etcd::store::StoreApplication;

@@ -1,7 +1,7 @@
 //! Finds the leader among endpoints.
 
-use jangada_api::proto::etcdserverpb::StatusRequest;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::StatusRequest;
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Client;
 

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb::auth_client::AuthClient;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_api::proto::etcdserverpb::{AuthenticateRequest, StatusRequest};
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb::auth_client::AuthClient;
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::{AuthenticateRequest, StatusRequest};
 use jangada_server::config::Url;
 use jangada_tls::Dialer;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -1,6 +1,6 @@
 //! Adds a remedy to the cluster's error messages, for users who do not know etcd's texts.
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 
 use crate::failure::Failure;
 

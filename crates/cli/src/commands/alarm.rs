@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::maintenance_client::MaintenanceClient;
 use pb::{AlarmMember, AlarmRequest, AlarmResponse};

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use serde_json::{Map, Value, json};
 

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use serde_json::json;
 

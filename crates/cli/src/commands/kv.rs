@@ -5,13 +5,13 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
-use jangada_api::proto::etcdserverpb::kv_client::KvClient;
-use jangada_api::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::kv_client::KvClient;
+use jangada_etcd::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use jangada_etcd::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse,
 };
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use crate::arguments::{self, Compact, Consistency, Del, Format, Get, Order, Put, SortBy};

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
-use jangada_api::proto::etcdserverpb::MoveLeaderRequest;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::MoveLeaderRequest;
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::json;
 
 use super::member;

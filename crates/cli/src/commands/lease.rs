@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::lease_client::LeaseClient;
 use pb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,

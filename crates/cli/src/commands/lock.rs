@@ -12,16 +12,16 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada_api::proto::etcdserverpb::lease_client::LeaseClient;
-use jangada_api::proto::etcdserverpb::watch_create_request::FilterType;
-use jangada_api::proto::etcdserverpb::{
+use jangada_etcd::proto::etcdserverpb::lease_client::LeaseClient;
+use jangada_etcd::proto::etcdserverpb::watch_create_request::FilterType;
+use jangada_etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, WatchCreateRequest,
 };
-use jangada_api::proto::mvccpb::KeyValue;
-use jangada_api::proto::v3electionpb::election_client::ElectionClient;
-use jangada_api::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
-use jangada_api::proto::v3lockpb::LockRequest;
-use jangada_api::proto::v3lockpb::lock_client::LockClient;
+use jangada_etcd::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::v3electionpb::election_client::ElectionClient;
+use jangada_etcd::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
+use jangada_etcd::proto::v3lockpb::LockRequest;
+use jangada_etcd::proto::v3lockpb::lock_client::LockClient;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::time::Instant;

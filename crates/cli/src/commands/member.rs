@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
-use jangada_api::CATCH_UP_METADATA;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::CATCH_UP_METADATA;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::{Member, MemberListRequest, MemberListResponse, ResponseHeader};
 use serde_json::{Map, Value, json};

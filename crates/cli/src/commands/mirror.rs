@@ -14,9 +14,9 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::{Event, event::EventType};
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::{Event, event::EventType};
 use pb::request_op::Request;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,8 +1,8 @@
 //! `role`: manages roles and their permissions.
 
 use bytes::Bytes;
-use jangada_api::proto::authpb::{Permission, permission::Type};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::authpb::{Permission, permission::Type};
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use serde_json::{Value, json};
 

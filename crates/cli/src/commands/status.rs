@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::ops::Deref;
 use std::time::Duration;
 
-use jangada_api::VERSION_METADATA;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_api::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use jangada_etcd::VERSION_METADATA;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 use tonic::Request;
 use tonic::metadata::MetadataValue;

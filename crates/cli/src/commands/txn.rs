@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use jangada_api::proto::etcdserverpb::{ResponseOp, TxnResponse, response_op};
+use jangada_etcd::proto::etcdserverpb::{ResponseOp, TxnResponse, response_op};
 use serde_json::{Value, json};
 
 use super::kv;

@@ -5,8 +5,8 @@ use std::io;
 
 use bytes::Bytes;
 use clap::{Parser, Subcommand};
-use jangada_api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use jangada_api::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
+use jangada_etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use jangada_etcd::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
 
 use super::kv;
 use crate::arguments::{Del, Get, Put};

@@ -2,8 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use jangada_api::proto::authpb::UserAddOptions;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::authpb::UserAddOptions;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use serde_json::json;
 

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::{Event, KeyValue, event::EventType};
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::{Event, KeyValue, event::EventType};
 use pb::watch_client::WatchClient;
 use pb::watch_create_request::FilterType;
 use serde_json::{Map, Value, json};

@@ -5,10 +5,10 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::authpb::{Permission, UserAddOptions, permission};
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::authpb::{Permission, UserAddOptions, permission};
+use jangada_etcd::proto::etcdserverpb as pb;
 use prost::Message;
 
 use super::exit::Exit;

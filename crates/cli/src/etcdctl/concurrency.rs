@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use jangada_api::proto::etcdserverpb::RangeResponse;
+use jangada_etcd::proto::etcdserverpb::RangeResponse;
 
 use super::exit::Exit;
 use super::print::Report;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 use tonic::{Code, Status};
 
 use crate::failure::Failure;

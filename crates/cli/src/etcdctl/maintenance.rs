@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 use prost::Message;

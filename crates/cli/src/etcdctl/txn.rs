@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::io::{self, BufRead, Read, Write};
 use std::os::unix::ffi::OsStringExt;
 
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::exit::{Exit, INVALID_INPUT};

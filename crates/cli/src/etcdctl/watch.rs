@@ -9,9 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use tokio::sync::{broadcast, mpsc};
 use tonic::metadata::MetadataValue;

@@ -39,8 +39,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jangada_api::Jwt;
-use jangada_api::settings::{AuthSettings, TokenSettings, UiMode};
+use jangada_etcd::Jwt;
+use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jangada_api::parse_duration;
+use jangada_etcd::parse_duration;
 use jangada_ops::{Url, UrlError};
 
 use super::setting::Kind;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use jangada_api::etcd_file::MalformedEntry;
-use jangada_bolt::{ReadError, Reader, Source};
+use jangada_etcd::bolt::{ReadError, Reader, Source};
+use jangada_etcd::etcd_file::MalformedEntry;
 use jangada_kv::ImportError;
 use ring::digest::{Context, SHA256};
 
@@ -136,7 +136,7 @@ impl SnapshotFile {
 
 /// Whether the file begins as a bbolt database does, even a corrupted one.
 pub(crate) fn is_database(path: &Path) -> bool {
-    File::open(path).is_ok_and(|file| jangada_bolt::has_magic(&file))
+    File::open(path).is_ok_and(|file| jangada_etcd::bolt::has_magic(&file))
 }
 
 /// SHA-256 over the first `length` bytes.

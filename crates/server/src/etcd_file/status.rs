@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use jangada_api::etcd_file::buckets::{KEY, META, STORAGE_VERSION, revision_of};
-use jangada_api::proto::mvccpb::KeyValue;
-use jangada_bolt::{Item, WalkError};
+use jangada_etcd::bolt::{Item, WalkError};
+use jangada_etcd::etcd_file::buckets::{KEY, META, STORAGE_VERSION, revision_of};
+use jangada_etcd::proto::mvccpb::KeyValue;
 use prost::Message;
 
 use super::file::{Check, SnapshotFile, SnapshotFileError};

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 use jangada_kv::{Command, KvError};
 use jangada_ops::Cluster;
 use jangada_store::{KvMember, Store};

@@ -32,9 +32,9 @@ use jangada::raft::NodeId;
 use jangada::runtime::{LogStatus, StateRecord};
 use jangada::wal::{FileDisk, Identity, OpenError};
 use jangada::{NodeError, Options, StopReason};
-use jangada_api::errors::ApiError;
-use jangada_api::settings::Versions;
-use jangada_api::{ApiService, Settings};
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::settings::Versions;
+use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
@@ -218,8 +218,8 @@ fn etcd_metrics(
     config: &Config,
     ops: Arc<Metrics>,
     store: Arc<jangada_store::Metrics>,
-) -> jangada_api::Metrics {
-    let metrics = jangada_api::Metrics::new(ops, store);
+) -> jangada_etcd::Metrics {
+    let metrics = jangada_etcd::Metrics::new(ops, store);
     if config.metrics_extensive { metrics.extensive() } else { metrics }
 }
 

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use jangada::raft::{Configuration, HardState, Index, LogId, Term};
 use jangada::wal::{Identity, LogReset, Options, Wal};
 use jangada::{AppliedState, Membership};
-use jangada_api::etcd_file::AuthReader;
-use jangada_api::etcd_file::buckets::{
+use jangada_etcd::bolt::{Item, WalkError};
+use jangada_etcd::etcd_file::AuthReader;
+use jangada_etcd::etcd_file::buckets::{
     AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
     revision_of,
 };
-use jangada_bolt::{Item, WalkError};
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
 use prost::Message;
 

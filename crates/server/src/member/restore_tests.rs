@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
-use jangada_api::etcd_file::file_of;
+use jangada_etcd::etcd_file::file_of;
 use jangada_kv::auth::{AuthCommand, PasswordHash};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest,

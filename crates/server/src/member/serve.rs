@@ -16,7 +16,7 @@ use jangada::net::Security as PeerSecurity;
 use jangada::runtime::StateRecord;
 use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
-use jangada_api::ApiService;
+use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
 use jangada_ops::{

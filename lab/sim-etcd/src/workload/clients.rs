@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use jangada_api::errors::ApiError;
+use jangada_etcd::errors::ApiError;
 use jangada_raft::{Configuration, Index, NodeId, RoleKind};
 use jangada_sim::choices::Choices;
 use jangada_sim::clients::Clients;

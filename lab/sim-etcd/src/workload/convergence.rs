@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use jangada_kv::auth::{Auth, Permission};
 use jangada_kv::{KvError, Lease, RangeRequest, ReadHandle};
 use jangada_raft::Index;

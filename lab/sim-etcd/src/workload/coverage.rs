@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_sim::faults::{FAULTS, Fault};
 use jangada_sim::run::scenario::Counts;
 use pb::compare::TargetUnion;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use jangada_api::proto::mvccpb::{self, KeyValue};
+use jangada_etcd::proto::mvccpb::{self, KeyValue};
 
 /// A change of one key.
 #[derive(Clone, PartialEq, Debug)]

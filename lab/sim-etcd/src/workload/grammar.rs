@@ -4,8 +4,8 @@
 //! because rejections prove little. The caller passes on the revisions of the last responses.
 
 use bytes::Bytes;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use http::{HeaderMap, HeaderValue};
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_kv::LeaseCommand;
 use jangada_raft::{Index, NodeId, RoleKind};
 use jangada_sim::choices::Choices;

@@ -4,8 +4,8 @@
 //! generator's intentions.
 
 use bytes::Bytes;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use prost::Message;
 
 use super::users::{Change, Look, Needs};

@@ -2,8 +2,8 @@
 //! no code is shared with the server.
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::request::{Request, is_read_only};

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::authpb;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::authpb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use prost::Message;
 

@@ -14,9 +14,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use jangada_api::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb;
+use jangada_etcd::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::invariants::Violation;
 use pb::watch_create_request::FilterType;

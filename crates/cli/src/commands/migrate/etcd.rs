@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{Change, Revision, change::Kind};
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::jangadapb::{Change, Revision, change::Kind};
+use jangada_etcd::proto::mvccpb::KeyValue;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 

@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use futures_util::FutureExt;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{Change, Revision, change::Kind};
-use jangada_api::proto::mvccpb::event::EventType;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::jangadapb::{Change, Revision, change::Kind};
+use jangada_etcd::proto::mvccpb::event::EventType;
 use tonic::{Status, Streaming};
 
 use super::side::{RETRY_PAUSE, Side, read_barrier};

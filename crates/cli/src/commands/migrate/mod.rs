@@ -20,7 +20,7 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use serde_json::{Value, json};
 

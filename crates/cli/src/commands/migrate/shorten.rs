@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{Change, Revision, change::Kind};
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::jangadapb::{Change, Revision, change::Kind};
 
 use super::side::{REQUESTS_MAX, Side};
 use super::start_again;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use pb::alarm_request::AlarmAction;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;

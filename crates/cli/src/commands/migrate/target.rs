@@ -4,11 +4,11 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::standby_client::StandbyClient;
-use jangada_api::proto::jangadapb::step_request::Step;
-use jangada_api::proto::jangadapb::{
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::jangadapb::standby_client::StandbyClient;
+use jangada_etcd::proto::jangadapb::step_request::Step;
+use jangada_etcd::proto::jangadapb::{
     Fence, Lease, Open, Replay, Report, Revision, SetLeases, StepRequest, StepResponse,
 };
 

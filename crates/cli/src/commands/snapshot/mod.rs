@@ -12,8 +12,8 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_api::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_etcd::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use jangada_server::config::Invocation;
 use jangada_server::etcd_file::{self, SnapshotFileError, SnapshotStatus};
 use jangada_server::{Restoration, Restored};

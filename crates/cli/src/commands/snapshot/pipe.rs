@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb::SnapshotResponse;
+use jangada_etcd::proto::etcdserverpb::SnapshotResponse;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use tonic::Streaming;
 

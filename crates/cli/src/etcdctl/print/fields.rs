@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::KeyValue;
 
 use super::{Header, Report, Unprinted, lease_text, operations_of};
 use crate::go;

@@ -7,7 +7,7 @@
 use std::io::{self, Write};
 use std::sync::LazyLock;
 
-use jangada_api::proto::{self, etcdserverpb as pb};
+use jangada_etcd::proto::{self, etcdserverpb as pb};
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 
 use super::{Encoded, Header, Health, Report, encoded, message_of};

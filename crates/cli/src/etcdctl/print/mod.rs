@@ -12,7 +12,7 @@ mod table;
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_server::etcd_file::SnapshotStatus;
 use prost::Message;
 

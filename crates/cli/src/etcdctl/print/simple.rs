@@ -2,10 +2,10 @@
 
 use std::io::{self, Write};
 
-use jangada_api::proto::authpb::Permission;
-use jangada_api::proto::authpb::permission::Type;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::proto::authpb::Permission;
+use jangada_etcd::proto::authpb::permission::Type;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::KeyValue;
 
 use super::{Header, Health, Report, lease_text, operations_of, table};
 use crate::commands::kv::prefix_end;

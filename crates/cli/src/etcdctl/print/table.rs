@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 
 use super::{Report, Unprinted};
 use crate::commands::member::member_row;

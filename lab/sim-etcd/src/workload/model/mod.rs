@@ -13,9 +13,9 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use jangada_kv::{LeaseCommand, LeaseUid};
 use jangada_raft::Index;
 use pb::request_op::Request as Op;

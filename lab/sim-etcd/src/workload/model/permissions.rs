@@ -1,9 +1,9 @@
 //! The model's permission checks.
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::authpb;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::authpb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::view::View;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs, io, process};
 
 use jangada::AppliedState;
-use jangada_api::etcd_file;
+use jangada_etcd::etcd_file;
 use jangada_raft::{Index, NodeId};
 use jangada_server::Restoration;
 use jangada_server::config::{Config, Invocation};

@@ -4,9 +4,9 @@
 //! 1. A bulk load waits for the disks. It is refused only after it has waited.
 //! 2. The alarm ends once the operator disarms it.
 
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 use jangada_raft::NodeId;
 use jangada_sim::faults::Fault;

@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
 use jangada_entry::ProposalId;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_kv::{Command, MemberAttributes, RangeRequest};
 use jangada_raft::{Index, NodeId};
 use jangada_sim::choices::Choices;

@@ -5,9 +5,9 @@
 //! 3. The alarm CORRUPT keeps no healthy member from serving reads.
 
 use http::{HeaderMap, HeaderValue};
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_ops::Startup;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::invariants::Violation;

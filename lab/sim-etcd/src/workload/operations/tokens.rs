@@ -4,9 +4,9 @@
 //! log would then issue expired tokens.
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::methods::Method;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_raft::NodeId;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;

@@ -1,7 +1,7 @@
 //! Decodes responses, and checks those that need no model.
 
 use bytes::Bytes;
-use jangada_api::proto::etcdserverpb as pb;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_raft::NodeId;
 use jangada_sim::invariants::Violation;
 use prost::Message;

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jangada_api::errors::ApiError;
-use jangada_api::proto::etcdserverpb as pb;
 use jangada_entry::ProposalId;
+use jangada_etcd::errors::ApiError;
+use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::invariants::{AppliedCommand, Violation};
 

@@ -1,7 +1,7 @@
 //! Tests that the oracle accepts correct responses and detects wrong ones.
 
-use jangada_api::methods::Method;
-use jangada_api::proto::mvccpb::KeyValue;
+use jangada_etcd::methods::Method;
+use jangada_etcd::proto::mvccpb::KeyValue;
 use jangada_raft::{LogId, Term};
 use prost::Message;
 

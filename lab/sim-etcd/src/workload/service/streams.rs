@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body, Frame};
-use jangada_api::StreamBody;
-use jangada_api::methods::Method;
+use jangada_etcd::StreamBody;
+use jangada_etcd::methods::Method;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::world::World;
 

@@ -46,7 +46,7 @@ pub(crate) fn send(
 }
 
 fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<(), SendError> {
-    let plan = jangada_bolt::plan::<SendError>(|content| fill(exported, Pass::Plan, content))?;
+    let plan = crate::bolt::plan::<SendError>(|content| fill(exported, Pass::Plan, content))?;
     let mut remaining = plan.bytes();
     let mut buffer = Vec::with_capacity(PIECE_BYTES);
     let mut sum = Context::new(&SHA256);
@@ -66,7 +66,7 @@ fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<
         }
         Ok(())
     };
-    jangada_bolt::write::<SendError>(&plan, &mut out, |content| {
+    crate::bolt::write::<SendError>(&plan, &mut out, |content| {
         fill(exported, Pass::Write, content)
     })?;
     if !buffer.is_empty() {

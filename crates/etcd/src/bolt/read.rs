@@ -8,7 +8,7 @@
 use std::io;
 use std::ops::Range;
 
-use crate::format::{
+use super::format::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, Meta,
     PAGE_HEADER_BYTES, u16_at, u32_at, u64_at,
 };

@@ -9,7 +9,7 @@
 //! 3. The second pass creates the same pages as the first.
 //! 4. A branch page has at least two children, as bbolt requires.
 
-use crate::format::{
+use super::format::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, FREELIST, IS_BUCKET, LEAF, META, Meta, PAGE_BYTES,
     PAGE_HEADER_BYTES, page_header,
 };

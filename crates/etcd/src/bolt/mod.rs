@@ -6,6 +6,8 @@
 
 mod format;
 mod read;
+#[cfg(test)]
+mod tests;
 mod write;
 
 pub use format::PAGE_BYTES;

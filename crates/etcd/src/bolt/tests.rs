@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use jangada_bolt::{Content, Item, PAGE_BYTES, Reader, WalkError, plan, write};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
+
+use super::{Content, Item, PAGE_BYTES, Reader, WalkError, plan, write};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 

@@ -42,13 +42,13 @@ pub(crate) trait Buckets<E> {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E>;
 }
 
-impl<E> Buckets<E> for jangada_bolt::Content<'_, E> {
+impl<E> Buckets<E> for crate::bolt::Content<'_, E> {
     fn bucket(&mut self, name: &[u8]) -> Result<(), E> {
-        jangada_bolt::Content::bucket(self, name)
+        crate::bolt::Content::bucket(self, name)
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E> {
-        jangada_bolt::Content::put(self, key, value)
+        crate::bolt::Content::put(self, key, value)
     }
 }
 
@@ -66,7 +66,7 @@ pub struct LeaseRow {
     pub remaining: i64,
 }
 
-/// Which of the two passes over the content is running (see `jangada_bolt::plan`).
+/// Which of the two passes over the content is running (see `crate::bolt::plan`).
 #[derive(Clone, Copy)]
 pub(crate) enum Pass {
     /// Only the lengths of the rows matter.

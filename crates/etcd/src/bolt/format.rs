@@ -5,49 +5,49 @@
 pub const PAGE_BYTES: usize = 4096;
 
 /// The length of a page's header: ID (u64), flags (u16), count (u16), overflow (u32).
-pub(crate) const PAGE_HEADER_BYTES: usize = 16;
+pub(super) const PAGE_HEADER_BYTES: usize = 16;
 
 /// The length of an element. In a leaf: flags, position, key length, value length (u32 each). In a
 /// branch: position, key length (u32 each), page ID (u64). Positions are relative to the element's
 /// first byte.
-pub(crate) const ELEMENT_BYTES: usize = 16;
+pub(super) const ELEMENT_BYTES: usize = 16;
 
 /// The length of the header in a bucket's value: its root page (u64; 0 if its only page follows
 /// inline) and a sequence (u64).
-pub(crate) const BUCKET_BYTES: usize = 16;
+pub(super) const BUCKET_BYTES: usize = 16;
 
 // The kinds of page, as flags in the page header.
-pub(crate) const BRANCH: u16 = 0x01;
-pub(crate) const LEAF: u16 = 0x02;
-pub(crate) const META: u16 = 0x04;
-pub(crate) const FREELIST: u16 = 0x10;
+pub(super) const BRANCH: u16 = 0x01;
+pub(super) const LEAF: u16 = 0x02;
+pub(super) const META: u16 = 0x04;
+pub(super) const FREELIST: u16 = 0x10;
 
 /// The flag of a leaf element whose value is a bucket.
-pub(crate) const IS_BUCKET: u32 = 0x01;
+pub(super) const IS_BUCKET: u32 = 0x01;
 
-pub(crate) const MAGIC: u32 = 0xED0C_DAED;
-pub(crate) const VERSION: u32 = 2;
+pub(super) const MAGIC: u32 = 0xED0C_DAED;
+pub(super) const VERSION: u32 = 2;
 
 /// The length of a meta page's content, after its header.
-pub(crate) const META_BYTES: usize = 64;
+pub(super) const META_BYTES: usize = 64;
 
 /// The offset of the checksum, which covers the content before it.
 const META_SUM_AT: usize = 56;
 
 /// A meta page. A file begins with two, and the valid one with the higher transaction counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Meta {
-    pub(crate) page_bytes: u32,
+pub(super) struct Meta {
+    pub(super) page_bytes: u32,
     /// The root page of the tree of buckets.
-    pub(crate) root: u64,
-    pub(crate) freelist: u64,
+    pub(super) root: u64,
+    pub(super) freelist: u64,
     /// The number of pages, including free ones.
-    pub(crate) pages: u64,
-    pub(crate) transaction: u64,
+    pub(super) pages: u64,
+    pub(super) transaction: u64,
 }
 
 impl Meta {
-    pub(crate) fn encode(&self) -> [u8; META_BYTES] {
+    pub(super) fn encode(&self) -> [u8; META_BYTES] {
         let mut bytes = [0; META_BYTES];
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
@@ -62,7 +62,7 @@ impl Meta {
     }
 
     /// `None` if the checksum is wrong or the version unknown.
-    pub(crate) fn decode(bytes: &[u8; META_BYTES]) -> Option<Meta> {
+    pub(super) fn decode(bytes: &[u8; META_BYTES]) -> Option<Meta> {
         let sound = u32_at(bytes, 0) == MAGIC
             && u32_at(bytes, 4) == VERSION
             && u64_at(bytes, META_SUM_AT) == fnv1a(&bytes[..META_SUM_AT]);
@@ -76,7 +76,7 @@ impl Meta {
     }
 }
 
-pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8; 16] {
+pub(super) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8; 16] {
     let mut bytes = [0; PAGE_HEADER_BYTES];
     bytes[0..8].copy_from_slice(&id.to_le_bytes());
     bytes[8..10].copy_from_slice(&flags.to_le_bytes());
@@ -92,15 +92,15 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     })
 }
 
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
+pub(super) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 

@@ -1,13 +1,16 @@
-//! The etcd v3 API over a replicated key-value store.
+//! etcd's v3 API, as a front of the replicated key-value store.
 //!
-//! This crate turns gRPC and HTTP requests into commands and reads. The node replicates the
-//! commands, and `jangada_kv` applies them.
+//! This crate turns gRPC and HTTP requests into commands and reads, and the results into etcd's
+//! responses and errors. It also has etcd's tokens and snapshot files, and the web page, which is a
+//! client of the JSON gateway. No crate below it knows the protocol.
 //!
-//! A request passes through `connection.rs`, [`ApiService`] and `grpc/mod.rs` to its handler, which
-//! calls the member through [`MemberApi`].
+//! `jangada_listen` hands a connection to `connection.rs`. A request then passes through
+//! [`ApiService`] and `grpc/mod.rs` to its handler, which calls the member through
+//! [`MemberApi`](jangada_store::MemberApi).
 
 mod api_service;
 mod auth;
+pub mod bolt;
 mod connection;
 mod context;
 mod convert;
