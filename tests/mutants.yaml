@@ -187,3 +187,22 @@ mutants:
   - file: crates/raft/src/step.rs
     before: response.last != self.log.last_log_id()
     after: "false"
+
+- name: recovery_number_is_not_compared
+  bug: The response to an earlier recovery counts for this one
+  find: "cargo test --workspace --test raft scripts::"
+  prints: response_to_an_earlier_recovery_is_ignored
+  edits:
+  - file: crates/raft/src/recovery.rs
+    before: if self.recovering != Some(nonce) {
+    after: if self.recovering.is_none() {
+
+- name: refusal_for_an_earlier_life_is_taken
+  bug: A rejection meant for the process before a restart rejects a command of this one
+  seen: own, seed 1202
+  find: cargo test --workspace --test node a_refusal_for_an_earlier_boot
+  prints: the refusal was for another process
+  edits:
+  - file: crates/node/src/member/received.rs
+    before: PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
+    after: ""

@@ -2,7 +2,7 @@
 
 use crate::single_member;
 use crate::single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
-use jangada::net::PeerMessage;
+use jangada::net::{ForwardRefusal, PeerMessage};
 use jangada::{Event, NodeId, ProposeError};
 
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
@@ -72,4 +72,19 @@ fn a_proposal_that_a_leader_has_refused_is_forwarded_no_second_time() {
     );
     harness.step([heartbeat(THREE, 2, 0)]);
     assert_eq!((forwarded(&harness, TWO, 1), forwarded(&harness, THREE, 1)), (1, 0));
+}
+
+#[test]
+fn a_refusal_for_an_earlier_boot_rejects_no_proposal() {
+    let mut harness = Harness::follower();
+    harness.step([propose(1)]);
+    let refusal = |boot_id| {
+        let reason = ForwardRefusal::NoSpace;
+        let message = PeerMessage::ForwardRefused { boot_id, sequences: vec![1], reason };
+        Event::Received { from: TWO, message }
+    };
+    harness.step([refusal(single_member::PROCESS - 1)]);
+    assert_eq!(harness.observed, [], "the refusal was for another process");
+    harness.step([refusal(single_member::PROCESS)]);
+    assert_eq!(harness.observed, [Observed::Reject(1, ProposeError::NoSpace)]);
 }

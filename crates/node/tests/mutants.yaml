@@ -51,15 +51,6 @@ mutants:
     before: "*index <= applied"
     after: "*index <= applied || true"
 
-- name: refusal_for_an_earlier_life_is_taken
-  bug: A rejection meant for the process before a restart rejects a command of this one
-  seen: own, seed 1202
-  slow: true
-  edits:
-  - file: crates/node/src/member/received.rs
-    before: PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
-    after: ""
-
 - name: another_life_of_the_member_is_answered
   bug: Results are matched by a command's number alone, across restarts of the member
   edits:

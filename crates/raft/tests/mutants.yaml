@@ -590,15 +590,6 @@ mutants:
       }
     after: ""
 
-- name: recovery_number_is_not_compared
-  bug: The response to an earlier recovery counts for this one
-  finders: [core world, model checker, random schedules]
-  slow: true
-  edits:
-  - file: crates/raft/src/recovery.rs
-    before: if self.recovering != Some(nonce) {
-    after: if self.recovering.is_none() {
-
 - name: acknowledges_before_durable
   bug: A follower acknowledges what is not durable
   seen: NATS, many
