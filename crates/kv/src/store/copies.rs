@@ -2,8 +2,8 @@
 //!
 //! A put with `ignore_value` writes a new row with the key's present value. A transaction of a few
 //! kilobytes can therefore write gigabytes, and its rows wait in memory until the engine has
-//! committed them. So such a row, a *copy*, only names the row that has its value. Whoever needs
-//! the whole row reads that *source* from the engine, one row at a time.
+//! committed them. So such a row, a *copy*, only names the row that has its value. The writer and
+//! the readers get the value from that *source* in the engine, one row at a time.
 //!
 //! Invariants:
 //! 1. A copy's source is in the engine, or is itself a copy that waits for the engine.

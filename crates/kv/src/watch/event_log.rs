@@ -203,7 +203,7 @@ impl EventLog {
                 .filter(|batch| batch.has_copies() && from >= store.compact_revision())
                 .cloned();
             if last < from && with_copies.is_none() {
-                // A snapshot was installed or the events were compacted, so the stream must look again.
+                // After a snapshot or a compaction, the stream must look again.
                 return Ok(HistoryPart { from, generation, events: None });
             }
             // Invariant 2.
@@ -262,7 +262,7 @@ impl Inner {
             return;
         }
         let mut start = batches.partition_point(|batch| batch.revision <= end);
-        // The values of copies are on the disk, so the recent events begin anew after them.
+        // The values of copies are on the disk, so the recent events begin again after them.
         if store.history().has_copies()
             && let Some(last) = batches.iter().rposition(|batch| batch.has_copies())
         {
