@@ -595,13 +595,15 @@ impl EngineWriter {
     }
 }
 
+type SealedRow<'a> = (RowKey, Cow<'a, [u8]>);
+
 /// The sealed rows of the slice that begins at position `start`. The slice ends early once it has
 /// read [`SLICE_BYTES`] for copies.
 fn read_slice<'a>(
     reader: &ReadHandle,
     batch: &'a Batch,
     start: usize,
-) -> Result<Vec<(RowKey, Cow<'a, [u8]>)>, EngineError> {
+) -> Result<Vec<SealedRow<'a>>, EngineError> {
     let snapshot = batch.has_copies().then(|| reader.read().store().history().snapshot());
     let snapshot = snapshot.transpose()?;
     let positions = start..batch.len().min(start + SLICE_ROWS);
