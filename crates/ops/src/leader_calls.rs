@@ -50,7 +50,6 @@ impl LeaderCallRouter {
 
     /// The task that answers the leader calls of `handle`, until the member stops. Each call gets a
     /// task of its own, so that one that waits delays no other.
-    #[must_use]
     pub fn into_task<M: StateMachine>(self, handle: Handle<M>, spawn: Spawn) -> BackgroundTask {
         Box::pin(async move {
             let mut calls = handle.leader_calls();

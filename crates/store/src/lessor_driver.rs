@@ -50,7 +50,6 @@ impl<R: Runtime> LessorDriver<R> {
 
     /// Registers the handlers for leader calls about leases, and returns the task that steps the
     /// lessor. The task runs until it is dropped.
-    #[must_use]
     pub fn start(self, router: &mut LeaderCallRouter) -> BackgroundTask {
         let driver = Rc::new(self);
         for tag in lease::TAGS {
