@@ -48,7 +48,7 @@
 //!   session.
 //! - [`Handle::read`] and [`Handle::read_barrier`] are linearizable. Waiting reads share one round
 //!   of heartbeats. [`Handle::read_at`] offers weaker levels that need no quorum.
-//! - A persistent state machine stores the node's [`AppliedState`] with every batch. After a
+//! - A persistent state machine stores the member's [`AppliedState`] with every batch. After a
 //!   restart, only later entries are applied.
 //!
 //! # State on disk, backups and upgrades

@@ -10,7 +10,7 @@ use jangada::{
 
 use crate::journals::{config, places, propose};
 
-/// A number and some ballast, which the node keeps in files.
+/// A number and some ballast, which the member keeps in files.
 #[derive(Default)]
 struct Sum {
     sum: u64,

@@ -91,7 +91,7 @@ pub struct SnapshotChunk {
 pub struct SnapshotMeta {
     /// The last entry that the snapshot covers.
     pub last: LogId,
-    /// The node's record at that entry, including the configuration in force.
+    /// The member's applied state at that entry, including the configuration in force.
     pub record: Bytes,
     /// Whether the chunks continue what the receiver has staged. If not, it discards that.
     pub resumes: bool,

@@ -8,7 +8,7 @@ use crate::prometheus::Exposition;
 /// The replicated state of a [`LocalMember`](crate::LocalMember), such as the key-value store. All
 /// methods are called on the event thread, and must not wait for a disk.
 pub trait Application: Send + Sync + 'static {
-    /// The state machine that the node applies commands to.
+    /// The state machine that the member applies commands to.
     type Machine: StateMachine;
 
     /// What the members have published about themselves.

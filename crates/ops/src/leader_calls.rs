@@ -1,6 +1,6 @@
 //! Routes leader calls to the components that answer them.
 //!
-//! A node has one stream of leader calls, but leases, disks and reports all use it, and know
+//! A member has one stream of leader calls, but leases, disks and reports all use it, and know
 //! nothing of each other. So the first byte of a call is a *tag*, and each component registers a
 //! handler for its own tags. `docs/internals/wire-format.md` lists the tags in use.
 

@@ -4,7 +4,7 @@
 //! survive a full disk, and refuse a membership change that would cost the quorum. This crate does
 //! that once for all protocols.
 //!
-//! - [`LocalMember`] wraps the node's handle. Request handlers use it through [`Cluster`] and
+//! - [`LocalMember`] wraps the library's handle. Request handlers use it through [`Cluster`] and
 //!   [`Runtime`], so that tests can replace it.
 //! - [`Application`] is all that this crate knows of the replicated state.
 //! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so

@@ -1,7 +1,7 @@
 //! The key-value store on a Raft group, for any client protocol.
 //!
 //! `jangada_kv` applies commands, and knows neither consensus nor clocks. This crate makes it a
-//! node's state machine ([`KvMachine`]), and adds what needs a leader or a clock: the expiry of
+//! member's state machine ([`KvMachine`]), and adds what needs a leader or a clock: the expiry of
 //! leases ([`LessorDriver`]), the quota's alarm and the checks in the background
 //! ([`spawn_monitors`]).
 //!

@@ -1,5 +1,5 @@
-//! Reads a whole file in pieces. An unreadable sector is a finding and not an error: it reads as a
-//! pattern that is neither zero nor valid.
+//! Reads a whole file in pieces. An unreadable sector causes no error. It reads as a pattern that
+//! is neither zero nor valid, so the caller treats it like any other corrupted sector.
 
 use std::io;
 
@@ -30,7 +30,7 @@ impl<'a, F: File> Window<'a, F> {
         self.length
     }
 
-    /// `None` past the end of the file.
+    /// The `bytes` bytes at `offset`, or `None` if they reach past the end of the file.
     pub(crate) fn bytes(&mut self, offset: u64, bytes: u64) -> Option<&[u8]> {
         let end = offset.checked_add(bytes)?;
         if self.length < end {
@@ -47,7 +47,8 @@ impl<'a, F: File> Window<'a, F> {
         self.bytes(offset, SECTOR as u64)
     }
 
-    /// A blank sector was not written since its preallocation.
+    /// Whether the sector at `offset` holds only zeros, as after its preallocation. A sector that
+    /// reaches past the end of the file counts as blank too.
     pub(crate) fn is_blank(&mut self, offset: u64) -> bool {
         self.sector(offset).is_none_or(|sector| sector.iter().all(|byte| *byte == 0))
     }

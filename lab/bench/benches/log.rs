@@ -26,7 +26,7 @@ const PAYLOAD_BYTES: usize = 256;
 const SECTOR: usize = 512;
 const FILE_BYTES: usize = 64 << 20;
 const TRAILING_BYTES: u64 = 128 << 20;
-/// About as rarely as the node purges.
+/// About as rarely as the member purges.
 const PURGE_BATCHES: u64 = 1024;
 const WARM_UP_BYTES: u64 = 160 << 20;
 

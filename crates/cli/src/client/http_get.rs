@@ -13,7 +13,8 @@ use super::{Client, Stream, open, root_cause, target_of};
 const BODY_BYTES_MAX: usize = 8 << 20;
 
 impl Client {
-    /// Returns the body of one member's response. It may take the command's whole time limit.
+    /// Sends a GET request to one member, and returns the body of a response with status 200 or
+    /// 503. The request may take the command's whole time limit.
     pub(crate) async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
         let (authority, socket) = target_of(endpoint);
         let response = async {

@@ -165,7 +165,7 @@ async fn keep_alive(
     id: i64,
     once: bool,
 ) -> Result<(), Failure> {
-    // The lease lives at least until then, so an outage is no reason to give up earlier.
+    // The lease lives at least until `ends`, so failed renewals are retried until that time.
     let mut ends = Instant::now();
     let mut is_reported = false;
     loop {

@@ -28,7 +28,7 @@ pub trait Process {
     /// The log, the transport and the operator.
     fn io(&mut self) -> &mut impl Io;
 
-    /// Takes a response for the clients, such as for
+    /// Takes a response for the clients. A runtime can pass it to
     /// [`PendingRequests::keep`](crate::PendingRequests::keep).
     fn respond(&mut self, response: Response<<Self::Machine as StateMachine>::Reply>);
 
@@ -46,7 +46,7 @@ pub trait Process {
 /// The log, the transport and the operator, as a runtime provides them. Each method carries out the
 /// [`Effect`] that it names, whose documentation says which event must follow.
 ///
-/// Reports that the member's status shows too are ignored by default.
+/// The methods that only report what the member's status also shows do nothing by default.
 pub trait Io {
     /// Persists a batch: [`Effect::Write`].
     fn write(&mut self, batch: LogBatch);
@@ -73,7 +73,7 @@ pub trait Io {
     fn abort(&mut self, stalled_us: u64);
 
     /// Reports that a peer shows another incarnation ID than it first did, and is ignored from now
-    /// on: [`Effect::IncarnationMismatch`]. Only this call reveals that.
+    /// on: [`Effect::IncarnationMismatch`]. The member's status does not show this.
     fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
     /// Reports a change of role, term or leader: [`Effect::SoftStateChanged`].
     fn changed(&mut self, _soft_state: SoftState) {}

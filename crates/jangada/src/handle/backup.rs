@@ -10,7 +10,7 @@
 //! | 8 | magic: `jngbckup` |
 //! | 2 | version: 1 |
 //! | 1 | 1 for a whole state, 2 for the chunks of a streamed one |
-//! | | parts: the node's applied state, and then each chunk of the snapshot |
+//! | | parts: the member's applied state, and then each chunk of the snapshot |
 //!
 //! | bytes of a part | field |
 //! |---|---|

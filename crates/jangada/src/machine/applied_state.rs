@@ -1,4 +1,4 @@
-//! The state that the node keeps about the cluster, apart from the application's.
+//! The state that the member keeps about the cluster, apart from the application's.
 //!
 //! The state machine stores [`AppliedState`] with every batch, and snapshots carry it.
 //! [`PeerIncarnations`] stays in this member's log.
@@ -22,7 +22,7 @@ const RECORD_BYTES: usize = 32;
 /// handshake no longer rejects older ones, but they still have no vote.
 pub const REMOVED_MAX: usize = 128;
 
-/// What the node remembers of all applied entries.
+/// What the member remembers of all applied entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AppliedState {
     /// The last applied entry.

@@ -23,8 +23,8 @@ use crate::machine::snapshot::{
 pub struct ApplyResult<R> {
     /// The reply for the client.
     pub reply: R,
-    /// A digest of the command's *effects*: what it wrote, removed and replied. The node chains it
-    /// into the running hash, which reveals members whose states differ.
+    /// A digest of the command's *effects*: what it wrote, removed and replied. The member chains
+    /// it into the running hash, which reveals members whose states differ.
     pub digest: u64,
 }
 
@@ -127,8 +127,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// The applied state that [`StateMachine::end_batch`] received with the last batch that was
-    /// durable when the state machine was opened. `None` if it starts empty; the node then applies
-    /// the log to it again.
+    /// durable when the state machine was opened. `None` if it starts empty; the member then
+    /// applies the log to it again.
     fn recovered(&self) -> Option<Bytes> {
         None
     }
@@ -158,7 +158,7 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Whether the state machine's disk lags too far. The node then begins no batch, so
+    /// Whether the state machine's disk lags too far. The member then begins no batch, so
     /// linearizable reads may wait as well as commands.
     fn is_write_stalled(&self) -> bool {
         false
@@ -178,7 +178,7 @@ pub trait StateMachine: Send + 'static {
     /// Writes the whole state to `out`, for [`SnapshotSupport::Whole`].
     ///
     /// Nothing is applied or queried meanwhile, so for more than a few megabytes implement
-    /// [`StateMachine::view`]. The node calls this for each follower that needs a snapshot, and
+    /// [`StateMachine::view`]. The member calls this for each follower that needs a snapshot, and
     /// otherwise at most once per [`Options::save_after_bytes`](crate::Options).
     ///
     /// # Panics

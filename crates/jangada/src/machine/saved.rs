@@ -13,7 +13,7 @@
 //! | 32..40 | length of the state |
 //! | 40..44 | checksum of the record and the state |
 //! | 44..48 | checksum of bytes 0..44 |
-//! | 48.. | the node's record, then the state machine's state |
+//! | 48.. | the member's applied state, then the state machine's state |
 //!
 //! A file is synced under a temporary name and then renamed, so a crash leaves the old state or the
 //! new one.
@@ -40,7 +40,7 @@ const UNFINISHED: &str = "state-unfinished";
 pub struct SavedState {
     /// The last entry covered.
     pub applied: Index,
-    /// The node's record as of that entry.
+    /// The member's applied state as of that entry.
     pub record: Bytes,
     /// The bytes from [`crate::StateMachine::save`].
     pub state: Bytes,
@@ -51,7 +51,7 @@ pub struct SavedState {
 pub struct UnsavedState {
     /// The last entry covered.
     pub applied: Index,
-    /// The node's record as of that entry.
+    /// The member's applied state as of that entry.
     pub record: Bytes,
     /// The state machine's state.
     pub state: WholeState,

@@ -18,10 +18,10 @@ pub enum SnapshotSupport {
     /// start. A persistent one causes a [`crate::StartupWarning`]: if its log ever loses its first
     /// entries, no new member can catch up.
     None,
-    /// The state machine persists nothing, and its whole state can be written as bytes: by
-    /// [`crate::StateMachine::save`], or by [`crate::StateMachine::view`] for a large one, and back
-    /// by [`crate::StateMachine::load`]. The node keeps the bytes in a file and purges the log up
-    /// to it. A state above 1 GiB cannot be sent to other members.
+    /// The state machine persists nothing. It writes its whole state as bytes in
+    /// [`crate::StateMachine::save`], or in [`crate::StateMachine::view`] if the state is large,
+    /// and reads them in [`crate::StateMachine::load`]. The member keeps the bytes in a file, and
+    /// purges the entries that they cover. A state above 1 GiB cannot be sent to other members.
     Whole,
     /// The state machine persists its state, and implements [`crate::StateMachine::snapshot`],
     /// [`crate::StateMachine::stage`] and [`crate::StateMachine::installed`].
@@ -32,7 +32,7 @@ pub enum SnapshotSupport {
 /// [`crate::StateMachine::view`].
 pub type StateView = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
 
-/// A whole state, as bytes or as an unwritten view.
+/// A whole state: either its bytes, or a [`StateView`] that has yet to write them.
 pub struct WholeState(Written);
 
 enum Written {
@@ -84,8 +84,8 @@ impl std::fmt::Debug for WholeState {
 
 /// The state as of one applied index, read in chunks.
 pub trait SnapshotReader: Send {
-    /// The node's encoded applied state: what [`crate::StateMachine::end_batch`] received with the
-    /// batch that ended at this view's index.
+    /// The member's encoded applied state: what [`crate::StateMachine::end_batch`] received with
+    /// the batch that ended at this view's index.
     fn applied_state(&self) -> Bytes;
 
     /// Whether the first chunk continues after the token that [`crate::StateMachine::snapshot`]

@@ -1,4 +1,4 @@
-//! Dispatches messages from peers, and checks their identities (member invariant 4).
+//! Dispatches messages from peers, and checks their identities (invariant 4 in `mod.rs`).
 //!
 //! A server that has lost its disk has forgotten its votes and acknowledgements, and must not count
 //! as the same member. So a member persists each peer's first incarnation ID before it acts on the
@@ -72,8 +72,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether a message to this leader may come from the cluster before it was forced. A forced
-    /// cluster uses terms again, so the old cluster may have a leader of the same term.
+    /// Whether a message to this leader may come from the cluster that `--force-new-cluster` has
+    /// replaced. Both clusters use the same term numbers, so each may have a leader in this term.
     fn is_from_old_cluster(&self, message: &PeerMessage) -> bool {
         if !self.raft.configuration().forced || !self.leads() {
             return false;
@@ -130,7 +130,7 @@ impl<M: StateMachine> Member<M> {
                 self.log.incoming.clear();
             }
             PeerMessage::Forward(proposals) => self.forwarded(from, proposals),
-            // For an earlier process of this member, which used the same sequence numbers.
+            // This refusal is for an earlier process, which used the same sequence numbers.
             PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
             PeerMessage::ForwardRefused { sequences, reason, .. } => {
                 let reason = match reason {
@@ -175,7 +175,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether the request proves that its sender's log differs at or before `index`.
+    /// Whether the request proves that its sender's log differs from this member's at or before
+    /// `index`.
     pub(super) fn conflicts_up_to(
         &self,
         index: Index,
@@ -209,8 +210,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether only a member that may lead handles this message: a request to campaign and, while
-    /// the member is quarantined, a vote request.
+    /// Whether this member must ignore the message unless it may lead. That holds for a request to
+    /// campaign, and for vote requests while the member is quarantined.
     fn requires_leader_eligibility(&self, message: &PeerMessage) -> bool {
         match message {
             PeerMessage::Raft(Message::TimeoutNow(_)) => true,

@@ -78,7 +78,7 @@ impl std::fmt::Debug for Import {
 pub struct ImportMetadata {
     /// The log index of the state.
     pub applied: u64,
-    /// The node's record at that index.
+    /// The member's applied state at that index.
     pub record: Bytes,
     /// The compacted revision. If it is above all rows, it becomes the store's revision.
     pub compacted: Option<i64>,

@@ -55,7 +55,7 @@ pub(crate) struct Meta {
     pub(crate) commits: u64,
     /// The last log index whose effects are stored.
     pub(crate) applied: u64,
-    /// The node's record as of that index.
+    /// The member's applied state as of that index.
     pub(crate) record: Bytes,
     /// The store's revision as of that index.
     pub(crate) revision: i64,

@@ -157,7 +157,7 @@ impl Export {
         self.meta.applied
     }
 
-    /// The node's record at that index.
+    /// The member's applied state at that index.
     #[must_use]
     pub fn record(&self) -> &Bytes {
         &self.meta.record

@@ -163,7 +163,7 @@ pub struct WriteHandle {
     pub(crate) reader: ReadHandle,
     /// Wakes the engine's thread.
     pub(crate) signal: Arc<Signal>,
-    /// The node's record as of the start, or of the last installed snapshot.
+    /// The member's applied state as of the start, or of the last installed snapshot.
     pub(crate) recovered: Option<Bytes>,
     /// The last log index that was applied.
     pub(crate) applied: u64,
@@ -298,7 +298,7 @@ impl WriteHandle {
         self.lost_checkpoint.as_deref()
     }
 
-    /// The node's record, as recovered from the engine.
+    /// The member's applied state, as recovered from the engine.
     #[must_use]
     pub fn recovered(&self) -> Option<Bytes> {
         self.recovered.clone()
@@ -346,8 +346,8 @@ impl WriteHandle {
         Ok(outcomes.pop().expect("machine: one entry has one outcome"))
     }
 
-    /// Ends a batch at `applied`. It is persisted atomically with the node's `record`, once
-    /// [`WriteHandle::log_durable`] reaches that index.
+    /// Ends a batch at `applied`. It is persisted atomically with `record`, the member's applied
+    /// state, once [`WriteHandle::log_durable`] reaches that index.
     pub fn end_batch(&mut self, applied: u64, record: Bytes) {
         assert!(self.applied <= applied, "machine invariant 1");
         self.assert_not_installing();

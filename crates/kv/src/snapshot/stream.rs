@@ -83,7 +83,7 @@ impl SnapshotStream {
         self.meta.applied
     }
 
-    /// The node's record at that index.
+    /// The member's applied state at that index.
     #[must_use]
     pub fn record(&self) -> &Bytes {
         &self.meta.record

@@ -53,7 +53,7 @@ pub(crate) enum MetadataChange {
 pub(crate) struct Batch {
     /// The last log index covered.
     pub(crate) applied: u64,
-    /// The node's record as of that index.
+    /// The member's applied state as of that index.
     pub(crate) record: Bytes,
     /// The store's revision as of that index.
     pub(crate) revision: i64,

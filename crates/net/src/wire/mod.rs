@@ -57,8 +57,8 @@ pub const PROPOSALS_MAX: usize = 1 << 14;
 /// The most bytes of the token with which a snapshot transfer resumes: a few numbers and a key.
 pub const RESUME_BYTES_MAX: usize = 4 << 10;
 
-/// The most bytes of the node's record in a snapshot: the addresses of about a hundred members, and
-/// as many removed ones.
+/// The most bytes of the member's applied state in a snapshot: the addresses of about a hundred
+/// members, and as many removed ones.
 pub const RECORD_BYTES_MAX: usize = 256 << 10;
 
 /// The largest accepted index, term, round or number. Real ones count up from 1 and never get

@@ -96,7 +96,7 @@ pub(super) struct DiskObservation<'a> {
 pub(super) struct DiskActions {
     /// Log that this member's disk has become full (`true`) or has space again.
     pub(super) changed: Option<bool>,
-    /// Pass this report to the node.
+    /// Pass this report to the library.
     pub(super) space: Option<SpaceReport>,
     /// Send this report to the leader.
     pub(super) report: Option<DiskReport>,
@@ -113,7 +113,7 @@ pub(super) struct Disks {
     is_reported: bool,
     /// On the leader: the full members, with the time of each one's last report.
     full: BTreeMap<u64, Duration>,
-    /// The last report to the node.
+    /// The last report to the library.
     space: SpaceReport,
     /// The last transfer's target, and when it began.
     transfer: Option<(u64, Duration)>,

@@ -1,4 +1,4 @@
-//! The metrics that are read from the node when they are asked for.
+//! The metrics that are read from the library when they are asked for.
 
 use std::sync::atomic::Ordering;
 

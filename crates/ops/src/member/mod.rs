@@ -1,4 +1,4 @@
-//! Implements [`Cluster`] over the node, and proposes commands.
+//! Implements [`Cluster`] over the library's [`Handle`], and proposes commands.
 
 mod changes;
 mod clock;
@@ -75,9 +75,9 @@ struct Inner<A: Application, R> {
 
 /// A running member and its settings.
 pub struct LocalMemberOptions<M: StateMachine> {
-    /// The node's handle.
+    /// The library's handle to this member.
     pub handle: Handle<M>,
-    /// Metrics of the node.
+    /// Metrics that the library keeps.
     pub node_metrics: Arc<NodeMetrics>,
     /// Metrics that the monitors and the fronts keep.
     pub metrics: Arc<Metrics>,
@@ -89,7 +89,8 @@ pub struct LocalMemberOptions<M: StateMachine> {
     pub member_id: u64,
     /// The minimum election timeout.
     pub election_timeout: Duration,
-    /// The request timeout. Must equal the node's `leader_wait_us`, which ends reads and writes.
+    /// The request timeout. Must equal the library's `Options::leader_wait_us`, after which reads
+    /// and writes fail.
     pub request_timeout: Duration,
     /// The largest command that is copied for a retry after a leadership transfer; 0 disables
     /// retries.
@@ -158,7 +159,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         &self.inner.application
     }
 
-    /// The node's handle.
+    /// The library's handle to this member.
     #[must_use]
     pub fn handle(&self) -> &Handle<A::Machine> {
         &self.inner.member.handle
@@ -257,8 +258,9 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         }
     }
 
-    /// Proposes a command and waits until this member has applied it. After a timeout or an error
-    /// in doubt, the command may still take effect. `version` is that of the command's encoding.
+    /// Proposes a command and waits until this member has applied it. After a timeout or
+    /// [`RequestError::InDoubt`], the command may still take effect. `version` is that of the
+    /// command's encoding.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -278,7 +280,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         let retry_copy = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
         let began = runtime.now();
         let is_late = || runtime.now() + EXPIRY_MARGIN >= began + *request_timeout;
-        // The node times out each attempt, so no timer is needed.
+        // The library times out each attempt, so no timer is needed.
         let answer = match (handle.propose_buffer(buffer, version).await, retry_copy) {
             // Boxed to keep every put's future small.
             (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
@@ -300,7 +302,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
             _ => RequestError::InDoubt,
         });
         match answer {
-            // The entry follows everything committed before the start.
+            // The applied entry follows all that were committed before this member started.
             Ok(_) => self.set_caught_up(),
             Err(_) => {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
@@ -329,8 +331,8 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
     }
 }
 
-/// A write that fails this much before the request timeout counts as timed out, because the node
-/// measures from the start of its iteration.
+/// A write that fails within this time before the request timeout counts as timed out. The library
+/// measures from the start of its iteration, so its timeout can end slightly before ours.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// For how many election timeouts a member counts as starting: long enough for members that are
@@ -340,16 +342,16 @@ const STARTING_TIMEOUTS: u32 = 5;
 /// The delay before a proposal is retried. A leadership transfer takes some milliseconds.
 const LEADER_PAUSE: Duration = Duration::from_millis(5);
 
-/// The most retries of a proposal. Together they last about an election timeout, which is the
-/// longest that a transfer takes.
+/// The most retries of a proposal. Together they last a second, the default election timeout.
+/// A transfer takes at most one election timeout.
 const PROPOSAL_RETRIES_MAX: usize = 200;
 
 /// The delay before a failed leader call is retried: shorter than an election, and about as long as
 /// a leadership transfer.
 const LEADER_CALL_PAUSE: Duration = Duration::from_millis(20);
 
-/// For how many election timeouts a request with a token waits for the leader's time. An ordinary
-/// election takes less than one.
+/// For how many election timeouts a request waits for the leader's time, by which tokens expire. An
+/// ordinary election takes less than one.
 const LEADER_TIMEOUTS: u32 = 2;
 
 impl<A: Application, R: Runtime> LocalMember<A, R> {

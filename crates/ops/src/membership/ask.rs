@@ -1,6 +1,6 @@
 //! Translates between clients' membership changes and Raft configurations.
 //!
-//! A client asks to add or remove one member, whereas the node takes the complete target
+//! A client asks to add or remove one member, whereas the library takes the complete target
 //! configuration. That target must include the voters that earlier changes still wait for, or it
 //! would cancel them.
 

@@ -1,6 +1,7 @@
 //! Decides when to log slow syncs of the log.
 //!
-//! This is a sans-I/O component. It does not react to a slow disk: the node transfers leadership.
+//! This is a sans-I/O component. It does not react to a slow disk: the library transfers
+//! leadership.
 //!
 //! Invariants:
 //! 1. A sync of a second or longer is reported once it has ended, with at most one line per

@@ -63,7 +63,7 @@ pub enum RunError {
     /// The store cannot be opened.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The node failed.
+    /// The library could not open or run the member.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The member cannot join the cluster.
@@ -110,7 +110,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let directories = existing.map_or_else(|| config.open_directories(), Ok)?;
     let disk = directories.log.clone();
     {
-        // The node opens the record again, and no other may be in use from then on.
+        // The library opens the record again, so this instance must be dropped first.
         let record = open_record(&config, &disk, has_log)?;
         if let Some(member_list) = member_list {
             joined_members::save(&record, member_list, start.member);
@@ -170,7 +170,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     ended
 }
 
-/// Reads the record of the member's own state, before the node is opened.
+/// Reads the record of the member's own state, before the library opens the member.
 fn open_record(
     config: &Config,
     log: &FileDisk,

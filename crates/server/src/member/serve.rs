@@ -234,7 +234,7 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
     }
 }
 
-/// Logs why the node stopped. A removed member has stopped as intended, so that is no error.
+/// Logs why the member stopped. A removed member has stopped as intended, so that is no error.
 fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
     match ended {
         Ok(()) => {

@@ -1,4 +1,4 @@
-//! Simulates [`Sessions`] around an in-memory list of commands, which the node saves. After a
+//! Simulates [`Sessions`] around an in-memory list of commands, which the member saves. After a
 //! restart the sessions and the list must match.
 
 use std::io;

@@ -3,7 +3,7 @@
 //!
 //! Members have timers, a minimal disk and an unreliable network. The
 //! [`specification`](crate::specification) must allow each step. [`World`](crate::World) tests the
-//! real log, node and server.
+//! real log, member and server.
 //!
 //! [`run`] injects faults, then stops them. The members must then elect a leader within
 //! [`LEADER_US`] and finish all work within [`FINISH_US`].

@@ -1,11 +1,12 @@
 //! Schedules the checks of the invariants.
 //!
-//! Most run after each step of a member. The cost of two grows with the log, so they run every
-//! [`CHECK_PERIOD_US`] and after each change of role or term:
+//! Most checks run after each step of a member. Two run less often, because their cost grows with
+//! the log:
 //!
-//! * The cluster's invariants compare all members' logs. All but Log Matching are also checked for
-//!   each entry that commits.
-//! * The durability check recovers a member's log from a copy of its disk.
+//! * The cluster's invariants compare all members' logs, every [`CHECK_PERIOD_US`] and after each
+//!   change of role or term. All but Log Matching are also checked for each entry that commits.
+//! * The durability check recovers a member's log from a copy of its disk. It takes one member in
+//!   turn, once in [`PERIODS_PER_DISK`] periods.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
 use jangada_raft::{LogId, NodeId, Raft, RoleKind, SoftState};
@@ -78,8 +79,8 @@ impl<A: Application> World<A> {
         self.check_role_change(member, soft_state)
     }
 
-    /// Records a leader's configuration, which must precede the checks of its messages. Fails if
-    /// the operator's change should have been rejected.
+    /// Records a leader's configuration. Call this before the leader's messages are checked. Fails
+    /// if the operator's change should have been rejected.
     pub(crate) fn check_configuration(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let raft = running.driver.member().raft();
@@ -154,6 +155,7 @@ impl<A: Application> World<A> {
 /// The number of the cluster invariant that committed entries are durable on a quorum.
 const COMMITS_ARE_DURABLE: u32 = 105;
 
+/// Checks the cluster invariants that `asked` selects, and describes all members if one fails.
 fn judge(rafts: &[&Raft], asked: impl Fn(&ClusterInvariant) -> bool) -> Result<(), Violation> {
     for ClusterInvariant { number, name, holds } in CLUSTER.iter().filter(|it| asked(it)) {
         if !holds(rafts) {

@@ -1,4 +1,4 @@
-//! The key-value store as the node's state machine.
+//! The key-value store as the member's state machine.
 //!
 //! The caller that opens the store provides the storage engine's files and thread.
 

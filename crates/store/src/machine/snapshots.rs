@@ -1,4 +1,4 @@
-//! Adapts the store's snapshots to the node's interface.
+//! Adapts the store's snapshots to the library's interface.
 
 use bytes::Bytes;
 use jangada::{Chunk, Index, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};

@@ -315,7 +315,7 @@ fn remove_leftovers(directory: &Path) -> std::io::Result<u64> {
     Ok(newest)
 }
 
-/// What each commit stores: the last applied index, and the node's applied state there.
+/// What each commit stores: the last applied index, and the member's applied state there.
 struct Mark {
     applied: Index,
     applied_state: Bytes,

@@ -226,7 +226,7 @@ fn refused<R>(refusal: SessionRefusal, expired: u64) -> ApplyResult<SessionReply
     ApplyResult { reply: SessionReply::Refused(refusal), digest: mix(refusal as u64, expired) }
 }
 
-/// Appends the table to the node's record, so that the state machine stores both (invariant 2).
+/// Appends the table to the applied state, so that the state machine stores both (invariant 2).
 fn extend(metadata: &[u8], table: &Table) -> Bytes {
     let mut bytes = BytesMut::with_capacity(8 + metadata.len() + table.bytes());
     bytes.put_u32_le(MARK);
@@ -236,7 +236,7 @@ fn extend(metadata: &[u8], table: &Table) -> Bytes {
     bytes.freeze()
 }
 
-/// Splits a stored record into the node's record and the table.
+/// Splits a stored record into the applied state and the table.
 fn split(record: &Bytes) -> Result<(Bytes, Bytes), SessionsError> {
     let (metadata, table) = split_marked(record)?;
     Ok((record.slice_ref(metadata), record.slice_ref(table)))

@@ -1,6 +1,7 @@
 //! Clients with a simple load while an operator changes the membership through the API.
 //!
-//! The work on servers is in `world/staff.rs`, and the rule of service in `world/service.rs`.
+//! The crate `jangada-sim` has the operator's work on servers (`world/staff.rs`), and what clients
+//! may expect meanwhile (`world/service.rs`).
 //!
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.

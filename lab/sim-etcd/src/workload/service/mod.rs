@@ -209,7 +209,7 @@ struct Sleepers {
     count: u64,
 }
 
-/// The API's clock and worker threads, in simulated time.
+/// The member's `Runtime`: its clock and worker threads, in simulated time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimTimer {
     now_us: Arc<AtomicU64>,
