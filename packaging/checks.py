@@ -279,12 +279,13 @@ class Image(unittest.TestCase):
         variables = {entry["name"]: entry for entry in pod["containers"][0]["env"]}
         variables["ETCD_INITIAL_CLUSTER_STATE"]["value"] = "existing"
         url = f"{variables['SCHEME']['value']}://{name}.{domain}:2380"
+        first = f"jangada {options} --endpoints jangada-0.{domain}:2379"
         for change in [f"remove {name}", f"add {name} --peer-urls {url}"]:
-            until(lambda: self.exec(f"{client.replace(name, 'jangada-0')} member {change}"))
+            until(lambda: self.exec(f"{first} member {change}"))
         self.pod(pod, namespace, name)
         until(lambda: self.probe(pod, address, "readinessProbe"))
         self.assertEqual(self.exec(f"{client} get jangada --prefix").count("written"), 3)
-        status = f"{client} status --cluster --output json"
+        status = f"{first} status --cluster --output json"
         until(lambda: self.assertEqual(self.exec(status).count("follower"), 2))
 
     def pod(self, pod, namespace, name):
