@@ -244,6 +244,30 @@ fn a_member_that_has_gained_peers_since_the_copy_keeps_its_newer_log() {
     });
 }
 
+/// The copy does not know that the flag has acted. Acting again would drop the later member.
+#[test]
+fn a_copy_from_before_a_forced_start_does_not_force_again() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.terminate(0).await;
+        let backup = back_up(&cluster, 0);
+        cluster.start_with(0, &["--force-new-cluster"]);
+        cluster.ready(0).await;
+        let joiner = cluster.lay_out();
+        cluster.join(joiner, 0, false).await;
+        cluster.ready(joiner).await;
+        put(&cluster, joiner, "later", "kept").await;
+        for member in [joiner, 0] {
+            cluster.kill(member).await;
+        }
+        copy(&backup, &cluster.members[0].data);
+        cluster.start_with(0, &["--force-new-cluster"]);
+        cluster.process(0).logged("--force-new-cluster is ignored").await;
+        cluster.start(joiner);
+        assert_eq!(value(&cluster, joiner, "later").await.as_deref(), Some("kept"));
+    });
+}
+
 #[test]
 fn a_member_of_three_returns_to_the_state_of_its_peers() {
     for is_outgrown in [false, true] {

@@ -100,7 +100,12 @@ fn resolve_overlay(
     let newer = match overlay.newer_log(log) {
         Ok(newer) if !is_alone(&newer.configuration) => {
             // The copy has put the count of starts back, but the member has forgotten nothing.
-            Boots::add_starts(&open_record(config, log, true)?, overlay.segments_begun())?;
+            let record = open_record(config, log, true)?;
+            Boots::add_starts(&record, overlay.segments_begun())?;
+            // The copy may be from before a forced start, so the flag may only be left over.
+            if config.force_new_cluster {
+                record.update(|state| state.was_forced = true)?;
+            }
             return Ok(keep_newer_log(config, log, options)?);
         }
         Ok(newer) if newer.is_whole => Some(newer),
