@@ -418,7 +418,7 @@ async fn member_errors_are_reported_with_the_texts_of_etcd() {
         server.fake.script(|script| script.proposals = Some(error));
         let status = kv.put(put("a", "1")).await.expect_err("the member refuses");
         assert_eq!((status.message(), status.code()), (text, code));
-        assert_eq!(error.to_string(), text);
+        assert_eq!(ApiError::from(error).to_string(), text);
     }
 }
 
