@@ -223,7 +223,8 @@ mod tests {
         assert_eq!(SegmentHeader::decode(&bytes), Ok(header));
         for at in [20, 23, 80, 132, 135] {
             let mut changed = bytes.clone();
-            changed[at] ^= 2;
+            // The lowest bit that is no flag.
+            changed[at] ^= 4;
             let crc = crc32c::crc32c(&changed[12..]);
             changed[8..12].copy_from_slice(&crc.to_le_bytes());
             assert_eq!(SegmentHeader::decode(&changed), Err(HeaderFault::Bad), "byte {at}");
