@@ -269,6 +269,31 @@ fn a_copy_from_before_a_forced_start_does_not_force_again() {
 }
 
 #[test]
+fn a_failed_start_without_the_flag_does_not_arm_a_leftover_force_new_cluster() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.terminate(0).await;
+        cluster.start_with(0, &["--force-new-cluster"]);
+        cluster.ready(0).await;
+        let before = put(&cluster, 0, "key", "before").await;
+        cluster.terminate(0).await;
+
+        let empty = cluster.home().join("empty.pem");
+        std::fs::write(&empty, "").unwrap();
+        let empty = empty.to_str().unwrap();
+        let https = "--listen-client-urls=https://127.0.0.1:1";
+        cluster.start_with(0, &[https, "--cert-file", empty, "--key-file", empty]);
+        assert!(!cluster.process(0).ended().await.success());
+        assert!(cluster.process(0).log().contains("does not hold certificates"));
+
+        cluster.start_with(0, &["--force-new-cluster"]);
+        cluster.ready(0).await;
+        // Forcing would raise the revision by a billion.
+        assert_eq!(put(&cluster, 0, "key", "after").await, before + 1);
+    });
+}
+
+#[test]
 fn a_member_of_three_returns_to_the_state_of_its_peers() {
     for is_outgrown in [false, true] {
         run(LIMIT, async {

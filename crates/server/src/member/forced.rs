@@ -35,8 +35,9 @@ pub(super) struct Forced {
 impl Forced {
     /// Clears the flag in `config` if it must not act. `record` is `None` if the member has no log.
     ///
-    /// A start without the flag is recorded at once. It may still fail, as on a directory that is
-    /// marked as a clone, and the operator must then be able to force a new cluster again.
+    /// A start without the flag counts only once the log is open, so that a failed start by hand
+    /// does not arm a flag that is left in the unit. A directory that is marked as a clone never
+    /// gets that far, and forcing is its remedy, so there the start counts at once.
     pub(super) fn decide(
         config: &mut Config,
         record: Option<StateRecord<FileDisk>>,
@@ -56,7 +57,11 @@ impl Forced {
                 );
                 config.force_new_cluster = false;
             }
-            Some(record) if record.state().was_forced => clear(&record)?,
+            Some(record) if record.state().was_forced => {
+                if record.state().boots.copy_seen_by.is_some() {
+                    clear(&record)?;
+                }
+            }
             None | Some(_) => {}
         }
         Ok(Forced { has_flag })
