@@ -124,6 +124,60 @@ fn bench_restart_waits_for_the_restarted_member() {
     assert!(seconds.len() == 2 && seconds.iter().all(|run| run.as_f64() > Some(0.0)), "{report}");
 }
 
+/// Runs a command that starts its own clusters, and checks that it removes them. This build also
+/// takes the place of etcd, so that the command has two servers to compare.
+fn compare_with_itself(words: &[&str]) -> Value {
+    let program = env!("CARGO_BIN_EXE_jangada-under-test");
+    let folder = tempfile::tempdir().unwrap();
+    let output = Command::new(program)
+        .arg("bench")
+        .args(words)
+        .args(["--etcd", program, "--jangada", program, "--runs=1", "-o", "json"])
+        .args(["--base-port", &free_base_port().to_string(), "--dir"])
+        .arg(folder.path())
+        .output()
+        .unwrap();
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && progress.contains("run 1 of 1"), "{progress}");
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn row<'a>(report: &'a Value, metric: &str) -> &'a Value {
+    let rows = report["rows"].as_array().unwrap();
+    rows.iter().find(|row| row["metric"] == metric).expect(metric)
+}
+
+#[test]
+fn bench_resume_waits_until_every_watch_has_caught_up() {
+    let report = compare_with_itself(&["resume", "--watches=5", "--history-bytes=1000000"]);
+    assert_eq!(report["servers"], serde_json::json!(["other jangada", "jangada"]));
+    let ratio = &row(&report, "5 watches: all have caught up, ms")["ratio"];
+    assert!(ratio["median"].as_f64() > Some(0.0), "{report}");
+}
+
+#[test]
+fn bench_idle_watchers_reaches_its_samples_in_both_layouts() {
+    let report = compare_with_itself(&["idle-watchers", "--watchers=1200"]);
+    for layout in ["one stream", "a stream each"] {
+        let samples = row(&report, &format!("{layout}: sampled watchers with their event"));
+        assert_eq!(samples["values"], serde_json::json!([[100.0], [100.0]]), "{report}");
+        let memory = row(&report, &format!("{layout}: growth of memory, MB"));
+        assert!(memory["values"][1][0].is_f64(), "{report}");
+    }
+}
+
+#[test]
+fn bench_compare_reports_the_event_thread_of_each_member() {
+    let words = ["compare", "--operations=put", "--clients=4", "--duration=300ms"];
+    let report = compare_with_itself(&words);
+    for server in 0..2 {
+        let run = &report["scenarios"][0][server]["reports"][0];
+        let threads = run["main_thread_cpu_us_per_request"].as_array();
+        assert_eq!(threads.map(Vec::len), Some(3), "{report}");
+    }
+}
+
 #[test]
 fn every_scenario_of_objects_reports_and_removes_its_cluster() {
     let folder = tempfile::tempdir().expect("a temporary directory");

@@ -7,7 +7,7 @@ use crate::support::http::Http;
 use crate::support::ports::free_port;
 use crate::support::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, Frame, GOAWAY, HEADERS, PING,
-    PREFACE, RST_STREAM, Raw, SETTINGS, frame, head, head_of_get, message,
+    PREFACE, RST_STREAM, Raw, SETTINGS, WINDOW_UPDATE, frame, head, head_of_get, message,
 };
 use crate::support::run;
 use crate::support::target::{GROWTH_BYTES_MAX, Target};
@@ -19,12 +19,12 @@ use tokio::net::{TcpSocket, TcpStream};
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// RFC 9113, section 7.
+const REFUSED_STREAM: u32 = 7;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
 const PART_BYTES: usize = 1 << 20;
 
 const PRIORITY: u8 = 2;
-const WINDOW_UPDATE: u8 = 8;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -124,9 +124,8 @@ fn a_stream_rejects_large_messages_from_anonymous_clients() {
         raw.send(&frame(HEADERS, END_HEADERS, 1, &head(WATCH, &[]))).await;
         raw.send(&frame(DATA, 0, 1, &message(PART_BYTES as u32, b"begin"))).await;
         let ends = |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
-        let refused = raw.until(ends).await.expect("the member answers").payload;
-        let exhausted = b"grpc-status\x018";
-        assert!(refused.windows(exhausted.len()).any(|word| word == exhausted), "{refused:?}");
+        let refused = raw.until(ends).await.expect("the member answers");
+        assert!(refused.has_field("grpc-status=8"), "{refused:?}");
 
         let large = format!(r#"{{}}{{"unknown":"{}"}}"#, "x".repeat(PART_BYTES));
         let begin = format!(
@@ -149,15 +148,14 @@ fn json_is_not_translated_for_a_client_without_credentials() {
         let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
         let mut http = target.http().await;
         enable_auth(&mut http).await;
-        for (token, code) in [(Some("none.1"), &b"16"[..]), (None, b"3")] {
+        for (token, code) in [(Some("none.1"), 16), (None, 3)] {
             let mut raw = Raw::open(&target.address).await;
             let token: Vec<_> = token.iter().map(|token| ("token", token.as_bytes())).collect();
             raw.send(&frame(HEADERS, END_HEADERS, 1, &head(PUT, &token))).await;
             raw.send(&frame(DATA, 0, 1, &message(PART_BYTES as u32, b"begin"))).await;
             let refused = raw.until(|frame| frame.kind == HEADERS && frame.stream == 1).await;
-            let refused = refused.expect("the member answers").payload;
-            let status = [b"grpc-status", &[code.len() as u8][..], code].concat();
-            assert!(refused.windows(status.len()).any(|word| word == status), "{refused:?}");
+            let refused = refused.expect("the member answers");
+            assert!(refused.has_field(&format!("grpc-status={code}")), "{refused:?}");
         }
         let large = format!("{{{}", large_json());
         let known = http.post("/v3/auth/authenticate", r#"{"name":"root","password":"r"}"#).await;
@@ -212,8 +210,7 @@ fn messages_of_very_many_fields_hold_up_no_other_client() {
                     let ends =
                         |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
                     let end = raw.until(ends).await.expect("each call is answered");
-                    let status = b"grpc-status\x013";
-                    match end.payload.windows(status.len()).any(|word| word == status) {
+                    match end.has_field("grpc-status=3") {
                         true => refused += 1,
                         false => written += 1,
                     }
@@ -245,14 +242,14 @@ fn code_of(goaway: &Frame) -> u32 {
 }
 
 #[test]
-fn requests_that_never_end_keep_within_the_budget_of_their_client() {
+fn requests_that_never_end_keep_within_the_memory_for_clients() {
     run(LIMIT, async {
         let mut target = Target::start().await;
 
         // Ignores flow control.
         let mut raw = Raw::open(&target.address).await;
         target
-            .keeps_within_budget("bodies that never end, on many streams", async {
+            .keeps_within_memory("bodies that never end, on many streams", async {
                 let body = frame(DATA, 0, 0, &[b'x'; 12 << 10]);
                 for stream in (1..16_000_u32).step_by(2) {
                     let path = [PUT, WATCH, RANGE][stream as usize % 3];
@@ -268,15 +265,16 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
                         return;
                     }
                 }
-                panic!("the member takes 480 MB");
             })
             .await;
-        let end = raw.until(|frame| frame.kind == GOAWAY).await.expect("the client hears why");
-        assert_eq!(code_of(&end), ENHANCE_YOUR_CALM);
+        let refused = raw.until(|frame| frame.kind == RST_STREAM).await.expect("it is still open");
+        let code = u32::from_be_bytes(refused.payload.try_into().expect("a reset has a code"));
+        assert!([REFUSED_STREAM, ENHANCE_YOUR_CALM].contains(&code), "{code}");
+        drop(raw);
 
         let mut raw = Raw::open(&target.address).await;
         target
-            .keeps_within_budget("calls without a body, on many streams", async {
+            .keeps_within_memory("calls without a body, on many streams", async {
                 for part in 0..1000_u32 {
                     let call = |at: u32| {
                         frame(HEADERS, END_HEADERS, 400 * part + 2 * at + 1, &head(PUT, &[]))
@@ -314,7 +312,7 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
                     open.push(stream.expect("it does not panic"));
                 }
             };
-            target.keeps_within_budget(what, attack).await;
+            target.keeps_within_memory(what, attack).await;
         }
     });
 }
@@ -327,7 +325,7 @@ fn long_path() -> [Vec<u8>; 2] {
 }
 
 #[test]
-fn compressed_headers_keep_within_the_budget_of_their_client() {
+fn compressed_headers_keep_within_the_memory_for_clients() {
     run(LIMIT, async {
         let (mut target, [first, further]) = (Target::start().await, long_path());
         let (before, mut open) = (target.resident_bytes(), Vec::new());
@@ -353,10 +351,10 @@ fn compressed_headers_keep_within_the_budget_of_their_client() {
 }
 
 #[test]
-fn unread_metrics_and_summaries_keep_within_the_backlog_of_their_connection() {
+fn unread_metrics_and_summaries_keep_within_the_memory_for_responses() {
     const STREAMS: u32 = 800;
     run(LIMIT, async {
-        let mut target = Target::start().await;
+        let mut target = Target::with_client_memory(32 << 20).await;
         let mut http = Http::connect(&format!("http://{}", target.address)).await;
         for id in 1..=40 {
             http.post("/v3/lease/grant", json!({"ID": id, "TTL": 3600}).to_string()).await;
@@ -463,7 +461,7 @@ fn floods_on_many_connections_hold_up_no_other_client() {
                 ended.expect("it does not panic");
             }
         };
-        target.keeps_within_budget("floods on many connections", attack).await;
+        target.keeps_within_memory("floods on many connections", attack).await;
     });
 }
 
@@ -518,7 +516,7 @@ fn unknown_connections_at_the_metrics_port_lock_out_no_probe() {
             let socket = TcpSocket::new_v4().expect("there is a socket");
             socket.bind(([127, 0, 0, 2], 0).into()).expect("loopback is a network");
             let stream = socket.connect(address).await.expect("the kernel accepts");
-            let mut raw = Raw { stream };
+            let mut raw = Raw::over(stream);
             raw.send(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
             open.push(raw);
         }

@@ -76,24 +76,19 @@ fn a_client_that_reads_nothing_costs_bounded_memory_and_delays_no_other() {
         server.client.range(range(false)).await.expect("it serves");
         let before = server.resident_bytes();
         let asked = message(16, b"\x0a\x06large/\x12\x06large0");
-        let mut deaf = Vec::new();
-        for _ in 0..2 {
-            let mut raw = Raw::open(&server.address).await;
-            for stream in 0..200 {
-                raw.call(2 * stream + 1, RANGE, &asked).await;
-            }
-            deaf.push(raw);
+        let mut deaf = Raw::open(&server.address).await;
+        for stream in 0..200 {
+            deaf.call(2 * stream + 1, RANGE, &asked).await;
         }
         for _ in 0..100 {
             server.client.range(range(true)).await.expect("others are served");
         }
         server.assert_well(before, GROWTH_BYTES_MAX, "unread responses").await;
-        let credit = frame(8, 0, 0, &(1_u32 << 30).to_be_bytes());
-        let stream = frame(8, 0, 1, &(1_u32 << 30).to_be_bytes());
-        let mut raw = deaf.pop().expect("there are two");
-        raw.send(&[credit, stream].concat()).await;
-        let end = raw.until(|frame| frame.stream == 1 && frame.flags & END_STREAM != 0).await;
-        assert!(end.is_some(), "the answer comes");
+        deaf.open_windows().await;
+        for _ in 0..200 {
+            let end = deaf.until(|frame| frame.flags & END_STREAM != 0 && frame.stream > 0).await;
+            assert!(end.is_some_and(|end| end.has_field("grpc-status=0")), "a response is lost");
+        }
     });
 }
 
@@ -139,7 +134,7 @@ fn framed(request: &impl prost::Message) -> Vec<u8> {
 }
 
 #[test]
-fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() {
+fn unread_responses_of_any_method_keep_within_the_memory_for_responses() {
     const STREAMS: std::ops::Range<u32> = 0..400;
     run(LIMIT, async {
         let mut server = Target::start().await;
@@ -181,14 +176,13 @@ fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() 
 }
 
 #[test]
-fn responses_that_were_read_leave_the_backlog() {
+fn responses_that_were_read_give_their_memory_back() {
     const WATCHES: u32 = 24;
     run(LIMIT, async {
         let mut server = Target::start().await;
         let mut raw = Raw::open(&server.address).await;
-        // SETTINGS_INITIAL_WINDOW_SIZE and WINDOW_UPDATE, each with 1 GiB.
-        let mut said =
-            [frame(SETTINGS, 0, 0, &[0, 4, 64, 0, 0, 0]), frame(8, 0, 0, &[64, 0, 0, 0])].concat();
+        raw.open_windows().await;
+        let mut said = Vec::new();
         for stream in (1..2 * WATCHES).step_by(2) {
             said.extend(frame(HEADERS, END_HEADERS, stream, &head_of_json("/v3/watch")));
             said.extend(frame(DATA, 0, stream, br#"{"create_request":{"key":"YQ=="}}"#));
@@ -219,9 +213,6 @@ fn puts_that_keep_their_value_count_for_the_quota() {
 /// Counts a response when it is encoded.
 const SENT_BYTES: &str = "etcd_network_client_grpc_sent_bytes_total ";
 
-/// One client's half of the total budget, doubled for building the responses.
-const UNREAD_BYTES_MAX: u64 = 512 << 20;
-
 #[test]
 fn unread_responses_have_a_bound_for_all_connections_together() {
     run(LIMIT, async {
@@ -245,7 +236,7 @@ fn unread_responses_have_a_bound_for_all_connections_together() {
             deaf.push(raw);
             server.client.put_key("well", "still").await.expect("others are served");
         }
-        server.assert_well(before, UNREAD_BYTES_MAX, "answers on many connections").await;
+        server.assert_well(before, GROWTH_BYTES_MAX, "answers on many connections").await;
     });
 }
 

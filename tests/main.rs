@@ -21,6 +21,7 @@ mod etcdctl;
 mod flags;
 mod fuzzed;
 mod gateway;
+mod heavy_clients;
 mod hostile;
 mod hostile_clients;
 mod images;

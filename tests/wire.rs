@@ -39,12 +39,6 @@ const CALLS: &[(Method, &str)] = &[
     (Method::UserChangePassword, r#"{"name":"u","password":"q"}"#),
 ];
 
-/// The identifier of this HTTP/2 setting (RFC 9113 §6.5.2).
-const INITIAL_WINDOW_SIZE: u16 = 4;
-
-/// A frame type (RFC 9113 §6.9).
-const WINDOW_UPDATE: u8 = 8;
-
 #[derive(Default)]
 struct Response {
     frames: Vec<String>,
@@ -62,11 +56,7 @@ fn encode(method: Method, json: &str) -> Vec<u8> {
 
 async fn call(cluster: &Cluster, method: Method, encoding: &str, message: &[u8]) -> Response {
     let mut raw = Raw::open(cluster.members[0].client_url.trim_start_matches("http://")).await;
-    // Both windows, so that flow control holds no response back.
-    let window = (1_u32 << 30).to_be_bytes();
-    let setting = [&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window].concat();
-    raw.send(&raw::frame(raw::SETTINGS, 0, 0, &setting)).await;
-    raw.send(&raw::frame(WINDOW_UPDATE, 0, 0, &window)).await;
+    raw.open_windows().await;
     let mut body = raw::message(message.len() as u32, message);
     if encoding == "gzip" {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
@@ -90,14 +80,13 @@ async fn call(cluster: &Cluster, method: Method, encoding: &str, message: &[u8])
         Method::Watch => 3,
         _ => usize::MAX,
     };
-    let (mut decoder, mut response) = (loona_hpack::Decoder::new(), Response::default());
+    let mut response = Response::default();
     while response.frames.len() < frames_max {
         let frame = raw.until(|frame| frame.stream == 1 && frame.kind <= HEADERS).await;
-        let raw::Frame { kind, flags, payload, .. } = frame.expect("the call gets a response");
+        let raw::Frame { kind, flags, payload, fields, .. } =
+            frame.expect("the call gets a response");
         response.frames.push(if kind == HEADERS {
-            let fields = decoder.decode(&payload).expect("the block is valid").into_iter();
-            let fields = fields.map(|(name, value)| [name, value].join(&b'='));
-            String::from_utf8(fields.collect::<Vec<_>>().join(&b';')).expect("fields are ASCII")
+            fields.join(";")
         } else {
             response.data.extend(&payload);
             let is_one =

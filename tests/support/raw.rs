@@ -14,6 +14,7 @@ pub(crate) const RST_STREAM: u8 = 3;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const PING: u8 = 6;
 pub(crate) const GOAWAY: u8 = 7;
+pub(crate) const WINDOW_UPDATE: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
 
 pub(crate) const ACK: u8 = 1;
@@ -32,6 +33,14 @@ pub(crate) struct Frame {
     pub(crate) flags: u8,
     pub(crate) stream: u32,
     pub(crate) payload: Vec<u8>,
+    /// The decoded fields of a `HEADERS` frame, each as `name=value`.
+    pub(crate) fields: Vec<String>,
+}
+
+impl Frame {
+    pub(crate) fn has_field(&self, field: &str) -> bool {
+        self.fields.iter().any(|own| own == field)
+    }
 }
 
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -110,12 +119,17 @@ pub(crate) fn message(claimed: u32, bytes: &[u8]) -> Vec<u8> {
 
 pub(crate) struct Raw {
     pub(crate) stream: TcpStream,
+    decoder: loona_hpack::Decoder<'static>,
 }
 
 impl Raw {
     /// Connects and sends nothing yet. `address` is `host:port`.
     pub(crate) async fn connect(address: &str) -> Raw {
-        Raw { stream: TcpStream::connect(address).await.expect("the server accepts") }
+        Raw::over(TcpStream::connect(address).await.expect("the server accepts"))
+    }
+
+    pub(crate) fn over(stream: TcpStream) -> Raw {
+        Raw { stream, decoder: loona_hpack::Decoder::new() }
     }
 
     /// Connects and announces HTTP/2, as every client does.
@@ -124,6 +138,14 @@ impl Raw {
         let begin = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[])].concat();
         assert!(raw.send(&begin).await, "a server that has just accepted listens");
         raw
+    }
+
+    /// Opens the windows of the connection and of all streams, so that they hold nothing back.
+    pub(crate) async fn open_windows(&mut self) {
+        let window = (1_u32 << 30).to_be_bytes();
+        // SETTINGS_INITIAL_WINDOW_SIZE.
+        let setting = frame(SETTINGS, 0, 0, &[&[0, 4], &window[..]].concat());
+        assert!(self.send(&[setting, frame(WINDOW_UPDATE, 0, 0, &window)].concat()).await);
     }
 
     /// Sends bytes, and returns whether the server still reads.
@@ -147,7 +169,11 @@ impl Raw {
             let mut payload = vec![0; length];
             self.stream.read_exact(&mut payload).await.ok()?;
             let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
-            Some(Frame { kind: head[3], flags: head[4], stream, payload })
+            let block = if head[3] == HEADERS { &payload[..] } else { &[] };
+            let fields = self.decoder.decode(block).expect("the block is valid").into_iter();
+            let fields = fields.map(|(name, value)| String::from_utf8([name, value].join(&b'=')));
+            let fields = fields.collect::<Result<_, _>>().expect("fields are ASCII");
+            Some(Frame { kind: head[3], flags: head[4], stream, payload, fields })
         };
         tokio::time::timeout(HANG, read).await.expect("the server says something or closes")
     }

@@ -6,9 +6,12 @@ use super::client::Client;
 use super::cluster::{Cluster, Plan, Program};
 use super::http::Http;
 
-/// By how much the member may grow: the budget of one client (128 MiB), and as much for its
-/// overhead.
-pub(crate) const GROWTH_BYTES_MAX: u64 = 256 << 20;
+/// The member's `--client-memory`. The default depends on the machine, and may be gigabytes.
+const CLIENT_MEMORY_BYTES: u64 = 128 << 20;
+
+/// By how much the member may grow: the memory for clients, and as much for the allocator and for
+/// what the connections have of their own.
+pub(crate) const GROWTH_BYTES_MAX: u64 = 2 * CLIENT_MEMORY_BYTES;
 
 pub(crate) struct Target {
     pub(crate) cluster: Cluster,
@@ -20,7 +23,11 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) async fn start() -> Target {
-        Target::of(Plan::new(Program::Jangada, 1)).await
+        Target::with_client_memory(CLIENT_MEMORY_BYTES).await
+    }
+
+    pub(crate) async fn with_client_memory(bytes: u64) -> Target {
+        Target::of(Plan::new(Program::Jangada, 1).flag("client-memory", bytes)).await
     }
 
     pub(crate) async fn of(plan: Plan) -> Target {
@@ -95,8 +102,8 @@ impl Target {
         assert_eq!(status.raft_term, self.term, "nothing has cost the leader its role");
     }
 
-    /// As `serves_during`, and checks that the member keeps within the budget of one client.
-    pub(crate) async fn keeps_within_budget(
+    /// As `serves_during`, and checks that the member keeps within its memory for clients.
+    pub(crate) async fn keeps_within_memory(
         &mut self,
         what: &str,
         attack: impl Future<Output = ()>,

@@ -1,26 +1,26 @@
 //! The service that all connections share. It dispatches requests to gRPC or HTTP by their content
 //! type.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, header};
-use jangada_http2::{Incoming, ServerResponse};
-use jangada_listen::admission::Share;
-use jangada_listen::{Client, ConnectionSlots, Limits};
-use jangada_store::{MemberApi, backlog_of};
+use jangada_listen::http2::Incoming;
+use jangada_listen::{Client, Limiter, Limits, Share};
+use jangada_store::MemberApi;
 use tonic::Status;
 
 use crate::auth::{Credentials, Guard};
-use crate::context::{Context, Remote};
+use crate::context::{Caller, Context, Remote};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::http_api::{self, Scope};
 use crate::http_common::HttpBody;
 use crate::methods::Method;
 use crate::metrics::Metrics;
-use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
+use crate::settings::Settings;
 
 /// The API of one member. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -36,12 +36,12 @@ struct Inner<B> {
     scope: Scope,
     /// Whether the service accepts gRPC calls.
     calls: bool,
-    /// The limits that all clients share.
-    limits: Limits,
+    /// The limiter of this service's clients.
+    limiter: Limiter,
 }
 
-/// The most connections to the metrics addresses. They have slots of their own, so that API clients
-/// cannot lock out a scraper.
+/// The most connections to the metrics addresses. They have a limiter of their own, so that API
+/// clients cannot lock out a scraper or a probe.
 const METRICS_CONNECTIONS_MAX: usize = 32;
 
 impl<B: MemberApi> ApiService<B> {
@@ -49,16 +49,14 @@ impl<B: MemberApi> ApiService<B> {
     #[must_use]
     pub fn new(api: B, settings: Settings, metrics: Arc<Metrics>) -> ApiService<B> {
         let guard = Arc::new(Guard::new(&settings.auth));
-        let backlog = backlog_of(api.store());
         let shutdown = api.shutdown().clone();
         let settings = Arc::new(settings);
-        let message_bytes_max = settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
-        let limits =
-            Limits::new(settings.connections_max, message_bytes_max, settings.stop_timeout);
-        let share = limits.admission.connection(None);
-        let context = Context { api, settings, metrics, guard, shutdown, backlog, share };
+        let limiter = Limiter::new(&settings.limits);
+        metrics.follow(limiter.clone());
+        let (share, caller) = (Share::UNLIMITED, Arc::default());
+        let context = Context { api, settings, metrics, guard, shutdown, share, caller };
         let scope = Scope::All;
-        ApiService { inner: Arc::new(Inner { context, scope, calls: true, limits }) }
+        ApiService { inner: Arc::new(Inner { context, scope, calls: true, limiter }) }
     }
 
     /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
@@ -69,9 +67,13 @@ impl<B: MemberApi> ApiService<B> {
             Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
         let context = Context { settings: Arc::new(settings), ..context.clone() };
         let scope = Scope::MetricsAndHealth;
-        let slots = ConnectionSlots::new(METRICS_CONNECTIONS_MAX);
-        let limits = Limits { slots, ..self.inner.limits.clone() };
-        ApiService { inner: Arc::new(Inner { context, scope, calls: false, limits }) }
+        let limiter = Limiter::new(&Limits {
+            memory_bytes: Limits::MEMORY_BYTES_MIN,
+            threads: 1,
+            connections: METRICS_CONNECTIONS_MAX,
+            rates: BTreeMap::new(),
+        });
+        ApiService { inner: Arc::new(Inner { context, scope, calls: false, limiter }) }
     }
 
     /// The service for `--listen-client-http-urls`: everything but gRPC.
@@ -80,16 +82,12 @@ impl<B: MemberApi> ApiService<B> {
         ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
     }
 
-    /// The service for a new connection, with its own backlog and its client's admission limits.
-    pub(crate) fn for_connection(&self, share: Share) -> ApiService<B> {
-        let Inner { context, scope, calls, limits } = &*self.inner;
-        if !context.api.store().is_auth_enabled() {
-            share.budget().trust();
-        }
-        let backlog = context.backlog.of_another(share.unread());
-        let context = Context { backlog, share, ..context.clone() };
-        let (scope, calls, limits) = (*scope, *calls, limits.clone());
-        ApiService { inner: Arc::new(Inner { context, scope, calls, limits }) }
+    /// The service for a new connection, which takes what it needs from `share`.
+    pub(crate) fn for_connection(&self, share: Share, client: &Client) -> ApiService<B> {
+        let mut inner = Inner::clone(&self.inner);
+        let caller = Caller::new(client.common_name.clone());
+        (inner.context.share, inner.context.caller) = (share, Arc::new(caller));
+        ApiService { inner: Arc::new(inner) }
     }
 
     /// The settings that the service was created with.
@@ -98,8 +96,8 @@ impl<B: MemberApi> ApiService<B> {
         &self.inner.context.settings
     }
 
-    pub(crate) fn client_limits(&self) -> &Limits {
-        &self.inner.limits
+    pub(crate) fn client_limiter(&self) -> &Limiter {
+        &self.inner.limiter
     }
 
     pub(crate) fn context(&self) -> &Context<B> {
@@ -156,19 +154,19 @@ impl<B: MemberApi> ApiService<B> {
     /// Handles a request on an HTTP/2 connection, which may be a gRPC call.
     pub(crate) async fn answer(
         &self,
-        head: Arc<Parts>,
+        head: Parts,
         body: Incoming,
         client: &Client,
-    ) -> ServerResponse<Body> {
+    ) -> Response<Body> {
         let body = RequestBody::Wire(body);
         if self.inner.calls && is_grpc(&head.headers) {
             let credentials = Credentials::new(&head.headers, client.common_name.as_deref());
             let credentials = credentials.from(client.remote.as_ref());
             return grpc::answer(&self.inner.context, head.uri.path(), credentials, body).await;
         }
-        let request = Request::from_parts(Parts::clone(&head), HttpBody::new(body));
+        let request = Request::from_parts(head, HttpBody::new(body));
         // Boxed, so that this rare case does not enlarge every call's future.
-        ServerResponse::Http(Box::pin(self.answer_http(request, client)).await)
+        Box::pin(self.answer_http(request, client)).await
     }
 
     /// Handles a plain HTTP request of any version.

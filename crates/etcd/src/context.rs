@@ -1,22 +1,24 @@
-//! What the handlers of gRPC and HTTP requests share: the member, the settings and a client's
-//! limits.
+//! What the handlers of gRPC and HTTP requests share: the member, the settings and the connection's
+//! share of the limiter.
 //!
-//! Handlers run on the event thread, where a long read or conversion would delay heartbeats. The
-//! methods of [`Context`] move such work to other threads, under permits that keep one client from
-//! occupying them all. Their futures are boxed, because they would otherwise enlarge the future of
-//! every call, although most calls never leave the event thread.
+//! All calls of a connection run in one task, so a long read or conversion in one of them would
+//! delay the others, and would use only one processor. The methods of [`Context`] move such work to
+//! other threads, in the order that the limiter chooses. Their futures are boxed, because they
+//! would otherwise enlarge the future of every call, although most calls never need them.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
-use jangada_listen::ShutdownSignal;
-use jangada_listen::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
-use jangada_listen::backlog::Backlog;
+use jangada_listen::{Grant, Resource, SMALL_BYTES, Share, ShutdownSignal};
 use jangada_store::MemberApi;
+use tokio::task::JoinSet;
+use tonic::Status;
 
 use crate::auth::{Credentials, Guard};
+use crate::errors::ApiError;
+use crate::methods::Flow;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 
@@ -24,7 +26,7 @@ use crate::settings::Settings;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remote(pub(crate) SocketAddr);
 
-/// The state that a request's handler works with. `backlog` and `share` belong to its connection,
+/// The state that a request's handler works with. `share` and `caller` belong to its connection,
 /// and the rest to the member.
 #[derive(Clone, Debug)]
 pub(crate) struct Context<B> {
@@ -35,158 +37,139 @@ pub(crate) struct Context<B> {
     pub(crate) guard: Arc<Guard>,
     /// Ends streams and waiting calls when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
-    /// Counts the responses that the client has not read yet.
-    pub(crate) backlog: Backlog,
-    /// The client's part of the admission limits.
     pub(crate) share: Share,
+    pub(crate) caller: Arc<Caller>,
 }
 
-/// The largest message that is converted on the event thread. This much JSON takes about 50 µs, and
-/// a hand-off to another thread a tenth of that.
-pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
-
-/// What a read on another thread waits for before it starts.
-#[derive(Clone, Copy)]
-enum ReadKind {
-    /// Room in the backlog, and a permit for long reads.
-    Long,
-    /// Room in the backlog, and a permit for disk reads.
-    Response,
-    /// Only a permit for disk reads.
-    Disk,
+/// Whom the calls of a connection count for. This grants no permission.
+#[derive(Default)]
+pub(crate) struct Caller {
+    /// The common name of the client's certificate.
+    common_name: Option<Arc<str>>,
+    /// The last valid token. It spares most calls a second check of its signature.
+    last: Mutex<Option<KnownToken>>,
 }
+
+struct KnownToken {
+    token: Box<[u8]>,
+    user: Arc<str>,
+}
+
+impl Caller {
+    pub(crate) fn new(common_name: Option<Arc<str>>) -> Caller {
+        Caller { common_name, last: Mutex::default() }
+    }
+}
+
+/// Leaves the token out.
+impl std::fmt::Debug for Caller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Caller").field("common_name", &self.common_name).finish_non_exhaustive()
+    }
+}
+
+/// The largest transaction or JSON request that is decoded for a client without credentials. Larger
+/// ones can take a millisecond, and would be refused afterwards anyway.
+pub(crate) const ANONYMOUS_BYTES_MAX: usize = 4 << 10;
 
 impl<B: MemberApi> Context<B> {
-    /// Trusts the client once it has shown valid credentials, which gives it memory that
-    /// unauthenticated clients cannot take.
-    pub(crate) fn note_credentials(&self, credentials: Credentials<'_>) {
-        let budget = self.share.budget();
-        if !budget.is_trusted() && !self.guard.is_stranger(&self.api, credentials) {
-            budget.trust();
+    /// Counts a call, and its connection, for the call's user. Watches and renewals of leases are
+    /// exempt from the rate, because etcd's clients never reopen such a stream after a refusal.
+    ///
+    /// # Errors
+    /// The user has exceeded its rate of requests.
+    pub(crate) fn admit(&self, flow: Flow, credentials: Credentials<'_>) -> Result<(), Status> {
+        let user = self.user_of_token(credentials);
+        if flow == Flow::Bidirectional {
+            return Ok(());
         }
+        match user.as_ref().or(self.caller.common_name.as_ref()) {
+            // etcd's text, but with the code by which gRPC clients know to slow down.
+            Some(name) if !self.share.is_within_rate(name) => {
+                Err(Status::resource_exhausted(ApiError::TooManyRequests.text()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn user_of_token(&self, credentials: Credentials<'_>) -> Option<Arc<str>> {
+        let token = self.api.store().is_auth_enabled().then(|| credentials.token())??;
+        let mut last = self.caller.last.lock().expect("nothing panics under the lock");
+        if last.as_ref().is_none_or(|last| *last.token != *token) {
+            let user = self.guard.read_token(&self.api, token)?.user.into();
+            self.share.identify(&user);
+            *last = Some(KnownToken { token: token.into(), user });
+        }
+        last.as_ref().map(|last| Arc::clone(&last.user))
     }
 
     /// The size limit for a stream's messages in bytes: `usual`, or less without valid credentials.
     pub(crate) fn stream_limit(&self, credentials: Credentials<'_>, usual: usize) -> usize {
         match self.guard.is_stranger(&self.api, credentials) {
-            true => usual.min(UNCHECKED_BYTES_MAX),
+            true => usual.min(SMALL_BYTES),
             false => usual,
         }
     }
 
-    /// Runs a long read for a response on another thread.
-    pub(crate) fn read_offloaded<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> BoxFuture<'_, R> {
-        self.read_when_permitted(ReadKind::Long, read)
-    }
-
-    /// As [`Context::read_from_disk`], for a read that begins a response and so needs room in the
-    /// backlog.
-    pub(crate) fn read_response_from_disk<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> BoxFuture<'_, R> {
-        self.read_when_permitted(ReadKind::Response, read)
-    }
-
-    /// Takes a permit at a moment when the backlog has room. Earlier reads may fill the backlog
-    /// during the wait, and a client that does not read must hold no permit.
-    async fn with_room<F>(&self, permit: impl Fn() -> F) -> LargeResponsePermit
-    where
-        F: Future<Output = LargeResponsePermit>,
-    {
-        loop {
-            self.backlog.room().await;
-            let permit = permit().await;
-            if !self.backlog.is_full() {
-                return permit;
-            }
-        }
-    }
-
-    /// Runs a short read that waits for the disk on another thread. It does not queue behind long
-    /// reads.
+    /// Runs a short read that may wait for the disk on another thread.
     pub(crate) fn read_from_disk<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
     ) -> BoxFuture<'_, R> {
-        self.read_when_permitted(ReadKind::Disk, read)
-    }
-
-    /// Waits for what `kind` requires, then runs the read on another thread.
-    fn read_when_permitted<R: Send + 'static>(
-        &self,
-        kind: ReadKind,
-        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> BoxFuture<'_, R> {
-        Box::pin(async move {
-            let permit = match kind {
-                ReadKind::Long => self.with_room(|| self.share.long_read()).await,
-                ReadKind::Response => self.with_room(|| self.share.disk_read()).await,
-                ReadKind::Disk => self.share.disk_read().await,
-            };
-            self.read_with(permit, read).await
-        })
+        let store = self.api.store().clone();
+        self.offload(Resource::DiskReads, move || read(&store))
     }
 
     /// Runs a watch's read of the storage engine on another thread.
     pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
-        let permit = self.share.history_read(|wait| self.api.pause(wait)).await;
-        let read = self.share.charged_with_sending(read.is_replay(), || read.run());
-        self.read_with(permit, |_| read()).await
+        self.offload(Resource::DiskReads, || read.run()).await
     }
 
-    async fn read_with<R: Send + 'static>(
-        &self,
-        permit: LargeResponsePermit,
-        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> R {
-        let store = self.api.store().clone();
-        // The read outlives a cancelled request, and so must the permit.
-        let read = move || {
-            let _permit = permit;
-            read(&store)
-        };
-        self.api.compute(read).await
-    }
-
-    /// Runs work on a message of `bytes` bytes: inline if it is small, and otherwise as
-    /// [`Context::work_charged`].
+    /// Runs work on a message of `bytes` bytes: inline if that is small, which takes less than half
+    /// a millisecond even for JSON, and otherwise as [`Context::compute`].
     pub(crate) async fn work_on<R: Send + 'static>(
         &self,
         bytes: usize,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> R {
-        if bytes <= INLINE_BYTES_MAX {
-            return work();
-        }
-        self.work_charged(work).await
+        if bytes < SMALL_BYTES { work() } else { self.compute(work).await }
     }
 
-    /// Runs work on another thread, and charges its time to the client.
-    pub(crate) fn work_charged<R: Send + 'static>(
+    /// Runs work of about a millisecond or more on another thread.
+    pub(crate) fn compute<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> BoxFuture<'_, R> {
-        self.work_offloaded(self.share.charged(work))
+        self.offload(Resource::Processors, work)
     }
 
-    /// Runs work of about a millisecond or more on another thread, once the client has a permit.
-    pub(crate) fn work_offloaded<R: Send + 'static>(
+    /// Runs `work` on another thread, once the limiter grants one of `resource`.
+    fn offload<R: Send + 'static>(
         &self,
+        resource: Resource,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> BoxFuture<'_, R> {
-        Box::pin(async move {
-            let waiter = self.share.permit(|wait| self.api.pause(wait)).await;
-            // The work completes even if the client cancels the request, and keeps its permit until
-            // then.
-            let work = move || {
-                let _waiter = waiter;
+        // The work completes even if its call is cancelled, and so must keep the grant.
+        let holding = |grant: Grant| {
+            move || {
+                let _grant = grant;
                 work()
-            };
-            self.api.compute(work).await
+            }
+        };
+        Box::pin(async move {
+            if let Some(grant) = self.share.try_reserve(resource, 1) {
+                return self.api.compute(holding(grant)).await;
+            }
+            // A response that its client does not read is not polled, and would sit on its grant.
+            // So a task of its own waits. The set aborts that task if the call is cancelled.
+            let (api, granted) = (self.api.clone(), self.share.reserve(resource, 1));
+            let mut waiting = JoinSet::new();
+            waiting.spawn(async move { api.compute(holding(granted.await)).await });
+            match waiting.join_next().await {
+                Some(Ok(result)) => result,
+                // A panic ends the process, so the runtime is shutting down.
+                _ => std::future::pending().await,
+            }
         })
     }
 }

@@ -34,7 +34,6 @@ mod ui;
 mod api_tests;
 
 pub use api_service::ApiService;
-pub use connection::Opening;
 pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;
 pub use grpc::maintenance::VERSION_METADATA;

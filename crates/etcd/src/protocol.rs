@@ -6,8 +6,8 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use jangada_http2::frames::PREFACE;
+use bytes::{Bytes, BytesMut};
+use jangada_listen::http2::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// How long a client may take to reveal its protocol: as long as for the headers of HTTP/1.1.
@@ -23,17 +23,17 @@ pub(crate) enum Protocol {
     Http1,
 }
 
-/// Reads until the protocol is known. Also returns the bytes read, without an HTTP/2 preface.
+/// Reads until the protocol is known. Also returns the bytes read.
 pub(crate) async fn detect(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, Bytes)> {
     let mut prefix = BytesMut::new();
     let reading = async {
         loop {
             let known = prefix.len().min(PREFACE.len());
             if prefix[..known] != PREFACE[..known] {
-                return Ok(false);
+                return Ok(Protocol::Http1);
             }
             if known == PREFACE.len() {
-                return Ok(true);
+                return Ok(Protocol::Http2);
             }
             prefix.reserve(FIRST_BYTES);
             if stream.read_buf(&mut prefix).await? == 0 {
@@ -43,13 +43,8 @@ pub(crate) async fn detect(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
     };
     let problem = "the client sent no request in time";
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, problem);
-    let speaks_http2 = tokio::time::timeout(DETECTION_TIMEOUT, reading).await.map_err(late)??;
-    let mut prefix = prefix.freeze();
-    if !speaks_http2 {
-        return Ok((Protocol::Http1, prefix));
-    }
-    prefix.advance(PREFACE.len());
-    Ok((Protocol::Http2, prefix))
+    let protocol = tokio::time::timeout(DETECTION_TIMEOUT, reading).await.map_err(late)??;
+    Ok((protocol, prefix.freeze()))
 }
 
 #[cfg(test)]
@@ -71,10 +66,10 @@ mod tests {
     #[tokio::test]
     async fn bytes_read_for_protocol_detection_are_passed_on() {
         for piece_bytes in [1, 10, 100] {
-            for (prefix, protocol, preface) in [
-                (PREFACE, Protocol::Http2, PREFACE),
-                (b"GET / HTTP/1.0\r\n\r\n", Protocol::Http1, b""),
-                (b"P", Protocol::Http1, b""),
+            for (prefix, protocol) in [
+                (PREFACE, Protocol::Http2),
+                (b"GET / HTTP/1.0\r\n\r\n", Protocol::Http1),
+                (b"P", Protocol::Http1),
             ] {
                 let (mut client, mut server) = duplex(64);
                 let all = [prefix, b"xyz"].concat();
@@ -86,7 +81,7 @@ mod tests {
                 });
                 let (spoken, rest) = detect(&mut server).await.expect("it is clear what it speaks");
                 assert_eq!(spoken, protocol);
-                let mut heard = [preface, &rest].concat();
+                let mut heard = rest.to_vec();
                 server.read_to_end(&mut heard).await.expect("it is read");
                 assert_eq!(heard, all);
                 sending.await.expect("it does not panic");

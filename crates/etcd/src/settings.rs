@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jangada_listen::Limits;
+
 use crate::jwt::Jwt;
 
 /// How many bytes beyond the request limit the transport accepts, as in etcd. A slightly larger
@@ -74,8 +76,8 @@ pub struct Settings {
     pub watch_response_limits: WatchResponseLimits,
     /// The minimum election timeout (`--election-timeout`).
     pub election_timeout: Duration,
-    /// The most open connections. The default follows from the limits on open files and memory.
-    pub connections_max: usize,
+    /// What all clients may use together.
+    pub limits: Limits,
     /// How long a graceful shutdown waits for requests in flight.
     pub stop_timeout: Duration,
     /// Whether to reject membership changes that leave too few running members
@@ -151,7 +153,7 @@ impl Default for Settings {
             watch_progress_interval: Duration::from_secs(10 * 60),
             watch_response_limits: WatchResponseLimits::default(),
             election_timeout: Duration::from_secs(1),
-            connections_max: jangada_listen::connections_max(),
+            limits: Limits::default(),
             stop_timeout: Duration::from_secs(1),
             strict_reconfig: true,
             learners_max: 1,

@@ -83,9 +83,8 @@ pub use snapshot::chunk::ChunkError;
 pub use snapshot::restore::{RestoreError, RestoreState};
 pub use snapshot::stream::{CHUNK_BYTES, SnapshotStream};
 pub use store::hash::HashKv;
-pub use store::value_cache::{CacheReservation, CacheReservations};
 pub use watch::{
-    EVENT_LOG_BYTES_MAX, EventKind, Events, HistoryPart, HistoryRead, RangeWatch, WATCHERS_MAX,
-    WatchError, WatchMetrics, WatchOutput, WatchRefusal, WatchRequest, WatchResponse,
-    WatchResponses, WatchStep, WatchStream,
+    EVENT_LOG_BYTES_MAX, HistoryPart, HistoryRead, RangeWatch, WatchCreated, WatchError,
+    WatchMetrics, WatchOutput, WatchRefusal, WatchRequest, WatchResponse, WatchResponses,
+    WatchStep, WatchStream,
 };

@@ -164,12 +164,12 @@ mutants:
   finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/stream.rs
-    before: if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
+    before: if let Some(output) = self.queued() {
     after: |
       if let Some(output) = self.progress(self.revision()) {
           return Ok(WatchStep::Send(output));
       }
-      if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
+      if let Some(output) = self.queued() {
 
 - name: watch_progress_before_its_start
   bug: A watcher that starts at a future revision gets a progress notification
@@ -177,15 +177,15 @@ mutants:
   finders: [store watchers, store world]
   edits:
   - file: crates/kv/src/watch/stream.rs
-    before: "|watcher: &Watcher| watcher.start_revision <= revision"
-    after: "|watcher: &Watcher| true"
+    before: "|start_revision: i64| start_revision <= revision"
+    after: "|start_revision: i64| true"
 
 - name: watch_goes_on_below_a_compaction
   bug: A watcher skips compacted events without an error
   seen: "etcd #18089 in kind"
   finders: [store watchers, store world]
   edits:
-  - file: crates/kv/src/watch/event_log.rs
+  - file: crates/kv/src/watch/part.rs
     before: if from < compacted {
     after: if false {
 
@@ -194,23 +194,18 @@ mutants:
   seen: "etcd before 3.4, #17529 in kind"
   finders: [store watchers, store world]
   edits:
-  - file: crates/kv/src/watch/event_log.rs
-    before: inner.follow(watchable.registry.generation());
-    after: |
-      let before = inner.generation;
-      inner.follow(watchable.registry.generation());
-      if inner.generation != before {
-          return Ok(Some(Arc::new(Builder::default().finish(from, store.last_closed()))));
-      }
+  - file: crates/kv/src/watch/registry.rs
+    before: inner.slots.wake_all(skip_through);
+    after: inner.slots.wake_all(last_closed);
 
 - name: watch_reads_a_joined_batch_twice
   bug: Watchers get events again after two batches were joined
   seen: "etcd #19179, #20271 in kind"
   finders: [store watchers, store world]
   edits:
-  - file: crates/kv/src/watch/event_log.rs
-    before: if self.recent.is_empty() { first.since } else { first.since.max(end) }
-    after: first.since
+  - file: crates/kv/src/watch/delivery.rs
+    before: self.part.position_of(self.from)..
+    after: 0..
 
 - name: deposed_lessor_ends_leases
   bug: A deposed leader lets leases expire

@@ -3,58 +3,43 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use jangada_tls::{Socket, Stream};
+use jangada_tls::Stream;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::admission::Share;
-use crate::connection_slots::ConnectionSlot;
-use crate::limits::Limits;
+use crate::limiter::{ConnectionSlot, Limiter};
 use crate::shutdown::ShutdownSignal;
 
 /// A client protocol, such as etcd's. Each connection gets a clone.
 pub trait Front: Clone + Send + Sync + 'static {
-    /// What [`Front::open`] has learnt, such as the protocol's version and the bytes read so far.
-    type Opening: Send + 'static;
+    /// The limiter for this front's clients. Fronts that hold clones of one limiter share it.
+    fn limiter(&self) -> &Limiter;
 
-    /// The limits for this front's clients. Fronts that hold clones of one [`Limits`] share them.
-    fn limits(&self) -> &Limits;
+    /// How long a graceful shutdown waits for requests in flight.
+    fn stop_timeout(&self) -> Duration;
 
     /// The signal that ends this front's streams. A listener that stops raises it.
     fn shutdown(&self) -> &ShutdownSignal;
 
-    /// Reads the client's first bytes. It runs on the accepting runtime, so that connections that
-    /// never say anything cost the member no time. It must time out, because the connection holds
-    /// a slot meanwhile.
-    ///
-    /// # Errors
-    /// The connection broke or timed out. It is closed.
-    fn open(
-        &self,
-        stream: &mut Stream<Socket>,
-    ) -> impl Future<Output = io::Result<Self::Opening>> + Send;
-
-    /// Serves a connection until it closes, on the runtime that serves requests. The future is
-    /// dropped if the connection loses its slot, or if its certificate is revoked.
+    /// Serves a connection until it closes. A client that never begins to speak must time out,
+    /// because it holds a slot. The future is dropped if the limiter closes the connection, or if
+    /// its certificate is revoked.
     ///
     /// # Errors
     /// Why the connection broke, for the debug log.
-    fn serve(
-        self,
-        connection: Connection,
-        opening: Self::Opening,
-    ) -> impl Future<Output = io::Result<()>> + Send;
+    fn serve(self, connection: Connection) -> impl Future<Output = io::Result<()>> + Send;
 }
 
 /// A connection that has a slot, and has finished its TLS handshake if it has one.
 pub struct Connection {
     /// The bytes from and to the client.
-    pub stream: Stream<Socket>,
+    pub stream: Stream<TcpStream>,
     /// Who is at the other end.
     pub client: Client,
-    /// The client's part of the admission limits.
-    pub share: Share,
-    /// The connection's slot. A task that outlives [`Front::serve`] must keep a clone.
+    /// The connection's slot, with its share of the limiter. A task that outlives
+    /// [`Front::serve`] must keep a clone.
     pub slot: ConnectionSlot,
     /// Tells when to finish the requests in flight and close.
     pub stopping: Stopping,

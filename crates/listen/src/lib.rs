@@ -1,16 +1,15 @@
-//! Accepts a server's clients and limits what they may use, for any protocol.
+//! Accepts a server's clients, gives them threads, and shares the member's resources between them.
 //!
 //! Every protocol needs the same defences against floods of connections, stalled handshakes and
 //! greedy clients. This crate has them once. A protocol implements [`Front`], and a [`Server`]
-//! hands it each connection that has a slot and has finished TLS. The front then charges its
-//! client's requests to the limits in [`admission`] and [`backlog`].
+//! hands it each connection that has a slot and has finished TLS. The front then takes what its
+//! requests need from the connection's [`Share`] of the [`Limiter`]. A front on HTTP/2 serves the
+//! connection with [`http2::serve`].
 
 mod accept;
-pub mod admission;
-pub mod backlog;
-mod connection_slots;
 mod front;
-mod limits;
+pub mod http2;
+mod limiter;
 mod memory;
 pub mod metered;
 mod rlimit;
@@ -18,13 +17,21 @@ mod server;
 mod shutdown;
 
 pub use accept::{ClientListener, Security, serve_secured, tune_socket};
-pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use front::{Client, Connection, Front, Stopping, Transport};
-pub use limits::{Limits, connections_max};
+pub use limiter::{ConnectionSlot, Grant, Limiter, Limits, Resource, SMALL_BYTES, Share, Usage};
 pub use memory::memory_limit;
 pub use rlimit::{open_files_limit, raise_open_files_limit};
-pub use server::Server;
+pub use server::{Server, client_runtime};
 pub use shutdown::{Ended, NotServing, ShutdownSignal};
 
 /// A future that resolves after some time, by a clock that may be that of a simulation.
 pub type Pause = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// How long a message may take from its first byte to its last, so that a stalled upload frees its
+/// memory. It is enough for the largest message at half a megabit per second.
+pub const MESSAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+
+/// Locks a mutex whose holders never panic.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("nothing panics under the lock")
+}

@@ -1,7 +1,7 @@
 //! Bounds the memory of connections whose library buffers whole messages, such as WebSockets.
 //!
 //! Each of many connections could otherwise hold an almost complete message of the largest size. So
-//! once a message exceeds [`UNCHECKED_BYTES_MAX`], reading waits until the client's budget has room
+//! once a message exceeds [`SMALL_BYTES`], reading waits until the limiter has room
 //! for the largest message, and the message must be complete within [`MESSAGE_TIMEOUT`].
 
 use std::io;
@@ -10,11 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use jangada_http2::{Budget, Taken};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use crate::{Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share};
 
 /// A connection yields after reading this much, or it would read for as long as data arrives.
 const ITERATION_BYTES: usize = 64 << 10;
@@ -24,15 +23,15 @@ const ITERATION_BYTES: usize = 64 << 10;
 pub struct Meter(Arc<Mutex<State>>);
 
 struct State {
-    budget: Budget,
+    share: Share,
     /// The largest message; `None` until messages are counted.
     message_bytes_max: Option<usize>,
     /// Bytes read of the incomplete message.
     read: usize,
-    /// The memory taken from the budget, which the connection keeps until it closes.
-    taken: Option<Taken>,
+    /// The memory granted for large messages, which the connection keeps until it closes.
+    taken: Option<Grant>,
     /// The wait for that memory.
-    reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    reservation: Option<Pin<Box<dyn Future<Output = Grant> + Send>>>,
     /// When the connection is closed if its large message is still incomplete.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -55,10 +54,10 @@ impl std::fmt::Debug for Meter {
 }
 
 impl Meter {
-    /// A meter that takes the memory for large messages from `budget`.
-    pub fn new(budget: Budget) -> Meter {
+    /// A meter that takes the memory for large messages from `share`.
+    pub fn new(share: Share) -> Meter {
         let state = State {
-            budget,
+            share,
             message_bytes_max: None,
             read: 0,
             taken: None,
@@ -99,24 +98,18 @@ impl Meter {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.0.lock().expect("nothing panics under the lock")
+        crate::lock(&self.0)
     }
 
     /// Ready once the connection may read on; fails if the message is late.
     fn poll(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.lock();
-        let State {
-            budget,
-            message_bytes_max: Some(bytes_max),
-            read,
-            taken,
-            reservation,
-            deadline,
-        } = &mut *state
+        let State { share, message_bytes_max: Some(bytes_max), read, taken, reservation, deadline } =
+            &mut *state
         else {
             return Poll::Ready(Ok(()));
         };
-        if *read <= UNCHECKED_BYTES_MAX {
+        if *read <= SMALL_BYTES {
             return Poll::Ready(Ok(()));
         }
         let deadline =
@@ -128,8 +121,7 @@ impl Meter {
         if taken.is_none() {
             let reservation = reservation.get_or_insert_with(|| {
                 // A growing buffer takes twice the size.
-                let (budget, bytes_max) = (budget.clone(), 2 * *bytes_max);
-                Box::pin(async move { budget.take(bytes_max).await })
+                Box::pin(share.reserve(Resource::Requests, 2 * *bytes_max))
             });
             *taken = Some(ready!(reservation.as_mut().poll(context)));
         }

@@ -6,7 +6,8 @@ use jangada::StateMachine;
 use crate::prometheus::Exposition;
 
 /// The replicated state of a [`LocalMember`](crate::LocalMember), such as the key-value store. All
-/// methods are called on the event thread, and must not wait for a disk.
+/// methods are called on the event thread and on the clients' threads, and must not wait for a
+/// disk.
 pub trait Application: Send + Sync + 'static {
     /// The state machine that the member applies commands to.
     type Machine: StateMachine;

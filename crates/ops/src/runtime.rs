@@ -57,8 +57,12 @@ impl Runtime for TokioRuntime {
     }
 
     async fn compute<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        let done = tokio::task::spawn_blocking(work).await;
-        done.expect("a panic ends the process, and the runtime outlives its requests")
+        match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down, and is about to drop the caller.
+            Err(Err(_cancelled)) => std::future::pending().await,
+        }
     }
 
     fn now(&self) -> Duration {

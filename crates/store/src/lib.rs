@@ -8,7 +8,6 @@
 //! A front turns its protocol's requests into commands and reads, and passes them to a
 //! [`MemberApi`]. In a server that is a [`KvMember`].
 
-mod backlog;
 mod lease;
 mod lessor_driver;
 mod local_store;
@@ -19,7 +18,6 @@ mod metrics;
 mod monitors;
 pub mod request_text;
 
-pub use backlog::backlog_of;
 pub use lease::{LEASES_ASKED_MAX, Lessor, lease_ttl_min};
 pub use lessor_driver::LessorDriver;
 pub use local_store::{KvMember, LocalStore, LocalStoreOptions};

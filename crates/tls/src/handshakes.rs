@@ -1,16 +1,17 @@
-//! Runs TLS handshakes on separate threads, because each takes up to a millisecond of processor
+//! Runs TLS handshakes on a separate thread, because each takes up to a millisecond of processor
 //! time and any program can start one.
+//! That keeps peers' handshakes off the event thread. Clients have threads of their
+//! own, and use [`Handshakes::accept_here`].
 //!
 //! Invariants:
-//! 1. The number of concurrent handshakes per address is limited. A new one replaces the oldest,
-//!    which most likely stalls. So one address delays others by a bounded time.
+//! 1. On that thread, the concurrent handshakes per address are limited. A new one replaces the
+//!    oldest, which most likely stalls. So one address delays others by a bounded time.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -29,13 +30,11 @@ use crate::verify::Revoked;
 /// How often the revocation list is checked for open connections.
 const REVOKED_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Accepts TLS connections on threads that stop when this is dropped.
+/// Accepts TLS connections on a thread that stops when this is dropped.
 #[derive(Debug)]
 pub struct Handshakes {
     pub(crate) acceptor: Arc<Acceptor>,
-    threads: Vec<Thread>,
-    /// Counts handshakes, to assign them to the threads in turn.
-    next: AtomicUsize,
+    thread: Thread,
     per_address_max: usize,
     /// The running handshakes, oldest first.
     in_progress: Arc<Mutex<VecDeque<InProgress>>>,
@@ -65,24 +64,17 @@ struct HandshakeGuard<'a> {
 }
 
 impl Handshakes {
-    /// Starts the handshake threads, each of which calls `prepare` first. `per_address_max` limits
-    /// the concurrent handshakes from one address.
+    /// Starts the thread, which also follows the revocation list. `per_address_max` limits the
+    /// handshakes from one address that run there at once.
     ///
     /// # Errors
     /// The system refuses a thread.
-    pub fn start(
-        acceptor: Acceptor,
-        threads: usize,
-        per_address_max: usize,
-        prepare: fn(),
-    ) -> io::Result<Handshakes> {
-        let threads = (0..threads.max(1)).map(|_| Thread::start(prepare));
-        let threads: Vec<Thread> = threads.collect::<io::Result<_>>()?;
-        let (next, in_progress) = Default::default();
+    pub fn start(acceptor: Acceptor, per_address_max: usize) -> io::Result<Handshakes> {
+        let (thread, in_progress) = (Thread::start()?, Arc::default());
         let acceptor = Arc::new(acceptor);
         let (lists, revoked) = watch::channel(acceptor.revoked());
-        threads[0].runtime.spawn(follow_revoked(Arc::clone(&acceptor), lists));
-        Ok(Handshakes { acceptor, threads, next, per_address_max, in_progress, revoked })
+        thread.runtime.spawn(follow_revoked(Arc::clone(&acceptor), lists));
+        Ok(Handshakes { acceptor, thread, per_address_max, in_progress, revoked })
     }
 
     /// Resolves once the peer's certificate, or one in its chain, is revoked.
@@ -117,8 +109,7 @@ impl Handshakes {
             stream.get_mut().0.detach()?;
             Ok::<_, io::Error>((stream, certificate))
         };
-        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
-        let handshake = self.threads[next].runtime.spawn(handshake);
+        let handshake = self.thread.runtime.spawn(handshake);
         let guard = self.begin(remote.ip(), handshake.abort_handle());
         let result = handshake.await;
         drop(guard);
@@ -127,6 +118,19 @@ impl Handshakes {
         })??;
         stream.get_mut().0.attach()?;
         Ok((stream, certificate))
+    }
+
+    /// Performs the handshake in the caller's task, for a caller that rations processor time and
+    /// connections itself.
+    ///
+    /// # Errors
+    /// As of [`Acceptor::accept`].
+    pub async fn accept_here(
+        &self,
+        stream: TcpStream,
+        remote: SocketAddr,
+    ) -> io::Result<(TlsStream<TcpStream>, Option<Certificate>)> {
+        self.acceptor.accept(stream, remote.ip()).await
     }
 
     /// Registers a handshake, and aborts the oldest one at the limit (invariant 1).
@@ -169,12 +173,11 @@ impl Drop for HandshakeGuard<'_> {
 }
 
 impl Thread {
-    fn start(prepare: fn()) -> io::Result<Thread> {
+    fn start() -> io::Result<Thread> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         std::thread::Builder::new().name("jangada-tls".into()).spawn(move || {
-            prepare();
             // An error means that the sender was dropped, which is the signal to stop.
             let _ = runtime.block_on(stopped);
             // Does not wait for blocking work, such as a DNS lookup.
@@ -275,15 +278,12 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::{AcceptorSettings, Dialer, DialerSettings, Protocol, Trust, self_signed};
-
-    static WAS_PREPARED: AtomicBool = AtomicBool::new(false);
 
     fn start(per_address_max: usize) -> (Handshakes, tempfile::TempDir) {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -299,8 +299,7 @@ mod tests {
             alpn_protocols: Vec::new(),
         };
         let acceptor = Acceptor::open(settings).expect("the files are good");
-        let prepare = || WAS_PREPARED.store(true, Ordering::SeqCst);
-        let started = Handshakes::start(acceptor, 1, per_address_max, prepare);
+        let started = Handshakes::start(acceptor, per_address_max);
         (started.expect("there is a thread"), folder)
     }
 
@@ -330,7 +329,6 @@ mod tests {
         });
         let (stream, remote) = listener.accept().await.expect("the client connects");
         let (mut stream, _) = handshakes.accept(stream, remote).await.expect("it is let in");
-        assert!(WAS_PREPARED.load(Ordering::SeqCst));
         let mut said = [0; 5];
         stream.read_exact(&mut said).await.expect("the client speaks");
         stream.write_all(&said).await.expect("the client reads");

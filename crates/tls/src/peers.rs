@@ -70,7 +70,7 @@ impl PeerSecurity {
             protocol: Protocol::default(),
             alpn_protocols: Vec::new(),
         })?;
-        let handshakes = Handshakes::start(acceptor, 1, PeerSecurity::HANDSHAKES_MAX, || ())
+        let handshakes = Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX)
             .map_err(|error| TlsError::Refused(format!("no thread for its handshakes: {error}")))?;
         let acceptor = Some(Arc::new(handshakes));
         Ok(PeerSecurity { acceptor, dialer, source: None, has_one_certificate: true })
@@ -317,7 +317,7 @@ mod tests {
                 protocol: Protocol::default(),
                 alpn_protocols: Vec::new(),
             });
-            let handshakes = Handshakes::start(acceptor.expect("the files are good"), 1, 4, || ());
+            let handshakes = Handshakes::start(acceptor.expect("the files are good"), 4);
             let acceptor = Some(Arc::new(handshakes.expect("there is a thread")));
             PeerSecurity { acceptor, ..self.lenient(own) }
         }

@@ -9,8 +9,6 @@
 //! cost. `instructions.json` holds the expected counts for one toolchain and target.
 
 mod parts;
-#[path = "parts/wire.rs"]
-mod wire;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -23,7 +21,6 @@ use comfy_table::{CellAlignment, Table, presets};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, Batch, Identity, MemoryDisk, Wal};
 use jangada::{Configuration, Entry, NodeId};
-use jangada_etcd_proto::etcdserverpb::PutRequest;
 use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };
@@ -44,7 +41,7 @@ struct HotPath {
     operations: u64,
 }
 
-const PATHS: [HotPath; 8] = [
+const PATHS: [HotPath; 7] = [
     HotPath { name: "raft: batch of 64, 3 members", run: |rounds| raft(3, rounds), operations: 1 },
     HotPath { name: "raft: batch of 64, 5 members", run: |rounds| raft(5, rounds), operations: 1 },
     HotPath { name: "entry: make and check", run: entry, operations: BATCH },
@@ -52,7 +49,6 @@ const PATHS: [HotPath; 8] = [
     HotPath { name: "kv: apply a put of 256 B", run: apply, operations: BATCH },
     HotPath { name: "kv: get", run: get, operations: BATCH },
     HotPath { name: "kv: range of 100 keys", run: range, operations: 1 },
-    HotPath { name: "http2: a call with a put of 256 B", run: call, operations: BATCH },
 ];
 
 /// Counts the instructions of the hot paths and compares them with the stored numbers.
@@ -294,10 +290,4 @@ fn range(rounds: u64) {
         let range = RangeRequest { key, range_end, limit: 100, ..RangeRequest::default() };
         black_box(reader.range(&range).1.expect("keys can be read"));
     }
-}
-
-fn call(rounds: u64) {
-    let put =
-        PutRequest { key: key(7).into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
-    wire::serve((rounds * BATCH) as u32, &put);
 }

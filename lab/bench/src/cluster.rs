@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 
 use jangada_etcd_proto::etcdserverpb::MemberAddRequest;
 use jangada_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
+use tonic::Status;
 
+use crate::channel::Channel;
 use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::load::{self, Busy, KeyOrder, Stop};
 use crate::runtime::block_on;
-use crate::status;
+use crate::{process, status};
 
 /// The distance between the base ports of Jangada's cluster and etcd's, which may run side by side.
 const PORT_STEP: u16 = 1000;
@@ -36,9 +38,11 @@ const ADD_PAUSE: Duration = Duration::from_secs(1);
 /// A program that can run as a member: Jangada or an etcd.
 #[derive(Clone)]
 pub(crate) struct Server {
-    /// Its name in reports: `jangada`, or `etcd` with the version.
+    /// Its name in reports: `jangada`, `other jangada`, or `etcd` with the version.
     pub(crate) name: String,
-    program: PathBuf,
+    pub(crate) program: PathBuf,
+    /// Whether it is a build of Jangada, whose main thread is its event thread.
+    pub(crate) is_jangada: bool,
     /// The first member's client port. The other ports of the cluster follow it.
     base_port: u16,
     /// Flags for every member, in addition to names and addresses.
@@ -49,16 +53,23 @@ impl Server {
     /// The running program, which is a server if it is given a server's flags.
     pub(crate) fn jangada(base_port: u16) -> Result<Server, BenchError> {
         let name = "jangada".to_owned();
-        Ok(Server { name, program: own_program()?, base_port, flags: Vec::new() })
+        Ok(Server { name, program: own_program()?, is_jangada: true, base_port, flags: Vec::new() })
     }
 
     /// An etcd with ports above those of a Jangada at `base_port`; `None` if it does not run.
+    /// Another build of Jangada can take its place, to show what a change has gained.
     pub(crate) fn etcd(program: &Path, base_port: u16) -> Option<Server> {
         let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let first = text.lines().next().filter(|_| output.status.success())?;
+        let is_jangada = text.contains("Jangada Version: ");
+        let name = match is_jangada {
+            true => "other jangada".to_owned(),
+            false => format!("etcd {}", first.trim_start_matches("etcd Version: ")),
+        };
         Some(Server {
-            name: format!("etcd {}", first.trim_start_matches("etcd Version: ")),
+            name,
+            is_jangada,
             program: program.to_path_buf(),
             base_port: base_port.saturating_add(PORT_STEP),
             flags: Vec::new(),
@@ -211,6 +222,11 @@ impl Cluster {
         self.processes.iter().take(self.setup.members).map(Child::id).collect()
     }
 
+    /// A new connection to the first leader.
+    pub(crate) async fn channel(&self) -> Result<Channel, Status> {
+        Channel::open(&self.endpoints[0], &self.setup.access).await.map_err(Status::unavailable)
+    }
+
     /// The leader's position and process ID.
     pub(crate) fn leader(&self) -> Result<(usize, u32), BenchError> {
         let leader = block_on(status::leader(&self.endpoints, &self.setup.access))?;
@@ -261,6 +277,24 @@ impl Cluster {
         let follower = follower.unwrap_or(0);
         self.processes[follower].kill().map_err(unkillable)?;
         self.restart_killed(follower)
+    }
+
+    /// Stops a member with SIGTERM, as an upgrade does, and restarts it. Returns once all members
+    /// are ready.
+    pub(crate) fn restart_gracefully(&mut self, place: usize) -> Result<(), BenchError> {
+        process::terminate(self.processes[place].id()).map_err(BenchError::Failed)?;
+        let begin = Instant::now();
+        while self.processes[place].try_wait().map_err(unkillable)?.is_none() {
+            if begin.elapsed() >= self.patience {
+                return Err(BenchError::Failed(format!(
+                    "a member has not stopped within {:?}; its log ends with: {}",
+                    self.patience,
+                    self.members[place].last_log_line()
+                )));
+            }
+            std::thread::sleep(POLL);
+        }
+        self.restart_killed(place).map(drop)
     }
 
     /// Restarts a killed member. Returns how long it takes until all members serve a linearizable

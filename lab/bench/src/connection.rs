@@ -1,7 +1,10 @@
-//! One HTTP/2 connection that the caller uses directly, and replaces if it is lost.
+//! Connects to members, and gives the generated gRPC clients one HTTP/2 connection, which the
+//! caller replaces if it is lost. Loads of many requests use the cheaper [`Channel`] instead.
 //!
 //! A tonic channel would add a queue, a worker task and a reconnecting layer, and each costs a
 //! wake-up per request.
+//!
+//! [`Channel`]: crate::channel::Channel
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -25,7 +28,7 @@ const READ_BYTES: usize = 128 << 10;
 /// The HTTP/2 flow-control window, large enough that no response of a benchmark waits for it.
 const WINDOW_BYTES: u32 = 8 << 20;
 /// The largest response. A page of large values can exceed gRPC's default of 4 MiB.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// How to reach the members, and the credentials of the requests.
 #[derive(Clone, Default)]
@@ -49,12 +52,6 @@ impl std::fmt::Debug for Access {
 pub(crate) struct Connection {
     sender: http2::SendRequest<Body>,
     token: Option<HeaderValue>,
-}
-
-impl Connection {
-    pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
-    }
 }
 
 impl Service<Request<Body>> for Connection {

@@ -5,17 +5,18 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hyper::body::Incoming;
-use jangada_etcd_proto::etcdserverpb::RangeRequest;
+use jangada_etcd_proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::connection::{self, Access, Connection};
+use crate::channel::Channel;
+use crate::connection::Access;
 use crate::error::BenchError;
 use crate::latency::Latency;
+use crate::operation::RANGE;
 use crate::process;
 use crate::runtime;
-use crate::watch;
+use crate::watch::WatchStream;
 use crate::writers::{Writers, Written};
 
 /// The most connections that are being opened at one time.
@@ -83,7 +84,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     runtime::block_on(drive(options))
 }
 
-type Held = (Connection, Option<Incoming>);
+type Held = (Channel, Option<WatchStream>);
 
 /// Measures writes, opens the connections, measures the idle servers, and measures writes again.
 async fn drive(options: &Options) -> Result<Report, BenchError> {
@@ -100,7 +101,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     tokio::time::sleep(options.duration).await;
     let rested = process::usage_of_all(&options.pids);
     let with = written(options).await?;
-    let lost = held.iter().filter(|(connection, _)| connection.is_closed()).count();
+    let lost = held.iter().filter(|(channel, _)| channel.is_closed()).count();
     let grown = empty.zip(rested).map(|(empty, full)| {
         full.resident_bytes.saturating_sub(empty.resident_bytes) as f64 / held.len() as f64
     });
@@ -157,17 +158,16 @@ fn keep(opened: Opened, held: &mut Vec<Held>, refused: &mut usize) {
 }
 
 async fn hold(endpoint: String, access: Access, watchers: bool) -> Result<Held, String> {
-    let (connection, mut client) = connection::connect(&endpoint, &access).await?;
+    let problem = |status: tonic::Status| status.message().to_owned();
+    let channel = Channel::open(&endpoint, &access).await?;
     let key = Bytes::from_static(b"never written 1");
-    let range = RangeRequest { key, serializable: true, ..RangeRequest::default() };
-    client.range(range).await.map_err(|status| status.message().to_owned())?;
-    let stream = match watchers {
-        true => {
-            let (start, end) = (b"never written 1", b"never written 2");
-            let opened = watch::open_stream(&connection, &endpoint, 1, start, end).await;
-            Some(opened.map_err(|error| error.to_string())?)
-        }
-        false => None,
-    };
-    Ok((connection, stream))
+    let range = RangeRequest { key: key.clone(), serializable: true, ..RangeRequest::default() };
+    channel.call_unread(RANGE, range).await.map_err(problem)?;
+    if !watchers {
+        return Ok((channel, None));
+    }
+    let range_end = Bytes::from_static(b"never written 2");
+    let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+    let stream = WatchStream::open(&channel, [create]).await.map_err(problem)?;
+    Ok((channel, Some(stream)))
 }

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada_etcd_proto::etcdserverpb as pb;
-use jangada_http2::frames::{self, PAYLOAD_MAX, PREFACE, WINDOW_MAX, flag, kind, setting};
-use jangada_http2::hpack::write_string;
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
-use prost::Message;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::channel;
 use crate::connection::{self, Access, Socket};
 use crate::error::BenchError;
+use crate::frames::{self, Kind, PAYLOAD_MAX, PREFACE, call_headers};
 use crate::runtime;
 use crate::writers::{Writers, Written};
 
@@ -218,31 +217,14 @@ async fn post_json(socket: &mut Socket, is_over: impl Fn() -> bool) {
     }
 }
 
-/// The header fields of a gRPC call, uncompressed.
-fn call(path: &str) -> Vec<u8> {
-    let mut block = Vec::new();
-    for (name, value) in [
-        (":method", "POST"),
-        (":scheme", "http"),
-        (":path", path),
-        ("content-type", "application/grpc"),
-        ("te", "trailers"),
-    ] {
-        block.push(0);
-        write_string(name.as_bytes(), &mut block);
-        write_string(value.as_bytes(), &mut block);
-    }
-    block
-}
-
 async fn begin(socket: &mut Socket) -> bool {
     let mut hello = PREFACE.to_vec();
-    frames::write_settings(&mut hello, &[]);
+    frames::write(&mut hello, Kind::Settings, 0, &[]);
     send(socket, &hello).await
 }
 
 async fn begin_requests(socket: &mut Socket, is_over: impl Fn() -> bool) {
-    let put = call("/etcdserverpb.KV/Put");
+    let put = call_headers("/etcdserverpb.KV/Put");
     // The beginning of a message of one megabyte.
     let mut part = vec![b'x'; PAYLOAD_MAX];
     part[..5].copy_from_slice(&[0, 0, 16, 0, 0]);
@@ -250,8 +232,8 @@ async fn begin_requests(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let mut is_read = begin(socket).await;
     while is_read && !is_over() {
         let mut bytes = Vec::new();
-        frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, stream, &put);
-        frames::write(&mut bytes, kind::DATA, 0, stream, &part);
+        frames::write(&mut bytes, Kind::Headers, stream, &put);
+        frames::write(&mut bytes, Kind::Data, stream, &part);
         stream += 2;
         is_read = send(socket, &bytes).await;
     }
@@ -265,16 +247,14 @@ async fn watch_history(socket: &mut Socket, revision: i64, is_over: impl Fn() ->
         ..pb::WatchCreateRequest::default()
     };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let length = u8::try_from(create.encoded_len()).expect("a watch request is small");
-    let message = [&[0, 0, 0, 0, length], &create.encode_to_vec()[..]].concat();
-    let watch = call("/etcdserverpb.Watch/Watch");
+    let mut message = Vec::new();
+    channel::encode(&create, &mut message);
+    let watch = call_headers("/etcdserverpb.Watch/Watch");
     // No window fills, so that the server never waits for this client.
     let mut bytes = PREFACE.to_vec();
-    frames::write_settings(&mut bytes, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
-    let more = WINDOW_MAX - frames::WINDOW_DEFAULT as u32;
-    frames::write(&mut bytes, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
-    frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, 1, &watch);
-    frames::write(&mut bytes, kind::DATA, 0, 1, &message);
+    frames::write_largest_windows(&mut bytes);
+    frames::write(&mut bytes, Kind::Headers, 1, &watch);
+    frames::write(&mut bytes, Kind::Data, 1, &message);
     if !send(socket, &bytes).await {
         return;
     }
@@ -289,16 +269,16 @@ async fn watch_history(socket: &mut Socket, revision: i64, is_over: impl Fn() ->
 
 /// Opens and resets streams, and sends frames that ask for no work.
 async fn flood(socket: &mut Socket, is_over: impl Fn() -> bool) {
-    let put = call("/etcdserverpb.KV/Put");
+    let put = call_headers("/etcdserverpb.KV/Put");
     let mut stream = 1;
     let mut is_read = begin(socket).await;
     while is_read && !is_over() {
         let mut bytes = Vec::new();
         for _ in 0..BATCH_STREAMS {
-            frames::write(&mut bytes, kind::HEADERS, flag::END_HEADERS, stream, &put);
-            frames::write(&mut bytes, kind::RST_STREAM, 0, stream, &8_u32.to_be_bytes());
-            frames::write(&mut bytes, kind::WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes());
-            frames::write(&mut bytes, kind::SETTINGS, 0, 0, &[]);
+            frames::write(&mut bytes, Kind::Headers, stream, &put);
+            frames::write(&mut bytes, Kind::RstStream, stream, &8_u32.to_be_bytes());
+            frames::write(&mut bytes, Kind::WindowUpdate, 0, &1_u32.to_be_bytes());
+            frames::write(&mut bytes, Kind::Settings, 0, &[]);
             stream += 2;
         }
         is_read = send(socket, &bytes).await;

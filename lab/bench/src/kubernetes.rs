@@ -5,9 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use bytes::Bytes;
 use jangada_etcd_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -16,10 +14,11 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use crate::connection::{self, Access};
-use crate::http2::Channel;
+use crate::channel::Channel;
+use crate::connection::Access;
 use crate::operation::{RANGE, TXN};
-use crate::{renewal, watch};
+use crate::renewal;
+use crate::watch::WatchStream;
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
@@ -165,14 +164,13 @@ impl Objects {
     }
 
     /// Counts the events of a stream from [`open_watch`]. Ends with an error.
-    pub(crate) async fn watch(&self, mut body: Incoming) -> Status {
-        let mut gathered = BytesMut::new();
-        while let Some(Ok(frame)) = body.frame().await {
-            gathered.extend_from_slice(&frame.into_data().unwrap_or_default());
-            let Some((_, events)) = watch::count(&mut gathered) else { break };
-            self.watch_events.set(self.watch_events.get() + events);
+    pub(crate) async fn watch(&self, mut stream: WatchStream) -> Status {
+        loop {
+            match stream.read().await {
+                Ok((_, events)) => self.watch_events.set(self.watch_events.get() + events),
+                Err(status) => return status,
+            }
         }
-        Status::aborted("a watch has ended, or was canceled because it fell behind")
     }
 
     async fn grant(&self, channel: &Channel) -> Result<(), Status> {
@@ -228,17 +226,15 @@ impl Objects {
 }
 
 /// Watches all objects and events with their previous values, as an API server's cache does.
-pub(crate) async fn open_watch(endpoint: &str, access: &Access) -> Result<Incoming, Status> {
-    let (connection, _) =
-        connection::connect(endpoint, access).await.map_err(Status::unavailable)?;
+pub(crate) async fn open_watch(endpoint: &str, access: &Access) -> Result<WatchStream, Status> {
+    let channel = Channel::open(endpoint, access).await.map_err(Status::unavailable)?;
     let create = pb::WatchCreateRequest {
         key: PREFIX.into(),
         range_end: PREFIX_END.into(),
         prev_kv: true,
         ..pb::WatchCreateRequest::default()
     };
-    let opened = watch::open_watchers(&connection, endpoint, 1, create).await;
-    opened.map_err(|error| Status::unavailable(error.to_string()))
+    WatchStream::open(&channel, [create]).await
 }
 
 fn key(number: u64) -> Bytes {

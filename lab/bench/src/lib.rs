@@ -14,14 +14,15 @@
 #[macro_use]
 mod output;
 pub mod baseline;
+mod channel;
 mod cluster;
 mod commands;
 mod connection;
 pub mod connections;
 mod error;
 pub mod failover;
+mod frames;
 pub mod hostile;
-mod http2;
 mod kubernetes;
 mod latency;
 pub mod leases;

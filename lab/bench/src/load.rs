@@ -18,9 +18,9 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use crate::channel::Channel;
 use crate::connection::Access;
 use crate::error::BenchError;
-use crate::http2::Channel;
 use crate::kubernetes::{self, Objects};
 use crate::latency::{Latency, Recorder};
 use crate::open_loop::OpenLoop;
@@ -179,6 +179,10 @@ pub struct Report {
     pub client_cpu_us_per_request: f64,
     /// The resources that the servers used, if their processes are known.
     pub servers: Option<ServerReport>,
+    /// CPU time of each server's [main thread](process::main_thread_cpu) per request, in
+    /// microseconds, in the order of [`Options::pids`]. It is empty if the processes are unknown.
+    /// More cores do not speed up one thread, so for Jangada the highest value bounds the rate.
+    pub main_thread_cpu_us_per_request: Vec<f64>,
     /// Bytes written to the disk per request, if the disk is known and the system reports them.
     pub disk_bytes_per_request: Option<f64>,
 }
@@ -306,6 +310,10 @@ async fn drive(
     let run = Rc::new(Run::new(options, subjects, objects));
     let disk = || options.disk.as_deref().and_then(process::written_bytes);
     let (before, disk_before) = (process::usage_of_all(&options.pids), disk());
+    let main_threads = || -> Option<Vec<Duration>> {
+        options.pids.iter().copied().map(process::main_thread_cpu).collect()
+    };
+    let main_threads_before = main_threads().unwrap_or_default();
     let own_before = process::usage(std::process::id()).unwrap_or_default();
     let begin = Instant::now();
     let mut clients = JoinSet::new();
@@ -322,6 +330,7 @@ async fn drive(
     let after = process::usage_of_all(&options.pids)
         .map(|after| Usage { anonymous_bytes: after.anonymous_bytes.max(anonymous_peak), ..after });
     let servers = before.zip(after);
+    let main_threads = main_threads_before.into_iter().zip(main_threads().unwrap_or_default());
     let written = disk_before.zip(disk()).map(|(before, after)| after.saturating_sub(before));
     if renews {
         // Leases that remain will expire.
@@ -343,6 +352,9 @@ async fn drive(
         busy: run.busy_count.get(),
         watch_events: run.objects.as_ref().map(|objects| objects.watch_events()),
         client_cpu_us_per_request: per_request(own_after.cpu.saturating_sub(own_before.cpu)),
+        main_thread_cpu_us_per_request: main_threads
+            .map(|(before, after)| per_request(after.saturating_sub(before)))
+            .collect(),
         disk_bytes_per_request: written.map(|bytes| bytes as f64 / latency.count.max(1) as f64),
         servers: servers.map(|(before, after)| ServerReport::between(before, after, latency.count)),
     })
@@ -357,9 +369,9 @@ async fn start_kubernetes(
     let objects = Objects::prepare(&channel, options.key_space).await?;
     let mut tasks = JoinSet::new();
     for endpoint in &options.endpoints {
-        let body = kubernetes::open_watch(endpoint, &options.access).await?;
+        let stream = kubernetes::open_watch(endpoint, &options.access).await?;
         let objects = Rc::clone(&objects);
-        tasks.spawn_local(async move { objects.watch(body).await });
+        tasks.spawn_local(async move { objects.watch(stream).await });
     }
     let shared = Rc::clone(&objects);
     tasks.spawn_local(async move { shared.compact(&channel, compact_interval).await });

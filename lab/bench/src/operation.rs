@@ -8,10 +8,10 @@ use jangada_etcd_proto::etcdserverpb::request_op::Request;
 use jangada_etcd_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::Status;
 
-use crate::http2::Channel;
+use crate::channel::Channel;
 use crate::renewal;
 
-const PUT: &str = "/etcdserverpb.KV/Put";
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 

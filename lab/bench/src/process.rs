@@ -44,6 +44,13 @@ pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
     }))
 }
 
+/// The user and system time of a process's main thread, which in a Jangada member is the event
+/// thread; `None` if there is no such process, or no `/proc`.
+#[must_use]
+pub fn main_thread_cpu(pid: u32) -> Option<Duration> {
+    cpu_of(&std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat")).ok()?)
+}
+
 /// The bytes that the machine has written to the disk of this folder; `None` if the system does not
 /// report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count a
 /// whole folio of a file, up to megabytes, whenever one byte of it changes.
@@ -93,9 +100,18 @@ fn labelled(text: &str, label: &str) -> Option<u64> {
 ///
 /// The system's error: there is no such process, or it belongs to another user.
 pub fn kill(pid: u32) -> Result<(), String> {
+    send_signal(pid, Signal::KILL)
+}
+
+/// Sends SIGTERM, on which a member stops gracefully.
+pub(crate) fn terminate(pid: u32) -> Result<(), String> {
+    send_signal(pid, Signal::TERM)
+}
+
+fn send_signal(pid: u32, signal: Signal) -> Result<(), String> {
     let raw = i32::try_from(pid).ok().filter(|raw| *raw > 1);
     let pid = raw.and_then(Pid::from_raw).ok_or("that is no process id".to_owned())?;
-    rustix::process::kill_process(pid, Signal::KILL).map_err(|error| error.to_string())
+    rustix::process::kill_process(pid, signal).map_err(|error| error.to_string())
 }
 
 /// Whether a process is running. A process that has ended and was not waited for does not count.

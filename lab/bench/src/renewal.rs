@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use crate::http2::Channel;
+use crate::channel::Channel;
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";

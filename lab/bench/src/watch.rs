@@ -6,35 +6,31 @@
 //! 2. Events are counted and not decoded, because decoding would measure this program.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use http::Request;
-use http_body_util::BodyExt;
-use hyper::body::{Frame, Incoming};
+use bytes::{Buf, Bytes, BytesMut};
 use jangada_etcd_proto::etcdserverpb as pb;
-use prost::Message;
+use pb::watch_request::RequestUnion;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tonic::body::Body;
-use tower::Service;
+use tonic::Status;
 
-use crate::connection::{self, Access, Connection};
+use crate::channel::{Channel, PREFIX_BYTES, Responses};
+use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 use crate::load::ServerReport;
 use crate::process;
 use crate::runtime;
 
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PREFIX: &str = "watched/";
 const PREFIX_END: &str = "watched0";
-/// The size of a gRPC message's prefix: a compression flag and the length.
-const HEAD_BYTES: usize = 5;
+/// The flow-control window of a stream that is never read. The server notices the stall once it has
+/// sent this much.
+const STALLED_WINDOW_BYTES: u32 = 8 << 20;
 /// The protobuf tag of `created` in a watch response. Only this and the next two fields are read.
 const CREATED_TAG: u8 = 3 << 3;
 const CANCELED_TAG: u8 = 4 << 3;
@@ -145,14 +141,16 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let mut readers = JoinSet::new();
     let mut links = Vec::new();
     for number in 0..options.connections {
-        links.push(open(options, number).await?);
+        let endpoint = endpoint_of(options, number);
+        let channel = Channel::open(endpoint, &options.access).await;
+        links.push((endpoint, channel.map_err(|problem| unreachable(endpoint, problem))?));
     }
     for number in 0..options.streams {
         // If the watchers cannot be divided evenly, the first streams have one more.
         let watchers = (options.watchers + options.streams - 1 - number) / options.streams;
-        let (endpoint, connection) = &links[number % links.len()];
-        let body = open_all(connection, endpoint, watchers).await?;
-        readers.spawn_local(read(Rc::clone(&run), body));
+        let (endpoint, channel) = &links[number % links.len()];
+        let stream = open_all(channel, endpoint, watchers).await?;
+        readers.spawn_local(read(Rc::clone(&run), stream));
     }
     while run.created.get() < options.watchers && run.broken.borrow().is_none() {
         run.changed.notified().await;
@@ -160,9 +158,11 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let mut stalled = Vec::new();
     for number in 0..options.stalled {
         // On its own connection: an unread stream closes the window for all others on it.
-        let (endpoint, connection) = open(options, number).await?;
+        let endpoint = endpoint_of(options, number);
+        let channel = Channel::open_with_window(endpoint, &options.access, STALLED_WINDOW_BYTES);
+        let channel = channel.await.map_err(|problem| unreachable(endpoint, problem))?;
         let watchers = options.watchers.div_ceil(options.streams);
-        stalled.push((open_all(&connection, &endpoint, watchers).await?, connection));
+        stalled.push(open_all(&channel, endpoint, watchers).await?);
     }
     let before = process::usage_of_all(&options.pids);
     let begin = Instant::now();
@@ -205,7 +205,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
 async fn write_until(run: &Rc<Run>, options: &Options, end: Instant) -> Result<(), BenchError> {
     let mut writers = JoinSet::new();
     for number in 0..options.writers {
-        let endpoint = options.endpoints[number % options.endpoints.len()].clone();
+        let endpoint = endpoint_of(options, number).to_owned();
         let (run, options) = (Rc::clone(run), options.clone());
         writers.spawn_local(write(run, options, endpoint, number as u64, end));
     }
@@ -215,108 +215,84 @@ async fn write_until(run: &Rc<Run>, options: &Options, end: Instant) -> Result<(
     Ok(())
 }
 
-async fn open(options: &Options, number: usize) -> Result<(String, Connection), BenchError> {
-    let endpoint = &options.endpoints[number % options.endpoints.len()];
-    let (connection, _) = connect(endpoint, &options.access).await?;
-    Ok((endpoint.clone(), connection))
-}
-
-type KvClient = jangada_etcd_proto::etcdserverpb::kv_client::KvClient<Connection>;
-
-async fn connect(endpoint: &str, access: &Access) -> Result<(Connection, KvClient), BenchError> {
-    let connected = connection::connect(endpoint, access).await;
-    connected.map_err(|problem| unreachable(endpoint, problem))
+fn endpoint_of(options: &Options, number: usize) -> &str {
+    &options.endpoints[number % options.endpoints.len()]
 }
 
 fn unreachable(endpoint: &str, problem: String) -> BenchError {
     BenchError::Unreachable { endpoint: endpoint.to_owned(), problem }
 }
 
-/// The requests of a stream. They are sent at once, and then the client's side stays open.
-struct Requests(Option<Bytes>);
-
-impl http_body::Body for Requests {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.take().map_or(Poll::Pending, |bytes| Poll::Ready(Some(Ok(Frame::data(bytes)))))
-    }
-}
-
+/// Opens a stream whose watchers each watch all keys that the writers use.
 async fn open_all(
-    connection: &Connection,
+    channel: &Channel,
     endpoint: &str,
     watchers: usize,
-) -> Result<Incoming, BenchError> {
-    open_stream(connection, endpoint, watchers, PREFIX.as_bytes(), PREFIX_END.as_bytes()).await
-}
-
-pub(crate) async fn open_stream(
-    connection: &Connection,
-    endpoint: &str,
-    watchers: usize,
-    key: &'static [u8],
-    range_end: &'static [u8],
-) -> Result<Incoming, BenchError> {
+) -> Result<WatchStream, BenchError> {
     let create = pb::WatchCreateRequest {
-        key: Bytes::from_static(key),
-        range_end: Bytes::from_static(range_end),
+        key: PREFIX.into(),
+        range_end: PREFIX_END.into(),
         ..pb::WatchCreateRequest::default()
     };
-    open_watchers(connection, endpoint, watchers, create).await
+    let opened = WatchStream::open(channel, std::iter::repeat_n(create, watchers)).await;
+    opened.map_err(|status| unreachable(endpoint, status.message().to_owned()))
 }
 
-/// Opens a watch stream and sends `create` once for each watcher.
-pub(crate) async fn open_watchers(
-    connection: &Connection,
-    endpoint: &str,
-    watchers: usize,
-    create: pb::WatchCreateRequest,
-) -> Result<Incoming, BenchError> {
-    use pb::watch_request::RequestUnion;
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut requests = BytesMut::new();
-    for _ in 0..watchers {
-        requests.put_u8(0);
-        requests.put_u32(u32::try_from(request.encoded_len()).expect("a watch request is small"));
-        request.encode(&mut requests).expect("a buffer grows");
+/// A watch stream whose responses are counted.
+pub(crate) struct WatchStream {
+    responses: Responses,
+    /// The beginning of a response that has not arrived completely.
+    gathered: BytesMut,
+}
+
+impl WatchStream {
+    /// Opens a stream, and sends the requests for all its watchers at once.
+    pub(crate) async fn open(
+        channel: &Channel,
+        creates: impl IntoIterator<Item = pb::WatchCreateRequest>,
+    ) -> Result<WatchStream, Status> {
+        let requests = creates.into_iter().map(|create| pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        });
+        let responses = channel.open_stream(WATCH, requests).await?;
+        Ok(WatchStream { responses, gathered: BytesMut::new() })
     }
-    let problem = |problem: String| unreachable(endpoint, problem);
-    let origin = connection::origin(endpoint).map_err(problem)?;
-    let request = Request::post(format!("{origin}etcdserverpb.Watch/Watch"))
-        .version(http::Version::HTTP_2)
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(Body::new(Requests(Some(requests.freeze()))))
-        .expect("the request is well formed");
-    let mut connection = connection.clone();
-    std::future::poll_fn(|context| connection.poll_ready(context))
-        .await
-        .map_err(|error| problem(error.to_string()))?;
-    let response = connection.call(request).await.map_err(|error| problem(error.to_string()))?;
-    match response.headers().get("grpc-message") {
-        Some(message) => Err(problem(String::from_utf8_lossy(message.as_bytes()).into_owned())),
-        None => Ok(response.into_body()),
+
+    /// Waits for more of the stream. Returns the watchers that it confirms and the events in it,
+    /// which may both be zero. The end of the stream or of a watcher is an error.
+    pub(crate) async fn read(&mut self) -> Result<(usize, u64), Status> {
+        let data = self.responses.data().await?;
+        let data = data.ok_or_else(|| Status::aborted("the server has ended a watch stream"))?;
+        self.gathered.extend_from_slice(&data);
+        count(&mut self.gathered)
+            .ok_or_else(|| Status::aborted("a response is malformed, or cancels a watch"))
+    }
+
+    /// Reads until the server has confirmed this many more watchers. Events are dropped meanwhile.
+    pub(crate) async fn wait_for_watchers(&mut self, watchers: usize) -> Result<(), Status> {
+        let mut created = 0;
+        while created < watchers {
+            created += self.read().await?.0;
+        }
+        Ok(())
+    }
+
+    /// Reads until this many more events have arrived.
+    pub(crate) async fn wait_for_events(&mut self, events: u64) -> Result<(), Status> {
+        let mut received = 0;
+        while received < events {
+            received += self.read().await?.1;
+        }
+        Ok(())
     }
 }
 
 /// Counts the watchers and events of one stream until it ends.
-async fn read(run: Rc<Run>, mut body: Incoming) {
-    let mut gathered = BytesMut::new();
-    while let Some(entry) = body.frame().await {
-        let entry = match entry {
-            Ok(entry) => entry,
-            Err(error) => return broken(&run, error.to_string()),
-        };
-        let Ok(data) = entry.into_data() else { continue };
-        gathered.extend_from_slice(&data);
-        let (created, events) = match count(&mut gathered) {
-            Some(counted) => counted,
-            None => return broken(&run, "a response is malformed, or cancels a watch".to_owned()),
+async fn read(run: Rc<Run>, mut stream: WatchStream) {
+    loop {
+        let (created, events) = match stream.read().await {
+            Ok(counted) => counted,
+            Err(status) => return broken(&run, status.message().to_owned()),
         };
         run.created.set(run.created.get() + created);
         if events > 0 {
@@ -325,7 +301,6 @@ async fn read(run: Rc<Run>, mut body: Incoming) {
         }
         run.changed.notify_one();
     }
-    broken(&run, "the server has ended a stream".to_owned());
 }
 
 fn broken(run: &Run, problem: String) {
@@ -335,14 +310,14 @@ fn broken(run: &Run, problem: String) {
 
 /// Consumes complete messages. Returns the watchers created and the events, or `None` if a message
 /// is malformed or cancels a watch.
-pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
+fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     let (mut created, mut events) = (0, 0);
-    while gathered.len() >= HEAD_BYTES {
-        let length = u32::from_be_bytes(gathered[1..HEAD_BYTES].try_into().expect("four bytes"));
-        if gathered.len() < HEAD_BYTES + length as usize {
+    while gathered.len() >= PREFIX_BYTES {
+        let length = u32::from_be_bytes(gathered[1..PREFIX_BYTES].try_into().expect("four bytes"));
+        if gathered.len() < PREFIX_BYTES + length as usize {
             break;
         }
-        gathered.advance(HEAD_BYTES);
+        gathered.advance(PREFIX_BYTES);
         let mut message = gathered.split_to(length as usize);
         while message.has_remaining() {
             let tag = message.get_u8();
@@ -367,7 +342,8 @@ async fn write(
     number: u64,
     end: Instant,
 ) -> Result<(), BenchError> {
-    let (_, mut client) = connect(&endpoint, &options.access).await?;
+    let connected = connection::connect(&endpoint, &options.access).await;
+    let (_, mut client) = connected.map_err(|problem| unreachable(&endpoint, problem))?;
     let mut random = fastrand::Rng::with_seed(options.seed + number);
     let value = Bytes::from(vec![b'v'; options.value_bytes]);
     while Instant::now() < end {
@@ -388,6 +364,7 @@ async fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::channel::encode;
 
     #[test]
     fn watchers_and_events_are_counted_across_message_fragments() {
@@ -397,11 +374,9 @@ mod tests {
             pb::WatchResponse { header, created: true, watch_id: 7, ..Default::default() };
         let events = vec![Event::default(), Event { r#type: 1, ..Event::default() }];
         let update = pb::WatchResponse { header, events, ..Default::default() };
-        let mut bytes = BytesMut::new();
+        let mut bytes = Vec::new();
         for message in [&created, &update, &created] {
-            bytes.put_u8(0);
-            bytes.put_u32(u32::try_from(message.encoded_len()).expect("a watch request is small"));
-            message.encode(&mut bytes).expect("a buffer grows");
+            encode(message, &mut bytes);
         }
         for piece in 1..bytes.len() {
             let (mut gathered, mut counted) = (BytesMut::new(), (0, 0));
@@ -412,10 +387,7 @@ mod tests {
             }
             assert_eq!(counted, (2, 2));
         }
-        let canceled = pb::WatchResponse { canceled: true, ..Default::default() }.encode_to_vec();
-        bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(canceled.len()).expect("a watch request is small"));
-        bytes.put_slice(&canceled);
-        assert_eq!(count(&mut bytes), None);
+        encode(&pb::WatchResponse { canceled: true, ..Default::default() }, &mut bytes);
+        assert_eq!(count(&mut BytesMut::from(&bytes[..])), None);
     }
 }

@@ -9,7 +9,6 @@
 pub mod config;
 pub mod core_schedule;
 pub mod grpc;
-pub mod http2;
 pub mod peer_message;
 pub mod session;
 pub mod snapshot_file;
@@ -37,7 +36,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 10] = [
     Target { name: "wal_open", check: wal_open::check, seeds: wal_open::seeds },
     Target { name: "wal_sealed", check: wal_sealed::check, seeds: wal_sealed::seeds },
     Target { name: "peer_message", check: peer_message::check, seeds: peer_message::seeds },
@@ -46,7 +45,6 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "snapshot_file", check: snapshot_file::check, seeds: snapshot_file::seeds },
     Target { name: "config", check: config::check, seeds: config::seeds },
     Target { name: "grpc", check: grpc::check, seeds: grpc::seeds },
-    Target { name: "http2", check: http2::check, seeds: http2::seeds },
     Target { name: "core_schedule", check: core_schedule::check, seeds: core_schedule::seeds },
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
 ];

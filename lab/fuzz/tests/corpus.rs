@@ -72,7 +72,6 @@ targets!(
     snapshot_file,
     config,
     grpc,
-    http2,
     core_schedule,
     world_schedule
 );

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use jangada_listen::ConnectionSlots;
+use jangada_listen::{Limiter, Limits};
 use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -108,13 +108,13 @@ fn is_local(ip: std::net::IpAddr) -> bool {
 async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration, max: usize) {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let pairs = files.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES) as usize / 2);
-    let slots = ConnectionSlots::new(pairs.clamp(1, max));
+    let limiter = Limiter::new(&Limits { connections: pairs.clamp(1, max), ..Limits::default() });
     for first in (0..members.len()).cycle() {
         let Ok((mut client, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let Some(slot) = slots.take(remote.ip()).await else { continue };
+        let Some(slot) = limiter.connect(remote) else { continue };
         let members = Arc::clone(&members);
         let work = async move {
             let mut member = connect(&members, first, retry_delay).await?;

@@ -135,21 +135,15 @@ async fn shutdown_waits_only_for_a_limited_time() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait_for_a_slot() {
-    let server = Server::with(Settings { connections_max: 1, ..Settings::default() }).await;
+async fn a_connection_beyond_the_limit_is_closed_and_the_others_are_served() {
+    let limits = jangada_listen::Limits { connections: 1, ..Default::default() };
+    let server = Server::with(Settings { limits, ..Settings::default() }).await;
     let mut first = TcpStream::connect(server.address).await.expect("the kernel accepts");
-    let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
-    first.write_all(request).await.expect("the server reads");
-    let mut answer = [0; 15];
-    first.read_exact(&mut answer).await.expect("the first is served");
-    assert_eq!(&answer, b"HTTP/1.1 200 OK");
     let mut second = TcpStream::connect(server.address).await.expect("the kernel accepts");
-    second.write_all(request).await.expect("the kernel takes it");
-    first.write_all(request).await.expect("the server reads");
+    let mut answer = [0; 15];
+    assert_eq!(second.read(&mut answer).await.unwrap(), 0, "the second has no slot");
+    first.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("the server reads");
     first.read_exact(&mut answer).await.expect("the first is served");
-    assert!(second.try_read(&mut answer).is_err(), "the second has no place");
-    drop(first);
-    second.read_exact(&mut answer).await.expect("the second is served in its turn");
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
 }
 

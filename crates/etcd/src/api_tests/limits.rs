@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::raw::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, GOAWAY, HEADERS, PING,
-    RST_STREAM, Raw, SETTINGS, frame, head, message,
+    RST_STREAM, Raw, SETTINGS, WINDOW_UPDATE, frame, head, message,
 };
 use super::support::{Fake, Server};
 use super::watch_support::{Watching, on};
@@ -15,8 +15,6 @@ use crate::Settings;
 use crate::proto::etcdserverpb::RangeRequest;
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
-
-const WINDOW_UPDATE: u8 = 8;
 
 const REFUSED_STREAM: u32 = 7;
 
@@ -88,8 +86,8 @@ async fn a_message_that_does_not_arrive_is_refused() {
     tokio::time::pause();
     for _ in 0..2 {
         let end = raw.until(|frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0).await;
-        let end = end.expect("the server goes on").payload;
-        assert!(end.windows(11).any(|word| word == b"grpc-status"), "{end:?}");
+        let end = end.expect("the server goes on");
+        assert!(end.has_field("grpc-status=14"), "{end:?}");
     }
 }
 
@@ -118,8 +116,8 @@ async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
         for stream in [0, 1] {
             raw.send(&frame(WINDOW_UPDATE, 0, stream, &(1_u32 << 30).to_be_bytes())).await;
         }
-        let end = raw.until(|frame| frame.kind == HEADERS).await.expect("it has trailers").payload;
-        assert_eq!(end.windows(6).any(|word| word == b"slowly"), is_ended, "{end:?}");
+        let end = raw.until(|frame| frame.kind == HEADERS).await.expect("it has trailers");
+        assert_eq!(end.fields.iter().any(|field| field.contains("slowly")), is_ended, "{end:?}");
     }
 }
 

@@ -1,7 +1,5 @@
 //! `Maintenance.Snapshot`.
 
-use std::time::Duration;
-
 use jangada_kv::auth::{AuthCommand, PasswordHash};
 use jangada_kv::{AlarmAction, AlarmKind, Command, DeleteRangeRequest, LeaseCommand, PutRequest};
 use jangada_store::Store;
@@ -73,19 +71,16 @@ async fn snapshot_streams_the_whole_file() {
 }
 
 #[tokio::test]
-async fn snapshots_of_one_client_are_sent_one_at_a_time() {
+async fn an_unread_snapshot_does_not_delay_another_of_the_same_client() {
     let server = Server::start().await;
     for n in 0..8 {
         put(&server.fake, &format!("{n}"), &"x".repeat(1 << 20), 0);
     }
+    let mut first = MaintenanceClient::new(server.channel().await);
+    let _unread = first.snapshot(pb::SnapshotRequest {}).await.unwrap();
     let mut maintenance = MaintenanceClient::new(server.channel().await);
-    let first = maintenance.snapshot(pb::SnapshotRequest {}).await.expect("it is served");
-    let mut other = maintenance.clone();
-    let mut second = std::pin::pin!(other.snapshot(pb::SnapshotRequest {}));
-    let soon = tokio::time::timeout(Duration::from_millis(100), &mut second).await;
-    assert!(soon.is_err(), "it waits");
-    drop(first);
-    let _second = second.await.expect("it is served");
+    let mut second = maintenance.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
+    assert!(second.message().await.unwrap().is_some());
 }
 
 #[tokio::test]

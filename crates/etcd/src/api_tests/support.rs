@@ -14,7 +14,6 @@ use jangada_ops::{Cluster, MembershipError, RequestError, Runtime, Startup, Stat
 use jangada_store::{ExportError, Exported, Sizes, Store};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
@@ -399,8 +398,8 @@ impl Server {
         let address = listener.local_addr().expect("the listener is bound");
         let shutdown = service.shutdown().clone();
         let (stop, stopped) = oneshot::channel();
-        let (listener, calls) = (ClientListener::Tcp(listener), Handle::current());
-        let task = tokio::spawn(serve_secured(service, listener, Security::Plain, calls, async {
+        let listener = ClientListener::Tcp(listener);
+        let task = tokio::spawn(serve_secured(service, listener, Security::Plain, async {
             let _ = stopped.await;
         }));
         Server { fake, address, shutdown, stop: Some(stop), task }

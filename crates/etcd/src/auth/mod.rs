@@ -83,7 +83,7 @@ impl<'a> Credentials<'a> {
     }
 
     /// The token, from gRPC's header or from `authorization`, where the scheme is optional.
-    fn token(&self) -> Option<&'a [u8]> {
+    pub(crate) fn token(&self) -> Option<&'a [u8]> {
         let token = self.headers.get("token").or_else(|| self.headers.get("authorization"))?;
         let token = token.as_bytes();
         Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
@@ -225,7 +225,8 @@ impl Guard {
         matches!(self.tokens, Tokens::Jwt(_))
     }
 
-    fn read_token<B: MemberApi>(&self, api: &B, token: &[u8]) -> Option<AuthInfo> {
+    /// The user of a token, if this member's state confirms it.
+    pub(crate) fn read_token<B: MemberApi>(&self, api: &B, token: &[u8]) -> Option<AuthInfo> {
         match &self.tokens {
             Tokens::Simple(tokens) => {
                 tokens.read(api.store().read().auth(), api.time_ms(), token).ok()
@@ -260,15 +261,18 @@ impl Guard {
         if now.map(|now| now.generation) != Some(generation) {
             return Err(TokenIssueError::Changed);
         }
+        let (revision, auth_revision) = (guard.revision(), auth.revision());
         let token = match &self.tokens {
             Tokens::Simple(tokens) => {
                 tokens.issue(auth, api.time_ms(), user).ok_or(TokenIssueError::WithoutKey)?
             }
             Tokens::Jwt(jwt) => {
-                jwt.issue(user, auth.revision()).ok_or(TokenIssueError::VerifyOnly)?
+                // Signing can take milliseconds, for which no command must wait.
+                drop(guard);
+                jwt.issue(user, auth_revision).ok_or(TokenIssueError::VerifyOnly)?
             }
         };
-        Ok((token, guard.revision()))
+        Ok((token, revision))
     }
 
     /// Checks what a method requires of its caller, before the message is examined.
@@ -357,7 +361,7 @@ impl Guard {
     }
 
     /// As [`Guard::authorize`]. Also returns the user, while authentication is enabled.
-    async fn authorize_caller<B: MemberApi>(
+    pub(crate) async fn authorize_caller<B: MemberApi>(
         &self,
         api: &B,
         credentials: Credentials<'_>,

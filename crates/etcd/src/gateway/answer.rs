@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use jangada_listen::backlog::Backlog;
+use jangada_listen::Share;
 use jangada_store::MemberApi;
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
@@ -51,10 +51,10 @@ pub(super) async fn unary<B: MemberApi>(
     }
     let message = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
     drop(pieces);
-    // Counts towards the backlog while it waits.
-    let message = context.backlog.count_text(message);
+    // Counts while it waits for a processor.
+    let message = context.share.count_response(message);
     let text = translator.write(&described.output(), message, [""; 2]).await?;
-    Ok(context.backlog.count_text(text).into())
+    Ok(context.share.count_response(text).into())
 }
 
 /// The next bytes of a response; `None` once the call has ended well.
@@ -113,7 +113,7 @@ impl<B: MemberApi> Conversion<B> {
             let convert = move || transcoder.push(&piece, &mut json).map(|()| (transcoder, json));
             (transcoder, json) = context.work_on(bytes, convert).await?;
         }
-        let frame = Frame::data(context.backlog.count_text(json.into()));
+        let frame = Frame::data(context.share.count_response(json.into()));
         Ok(Some((frame, Conversion { context, body, input, transcoder, json: Vec::new() })))
     }
 }
@@ -152,22 +152,22 @@ impl Splitter {
     }
 }
 
-/// Converts the messages of a stream to lines, within the backlog of its connection.
+/// Converts the messages of a stream to lines, within the memory for responses.
 #[derive(Clone)]
 pub(super) struct LineWriter {
     pub(super) translator: Translator,
-    pub(super) backlog: Backlog,
+    pub(super) share: Share,
     pub(super) kind: MessageDescriptor,
-    /// Set for watches, whose shared events the backlog does not count.
+    /// Set for watches, whose shared events the limiter does not count.
     pub(super) are_shared: bool,
 }
 
 impl LineWriter {
     async fn write(self, parts: Vec<Bytes>) -> Result<Bytes, Status> {
         let bytes = parts.iter().map(Bytes::len).sum();
-        let _copy = if self.are_shared { self.backlog.reserve(bytes).await } else { None };
+        let _copy = self.share.room_for_response(if self.are_shared { bytes } else { 0 }).await;
         let line = self.translator.write(&self.kind, parts.concat().into(), LINE).await?;
-        Ok(self.backlog.count_text(line))
+        Ok(self.share.count_response(line))
     }
 }
 

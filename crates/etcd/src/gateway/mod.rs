@@ -93,9 +93,9 @@ async fn answer_post<B: MemberApi>(
     let on_invalid = if method == Method::Watch { OnInvalid::Cancel } else { OnInvalid::End };
     let limit = message_bytes_max(context);
     let translator = Translator::new(context);
-    let budget = context.share.budget().clone();
+    let share = context.share.clone();
     let kind = described.input();
-    let mut messages = JsonMessages::new(body, kind, limit, on_invalid, translator.clone(), budget);
+    let mut messages = JsonMessages::new(body, kind, limit, on_invalid, translator.clone(), share);
     let remote = sender.remote.as_ref().map(|remote| &remote.0);
     let credentials = Credentials::of_metadata(&sender.metadata).from(remote);
     let flow = method.description().flow;
@@ -133,9 +133,9 @@ async fn answer_post<B: MemberApi>(
     }
     let begun = match answering.await {
         Ok(body) => {
-            let (backlog, kind) = (context.backlog.clone(), described.output());
+            let (share, kind) = (context.share.clone(), described.output());
             let are_shared = method == Method::Watch;
-            let writer = answer::LineWriter { translator, backlog, kind, are_shared };
+            let writer = answer::LineWriter { translator, share, kind, are_shared };
             answer::Lines::begin(body, writer, deadline, refusal, errors).await
         }
         Err(status) => Err(status),
@@ -157,8 +157,7 @@ async fn call_grpc<B: MemberApi>(
     let row = method.description();
     let path = format!("/{}/{}", row.service, row.name);
     let messages = RequestBody::Local(Box::pin(messages));
-    let answer = grpc::answer(context, &path, credentials, messages).await;
-    let response = grpc::framing::response(answer);
+    let response = grpc::answer(context, &path, credentials, messages).await;
     match Status::from_header_map(response.headers()) {
         Some(status) if status.code() != Code::Ok => Err(status),
         _ => Ok(response.into_body()),

@@ -12,16 +12,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::FutureExt;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
-use jangada_http2::{Budget, Taken};
-use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use jangada_listen::{Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share};
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
 use tonic::Status;
 
 use super::translate::{Pending, Translator};
-use crate::context::INLINE_BYTES_MAX;
+use crate::context::ANONYMOUS_BYTES_MAX;
 use crate::grpc::body::BodyError;
 use crate::grpc::{framing, message_timed_out};
 use crate::http_common::HttpBody;
@@ -87,12 +87,11 @@ pub(super) struct JsonMessages {
     pending: Pending,
     /// A converted message with its prefix.
     ready: Option<Bytes>,
-    /// The client's memory budget.
-    budget: Budget,
-    /// What a large value has taken from the budget.
-    taken: Option<Taken>,
-    /// Set while a large value waits for the budget.
-    reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    share: Share,
+    /// The memory for a large value.
+    taken: Option<Grant>,
+    /// Set while a large value waits for that memory.
+    reservation: Option<Pin<Box<dyn Future<Output = Grant> + Send>>>,
     /// The timeout for the rest of the current value.
     deadline: Option<Pin<Box<Sleep>>>,
     /// Whether no further value will be read.
@@ -108,7 +107,7 @@ impl JsonMessages {
         limit: usize,
         on_invalid: OnInvalid,
         translator: Translator,
-        budget: Budget,
+        share: Share,
     ) -> Self {
         JsonMessages {
             body,
@@ -121,7 +120,7 @@ impl JsonMessages {
             translator,
             pending: Pending::default(),
             ready: None,
-            budget,
+            share,
             taken: None,
             reservation: None,
             deadline: None,
@@ -141,9 +140,9 @@ impl JsonMessages {
         self.refusal.clone()
     }
 
-    /// Starts reading the first value. Returns whether it is small enough to convert inline.
+    /// Starts reading the first value. Returns whether it is small enough to convert for anyone.
     pub(super) async fn begin(&mut self) -> Result<bool, Status> {
-        while self.value.is_none() && !self.is_over && self.buffer.len() <= INLINE_BYTES_MAX {
+        while self.value.is_none() && !self.is_over && self.buffer.len() <= ANONYMOUS_BYTES_MAX {
             self.value = match self.next_value(More::May) {
                 Some(value) => Some(value),
                 None if self.more().await? => None,
@@ -151,12 +150,12 @@ impl JsonMessages {
             };
         }
         let bytes = self.value.as_ref().map_or(self.buffer.len(), Bytes::len);
-        Ok(bytes <= INLINE_BYTES_MAX)
+        Ok(bytes <= ANONYMOUS_BYTES_MAX)
     }
 
-    /// Reads a call's single request. The call must keep the returned budget as long as the
+    /// Reads a call's single request. The call must keep the returned grant as long as the
     /// message.
-    pub(super) async fn read_single(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
+    pub(super) async fn read_single(&mut self, rest: Rest) -> Result<Option<Grant>, Status> {
         let first = self.first_value().await?;
         self.is_over = true;
         let message = match first {
@@ -173,7 +172,7 @@ impl JsonMessages {
         Ok(taken)
     }
 
-    /// Reads the body to its end. It keeps nothing, because these bytes are outside the budget.
+    /// Reads the body to its end. It keeps nothing, because these bytes are not counted.
     async fn skip_rest(&mut self) -> Result<(), Status> {
         let mut left = self.limit;
         while let Some(frame) = self.body.frame().await {
@@ -228,7 +227,7 @@ impl JsonMessages {
         std::future::poll_fn(|context| self.poll_more(context)).await
     }
 
-    /// Waits until there are more bytes to scan, within the timeout and the budget. Returns false
+    /// Waits until there are more bytes to scan, within the timeout and the memory. Returns false
     /// at the end of the body.
     fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         if self.scanner.scanned < self.buffer.len() {
@@ -248,12 +247,9 @@ impl JsonMessages {
                 return Poll::Ready(Err(message_timed_out()));
             }
         }
-        if self.buffer.len() > UNCHECKED_BYTES_MAX && self.taken.is_none() {
-            let (budget, limit) = (&self.budget, self.limit);
-            let reservation = self.reservation.get_or_insert_with(|| {
-                let budget = budget.clone();
-                Box::pin(async move { budget.take(limit).await })
-            });
+        if self.buffer.len() > SMALL_BYTES && self.taken.is_none() {
+            let reserve = || self.share.reserve(Resource::Requests, self.limit).boxed();
+            let reservation = self.reservation.get_or_insert_with(reserve);
             self.taken = Some(ready!(reservation.as_mut().poll(context)));
             self.reservation = None;
         }
@@ -298,7 +294,7 @@ impl JsonMessages {
         }
     }
 
-    /// Frames a converted message for the call, and releases its budget.
+    /// Frames a converted message for the call, and releases its memory.
     fn push(&mut self, message: &[u8]) -> Result<(), Status> {
         let mut framed = BytesMut::with_capacity(framing::PREFIX_BYTES + message.len());
         framed.put_slice(&framing::prefix(message.len())?);
@@ -453,8 +449,7 @@ mod tests {
         let pieces = text.as_bytes().chunks(piece_bytes).map(Bytes::from_static).collect();
         let kind = described(Method::LeaseKeepAlive).input();
         let body = HttpBody::new(Pieces(pieces));
-        let budget = Budget::new(1 << 20, 1 << 20);
-        JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), budget)
+        JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), Share::UNLIMITED)
     }
 
     async fn ids(mut messages: JsonMessages) -> (Vec<i64>, Option<String>) {

@@ -1,5 +1,5 @@
 //! Runs JSON conversions: inline for small messages, and on another thread for large ones, which
-//! would hold up the event thread.
+//! would hold up the other calls of their connection.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -84,7 +84,6 @@ pub(super) fn open<B: MemberApi>(
         let Ok(stream) = upgrade.await else { return };
         let socket = WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config));
         let conversation = relay(&context, method, sender, socket.await, meter.as_ref());
-        let conversation = jangada_http2::take_turns(context.share.budget(), conversation);
         match &slot {
             Some(slot) => {
                 slot.hold(conversation).await;

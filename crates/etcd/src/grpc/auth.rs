@@ -7,8 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use jangada_kv::auth::{
-    Access, AuthCommand, PasswordHash, Permission, PermissionKind, ROOT_ROLE, TOKEN_KEY_BYTES,
-    TokenKey,
+    Access, Auth, AuthCommand, PasswordHash, Permission, PermissionKind, ROOT_ROLE,
+    TOKEN_KEY_BYTES, TokenKey,
 };
 use jangada_kv::{Command, CommandResponse};
 use jangada_store::MemberApi;
@@ -264,16 +264,24 @@ pub(crate) async fn authenticate<B: MemberApi>(
     Err(ApiError::AuthOldRevision.into())
 }
 
-/// Waits for a read index, then authorises a read of users or roles. Returns the response header.
-async fn authorize_read<B: MemberApi>(
+/// Waits for a read index, then reads users or roles from the state that has authorised the read.
+/// Also returns the response header.
+async fn read_authorized<B: MemberApi, T>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     access: Access<'_>,
-) -> Result<Option<pb::ResponseHeader>, Status> {
+    read: impl FnOnce(&Auth) -> T,
+) -> Result<(Option<pb::ResponseHeader>, T), Status> {
     kv::barrier(context).await?;
-    context.guard.authorize(&context.api, credentials, access).await?;
-    let revision = context.api.store().read().revision();
-    Ok(Some(header(&context.api, revision)))
+    let store = context.api.store();
+    loop {
+        let authorized = context.guard.authorize(&context.api, credentials, access).await?;
+        let guard = store.read();
+        // Permissions may have changed between the two looks at the store.
+        if authorized.still_holds(store).is_ok() {
+            return Ok((Some(header(&context.api, guard.revision())), read(guard.auth())));
+        }
+    }
 }
 
 pub(crate) async fn status<B: MemberApi>(
@@ -282,7 +290,7 @@ pub(crate) async fn status<B: MemberApi>(
     _: Bytes,
 ) -> Result<Bytes, Status> {
     let header = if context.settings.version.is_before(3, 7) {
-        authorize_read(context, credentials, Access::Root).await?
+        read_authorized(context, credentials, Access::Root, |_| ()).await?.0
     } else {
         // Since etcd 3.7, a client may ask whether it has to log in.
         kv::barrier(context).await?;
@@ -302,12 +310,12 @@ pub(crate) async fn user_get<B: MemberApi>(
     request: Received<pb::AuthUserGetRequest>,
 ) -> Result<Bytes, Status> {
     let request = request.message;
-    let header = authorize_read(context, credentials, Access::User(&request.name)).await?;
-    let roles = {
-        let guard = context.api.store().read();
-        let user = guard.auth().users().get(&request.name);
-        user.ok_or(ApiError::UserNotFound)?.roles.iter().cloned().collect()
+    let read = |auth: &Auth| -> Option<Vec<String>> {
+        Some(auth.users().get(&request.name)?.roles.iter().cloned().collect())
     };
+    let access = Access::User(&request.name);
+    let (header, roles) = read_authorized(context, credentials, access, read).await?;
+    let roles = roles.ok_or(ApiError::UserNotFound)?;
     framing::encode(&pb::AuthUserGetResponse { header, roles })
 }
 
@@ -316,8 +324,8 @@ pub(crate) async fn user_list<B: MemberApi>(
     credentials: Credentials<'_>,
     _: Bytes,
 ) -> Result<Bytes, Status> {
-    let header = authorize_read(context, credentials, Access::Root).await?;
-    let users = context.api.store().read().auth().users().keys().cloned().collect();
+    let read = |auth: &Auth| -> Vec<String> { auth.users().keys().cloned().collect() };
+    let (header, users) = read_authorized(context, credentials, Access::Root, read).await?;
     framing::encode(&pb::AuthUserListResponse { header, users })
 }
 
@@ -327,11 +335,9 @@ pub(crate) async fn role_get<B: MemberApi>(
     request: Received<pb::AuthRoleGetRequest>,
 ) -> Result<Bytes, Status> {
     let request = request.message;
-    let header = authorize_read(context, credentials, Access::Role(&request.role)).await?;
-    let perm = {
-        let guard = context.api.store().read();
-        let role = guard.auth().roles().get(&request.role).ok_or(ApiError::RoleNotFound)?;
-        if request.role == ROOT_ROLE {
+    let read = |auth: &Auth| -> Option<Vec<authpb::Permission>> {
+        let role = auth.roles().get(&request.role)?;
+        Some(if request.role == ROOT_ROLE {
             // `root` may do everything, whatever was granted.
             vec![authpb::Permission {
                 perm_type: authpb::permission::Type::Readwrite as i32,
@@ -340,8 +346,11 @@ pub(crate) async fn role_get<B: MemberApi>(
             }]
         } else {
             role.permissions.iter().map(permission_to_proto).collect()
-        }
+        })
     };
+    let access = Access::Role(&request.role);
+    let (header, perm) = read_authorized(context, credentials, access, read).await?;
+    let perm = perm.ok_or(ApiError::RoleNotFound)?;
     framing::encode(&pb::AuthRoleGetResponse { header, perm })
 }
 
@@ -358,7 +367,7 @@ pub(crate) async fn role_list<B: MemberApi>(
     credentials: Credentials<'_>,
     _: Bytes,
 ) -> Result<Bytes, Status> {
-    let header = authorize_read(context, credentials, Access::Root).await?;
-    let roles = context.api.store().read().auth().roles().keys().cloned().collect();
+    let read = |auth: &Auth| -> Vec<String> { auth.roles().keys().cloned().collect() };
+    let (header, roles) = read_authorized(context, credentials, Access::Root, read).await?;
     framing::encode(&pb::AuthRoleListResponse { header, roles })
 }

@@ -5,7 +5,6 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use tonic::Status;
 
 use crate::grpc::{OnceThenPending, Outgoing, framing};
 use crate::http_common::HttpBody;
@@ -14,7 +13,7 @@ pub(crate) use crate::http_common::{BodyError, StreamBody};
 /// The body of a request.
 pub(crate) enum RequestBody {
     /// From a client's HTTP/2 connection.
-    Wire(jangada_http2::Incoming),
+    Wire(jangada_listen::http2::Incoming),
     /// From the JSON gateway.
     Local(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError> + Send>>),
 }
@@ -90,7 +89,7 @@ impl http_body::Body for Body {
             }
             Body::Trailers => {
                 *self = Body::Empty;
-                Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&Status::ok(""))))))
+                Poll::Ready(Some(Ok(Frame::trailers(framing::success_trailers()))))
             }
             Body::OnceThenPending(once_then_pending) => {
                 once_then_pending.poll(context).map(|response| response.map(Ok))

@@ -1,15 +1,24 @@
-//! Builds the responses whose keys are read from the history: those of transactions, and previous
-//! values (`docs/adr/021-deferred-reads.md`).
+//! Builds the responses that return keys: those of ranges and transactions, and previous values,
+//! which are read from the history (`docs/adr/021-deferred-reads.md`).
 //!
-//! A short response is read at once. Any other is put together on another thread, in pieces, whose
-//! large values are read only when the connection takes them.
+//! A response is put together in steps, none of which holds the store's lock or a processor for
+//! long. Its large values are read only when the connection takes them.
+//!
+//! Its size is not known in advance, and waiting for memory before every read would put small reads
+//! behind large ones. So a response takes memory as it grows. If none is left, it gives back what
+//! it has, waits, and begins again. Waiting with a part of the memory could deadlock.
 
-use jangada_kv::{CommandResponse, DeferredResponse, KvError, RangeSlices, ReadHandle};
+use futures_util::future::BoxFuture;
+use jangada_kv::{
+    CommandResponse, DeferredResponse, KeyValue, KvError, ListPart, RangeRequest, RangeSlices,
+    ReadHandle, SortTarget,
+};
+use jangada_listen::{Grant, Resource, SMALL_BYTES};
 use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::encoded_response::{EncodedResponse, MessageEncoder, RANGE_KVS};
-use super::framing;
+use super::{framing, header::header};
 use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
@@ -31,6 +40,20 @@ const RESPONSE_TXN: u8 = 4;
 /// That spares a small response a second change of threads, and brings single keys back into the
 /// cache.
 const READ_AT_ONCE_BYTES: usize = 512 << 10;
+
+/// The slices of a response that are read in its connection's task, unless they need the disk. That
+/// is enough to sort a short range, and takes some hundred microseconds at most.
+const INLINE_SLICES: usize = 2;
+
+/// The most slices in one step on another thread: a few milliseconds of work.
+const STEP_SLICES: usize = 16;
+
+/// The memory that sorting takes for each key that may be returned, in bytes.
+const RANKED_KEY_BYTES: usize = 192;
+
+/// Attempts of a read of the latest state, which starts again if its revision is compacted
+/// meanwhile.
+pub(super) const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Why a response could not be built.
 pub(super) enum BuildError {
@@ -98,134 +121,334 @@ pub(super) fn encode_complete(
     }
 }
 
-/// Puts one response together. It waits for the disk, so it must not run on the event thread.
-pub(super) struct ResponseBuilder<'a> {
-    store: &'a ReadHandle,
-    /// The memory that the keys take so far. Large values stay where they are, and do not count.
-    bytes: usize,
-    bytes_max: usize,
+/// Reads a range, and encodes the response.
+pub(super) async fn range_response<B: MemberApi>(
+    context: &Context<B>,
+    range: &RangeRequest,
+) -> Result<EncodedResponse, BuildError> {
+    let mut builder = ResponseBuilder::new(context, usize::MAX);
+    if range.sort_target != SortTarget::Key {
+        let examined = context.api.store().read().keys_examined_by(range);
+        // The ranking keeps up to twice the limit.
+        let kept = u64::try_from(range.limit).ok().filter(|limit| *limit > 0);
+        builder.expect_sort(kept.map_or(examined, |limit| examined.min(limit.saturating_mul(2))));
+    }
+    let mut attempts = 1;
+    loop {
+        match builder.of_range(range).await {
+            Err(Interrupted::NoRoom) => builder.wait_for_room().await,
+            Err(Interrupted::Failed(BuildError::Read(KvError::Compacted)))
+                if range.revision <= 0 && attempts < READ_ATTEMPTS_MAX =>
+            {
+                attempts += 1;
+                builder.restart();
+            }
+            Err(Interrupted::Failed(error)) => return Err(error),
+            Ok(response) => return Ok(response),
+        }
+    }
 }
 
-impl ResponseBuilder<'_> {
-    /// The response is refused once its keys take more than `bytes_max` of memory.
-    pub(super) fn new(store: &ReadHandle, bytes_max: usize) -> ResponseBuilder<'_> {
-        ResponseBuilder { store, bytes: 0, bytes_max }
+/// Reads the keys for the response to a put, a deletion or a transaction, and encodes it. The
+/// response is refused once its keys take more than `bytes_max` of memory.
+pub(super) async fn deferred_response<B: MemberApi>(
+    context: &Context<B>,
+    deferred: &DeferredResponse,
+    header: pb::ResponseHeader,
+    bytes_max: usize,
+) -> Result<EncodedResponse, BuildError> {
+    let mut builder = ResponseBuilder::new(context, bytes_max);
+    loop {
+        match builder.of_deferred(deferred, header).await {
+            Err(Interrupted::NoRoom) => builder.wait_for_room().await,
+            Err(Interrupted::Failed(error)) => return Err(error),
+            Ok(response) => return Ok(response),
+        }
+    }
+}
+
+/// Why an attempt to build a response has ended early.
+enum Interrupted {
+    /// Other responses have used up the memory.
+    NoRoom,
+    Failed(BuildError),
+}
+
+impl From<KvError> for Interrupted {
+    fn from(error: KvError) -> Interrupted {
+        Interrupted::Failed(BuildError::Read(error))
+    }
+}
+
+impl From<Status> for Interrupted {
+    fn from(status: Status) -> Interrupted {
+        Interrupted::Failed(BuildError::TooLarge(status))
+    }
+}
+
+/// The keys of one step.
+enum Keys {
+    Loaded(Vec<KeyValue>),
+    /// Their large values may still be on the disk.
+    Parts(Vec<ListPart>),
+}
+
+/// For each operation of a deferred response, the keys that it lacks.
+type Reads<'a> = dyn Iterator<Item = Option<RangeSlices>> + Send + 'a;
+
+/// Puts one response together.
+struct ResponseBuilder<'a, B> {
+    context: &'a Context<B>,
+    /// The memory from the limiter.
+    memory: Grant,
+    /// The memory that this attempt holds, in bytes.
+    held: usize,
+    /// What an attempt holds before it has read anything.
+    held_at_first: usize,
+    /// The memory that the keys add to that of the store. Large values stay where they are.
+    bytes: usize,
+    bytes_max: usize,
+    /// How many more slices may be read in the connection's task.
+    inline_slices: usize,
+    /// Whether a slice has needed the disk. The later ones then most likely do too.
+    needs_disk: bool,
+}
+
+impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
+    fn new(context: &'a Context<B>, bytes_max: usize) -> Self {
+        ResponseBuilder {
+            context,
+            memory: context.share.nothing_of(Resource::Responses),
+            held: 0,
+            held_at_first: 0,
+            bytes: 0,
+            bytes_max,
+            inline_slices: INLINE_SLICES,
+            needs_disk: false,
+        }
+    }
+
+    /// Counts the memory for sorting this many keys.
+    fn expect_sort(&mut self, keys: u64) {
+        self.held_at_first = (keys as usize).saturating_mul(RANKED_KEY_BYTES);
+        self.restart();
+    }
+
+    fn restart(&mut self) {
+        (self.held, self.bytes) = (self.held_at_first, 0);
+    }
+
+    /// Waits for twice the memory that the last attempt needed, so that few attempts are wasted.
+    async fn wait_for_room(&mut self) {
+        self.memory.resize(0);
+        self.memory = self.context.share.reserve(Resource::Responses, 2 * self.held).await;
+        self.restart();
     }
 
     /// The response to a range. Its header gets the revision at which the range began.
-    pub(super) fn of_range(
-        mut self,
-        mut slices: RangeSlices,
-        header: pb::ResponseHeader,
-    ) -> Result<EncodedResponse, BuildError> {
-        let mut keys = MessageEncoder::default();
-        self.keys(&mut keys, RANGE_KVS, &mut slices)?;
-        let header = Some(pb::ResponseHeader { revision: slices.revision(), ..header });
+    async fn of_range(&mut self, range: &RangeRequest) -> Result<EncodedResponse, Interrupted> {
+        self.hold(0)?;
+        let (slices, first) = self.step(RangeSlices::new(range.clone())).await?;
+        let header = Some(header(&self.context.api, slices.revision()));
         let mut message = MessageEncoder::of(&pb::RangeResponse { header, ..Default::default() });
-        message.append(keys);
+        self.append(&mut message, RANGE_KVS, first)?;
+        let slices = self.keys(&mut message, RANGE_KVS, slices).await?;
         message.fields(&range_end(&slices));
-        message.finish().map_err(BuildError::TooLarge)
+        Ok(message.finish()?)
     }
 
     /// The response to a put, a deletion or a transaction.
-    pub(super) fn of_deferred(
-        mut self,
+    async fn of_deferred(
+        &mut self,
         deferred: &DeferredResponse,
         header: pb::ResponseHeader,
-    ) -> Result<EncodedResponse, BuildError> {
+    ) -> Result<EncodedResponse, Interrupted> {
         let reads = &mut deferred.reads();
         let message = match deferred.outline().clone() {
             CommandResponse::Put(put) => {
-                self.previous(&convert::put_response(put, header), PUT_PREV_KV, reads)
+                self.previous(&convert::put_response(put, header), PUT_PREV_KV, reads).await
             }
             CommandResponse::DeleteRange(delete) => {
-                self.previous(&convert::delete_response(delete, header), DELETE_PREV_KVS, reads)
+                let outline = convert::delete_response(delete, header);
+                self.previous(&outline, DELETE_PREV_KVS, reads).await
             }
-            CommandResponse::Txn(txn) => self.txn(convert::txn_response(txn, header), reads),
+            CommandResponse::Txn(txn) => self.txn(convert::txn_response(txn, header), reads).await,
             other => panic!("{other:?} returns no keys"),
         };
-        message?.finish().map_err(BuildError::TooLarge)
+        Ok(message?.finish()?)
     }
 
-    /// Encodes a transaction's response. `outline` lacks the keys; `reads` yields them, one item
-    /// for each operation.
-    fn txn(
-        &mut self,
+    /// Encodes a transaction's response, whose `outline` lacks the keys. The future is boxed
+    /// because transactions nest.
+    fn txn<'b>(
+        &'b mut self,
         mut outline: pb::TxnResponse,
-        reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, BuildError> {
+        reads: &'b mut Reads<'_>,
+    ) -> BoxFuture<'b, Result<MessageEncoder, Interrupted>> {
         use pb::response_op::Response;
-        let responses = std::mem::take(&mut outline.responses);
-        let mut message = MessageEncoder::of(&outline);
-        for response in responses.into_iter().filter_map(|operation| operation.response) {
-            let (variant, response) = match response {
-                Response::ResponseRange(range) => (RESPONSE_RANGE, self.range(&range, reads)?),
-                Response::ResponsePut(put) => {
-                    (RESPONSE_PUT, self.previous(&put, PUT_PREV_KV, reads)?)
-                }
-                Response::ResponseDeleteRange(delete) => {
-                    (RESPONSE_DELETE_RANGE, self.previous(&delete, DELETE_PREV_KVS, reads)?)
-                }
-                Response::ResponseTxn(nested) => (RESPONSE_TXN, self.txn(nested, reads)?),
-            };
-            let mut operation = MessageEncoder::default();
-            operation.nested(variant, response);
-            message.nested(TXN_RESPONSES, operation);
-        }
-        Ok(message)
+        Box::pin(async move {
+            let responses = std::mem::take(&mut outline.responses);
+            let mut message = MessageEncoder::of(&outline);
+            for response in responses.into_iter().filter_map(|operation| operation.response) {
+                let (variant, response) = match response {
+                    Response::ResponseRange(range) => {
+                        (RESPONSE_RANGE, self.range(&range, reads).await?)
+                    }
+                    Response::ResponsePut(put) => {
+                        (RESPONSE_PUT, self.previous(&put, PUT_PREV_KV, reads).await?)
+                    }
+                    Response::ResponseDeleteRange(delete) => (
+                        RESPONSE_DELETE_RANGE,
+                        self.previous(&delete, DELETE_PREV_KVS, reads).await?,
+                    ),
+                    Response::ResponseTxn(nested) => (RESPONSE_TXN, self.txn(nested, reads).await?),
+                };
+                let mut operation = MessageEncoder::default();
+                operation.nested(variant, response);
+                message.nested(TXN_RESPONSES, operation);
+            }
+            Ok(message)
+        })
     }
 
-    fn range(
+    async fn range(
         &mut self,
         outline: &pb::RangeResponse,
-        reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, BuildError> {
-        let mut slices = reads.next().flatten().expect("a transaction defers all its ranges");
+        reads: &mut Reads<'_>,
+    ) -> Result<MessageEncoder, Interrupted> {
+        let slices = reads.next().flatten().expect("a transaction defers all its ranges");
         let mut message = MessageEncoder::of(outline);
-        self.keys(&mut message, RANGE_KVS, &mut slices)?;
+        let slices = self.keys(&mut message, RANGE_KVS, slices).await?;
         message.fields(&range_end(&slices));
         Ok(message)
     }
 
     /// Encodes the response to a put or a deletion. The previous values are its last field.
-    fn previous(
+    async fn previous(
         &mut self,
         outline: &impl prost::Message,
         field: u8,
-        reads: &mut dyn Iterator<Item = Option<RangeSlices>>,
-    ) -> Result<MessageEncoder, BuildError> {
+        reads: &mut Reads<'_>,
+    ) -> Result<MessageEncoder, Interrupted> {
         let mut message = MessageEncoder::of(outline);
-        if let Some(mut slices) = reads.next().flatten() {
-            self.keys(&mut message, field, &mut slices)?;
+        if let Some(slices) = reads.next().flatten() {
+            self.keys(&mut message, field, slices).await?;
         }
         Ok(message)
     }
 
-    /// Appends all keys of `slices` as the repeated field `field`, within the memory limit.
-    fn keys(
+    /// Appends the remaining keys of `slices` as the repeated field `field`.
+    async fn keys(
         &mut self,
         message: &mut MessageEncoder,
         field: u8,
-        slices: &mut RangeSlices,
-    ) -> Result<(), BuildError> {
+        mut slices: RangeSlices,
+    ) -> Result<RangeSlices, Interrupted> {
         while !slices.is_done() {
-            if self.bytes < READ_AT_ONCE_BYTES {
-                let before = message.bytes();
-                message.key_values(field, slices.next(self.store).map_err(BuildError::Read)?);
-                self.bytes += message.bytes() - before;
-            } else {
-                for part in slices.next_parts(self.store).map_err(BuildError::Read)? {
-                    self.bytes +=
-                        message.part(field, part, self.store).map_err(BuildError::Read)?;
-                }
-            }
-            framing::check_length(self.bytes, self.bytes_max).map_err(BuildError::TooLarge)?;
+            let keys;
+            (slices, keys) = self.step(slices).await?;
+            self.append(message, field, keys)?;
         }
-        Ok(())
+        Ok(slices)
+    }
+
+    /// Reads the next keys: at first inline, then on a processor of their own, and on a thread for
+    /// disk reads once they need one.
+    async fn step(&mut self, mut slices: RangeSlices) -> Result<(RangeSlices, Keys), KvError> {
+        let store = self.context.api.store();
+        if !self.needs_disk {
+            let loaded;
+            if self.inline_slices > 0 {
+                self.inline_slices -= 1;
+                loaded = slices.next_in_memory(store);
+            } else {
+                let store = store.clone();
+                let read = move || (next_in_memory(&mut slices, &store), slices);
+                (loaded, slices) = self.context.compute(read).await;
+            }
+            match loaded {
+                Some(kvs) => return Ok((slices, Keys::Loaded(kvs?))),
+                None => self.needs_disk = true,
+            }
+        }
+        let is_early = self.bytes < READ_AT_ONCE_BYTES;
+        let read = move |store: &ReadHandle| {
+            let keys = match is_early {
+                true => Keys::Loaded(slices.next(store)?),
+                false => Keys::Parts(slices.next_parts(store)?),
+            };
+            Ok((slices, keys))
+        };
+        self.context.read_from_disk(read).await
+    }
+
+    /// Appends keys as the repeated field `field`, within the limits on memory.
+    fn append(
+        &mut self,
+        message: &mut MessageEncoder,
+        field: u8,
+        keys: Keys,
+    ) -> Result<(), Interrupted> {
+        let (length, memory) = (message.bytes(), message.memory_bytes());
+        let parts = match keys {
+            Keys::Loaded(kvs) if self.bytes < READ_AT_ONCE_BYTES => {
+                message.key_values(field, kvs);
+                self.bytes += message.bytes() - length;
+                Vec::new()
+            }
+            Keys::Loaded(kvs) if kvs.is_empty() => Vec::new(),
+            Keys::Loaded(kvs) => vec![kvs.into()],
+            Keys::Parts(parts) => parts,
+        };
+        for part in parts {
+            self.bytes += message.part(field, part, self.context.api.store())?;
+        }
+        framing::check_length(self.bytes, self.bytes_max)?;
+        // Stops as soon as the message is too long for gRPC.
+        framing::prefix(message.bytes())?;
+        self.hold(message.memory_bytes() - memory)
+    }
+
+    /// Takes `more` bytes from the limiter, unless the response is still small.
+    fn hold(&mut self, more: usize) -> Result<(), Interrupted> {
+        self.held += more;
+        match self.held < SMALL_BYTES || self.memory.try_grow(self.held) {
+            true => Ok(()),
+            false => Err(Interrupted::NoRoom),
+        }
     }
 }
 
+/// Reads several slices, as long as they are in memory and short. `None` if the first is on the
+/// disk.
+fn next_in_memory(
+    slices: &mut RangeSlices,
+    store: &ReadHandle,
+) -> Option<Result<Vec<KeyValue>, KvError>> {
+    let (mut kvs, mut bytes) = (Vec::new(), 0);
+    for read in 0..STEP_SLICES {
+        match slices.next_in_memory(store) {
+            None if read == 0 => return None,
+            None => break,
+            Some(Err(error)) => return Some(Err(error)),
+            Some(Ok(slice)) => {
+                bytes += bytes_of(&slice);
+                kvs.extend(slice);
+            }
+        }
+        if slices.is_done() || bytes >= READ_AT_ONCE_BYTES {
+            break;
+        }
+    }
+    Some(Ok(kvs))
+}
+
+/// The bytes of these keys and values.
+pub(super) fn bytes_of(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+}
+
 /// The fields of a range's response that follow its keys.
-pub(super) fn range_end(slices: &RangeSlices) -> pb::RangeResponse {
+fn range_end(slices: &RangeSlices) -> pb::RangeResponse {
     pb::RangeResponse { more: slices.more(), count: slices.count(), ..Default::default() }
 }

@@ -85,11 +85,10 @@ pub(crate) async fn leader<B: MemberApi>(
     kv::barrier(context).await?;
     let prefix = lock_queue::prefix_of(&request.message.name);
     let mut user = lock_queue::begin(context, credentials, &prefix).await?;
-    context.backlog.room().await;
     let (revision, first) = lock_queue::holder(context, &prefix).await?;
     lock_queue::check(context, &mut user, &prefix)?;
     let leader = first.ok_or_else(|| Status::unknown(NO_LEADER))?;
-    framing::encode(&leader_response(context, revision, leader))
+    leader_response(context, revision, leader).await
 }
 
 /// Streams the current leader, then each new leader and each new value. Skips changes that a later
@@ -120,14 +119,13 @@ async fn send_leaders<B: MemberApi>(
     let changes = Changes::under(&context, &prefix);
     let mut last = None;
     loop {
-        context.backlog.room().await;
         let (revision, first) = lock_queue::holder(&context, &prefix).await?;
         lock_queue::check(&context, &mut user, &prefix)?;
         if let Some(leader) = first {
             let place = (leader.key.clone(), leader.mod_revision);
             if last.as_ref() != Some(&place) {
-                let response = framing::encode(&leader_response(&context, revision, leader))?;
-                outbound.send_encoded(context.backlog.count_text(response)).await?;
+                let response = leader_response(&context, revision, leader).await?;
+                outbound.send_encoded(context.share.count_response(response)).await?;
                 last = Some(place);
             }
         }
@@ -135,13 +133,15 @@ async fn send_leaders<B: MemberApi>(
     }
 }
 
-fn leader_response<B: MemberApi>(
+/// Encodes the response that names a leader, once there is memory for it.
+async fn leader_response<B: MemberApi>(
     context: &Context<B>,
     revision: i64,
     leader: KeyValue,
-) -> pb::LeaderResponse {
+) -> Result<Bytes, Status> {
+    let _room = context.share.room_for_response(leader.key.len() + leader.value.len()).await;
     let header = Some(header(&context.api, revision));
-    pb::LeaderResponse { header, kv: Some(convert::key_value(leader)) }
+    framing::encode(&pb::LeaderResponse { header, kv: Some(convert::key_value(leader)) })
 }
 
 /// The key that a client claims to hold.

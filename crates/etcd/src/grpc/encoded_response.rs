@@ -16,7 +16,7 @@ use futures_util::stream::poll_fn;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, ReadHandle};
-use jangada_listen::backlog::{Backlog, COUNTED_BYTES, Count};
+use jangada_listen::{Grant, Resource, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use prost::encoding::{self, WireType};
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
@@ -51,6 +51,10 @@ const TAIL_BYTES: usize = 13;
 /// piece of their own.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
+/// The memory for values that have been read from the disk and not yet sent. A part has up to a
+/// megabyte, and one is sent while the next is ready.
+const READ_AHEAD_BYTES: usize = 3 << 20;
+
 /// A response message with its length prefix.
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
@@ -71,9 +75,8 @@ impl From<Bytes> for EncodedResponse {
 pub(crate) enum Piece {
     /// Bytes that are ready to be sent.
     Encoded(Bytes),
-    /// Keys, to be encoded as the field with this number. The count is their charge to the
-    /// connection's backlog.
-    Rows(u8, ListPart, Option<Count>),
+    /// Keys, to be encoded as the field with this number. The grant counts their memory.
+    Rows(u8, ListPart, Option<Grant>),
 }
 
 impl Piece {
@@ -88,30 +91,35 @@ impl Piece {
         matches!(self, Piece::Rows(_, part, _) if part.needs_disk())
     }
 
-    /// Charges the piece to the backlog until it has been sent.
-    fn counted_in(self, backlog: &Backlog) -> Piece {
+    /// By how much the piece's memory grows when it is encoded.
+    fn stored_bytes(&self) -> usize {
         match self {
-            Piece::Encoded(part) => Piece::Encoded(backlog.counted(part)),
-            Piece::Rows(field, part, _) => {
-                // Counts in full from the start, since encoding must not wait for room.
-                let count = backlog.count(part.memory_bytes().max(part.encoded_bytes()));
-                Piece::Rows(field, part, Some(count))
-            }
+            Piece::Encoded(_) => 0,
+            Piece::Rows(_, part, _) => part.encoded_bytes().saturating_sub(part.memory_bytes()),
+        }
+    }
+
+    /// Counts the piece's memory, and `more` bytes, until it has been sent.
+    fn counted_in(self, share: &Share, more: usize) -> Piece {
+        let memory = share.charge(Resource::Responses, self.len() - self.stored_bytes() + more);
+        match self {
+            Piece::Encoded(bytes) => Piece::Encoded(memory.attach(bytes)),
+            Piece::Rows(field, part, _) => Piece::Rows(field, part, Some(memory)),
         }
     }
 
     /// The piece's bytes. Values that are not in memory are read on another thread.
     async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
-        let (field, part, count) = match self {
+        let (field, part, memory) = match self {
             Piece::Encoded(bytes) => return Ok(bytes),
-            Piece::Rows(field, part, count) => (field, part, count),
+            Piece::Rows(field, part, memory) => (field, part, memory),
         };
         let encoded = match part.needs_disk() {
             true => context.read_from_disk(move |store| part.encode(field, store)).await,
             false => part.encode(field, context.api.store()),
         }?;
-        Ok(match count {
-            Some(count) => count.attach(encoded),
+        Ok(match memory {
+            Some(memory) => memory.attach(encoded),
             None => encoded,
         })
     }
@@ -181,14 +189,22 @@ impl EncodedResponse {
         bytes - PREFIX_BYTES
     }
 
-    /// Charges the response to the backlog until it has been sent, unless it is small.
-    pub(crate) fn counted_in(self, backlog: &Backlog) -> EncodedResponse {
+    /// Counts the response's memory until it has been sent, unless it is small.
+    pub(crate) fn counted_in(self, share: &Share) -> EncodedResponse {
         match self {
-            small if small.message_bytes() < COUNTED_BYTES => small,
-            EncodedResponse::Whole(part) => EncodedResponse::Whole(backlog.counted(part)),
-            EncodedResponse::Pieces(parts) => EncodedResponse::Pieces(
-                parts.into_iter().map(|part| part.counted_in(backlog)).collect(),
-            ),
+            EncodedResponse::Whole(bytes) => EncodedResponse::Whole(share.count_response(bytes)),
+            small if small.message_bytes() < SMALL_BYTES => small,
+            EncodedResponse::Pieces(pieces) => {
+                // Encoding a piece must not wait for memory that the later pieces hold. So the last
+                // one holds the memory for reading ahead, from the start.
+                let stored: usize = pieces.iter().map(Piece::stored_bytes).sum();
+                let last = pieces.len() - 1;
+                let counted = pieces.into_iter().enumerate().map(|(at, piece)| {
+                    let more = if at == last { stored.min(READ_AHEAD_BYTES) } else { 0 };
+                    piece.counted_in(share, more)
+                });
+                EncodedResponse::Pieces(counted.collect())
+            }
         }
     }
 
@@ -266,12 +282,14 @@ pub(crate) struct MessageEncoder {
     tail: BytesMut,
     /// The length of the pieces.
     piece_bytes: usize,
+    /// The part of that length which is still on the disk.
+    stored_bytes: usize,
 }
 
 impl Default for MessageEncoder {
     fn default() -> MessageEncoder {
         let (head, tail) = (BytesMut::zeroed(PREFIX_BYTES), BytesMut::new());
-        MessageEncoder { head, pieces: VecDeque::new(), tail, piece_bytes: 0 }
+        MessageEncoder { head, pieces: VecDeque::new(), tail, piece_bytes: 0, stored_bytes: 0 }
     }
 }
 
@@ -281,6 +299,11 @@ impl MessageEncoder {
         let mut encoder = MessageEncoder::default();
         encoder.fields(message);
         encoder
+    }
+
+    /// The memory that the message so far will hold until it is sent, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes() - self.stored_bytes + self.stored_bytes.min(READ_AHEAD_BYTES)
     }
 
     /// The length of the message so far.
@@ -360,6 +383,7 @@ impl MessageEncoder {
             return self.buffer().put_slice(bytes);
         }
         self.piece_bytes += self.tail.len() + piece.len();
+        self.stored_bytes += piece.stored_bytes();
         if !self.tail.is_empty() {
             self.pieces.push_back(Piece::Encoded(std::mem::take(&mut self.tail).freeze()));
         }

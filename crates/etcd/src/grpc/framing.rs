@@ -8,9 +8,9 @@
 //! 2. A request is read to its end before the response, so that the stream closes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body_util::BodyExt;
-use jangada_http2::{Incoming, ServerResponse};
+use jangada_listen::http2::Incoming;
 use prost::Message;
 use tonic::Status;
 
@@ -53,7 +53,7 @@ pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usi
 
 /// Reads the message that follows [`read_length`], up to the end of the request.
 pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Bytes, Status> {
-    // Waiting for a further byte keeps the message in the budget until the request has ended.
+    // Waiting for a further byte keeps the message counted until the call has ended.
     let message = body.take(length + 1).await.map_err(|error| read_failed(&error))?;
     match message.len().cmp(&length) {
         std::cmp::Ordering::Less => Err(truncated()),
@@ -165,7 +165,7 @@ pub(crate) fn message_bytes(bytes: &[u8]) -> Option<usize> {
     Some(length as usize)
 }
 
-/// The most steps for decoding a message on the event thread: some 20 µs, as long as a few
+/// The most steps for decoding a message in its connection's task: some 20 µs, as long as a few
 /// hand-offs to another thread. Each field takes at least two steps, whatever its length.
 const STEPS_MAX: usize = 4096;
 
@@ -175,7 +175,7 @@ const VARINT_BYTES_MAX: usize = 10;
 /// A buffer that ends early once the decoder has advanced it too often.
 ///
 /// Decoding time depends on the number of fields, not on the length. A message of tiny fields could
-/// hold up the event thread, while a put with a large value is cheap. Counting steps tells them
+/// hold up the other calls, while a put with a large value is cheap. Counting steps tells them
 /// apart without a separate scan.
 struct StepLimited {
     rest: Bytes,
@@ -279,14 +279,6 @@ pub(crate) fn success(body: Body) -> Response<Body> {
     response
 }
 
-/// Converts either form of response into a general HTTP response.
-pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
-    match answer {
-        ServerResponse::Call(message) => success(Body::Message(message)),
-        ServerResponse::Http(response) => response,
-    }
-}
-
 /// The trailers that end a call, as grpc-go writes them. Clients without a gRPC library expect
 /// `grpc-message` even after a success, and compare it without decoding it.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
@@ -298,12 +290,19 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
             _ => text.push_str(&format!("%{byte:02X}")),
         }
     }
+    let text = HeaderValue::try_from(text).expect("the escaped text is printable ASCII");
+    trailers_of(HeaderValue::from(status.code() as i32), text)
+}
+
+/// The [`trailers`] of a successful call.
+pub(crate) fn success_trailers() -> HeaderMap {
+    trailers_of(HeaderValue::from_static("0"), HeaderValue::from_static(""))
+}
+
+fn trailers_of(code: HeaderValue, text: HeaderValue) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
-    trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
-    trailers.insert(
-        "grpc-message",
-        HeaderValue::try_from(text).expect("the escaped text is printable ASCII"),
-    );
+    trailers.insert(const { HeaderName::from_static("grpc-status") }, code);
+    trailers.insert(const { HeaderName::from_static("grpc-message") }, text);
     trailers
 }
 

@@ -2,7 +2,7 @@
 //! response.
 //!
 //! A request can grow a thousandfold. So it counts with its decompressed size: for the size limit,
-//! for the check of credentials, and for the client's memory budget.
+//! for the check of credentials, and for the limiter.
 
 use std::io::{Read, Write};
 
@@ -14,8 +14,8 @@ use futures_util::stream::{BoxStream, StreamExt, try_unfold};
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use jangada_http2::{Incoming, Taken};
-use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use jangada_listen::http2::Incoming;
+use jangada_listen::{Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -24,6 +24,7 @@ use super::messages::WireMessages;
 use super::{message_bytes_max, message_timed_out};
 use crate::auth::Credentials;
 use crate::context::Context;
+use crate::errors::ApiError;
 use crate::grpc::body::{Body, BodyError};
 use crate::methods::{Flow, Method};
 
@@ -38,6 +39,9 @@ const COMPRESSED_BYTES_MAX: usize = 32 << 20;
 
 /// How much is compressed before other clients get the thread: some milliseconds of work.
 const STEP_BYTES: usize = 256 << 10;
+
+/// A request below this size fits into what its connection counts for the call, in bytes.
+const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// How a call's messages are compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,14 +76,22 @@ pub(super) fn requests<B: MemberApi>(
         framing::check_prefix(flag & !COMPRESSED, length, message_bytes_max(&context))?;
         check_sender(&context, method, credentials.borrow(), length).await?;
         let mut message = if flag == COMPRESSED {
-            let _permit = context.share.compressed_message().await;
-            decompress(&context, method, credentials.borrow(), wire.rest(length).await?).await?
+            // Reserving twice could deadlock, so a large message gets room to grow at once.
+            let compressed = wire.rest(length, message_bytes_max(&context)).await?;
+            decompress(&context, method, credentials.borrow(), compressed).await?
         } else {
-            wire.rest(length).await?
+            wire.rest(length, 0).await?
         };
-        // Copied, because watchers keep parts of their requests, which must not hold the budget.
+        // Copied, because watchers keep parts of their requests, which must not hold the grant.
         if method.description().flow == Flow::Bidirectional {
             message = Bytes::copy_from_slice(&message);
+        } else if (UNCOUNTED_BYTES..SMALL_BYTES).contains(&message.len()) {
+            // The connection counts a small request only as it was on the wire.
+            let mut memory = context.share.nothing_of(Resource::Streams);
+            if !memory.claim(message.len()) {
+                return Err(Status::from(ApiError::TooManyRequests));
+            }
+            message = memory.attach(message);
         }
         Ok(Some((message, (context, credentials, wire))))
     });
@@ -108,23 +120,26 @@ pub(super) async fn request<B: MemberApi>(
     }
 }
 
-/// Demands valid credentials for a message of more than [`UNCHECKED_BYTES_MAX`] bytes.
+/// Demands valid credentials for a message of [`SMALL_BYTES`] or more.
 async fn check_sender<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     credentials: Credentials<'_>,
     bytes: usize,
 ) -> Result<(), Status> {
-    if bytes > UNCHECKED_BYTES_MAX {
+    if bytes >= SMALL_BYTES {
         context.guard.check_sender(&context.api, method, credentials, false).await?;
     }
     Ok(())
 }
 
-/// A decompressed message, which holds its part of the client's memory budget until it is dropped.
+/// A decompressed message, which holds its memory from the limiter until it is dropped.
 struct Decompressed {
     message: Vec<u8>,
-    _budget: Taken,
+    /// Holds the memory for both, if it is large itself.
+    _compressed: Bytes,
+    /// The memory for a large message that was small when compressed.
+    _memory: Option<Grant>,
 }
 
 impl AsRef<[u8]> for Decompressed {
@@ -149,11 +164,14 @@ async fn decompress<B: MemberApi>(
         )));
     }
     check_sender(context, method, credentials, length).await?;
-    let _budget = context.share.budget().take(length + compressed.len()).await;
+    let _memory = match length >= SMALL_BYTES && compressed.len() < SMALL_BYTES {
+        true => Some(context.share.reserve(Resource::Requests, length).await),
+        false => None,
+    };
     // Even a short message can take milliseconds, since each of its blocks needs new tables.
-    let inflate = context.share.charged(move || inflate(&compressed, length));
-    let message = context.work_offloaded(inflate).await?;
-    Ok(Bytes::from_owner(Decompressed { message, _budget }))
+    let _compressed = compressed.clone();
+    let message = context.compute(move || inflate(&compressed, length)).await?;
+    Ok(Bytes::from_owner(Decompressed { message, _compressed, _memory }))
 }
 
 /// Decompresses exactly `length` bytes. It stops there, because the client may have lied about the
@@ -213,9 +231,10 @@ async fn compress<B: MemberApi>(
 ) -> Result<Bytes, BodyError> {
     let prefix = piece.split_to(PREFIX_BYTES);
     let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
-    // Watches share their events, so the backlog does not count them yet. Other responses count
+    // Watches share their events, so the limiter does not count them yet. Other responses count
     // already, and must not wait for themselves.
-    let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
+    let copied = if method == Method::Watch { left } else { 0 };
+    let _copy = context.share.room_for_response(copied).await;
     // Created lazily, so that a waiting response holds no tables.
     let mut encoder = None;
     while left > 0 {
@@ -237,7 +256,7 @@ async fn compress<B: MemberApi>(
     let prefix = framing::prefix(message.len() - PREFIX_BYTES)?;
     message[..PREFIX_BYTES].copy_from_slice(&prefix);
     message[0] = COMPRESSED;
-    Ok(context.backlog.count_text(message.into()))
+    Ok(context.share.count_response(message.into()))
 }
 
 #[cfg(test)]

@@ -2,29 +2,26 @@
 //!
 //! Checks run in etcd's order: the request itself, its size, then the cluster and the store.
 //!
-//! Handlers run on the event thread, which also sends heartbeats and applies entries. So they read
-//! inline only what is short and in memory. Other reads go in slices, or on another thread.
+//! Handlers share a task with the other calls of their connection. So they read inline only what is
+//! short and in memory, and `deferred.rs` reads the rest in steps.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use jangada_kv::auth::{Access, RequestHeader};
 use jangada_kv::{
-    AlarmAction, AlarmKind, Command, CommandResponse, KeyValue, KvError, RangeRequest,
-    RangeResponse, RangeSlices, ReadHandle, Reply, RequestOp, ResponseOp, SortTarget, TxnRequest,
-    TxnResponse,
+    AlarmAction, AlarmKind, Command, CommandResponse, KvError, RangeRequest, RangeResponse,
+    ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
-use jangada_listen::admission::WritePermit;
-use jangada_listen::backlog::COUNTED_BYTES;
+use jangada_listen::{Grant, Resource};
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
 use tonic::Status;
 
-use super::deferred::{self, BuildError, ResponseBuilder};
-use super::encoded_response::{self, EncodedResponse, MessageEncoder, RANGE_KVS};
+use super::deferred::{self, BuildError, READ_ATTEMPTS_MAX, bytes_of};
+use super::encoded_response::{self, EncodedResponse};
 use super::{Received, decode_checked, framing, header::header};
-use crate::auth::{Authorized, Credentials};
+use crate::auth::Credentials;
 use crate::context::{self, Context};
 use crate::convert;
 use crate::errors::ApiError;
@@ -53,98 +50,47 @@ pub(crate) fn range<B: MemberApi>(
         before_read(context, serializable).await?;
         let access = Access::Read(&range.key, &range.range_end);
         let authorized = context.guard.authorize(&context.api, credentials, access).await?;
-        let is_list = !range.range_end.is_empty() && !range.count_only;
-        if is_list && range.sort_target == SortTarget::Key {
-            return Box::pin(range_in_slices(context, range, authorized)).await;
-        }
         let store = context.api.store();
-        let header = header(&context.api, 0);
-        let frame = match encoded_response::newest(store, &range, header) {
-            Some(frame) => frame,
+        let response = match encoded_response::newest(store, &range, header(&context.api, 0)) {
+            Some(frame) => EncodedResponse::Whole(frame),
             None => {
-                if !range.count_only {
-                    context.backlog.room().await;
-                }
-                let is_small =
-                    |response: &RangeResponse| bytes_of(&response.kvs) <= INLINE_BYTES_MAX;
-                let read =
-                    if is_long(store, &range) { None } else { store.range_in_memory(&range) };
-                match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
-                    Some(read) => encoded(read, header)?,
-                    None if range.range_end.is_empty() => {
-                        let read = move |store: &ReadHandle| encoded(store.range(&range), header);
-                        context.read_response_from_disk(read).await?
-                    }
-                    None => return Box::pin(long_range(context, range, authorized)).await,
-                }
+                let reading = Box::pin(deferred::range_response(context, &range));
+                reading.await.map_err(BuildError::of_read)?
             }
         };
+        if serializable {
+            after_local_read(context).await?;
+        }
         authorized.still_holds(store)?;
         context.metrics.store.ranges.increment();
-        Ok(EncodedResponse::Whole(frame))
+        Ok(response)
     })
 }
 
-/// Reads a count, or a range that is not sorted by key, on another thread. Both may visit far more
-/// keys than they return.
-async fn long_range<B: MemberApi>(
+/// Reads a range that returns few keys, but may pass many. Also returns the revision of the read.
+pub(crate) async fn read_few<B: MemberApi>(
     context: &Context<B>,
-    range: RangeRequest,
-    authorized: Authorized,
-) -> Result<EncodedResponse, Status> {
-    let header = header(&context.api, 0);
-    let examined = context.api.store().read().keys_examined_by(&range);
-    let read = move |store: &ReadHandle| {
-        restart_if_compacted(range.revision <= 0, || {
-            let slices = RangeSlices::new(range.clone());
-            ResponseBuilder::new(store, usize::MAX).of_range(slices, header)
-        })
-    };
-    let response = offload(context, examined, read).await.map_err(BuildError::of_read)?;
-    authorized.still_holds(context.api.store())?;
-    context.metrics.store.ranges.increment();
-    Ok(response)
-}
-
-/// Runs `read`, and repeats it if it wants the latest state and a compaction has overtaken it.
-fn restart_if_compacted<T>(
-    wants_newest: bool,
-    read: impl Fn() -> Result<T, BuildError>,
-) -> Result<T, BuildError> {
-    for _ in 1..READ_ATTEMPTS_MAX {
-        match read() {
-            Err(BuildError::Read(KvError::Compacted)) if wants_newest => {}
-            answer => return answer,
+    range: &RangeRequest,
+) -> Result<(i64, RangeResponse), ApiError> {
+    let (revision, response) = match context.api.store().range_in_memory(range) {
+        Some(read) => read,
+        None => {
+            let range = range.clone();
+            context.read_from_disk(move |store| store.range(&range)).await
         }
-    }
-    read()
+    };
+    Ok((revision, response?))
 }
 
-/// The most keys that a request examines on the event thread, which takes about a millisecond.
-pub(crate) const LONG_KEYS: u64 = 4096;
+/// The most keys that a transaction examines inline, which takes about a millisecond.
+const LONG_KEYS: u64 = 4096;
 
-/// The most time that it takes to read and return one key. It gives the expected duration of a
-/// scan.
-const KEY_TIME: Duration = Duration::from_nanos(500);
+/// For how many bytes of writes a key counts that a command examines. The event thread takes about
+/// as long for both.
+const EXAMINED_KEY_BYTES: usize = 256;
 
-/// Waits until the client may cause a scan of `keys` keys. No entries are applied during a scan, so
-/// long ones are rationed.
-pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
-    if keys > LONG_KEYS {
-        let takes = KEY_TIME.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
-        let pause = |time| context.api.pause(time);
-        Box::pin(context.share.may_block(takes, pause)).await;
-    }
-}
-
-/// Whether a range that cannot be read in slices has too many keys to read inline.
-fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
-    store.read().keys_examined_by(range) > LONG_KEYS
-}
-
-/// The most bytes of keys and values to encode on the event thread: some hundred microseconds of
-/// work.
-const INLINE_BYTES_MAX: usize = 1 << 20;
+/// Bytes added to the size of each write, for what its log entry adds to the request.
+const WRITE_OVERHEAD_BYTES: usize = 128;
 
 /// The most memory for a transaction's response, or twice the store's size if that is more. Its
 /// ranges may overlap, so a small request could otherwise ask for any amount.
@@ -173,51 +119,25 @@ async fn respond<B: MemberApi>(
                 Some(read) => read.map_err(|error| failed(BuildError::Read(error)))?,
                 None => {
                     let bytes_max = txn_bytes_max(context);
-                    let build = move |store: &ReadHandle| {
-                        ResponseBuilder::new(store, bytes_max).of_deferred(&deferred, header)
-                    };
-                    return Box::pin(offload(context, examined, build)).await.map_err(failed);
+                    let build = deferred::deferred_response(context, &deferred, header, bytes_max);
+                    return Box::pin(build).await.map_err(failed);
                 }
             }
         }
         complete => complete,
     };
-    let bytes = bytes_of_response(&response);
-    let encode = move || deferred::encode_complete(response, header).map(EncodedResponse::Whole);
-    if bytes <= INLINE_BYTES_MAX {
-        room_for(context, bytes).await;
-        return encode();
-    }
-    Box::pin(async {
-        // Waits until the previous large response has been charged to the backlog.
-        let _permit = context.backlog.permit(0).await;
-        context.work_offloaded(encode).await
-    })
-    .await
+    encode_when_room(context, response, header).await
 }
 
-/// Builds a response on another thread. A short one does not queue behind the client's long reads.
-async fn offload<B: MemberApi, R: Send + 'static>(
+/// Waits for memory before a large result is copied into its response. Until then the result shares
+/// its keys and values with the store.
+async fn encode_when_room<B: MemberApi>(
     context: &Context<B>,
-    examined: u64,
-    build: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-) -> R {
-    match examined <= LONG_KEYS {
-        true => context.read_response_from_disk(build).await,
-        false => context.read_offloaded(build).await,
-    }
-}
-
-/// Waits for room in the backlog before a large result is copied into its response. Until then the
-/// result shares its keys and values with the store.
-pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
-    if bytes >= COUNTED_BYTES {
-        context.backlog.room().await;
-    }
-}
-
-fn bytes_of(kvs: &[KeyValue]) -> usize {
-    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+    response: CommandResponse,
+    header: pb::ResponseHeader,
+) -> Result<EncodedResponse, Status> {
+    let _room = context.share.room_for_response(bytes_of_response(&response)).await;
+    deferred::encode_complete(response, header).map(EncodedResponse::Whole)
 }
 
 fn bytes_of_response(response: &CommandResponse) -> usize {
@@ -238,87 +158,8 @@ fn bytes_of_txn(response: &TxnResponse) -> usize {
     bytes.sum()
 }
 
-fn encoded(
-    (revision, response): (i64, Result<RangeResponse, KvError>),
-    header: pb::ResponseHeader,
-) -> Result<Bytes, Status> {
-    let response = response.map_err(ApiError::from)?;
-    let header = pb::ResponseHeader { revision, ..header };
-    framing::encode(&convert::range_response(response, header))
-}
-
-/// Attempts of a read of the latest state, which starts again if its revision is compacted
-/// meanwhile.
-const READ_ATTEMPTS_MAX: usize = 8;
-
-/// Reads a list in key order. Between slices, the thread does other work, such as heartbeats.
-async fn range_in_slices<B: MemberApi>(
-    context: &Context<B>,
-    range: RangeRequest,
-    authorized: Authorized,
-) -> Result<EncodedResponse, Status> {
-    let wants_newest = range.revision <= 0;
-    for _ in 1..READ_ATTEMPTS_MAX {
-        match range_in_slices_once(context, range.clone(), authorized).await {
-            Err(status) if wants_newest && status.message() == ApiError::Compacted.text() => {}
-            answered => return answered,
-        }
-    }
-    range_in_slices_once(context, range, authorized).await
-}
-
-/// One attempt of [`range_in_slices`], at one revision.
-async fn range_in_slices_once<B: MemberApi>(
-    context: &Context<B>,
-    range: RangeRequest,
-    authorized: Authorized,
-) -> Result<EncodedResponse, Status> {
-    let store = context.api.store();
-    context.backlog.room().await;
-    let (mut slices, first) = next_slice(context, RangeSlices::new(range)).await?;
-    let header = Some(header(&context.api, slices.revision()));
-    let mut encoder = MessageEncoder::of(&pb::RangeResponse { header, ..Default::default() });
-    encoder.key_values(RANGE_KVS, first);
-    let _waiter =
-        if slices.is_done() { None } else { Some(context.backlog.permit(encoder.bytes()).await) };
-    while !slices.is_done() {
-        tokio::task::yield_now().await;
-        let parts = match slices.next_in_memory(store) {
-            Some(kvs) => vec![kvs.map_err(ApiError::from)?.into()],
-            None => {
-                let read =
-                    move |store: &ReadHandle| slices.next_parts(store).map(|parts| (slices, parts));
-                let parts;
-                (slices, parts) = context.read_from_disk(read).await.map_err(ApiError::from)?;
-                parts
-            }
-        };
-        for part in parts {
-            encoder.part(RANGE_KVS, part, store).map_err(ApiError::from)?;
-        }
-        // Stops as soon as the message is too long for gRPC.
-        framing::prefix(encoder.bytes())?;
-    }
-    authorized.still_holds(store)?;
-    context.metrics.store.ranges.increment();
-    encoder.fields(&deferred::range_end(&slices));
-    encoder.finish()
-}
-
-/// Reads a slice: inline if its values are in memory, and otherwise on another thread.
-pub(super) async fn next_slice<B: MemberApi>(
-    context: &Context<B>,
-    mut slices: RangeSlices,
-) -> Result<(RangeSlices, Vec<KeyValue>), ApiError> {
-    if let Some(kvs) = slices.next_in_memory(context.api.store()) {
-        return Ok((slices, kvs?));
-    }
-    let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
-    Ok(context.read_response_from_disk(read).await?)
-}
-
-/// Reads evicted values now, so that the event loop need not wait for the disk when it applies the
-/// command. A caller without `access` is refused later.
+/// Reads evicted values now, so that the event thread need not wait for the disk when it applies
+/// the command. A caller without `access` is refused later.
 async fn prefetch<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -334,24 +175,26 @@ async fn prefetch<B: MemberApi>(
 /// leader. That is about one request timeout.
 const WRITE_WAIT_ELECTIONS: u32 = 7;
 
-/// Waits for room in the leader's queue, as long as there is a leader.
+/// Waits for room in the leader's queue, as long as there is a leader. `bytes` is what the command
+/// writes, and `examined` the number of keys that applying it visits.
 async fn admit_write<B: MemberApi>(
     context: &Context<B>,
     bytes: usize,
-) -> Result<WritePermit<'_>, ApiError> {
-    if let Some(permit) = context.share.bypass_write(bytes) {
-        return Ok(permit);
+    examined: u64,
+) -> Result<Grant, ApiError> {
+    let cost = bytes + WRITE_OVERHEAD_BYTES + examined as usize * EXAMINED_KEY_BYTES;
+    if let Some(grant) = context.share.try_reserve(Resource::Writes, cost) {
+        return Ok(grant);
     }
     // Boxed to keep every put's future small.
     Box::pin(async move {
-        let mut permit = std::pin::pin!(context.share.write(bytes));
+        let mut permit = std::pin::pin!(context.share.reserve(Resource::Writes, cost));
         let wait = WRITE_WAIT_ELECTIONS * context.settings.election_timeout;
         loop {
             tokio::select! {
                 biased;
                 permit = &mut permit => return Ok(permit),
-                // Most writes do not wait, and need no timer.
-                () = async { context.api.pause(wait).await } => {}
+                () = context.api.pause(wait) => {}
             }
             if context.api.status().leader.is_none() {
                 return Err(ApiError::NotProposed);
@@ -372,24 +215,23 @@ pub(crate) fn put<B: MemberApi>(
     check_size(context, request.bytes)?;
     Ok(async move {
         let auth_info = context.guard.writer(&context.api, credentials).await?;
-        let mut cost = jangada_kv::put_cost(&put.key, &put.value);
-        let mut _permit = None;
         // A put with `ignore_value` is a small request, but writes the stored value again.
-        if put.ignore_value {
-            _permit = Some(Box::pin(context.share.kept_values(1)).await);
-            cost += context.api.store().read().value_bytes(&put.key);
-        }
+        let kept =
+            if put.ignore_value { context.api.store().read().value_bytes(&put.key) } else { 0 };
+        let cost = jangada_kv::put_cost(&put.key, &put.value) + kept;
         if exceeds_quota(context, cost) {
             let success = vec![RequestOp::Put(put.clone())];
             let txn = Box::new(TxnRequest { success, ..TxnRequest::default() });
             Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
         }
+        let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
+            + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
+        // Before the prefetch and the copy, which take memory that nothing else counts.
+        let room = admit_write(context, bytes + kept as usize, 0).await?;
         if put.ignore_value && context.api.store().read().is_evicted(&put.key) {
             let access = Access::Read(&put.key, &[]);
             Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
         }
-        let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
-            + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
         let mut buffer = jangada_entry::EntryBuilder::buffer(bytes);
         if let Some(auth_info) = &auth_info {
             RequestHeader::encode(&mut buffer, auth_info);
@@ -398,7 +240,6 @@ pub(crate) fn put<B: MemberApi>(
         jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
         // Releases the receive buffer before the proposal waits.
         drop(put);
-        let room = admit_write(context, bytes).await?;
         let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
         drop(room);
         let (revision, mut answer) = answer(reply)?;
@@ -407,14 +248,12 @@ pub(crate) fn put<B: MemberApi>(
         }
         let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
         context.metrics.store.puts.increment();
-        if response.prev_kv.is_some() {
-            Box::pin(room_for(context, bytes_of(response.prev_kv.as_slice()))).await;
-        }
+        let _room = context.share.room_for_response(bytes_of(response.prev_kv.as_slice())).await;
         framing::encode(&convert::put_response(response, header(&context.api, revision)))
     })
 }
 
-/// Deletes a key or a range. The deletion of a long range is rationed like any other scan.
+/// Deletes a key or a range.
 pub(crate) async fn delete_range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -430,7 +269,6 @@ pub(crate) async fn delete_range<B: MemberApi>(
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         // Includes deleted keys until they are compacted.
         examined = context.api.store().read().keys_examined_by(&range);
-        wait_to_scan(context, examined).await;
     }
     // The caller is identified first, because an unauthenticated client must not hold a write
     // permit.
@@ -438,7 +276,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
         .guard
         .add_auth_info(&context.api, credentials, Command::DeleteRange(delete))
         .await?;
-    let room = admit_write(context, request.bytes).await?;
+    let room = admit_write(context, request.bytes, examined).await?;
     let (revision, answer) = propose(context, command).await?;
     drop(room);
     context.metrics.store.deletes.increment();
@@ -452,7 +290,7 @@ pub(crate) async fn txn<B: MemberApi>(
     message: Bytes,
 ) -> Result<EncodedResponse, Status> {
     // Checking thousands of nested operations takes milliseconds, so the sender is checked first.
-    if message.len() > context::INLINE_BYTES_MAX && context.api.store().is_auth_enabled() {
+    if message.len() > context::ANONYMOUS_BYTES_MAX && context.api.store().is_auth_enabled() {
         Box::pin(context.guard.writer(&context.api, credentials)).await?;
     }
     let operations_max = context.settings.max_txn_ops;
@@ -470,22 +308,16 @@ pub(crate) async fn txn<B: MemberApi>(
         barrier(context).await?;
     }
     context.guard.authorize_without_barrier(&context.api, credentials, Access::Txn(&txn)).await?;
-    let kept = || context.api.store().read().values_kept(&txn);
-    let mut _permit = None;
-    if let (count @ 1.., _) = kept() {
-        _permit = Some(Box::pin(context.share.kept_values(count)).await);
-        let (_, cost) = kept();
-        if exceeds_quota(context, cost) {
-            Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
-        }
+    let (_, kept) = context.api.store().read().values_kept(&txn);
+    if exceeds_quota(context, kept) {
+        Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), kept)).await?;
     }
     let examined = prepare(context, &txn).await?;
+    let room = admit_write(context, request.bytes + kept as usize, examined).await?;
     if examined > LONG_KEYS {
-        wait_to_scan(context, examined).await;
-        // The store may have grown meanwhile.
+        // The store may have grown beyond the limit during the wait.
         prepare(context, &txn).await?;
     }
-    let room = admit_write(context, request.bytes).await?;
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     drop(room);
     count_txn(&context.metrics, &answer);
@@ -514,27 +346,16 @@ async fn read_txn<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let authorized = context.guard.authorize(&context.api, credentials, Access::Txn(&txn)).await?;
     let examined = prepare(context, &txn).await?;
-    context.backlog.room().await;
-    let (store, header) = (context.api.store(), header(&context.api, 0));
-    let short = if examined <= LONG_KEYS { txn_in_memory(store, &txn) } else { None };
-    let response = match short {
+    let store = context.api.store();
+    let response = match (examined <= LONG_KEYS).then(|| txn_in_memory(store, &txn)).flatten() {
         Some(Reply { revision, result }) => {
             let response = result.map_err(ApiError::from)?;
             count_txn(&context.metrics, &response);
-            let header = pb::ResponseHeader { revision, ..header };
-            EncodedResponse::Whole(deferred::encode_complete(response, header)?)
+            encode_when_room(context, response, header(&context.api, revision)).await?
         }
-        None => {
-            let (bytes_max, metrics) = (txn_bytes_max(context), Arc::clone(&context.metrics));
-            let build = move |store: &ReadHandle| {
-                let (response, encoded) =
-                    restart_if_compacted(true, || build_read_txn(store, &txn, header, bytes_max))?;
-                count_txn(&metrics, &response);
-                Ok(encoded)
-            };
-            Box::pin(offload(context, examined, build)).await.map_err(BuildError::of_read)?
-        }
+        None => Box::pin(read_long_txn(context, txn)).await?,
     };
+    after_local_read(context).await?;
     authorized.still_holds(store)?;
     Ok(response)
 }
@@ -549,25 +370,31 @@ fn txn_in_memory(store: &ReadHandle, txn: &TxnRequest) -> Option<Reply> {
     Some(reply)
 }
 
-/// Runs a read-only transaction. Returns the store's response, and its encoding with all keys.
-fn build_read_txn(
-    store: &ReadHandle,
-    txn: &TxnRequest,
-    header: pb::ResponseHeader,
-    bytes_max: usize,
-) -> Result<(CommandResponse, EncodedResponse), BuildError> {
-    let Reply { revision, result } = store.txn(txn);
-    let header = pb::ResponseHeader { revision, ..header };
-    let response = result.map_err(BuildError::Read)?;
-    let encoded = match &response {
-        CommandResponse::Deferred(deferred) => {
-            ResponseBuilder::new(store, bytes_max).of_deferred(deferred, header)?
+/// Runs a read-only transaction on other threads. It begins again if a compaction overtakes it.
+async fn read_long_txn<B: MemberApi>(
+    context: &Context<B>,
+    txn: TxnRequest,
+) -> Result<EncodedResponse, Status> {
+    let (txn, mut attempts) = (Arc::new(txn), 1);
+    loop {
+        let txn = Arc::clone(&txn);
+        let Reply { revision, result } = context.read_from_disk(move |store| store.txn(&txn)).await;
+        let (response, header) = (result.map_err(ApiError::from)?, header(&context.api, revision));
+        let CommandResponse::Deferred(deferred) = &response else {
+            count_txn(&context.metrics, &response);
+            return encode_when_room(context, response, header).await;
+        };
+        match deferred::deferred_response(context, deferred, header, txn_bytes_max(context)).await {
+            Err(BuildError::Read(KvError::Compacted)) if attempts < READ_ATTEMPTS_MAX => {
+                attempts += 1
+            }
+            built => {
+                let built = built.map_err(BuildError::of_read)?;
+                count_txn(&context.metrics, &response);
+                return Ok(built);
+            }
         }
-        complete => deferred::encode_complete(complete.clone(), header)
-            .map(EncodedResponse::Whole)
-            .map_err(BuildError::TooLarge)?,
-    };
-    Ok((response, encoded))
+    }
 }
 
 fn count_txn(metrics: &Metrics, response: &CommandResponse) {
@@ -619,6 +446,18 @@ pub(crate) async fn before_read<B: MemberApi>(
         Startup::Crashed => Err(ApiError::Crashed),
         _ => Ok(()),
     }
+}
+
+/// A joining member answers serializable reads while its store is empty. If data has arrived during
+/// such a read, the member must catch up first, because it may not know yet that authentication is
+/// enabled.
+async fn after_local_read<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
+    let is_joining = context.api.status().startup == Startup::Joining;
+    // An empty store has revision 1.
+    if is_joining && context.api.store().read().revision() > 1 {
+        Box::pin(barrier(context)).await?;
+    }
+    Ok(())
 }
 
 /// Waits for a read index, after which a read of this member's store is linearizable.

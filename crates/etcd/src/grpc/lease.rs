@@ -24,6 +24,9 @@ use crate::proto::etcdserverpb as pb;
 /// The most renewals of one stream in a single leader call.
 const KEEP_ALIVES_MAX: usize = 256;
 
+/// About the memory that each key or lease of a list takes while the response is built, in bytes.
+const ITEM_BYTES: usize = 128;
+
 /// How many IDs a grant tries if the client has chosen none. IDs are spread over 63 bits, so a
 /// collision is rare.
 const ID_ATTEMPTS_MAX: usize = 8;
@@ -104,19 +107,26 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     let api = &context.api;
     kv::barrier(context).await?;
     standby::reject_on_standby(context)?;
-    if keys {
-        let held = api.store().read().lease_keys(id).map_or(0, |held| held.len());
-        kv::wait_to_scan(context, held as u64).await;
-    }
     let access = if keys { Access::LeaseRead(id) } else { Access::Known };
-    let authorized = context.guard.authorize(api, credentials, access).await?;
+    let (user, authorized) = context.guard.authorize_caller(api, credentials, access).await?;
     let mut response = pb::LeaseTimeToLiveResponse {
         id,
         ttl: TTL_NOT_FOUND,
         ..pb::LeaseTimeToLiveResponse::default()
     };
+    let bytes = api
+        .store()
+        .read()
+        .lease_keys(id)
+        .filter(|_| keys)
+        .map_or(0, |held| held.map(|key| key.len() + ITEM_BYTES).sum());
+    let _room = context.share.room_for_response(bytes).await;
     let known = {
         let guard = api.store().read();
+        if let Some(user) = &user {
+            // A key that the user may not read can have been attached since the first check.
+            guard.permit(user, access).map_err(ApiError::from)?;
+        }
         response.header = Some(header(api, guard.revision()));
         if keys && let Some(held) = guard.lease_keys(id) {
             response.keys = held.cloned().collect();
@@ -136,7 +146,6 @@ pub(crate) async fn time_to_live<B: MemberApi>(
             None => response.keys.clear(),
         }
     }
-    kv::room_for(context, response.keys.iter().map(Bytes::len).sum()).await;
     framing::encode(&response)
 }
 
@@ -149,8 +158,8 @@ pub(crate) async fn leases<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     kv::barrier(context).await?;
     let count = context.api.store().read().lease_count();
-    kv::wait_to_scan(context, count as u64).await;
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
+    let _room = context.share.room_for_response(count * ITEM_BYTES).await;
     let remaining = remaining_times(context).await;
     let authorized = context.guard.authorize(&context.api, credentials, Access::Leases).await?;
     let (revision, mut leases) = {
@@ -171,7 +180,7 @@ pub(crate) async fn leases<B: MemberApi>(
 /// The remaining seconds of the leases, as far as the leader reports them. A standby counts none.
 async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
     let mut remaining = BTreeMap::new();
-    let leases = context.api.store().read().leases();
+    let leases = context.api.store().leases_in_steps();
     if leases.len() < 2 || standby::reject_on_standby(context).is_err() {
         return remaining;
     }

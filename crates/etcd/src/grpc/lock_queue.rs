@@ -9,9 +9,12 @@
 //!
 //! The create revision of the holder's key is a fencing token.
 
-use std::task::Poll;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Poll, Wake, Waker};
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use jangada_kv::auth::Access;
 use jangada_kv::{
     Command, CommandResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue,
@@ -148,11 +151,8 @@ async fn find<B: MemberApi>(
     context: &Context<B>,
     range: &RangeRequest,
 ) -> Result<(i64, Option<KeyValue>), ApiError> {
-    let store = context.api.store();
-    let examined = store.read().keys_examined_by(range);
-    kv::wait_to_scan(context, examined).await;
-    let (revision, response) = store.range(range);
-    Ok((revision, response?.kvs.into_iter().next()))
+    let (revision, response) = kv::read_few(context, range).await?;
+    Ok((revision, response.kvs.into_iter().next()))
 }
 
 /// The holder's key, and the revision of the read.
@@ -180,17 +180,9 @@ pub(super) async fn wait<B: MemberApi>(
     credentials: Credentials<'_>,
     waiter: &LockWaiter,
 ) -> Result<bool, Status> {
-    let store = context.api.store();
     let mut user = begin(context, credentials, &waiter.prefix).await?;
+    let mut watched: Option<(Bytes, Changes<'_, B>)> = None;
     loop {
-        check(context, &mut user, &waiter.prefix)?;
-        // Applied state is committed, so a missing key was deleted.
-        let own = RangeRequest { key: waiter.key.clone(), ..RangeRequest::default() };
-        let (revision, own) = store.range(&own);
-        let own = own.map_err(ApiError::from)?;
-        if own.kvs.first().is_none_or(|kv| kv.create_revision != waiter.created) {
-            return Ok(false);
-        }
         let older = RangeRequest {
             key: waiter.prefix.clone(),
             range_end: end_of(&waiter.prefix),
@@ -201,24 +193,59 @@ pub(super) async fn wait<B: MemberApi>(
             sort_order: SortOrder::Descend,
             ..RangeRequest::default()
         };
-        let (_, older) = find(context, &older).await?;
+        let (revision, older) = find(context, &older).await?;
+        // Commands are applied between the reads, so the client's key is read last. Otherwise a
+        // client whose lease expires together with the holder's could be told that it has the lock.
+        let own = RangeRequest { key: waiter.key.clone(), ..RangeRequest::default() };
+        let (_, own) = kv::read_few(context, &own).await?;
+        check(context, &mut user, &waiter.prefix)?;
+        // Applied state is committed, so a missing key was deleted.
+        if own.kvs.first().is_none_or(|kv| kv.create_revision != waiter.created) {
+            return Ok(false);
+        }
         let Some(before) = older else {
             return Ok(true);
         };
-        Changes::of_keys(context, [&waiter.key, &before.key]).after(revision, &user).await?;
+        let changes = match watched.take() {
+            Some((key, changes)) if key == before.key => changes,
+            _ => Changes::of_keys(context, [&waiter.key, &before.key]),
+        };
+        changes.after(revision, &user).await?;
+        watched = Some((before.key, changes));
     }
 }
 
 /// Wakes a task when certain keys change.
+///
+/// On a busy store the revision has nearly always moved on between a read and the wait after it, so
+/// the revision alone would never let a task sleep. The watches therefore stay armed while the task
+/// reads again, and the next wait can tell that none of its keys has changed.
 pub(super) struct Changes<'a, B> {
     context: &'a Context<B>,
     of: Vec<jangada_kv::RangeWatch>,
+    trigger: Arc<Trigger>,
+}
+
+/// The waker of the watches, which remembers that it was called.
+#[derive(Default)]
+struct Trigger {
+    /// Whether the watches are armed, and none has fired since.
+    is_armed: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for Trigger {
+    fn wake(self: Arc<Self>) {
+        self.is_armed.store(false, Ordering::SeqCst);
+        self.task.wake();
+    }
 }
 
 impl<'a, B: MemberApi> Changes<'a, B> {
     pub(super) fn under(context: &'a Context<B>, prefix: &Bytes) -> Changes<'a, B> {
         let store = context.api.store();
-        Changes { context, of: vec![jangada_kv::RangeWatch::new(store, prefix, &end_of(prefix))] }
+        let of = vec![jangada_kv::RangeWatch::new(store, prefix, &end_of(prefix))];
+        Changes { context, of, trigger: Arc::default() }
     }
 
     fn of_keys<const N: usize>(context: &'a Context<B>, keys: [&Bytes; N]) -> Changes<'a, B> {
@@ -227,26 +254,35 @@ impl<'a, B: MemberApi> Changes<'a, B> {
             let behind = [key, &b"\0"[..]].concat().into();
             jangada_kv::RangeWatch::new(store, key, &behind)
         });
-        Changes { context, of: of.into() }
+        Changes { context, of: of.into(), trigger: Arc::default() }
     }
 
     /// Resolves once something may have changed since revision `seen`, or the user must be
-    /// authorised again. Fails when the member stops serving.
+    /// authorised again. Fails when the member stops serving. The caller must read the keys again
+    /// before the next call.
     pub(super) async fn after(&self, seen: i64, user: &OpenCall) -> Result<(), ApiError> {
         let store = self.context.api.store();
         let mut ended = self.context.shutdown.watch();
-        let mut slept = false;
+        let mut is_due = false;
         std::future::poll_fn(|task| {
             if let Poll::Ready(reason) = ended.poll(task) {
                 return Poll::Ready(Err(reason.into()));
             }
-            let woken = std::mem::replace(&mut slept, true);
-            self.of.iter().for_each(|changes| changes.arm(task.waker()));
-            if woken || store.read().revision() != seen || !user.is_current(store) {
-                Poll::Ready(Ok(()))
-            } else {
-                Poll::Pending
+            if is_due {
+                return Poll::Ready(Ok(()));
             }
+            self.trigger.task.register(task.waker());
+            if !self.trigger.is_armed.swap(true, Ordering::SeqCst) {
+                let waker = Waker::from(Arc::clone(&self.trigger));
+                self.of.iter().for_each(|changes| changes.arm(&waker));
+                is_due = store.read().revision() != seen;
+            }
+            is_due |= !user.is_current(store);
+            if is_due {
+                // Yields, so that keys that change all the time do not hold up the connection.
+                task.waker().wake_by_ref();
+            }
+            Poll::Pending
         })
         .await
     }

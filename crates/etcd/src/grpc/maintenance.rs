@@ -4,8 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue};
-use jangada_http2::ServerResponse;
+use http::{HeaderMap, HeaderValue, Response};
 use jangada_kv::auth::Access;
 use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandResponse, EngineError};
 use jangada_store::MemberApi;
@@ -73,15 +72,14 @@ pub const VERSION_METADATA: &str = "jangada-version";
 /// Adds [`VERSION_METADATA`] if the client asks for it, so other clients see etcd's response.
 pub(crate) fn with_own_version(
     metadata: &HeaderMap,
-    response: ServerResponse<Body>,
-) -> ServerResponse<Body> {
+    mut response: Response<Body>,
+) -> Response<Body> {
     if !metadata.contains_key(VERSION_METADATA) {
         return response;
     }
-    let mut response = framing::response(response);
     let version = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
     response.headers_mut().insert(VERSION_METADATA, version);
-    ServerResponse::Http(response)
+    response
 }
 
 /// Lists, raises or clears alarms. Clearing those of member 0 covers every member. As in etcd, an

@@ -8,10 +8,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::{BoxFuture, FutureExt, MaybeDone};
 use futures_util::stream::{BoxStream, StreamExt};
-use jangada_http2::Incoming;
-use jangada_listen::Pause;
-use jangada_listen::admission::MESSAGE_TIMEOUT;
+use jangada_listen::http2::Incoming;
+use jangada_listen::{Grant, MESSAGE_TIMEOUT, Pause, Resource, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -54,7 +54,7 @@ pub(crate) fn of_body<B: MemberApi>(
     }
 }
 
-/// The messages from a connection, which buffers each within the client's memory budget.
+/// The messages from a connection, each of which is buffered within the limiter's memory.
 pub(super) struct WireMessages {
     body: Incoming,
     /// The longest message, in bytes.
@@ -66,6 +66,9 @@ pub(super) struct WireMessages {
     /// The timeout for the rest of the current message, so that a stalled client cannot hold
     /// memory.
     deadline: Option<Pause>,
+    share: Share,
+    /// The memory for the current message, if that is large.
+    memory: Option<MaybeDone<BoxFuture<'static, Grant>>>,
 }
 
 /// A message's compression flag and length; `None` at the end of the stream.
@@ -75,16 +78,18 @@ impl WireMessages {
     pub(super) fn new<B: MemberApi>(context: &context::Context<B>, body: Incoming) -> Self {
         let (api, limit) = (context.api.clone(), message_bytes_max(context));
         let pause = Box::new(move || api.pause(MESSAGE_TIMEOUT));
-        WireMessages { body, limit, length: None, pause, deadline: None }
+        let share = context.share.clone();
+        WireMessages { body, limit, length: None, pause, deadline: None, share, memory: None }
     }
 
     pub(super) async fn prefix(&mut self) -> Result<Prefix, Status> {
         poll_fn(|context| self.poll_prefix(context)).await
     }
 
-    /// The `length` bytes that follow a prefix.
-    pub(super) async fn rest(&mut self, length: usize) -> Result<Bytes, Status> {
-        poll_fn(|context| self.poll_rest(context, length)).await
+    /// The `length` bytes that follow a prefix. If they are not small, they hold their own memory
+    /// and `spare` bytes more until they are dropped.
+    pub(super) async fn rest(&mut self, length: usize, spare: usize) -> Result<Bytes, Status> {
+        poll_fn(|context| self.poll_rest(context, length, spare)).await
     }
 
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
@@ -95,8 +100,8 @@ impl WireMessages {
             self.length = Some(length);
         }
         let Some(length) = self.length else { return Poll::Ready(Ok(None)) };
-        // Copied, so that a small message does not keep the receive buffer alive.
-        self.poll_rest(context, length).map_ok(|message| Some(Bytes::copy_from_slice(&message)))
+        // Copied, because watchers keep parts of their requests, and with them the whole buffer.
+        self.poll_rest(context, length, 0).map_ok(|message| Some(Bytes::copy_from_slice(&message)))
     }
 
     fn poll_prefix(&mut self, context: &mut Context<'_>) -> Poll<Result<Prefix, Status>> {
@@ -110,14 +115,22 @@ impl WireMessages {
         &mut self,
         context: &mut Context<'_>,
         length: usize,
+        spare: usize,
     ) -> Poll<Result<Bytes, Status>> {
-        if let Poll::Ready(message) = self.body.poll_take(context, length) {
+        if length >= SMALL_BYTES && self.memory.is_none() {
+            let reserving = self.share.reserve(Resource::Requests, length + spare);
+            self.memory = Some(MaybeDone::Future(reserving.boxed()));
+        }
+        if self.memory.as_mut().is_none_or(|memory| memory.poll_unpin(context).is_ready())
+            && let Poll::Ready(message) = self.body.poll_take(context, length)
+        {
             (self.length, self.deadline) = (None, None);
+            let memory = self.memory.take();
             let message = message.map_err(|error| read_failed(&error))?;
-            return Poll::Ready(if message.len() < length {
-                Err(truncated())
-            } else {
-                Ok(message)
+            return Poll::Ready(match memory {
+                _ if message.len() < length => Err(truncated()),
+                Some(MaybeDone::Done(memory)) => Ok(memory.attach(message)),
+                _ => Ok(message),
             });
         }
         let deadline = self.deadline.get_or_insert_with(&self.pause);

@@ -39,9 +39,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::Body as _;
-use jangada_http2::{Incoming, ServerResponse};
-use jangada_listen::Ended;
-use jangada_listen::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use jangada_listen::http2::Incoming;
+use jangada_listen::{Ended, MESSAGE_TIMEOUT, Resource, SMALL_BYTES};
 use jangada_ops::Startup;
 use jangada_store::MemberApi;
 use prost::Message;
@@ -56,7 +55,7 @@ use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 pub(crate) use encoded_response::EncodedResponse;
 use gzip::Encoding;
-pub(crate) use kv::{LONG_KEYS, barrier, before_read, wait_to_scan};
+pub(crate) use kv::{barrier, before_read, read_few};
 pub(crate) use lock_queue::hexadecimal as lease_id_text;
 use once_then_pending::OnceThenPending;
 use outgoing::Outgoing;
@@ -68,12 +67,10 @@ pub(crate) async fn answer<B: MemberApi>(
     path: &str,
     credentials: Credentials<'_>,
     body: RequestBody,
-) -> ServerResponse<Body> {
+) -> Response<Body> {
     let method = match Method::of_path(path) {
         Ok(method) => method,
-        Err(sentence) => {
-            return ServerResponse::Http(framing::failure(Status::unimplemented(sentence)));
-        }
+        Err(sentence) => return framing::failure(Status::unimplemented(sentence)),
     };
     let call = Call::begin(&context.metrics, method);
     // The JSON gateway passes metadata on, but never compresses.
@@ -83,46 +80,38 @@ pub(crate) async fn answer<B: MemberApi>(
     };
     let encoding = match encoding {
         Ok(encoding) => encoding,
-        Err(status) => return call.failed(status),
+        Err(status) => return call.refused(status),
     };
-    if let Err(status) = check_call(context, method, credentials).await {
-        return call.failed(status);
+    if let Err(status) = context.admit(method.description().flow, credentials) {
+        return call.refused(status);
     }
-    context.note_credentials(credentials);
+    if let Err(error) = check_call(context, method, credentials).await {
+        return call.refused(error.into());
+    }
     let response = match method.description().flow {
         Flow::Unary => {
             let message = match receive(context, method, credentials, body, encoding).await {
                 Ok(message) => message,
-                Err(status) => return call.failed(status),
+                Err(status) => return call.refused(status),
             };
             match unary(context, method, credentials, message).await {
-                Ok(response) => call.succeeded(context, response.counted_in(&context.backlog)),
-                Err(status) => call.failed(status),
+                Ok(response) => call.succeeded(context, response.counted_in(&context.share)),
+                Err(status) => call.refused(status),
             }
         }
         Flow::ServerStream => {
             // Boxed, to keep other calls' futures small.
-            let streaming = answer_server_stream(context, credentials, body, encoding, call);
-            ServerResponse::Http(Box::pin(streaming).await)
+            Box::pin(answer_server_stream(context, credentials, body, encoding, call)).await
         }
-        Flow::Bidirectional => {
-            ServerResponse::Http(answer_bidirectional(context, credentials, body, encoding, call))
-        }
+        Flow::Bidirectional => answer_bidirectional(context, credentials, body, encoding, call),
     };
     let response = match method {
         Method::Status => maintenance::with_own_version(credentials.headers, response),
         _ => response,
     };
     match encoding {
-        // A health check needs no credentials, so it must not lengthen the connection's time
-        // slices.
-        Encoding::Identity if method == Method::HealthCheck => {
-            ServerResponse::Http(framing::response(response))
-        }
         Encoding::Identity => response,
-        Encoding::Gzip => {
-            ServerResponse::Http(gzip::response(context, method, framing::response(response)))
-        }
+        Encoding::Gzip => gzip::response(context, method, response),
     }
 }
 
@@ -263,12 +252,12 @@ async fn wait_for_message<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let receiving = async {
         let length = framing::read_length(&mut body, message_bytes_max(context)).await?;
-        if length > UNCHECKED_BYTES_MAX {
-            let guard = &context.guard;
-            guard.check_sender(&context.api, method, credentials, false).await?;
-            context.note_credentials(credentials);
+        if length < SMALL_BYTES {
+            return framing::read_rest(&mut body, length).await;
         }
-        framing::read_rest(&mut body, length).await
+        context.guard.check_sender(&context.api, method, credentials, false).await?;
+        let memory = context.share.reserve(Resource::Requests, length).await;
+        Ok(memory.attach(framing::read_rest(&mut body, length).await?))
     };
     tokio::select! {
         biased;
@@ -293,7 +282,6 @@ pub(crate) async fn check_sender<B: MemberApi>(
     is_small: bool,
 ) -> Result<(), Status> {
     let checked = context.guard.check_sender(&context.api, method, credentials, is_small).await;
-    context.note_credentials(credentials);
     checked.map_err(|error| {
         let status = Status::from(error);
         Call::begin(&context.metrics, method).end(status.code());
@@ -306,8 +294,7 @@ fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
-/// Decodes a request. One with many fields is decoded on another thread, within the client's
-/// admission limits.
+/// Decodes a request. One with many fields is decoded on another thread.
 fn decode<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -326,7 +313,7 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     let message = match framing::try_decode_inline(message) {
         Ok(decoded) => decoded?,
         Err(message) => {
-            let decoding = context.work_charged(move || {
+            let decoding = context.compute(move || {
                 check(&message)?;
                 framing::decode(message)
             });
@@ -445,16 +432,16 @@ impl Call {
         mut self,
         context: &Context<B>,
         response: EncodedResponse,
-    ) -> ServerResponse<Body> {
+    ) -> Response<Body> {
         self.answered(response.message_bytes());
         match response {
             EncodedResponse::Whole(bytes) => {
                 self.end(Code::Ok);
-                ServerResponse::Call(bytes)
+                framing::success(Body::Message(bytes))
             }
             EncodedResponse::Pieces(pieces) => {
                 let body = encoded_response::body(context, pieces, self);
-                ServerResponse::Http(framing::success(Body::Stream(body)))
+                framing::success(Body::Stream(body))
             }
         }
     }
@@ -488,10 +475,6 @@ impl Call {
     fn sent(&self, bytes: usize) {
         self.metrics.calls.of(self.method).sent.increment();
         self.metrics.sent_bytes.add(bytes as u64);
-    }
-
-    fn failed(self, status: impl Into<Status>) -> ServerResponse<Body> {
-        ServerResponse::Http(self.refused(status.into()))
     }
 
     fn refused(mut self, status: Status) -> Response<Body> {

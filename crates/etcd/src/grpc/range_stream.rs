@@ -17,7 +17,8 @@ use http::{HeaderMap, Response};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_kv::auth::Access;
-use jangada_kv::{KeyValue, RangeRequest, RangeSlices, SortOrder, SortTarget};
+use jangada_kv::{KeyValue, RangeRequest, RangeSlices, ReadHandle, SortOrder, SortTarget};
+use jangada_listen::Grant;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -28,6 +29,12 @@ use crate::convert;
 use crate::errors::ApiError;
 use crate::grpc::body::{self, BodyError, StreamBody};
 use crate::proto::etcdserverpb as pb;
+
+/// The most bytes for each key that a range examines. The store counts a larger value as several.
+const EXAMINED_KEY_BYTES: usize = 2 << 10;
+
+/// The memory of a long stream: two slices and an encoded message, of up to a megabyte each.
+const STREAM_BYTES_MAX: usize = 3 << 20;
 
 /// Streams the keys of a range.
 pub(crate) async fn range_stream<B: MemberApi>(
@@ -60,9 +67,12 @@ async fn begin<B: MemberApi>(
     let (key, range_end) = (range.key.clone(), range.range_end.clone());
     let access = Access::Read(&key, &range_end);
     let user = OpenCall::begin(&context.guard, &context.api, credentials, access).await?;
+    let examined = context.api.store().read().keys_examined_by(&range) as usize;
+    let bytes = examined.saturating_mul(EXAMINED_KEY_BYTES).min(STREAM_BYTES_MAX);
+    let _memory = context.share.room_for_response(bytes).await;
     let context = context.clone();
     let next = Some(read_message(&context, RangeSlices::new(range), Vec::new()));
-    Ok(RangeStream { context, next, user, key, range_end, pause: false })
+    Ok(RangeStream { context, next, user, key, range_end, _memory })
 }
 
 /// Rejects the options that etcd does not support in a stream, in its order.
@@ -91,8 +101,8 @@ struct RangeStream<B> {
     user: OpenCall,
     key: Bytes,
     range_end: Bytes,
-    /// Whether to yield before the next message, so that heartbeats continue.
-    pause: bool,
+    /// The memory for the slices and the message that a long stream holds at any time.
+    _memory: Option<Grant>,
 }
 
 type NextMessage = Pin<Box<dyn Future<Output = Result<Message, ApiError>> + Send>>;
@@ -130,11 +140,11 @@ impl<B: MemberApi> RangeStream<B> {
             self.context.metrics.store.ranges.increment();
         }
         let response = pb::RangeStreamResponse { range_response: Some(response) };
-        Ok(self.context.backlog.count_text(framing::encode(&response)?))
+        framing::encode(&response)
     }
 
     fn into_body(self, call: Call) -> StreamBody {
-        RangeBody { answer: self, call, room: None, done: false }.boxed_unsync()
+        RangeBody { answer: self, call, done: false }.boxed_unsync()
     }
 }
 
@@ -149,7 +159,7 @@ fn read_message<B: MemberApi>(
     Box::pin(async move {
         let mut ahead = Vec::new();
         while ahead.is_empty() && !slices.is_done() {
-            (slices, ahead) = kv::next_slice(&context, slices).await?;
+            (slices, ahead) = next_slice(&context, slices).await?;
             if kvs.is_empty() {
                 std::mem::swap(&mut kvs, &mut ahead);
             }
@@ -162,12 +172,22 @@ fn read_message<B: MemberApi>(
     })
 }
 
+/// Reads a slice: inline if its values are in memory, and otherwise on another thread.
+async fn next_slice<B: MemberApi>(
+    context: &Context<B>,
+    mut slices: RangeSlices,
+) -> Result<(RangeSlices, Vec<KeyValue>), ApiError> {
+    if let Some(kvs) = slices.next_in_memory(context.api.store()) {
+        return Ok((slices, kvs?));
+    }
+    let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
+    Ok(context.read_from_disk(read).await?)
+}
+
 /// The body that sends a [`RangeStream`], then its status.
 struct RangeBody<B> {
     answer: RangeStream<B>,
     call: Call,
-    /// Ready when the client has read enough of its backlog.
-    room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Whether the trailers were sent.
     done: bool,
 }
@@ -187,17 +207,8 @@ impl<B: MemberApi> Body for RangeBody<B> {
         if body.done {
             return Poll::Ready(None);
         }
-        if std::mem::take(&mut body.answer.pause) {
-            task.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        let backlog = body.answer.context.backlog.clone();
-        let room = body.room.get_or_insert_with(|| Box::pin(async move { backlog.room().await }));
-        ready!(room.as_mut().poll(task));
-        body.room = None;
         let status = match ready!(body.answer.poll_next(task)) {
             Ok(Some(message)) => {
-                body.answer.pause = true;
                 body.call.sent(message.len() - framing::PREFIX_BYTES);
                 return Poll::Ready(Some(Ok(Frame::data(message))));
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Response;
 use jangada_kv::auth::Access;
-use jangada_listen::ShutdownSignal;
+use jangada_listen::{Resource, ShutdownSignal};
 use jangada_store::MemberApi;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -24,9 +24,6 @@ const PIECES_MAX: usize = 4;
 /// How long a client may read nothing before its call ends. Meanwhile the store cannot free what
 /// the response needs, and its files grow.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
-
-/// How long a client waits for its turn to take a snapshot before it is refused.
-const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Streams the store as an etcd snapshot file.
 pub(crate) async fn snapshot<B: MemberApi>(
@@ -51,14 +48,16 @@ async fn begin<B: MemberApi>(
     credentials: Credentials<'_>,
 ) -> Result<Messages, Status> {
     let mut user = OpenCall::begin(&context.guard, &context.api, credentials, Access::Root).await?;
-    let permit = tokio::time::timeout(WAIT_MAX, context.share.snapshot()).await;
-    let permit = permit.map_err(|_| Status::from(ApiError::TooManyRequests))?;
+    let mut slot = context.share.nothing_of(Resource::Snapshots);
+    if !slot.claim(1) {
+        return Err(ApiError::TooManyRequests.into());
+    }
     let exported = context.api.export().await.map_err(ApiError::from)?;
     let version = context.settings.version.storage.clone();
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || {
-        let _permit = permit;
+        let _slot = slot;
         // Returns false if the client has stalled or disconnected.
         let give = |message| {
             let sending = tokio::time::timeout(STALL_MAX, sender.send(message));

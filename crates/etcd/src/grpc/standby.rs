@@ -46,7 +46,7 @@ pub(crate) async fn step<B: MemberApi>(
         let guard = context.api.store().read();
         guard.lease_keys(list_keys_of_lease).into_iter().flatten().cloned().collect()
     };
-    kv::room_for(context, keys.iter().map(Bytes::len).sum()).await;
+    let _room = context.share.room_for_response(keys.iter().map(Bytes::len).sum()).await;
     let epoch = epoch.unwrap_or_default();
     framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect(), keys })
 }

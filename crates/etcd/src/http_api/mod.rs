@@ -4,8 +4,6 @@
 
 mod health;
 
-use std::time::Duration;
-
 use futures_util::future::{BoxFuture, ready};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
@@ -141,23 +139,14 @@ fn variables(settings: &Settings, method: &Method) -> HttpResponse {
     with_type("application/json; charset=utf-8", variables.to_string())
 }
 
-/// About how long rendering all metrics blocks the event thread. It runs there because a thread
-/// with a lower priority could hold a lock that the member waits for.
-const EXPOSITION_TIME: Duration = Duration::from_millis(1);
+/// About the length of `/metrics`, in bytes.
+const EXPOSITION_BYTES: usize = 128 << 10;
 
-/// Answers `/metrics`, within the client's share of the event thread and of the backlog.
+/// Answers `/metrics`, which takes about a millisecond.
 async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
-    let Context { share, backlog, .. } = context;
-    loop {
-        backlog.room().await;
-        share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
-        // Earlier requests may have filled the backlog meanwhile.
-        if !backlog.is_full() {
-            break;
-        }
-    }
+    let _room = context.share.room_for_response(EXPOSITION_BYTES).await;
     let body = context.metrics.render(&context.api, &context.settings);
-    with_type(jangada_ops::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
+    with_type(jangada_ops::prometheus::CONTENT_TYPE, context.share.count_response(body.into()))
 }
 
 /// Whether `--host-whitelist` allows the request's host, which prevents DNS rebinding

@@ -2,11 +2,13 @@
 //! existing dashboards and alerts work.
 
 mod calls;
+mod limiter;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use jangada_listen::Limiter;
 use jangada_ops::prometheus::{Counter, Exposition, Gauge, Kind};
 use jangada_store::MemberApi;
 
@@ -50,6 +52,8 @@ pub struct Metrics {
     pub(crate) checks: [CheckCounts; HEALTH_CHECKS.len()],
     pub(crate) promotions: Promotions,
     pub(crate) calls: Calls,
+    /// The limiter of the API's clients, once the service exists.
+    limiter: OnceLock<Limiter>,
 }
 
 /// Results of the promotions that this member received.
@@ -103,6 +107,11 @@ impl Metrics {
         Metrics { calls: Calls::timed(), ..self }
     }
 
+    /// Includes the state of `limiter` from now on.
+    pub(crate) fn follow(&self, limiter: Limiter) {
+        self.limiter.get_or_init(|| limiter);
+    }
+
     /// Records the duration of a successful call for the web page. Every transaction counts as a
     /// write.
     pub(crate) fn note_call(&self, method: Method, took: Duration) {
@@ -124,6 +133,9 @@ impl Metrics {
         self.expose_counts(&mut exposition);
         self.expose_checks(&mut exposition);
         self.promotions.expose(&mut exposition);
+        if let Some(limiter) = self.limiter.get() {
+            limiter::expose(&mut exposition, limiter);
+        }
         self.calls.expose(&mut exposition);
         exposition.finish()
     }

@@ -1,8 +1,6 @@
 //! The cluster's state and history for the web page. Both come from this member's memory, so they
 //! are available without a leader.
 
-use std::time::Duration;
-
 use jangada_kv::AlarmKind;
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::overview::Board;
@@ -18,9 +16,6 @@ use crate::grpc;
 use crate::methods::Method;
 use crate::settings::UiMode;
 
-/// About how long the event thread takes to write an hour of samples.
-const HISTORY_TIME: Duration = Duration::from_millis(1);
-
 /// Checks the user as the RPC `Status` does.
 async fn authorize<B: MemberApi>(
     context: &Context<B>,
@@ -32,7 +27,6 @@ async fn authorize<B: MemberApi>(
     if status.startup == Startup::Joining && (status.applied_index > 0 || status.leader.is_some()) {
         grpc::barrier(context).await?;
     }
-    context.backlog.room().await;
     grpc::check_call(context, Method::Status, credentials).await
 }
 
@@ -113,7 +107,6 @@ pub(super) async fn history<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
 ) -> Result<String, Status> {
-    context.share.may_block(HISTORY_TIME, |time| context.api.pause(time)).await;
     authorize(context, credentials).await?;
     let samples = serde_json::to_string(context.metrics.ops.overview.board().samples());
     Ok(samples.expect("a sample has only text as keys"))

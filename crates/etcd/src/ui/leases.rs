@@ -10,6 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{KeyValue, KvError, Lease, RangeRequest, ReadGuard, SortOrder, SortTarget};
+use jangada_listen::Resource;
 use jangada_store::MemberApi;
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
@@ -47,7 +48,6 @@ pub(super) async fn leases<B: MemberApi>(
 ) -> Result<String, Status> {
     let user = user(context, credentials, Method::LeaseLeases).await?;
     grpc::barrier(context).await?;
-    let _permit = context.backlog.permit(0).await;
     let (mut listed, mut count, mut sees_all) = (Vec::new(), 0_u64, None);
     let scanned = scan(context, |store, lease| {
         let id = lease.uid.id;
@@ -95,7 +95,6 @@ pub(super) async fn locks<B: MemberApi>(
 ) -> Result<String, Status> {
     let user = user(context, credentials, Method::Range).await?;
     grpc::before_read(context, true).await?;
-    let _permit = context.backlog.permit(0).await;
     let mut names = BTreeSet::new();
     let scanned = scan(context, |store, lease| {
         let suffix = format!("/{}", lease_id_text(lease.uid.id));
@@ -119,15 +118,10 @@ pub(super) async fn locks<B: MemberApi>(
     let queues: Vec<_> = names.iter().take(LISTED_MAX).map(|name| (name, queue_of(name))).collect();
     let store = context.api.store();
     let mut found = Vec::new();
-    let mut examined = 0;
     for (name, range) in queues {
-        examined += store.read().keys_examined_by(&range);
-        if examined > grpc::LONG_KEYS {
-            grpc::wait_to_scan(context, std::mem::take(&mut examined)).await;
-        }
         let access = Access::Read(&range.key, &range.range_end);
         store.read().permit(&user, access).map_err(ApiError::from)?;
-        let queue = store.range(&range).1.map_err(ApiError::from)?;
+        let queue = grpc::read_few(context, &range).await?.1;
         let store = store.read();
         let waiters = queue.kvs.iter().map(|kv| (kv.lease, waiter(&store, &user, kv)));
         found.push((name, queue.count, waiters.collect::<Vec<_>>()));
@@ -202,23 +196,14 @@ fn is_permitted(
     }
 }
 
-/// Visits all leases, within the client's share of the event thread. It copies them, so the caller
-/// must hold its client's permit to build a response.
+/// Visits all leases, and releases the store's lock in between.
 async fn scan<B: MemberApi>(
     context: &Context<B>,
     mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
 ) -> Result<(), ApiError> {
     let store = context.api.store();
-    let count = store.read().lease_count();
-    grpc::wait_to_scan(context, count as u64).await;
-    let (leases, attached) = {
-        let store = store.read();
-        let leases = store.leases();
-        let keys = leases.iter().filter_map(|lease| store.lease_keys(lease.uid.id));
-        let attached: usize = keys.map(|keys| keys.len()).sum();
-        (leases, attached)
-    };
-    grpc::wait_to_scan(context, attached as u64).await;
+    let leases = store.leases_in_steps();
+    let _copy = context.share.charge(Resource::Responses, size_of_val(&leases[..]));
     let mut leases = leases.into_iter();
     while leases.len() > 0 {
         tokio::task::yield_now().await;

@@ -14,8 +14,6 @@
 mod cluster;
 mod leases;
 
-use std::time::Duration;
-
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
@@ -50,8 +48,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// for it in a preflight response, which never names it (invariant 3).
 const PAGE_HEADER: &str = "jangada-page";
 
-/// About how long the event thread takes to send the largest file, which any client may ask for.
-const FILE_TIME: Duration = Duration::from_micros(100);
+/// The memory that building a summary takes at most, unless there are very many leases, in bytes.
+const SUMMARY_BYTES: usize = 1 << 20;
 
 /// The longest search text.
 const FILTER_BYTES_MAX: usize = 256;
@@ -78,7 +76,6 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<HttpBody
         if !is_get {
             return method_not_allowed();
         }
-        context.share.may_block(FILE_TIME, |time| context.api.pause(time)).await;
         return with_type(content_type, *content);
     }
     let path = uri.path().strip_prefix("/ui").unwrap_or_default();
@@ -111,6 +108,7 @@ async fn answer_summary<B: MemberApi>(
 ) -> HttpResponse {
     let remote = head.extensions.get::<Remote>().map(|remote| &remote.0);
     let credentials = Credentials::of_metadata(&head.headers).from(remote);
+    let _room = context.share.room_for_response(SUMMARY_BYTES).await;
     let summary = match (name, filter(head.uri.query())) {
         (_, Err(status)) => Err(status),
         ("cluster", _) => cluster::state(context, credentials).await,
@@ -120,7 +118,7 @@ async fn answer_summary<B: MemberApi>(
         _ => return not_found(),
     };
     match summary {
-        Ok(json) => with_type("application/json", context.backlog.counted(json.into())),
+        Ok(json) => with_type("application/json", context.share.count_response(json.into())),
         Err(status) => gateway::error(context, &status),
     }
 }

@@ -50,6 +50,11 @@ impl Leases {
         self.by_id.values().map(|held| held.lease)
     }
 
+    /// The leases with this ID or a higher one.
+    pub(crate) fn iter_from(&self, id: i64) -> impl Iterator<Item = Lease> {
+        self.by_id.range(id..).map(|(_, held)| held.lease)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }

@@ -316,6 +316,7 @@ impl WriteHandle {
         let entries = entries.into_iter();
         let mut outcomes = Vec::with_capacity(entries.size_hint().0);
         let mut store = self.reader.write();
+        store.set_interest(self.reader.watch_registry().interest());
         let (cached_before, written_before) = (store.cache.bytes, store.bytes());
         for entry in entries {
             assert!(self.applied < entry.index, "machine invariant 1");
@@ -356,6 +357,7 @@ impl WriteHandle {
         match &mut self.history_storage {
             HistoryStorage::Memory { compaction, record: last, ended } => {
                 (*last, *ended) = (record, applied);
+                store.set_interest(self.reader.watch_registry().interest());
                 compaction.advance(&mut store);
                 let last_closed = store.last_closed();
                 drop(store);

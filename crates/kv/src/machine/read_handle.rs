@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
+use std::task::Waker;
 
 use bytes::Bytes;
 
@@ -22,7 +23,7 @@ use crate::store::effects::Batch;
 use crate::store::history::History;
 use crate::store::lock::StoreLock;
 use crate::store::range::{ReadError, is_plain};
-use crate::store::value_cache::{CacheReservations, ValueCache};
+use crate::store::value_cache::ValueCache;
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
 /// The size in use of an empty store: one page for each of four tables. etcd reports a similar
@@ -32,6 +33,9 @@ const EMPTY_BYTES: u64 = 4 * 4096;
 /// The largest value that [`ReadHandle::with_latest`] lends out. The caller encodes it under the
 /// lock, so a larger one would delay commands.
 const LENT_BYTES_MAX: usize = 32 << 10;
+
+/// How many leases [`ReadHandle::leases_in_steps`] copies under the lock: some microseconds.
+const LEASES_AT_ONCE: usize = 1024;
 
 /// A shared handle for readers on any thread.
 ///
@@ -122,12 +126,6 @@ impl ReadHandle {
         ReadGuard { store: self.store_lock().read(), reader: self }
     }
 
-    /// Lets the caller charge its own buffers to the value cache's memory.
-    #[must_use]
-    pub fn cache_reservations(&self) -> CacheReservations {
-        self.read().store.cache.reservations.clone()
-    }
-
     /// Loads evicted values, so that commands need not read the disk under the lock. They may be
     /// evicted again at once.
     pub fn prefetch(&self, keys: Vec<Bytes>) {
@@ -209,10 +207,34 @@ impl ReadHandle {
         self.watch_registry().metrics()
     }
 
+    /// Lets another thread wake the watch streams. One write may concern very many of them, and
+    /// waking them all would delay the next commands. `offload` must return quickly, and see to it
+    /// that each waker is called. Only the first call has an effect.
+    pub fn offload_wakeups(&self, offload: impl Fn(Vec<Waker>) + Send + Sync + 'static) {
+        self.watch_registry().set_offload(Box::new(offload));
+    }
+
     /// The engine's read error, if any. The member must then stop.
     #[must_use]
     pub fn fault(&self) -> Option<EngineError> {
         self.store_lock().fault()
+    }
+
+    /// All leases, ordered by ID. Unlike [`ReadGuard::leases`], it lets commands be applied
+    /// meanwhile, so a lease that is granted or ends during the call may or may not be listed.
+    #[must_use]
+    pub fn leases_in_steps(&self) -> Vec<Lease> {
+        let mut leases: Vec<Lease> = Vec::new();
+        let mut from = Some(i64::MIN);
+        while let Some(id) = from {
+            // Growing may copy the whole list, so it comes before the lock.
+            leases.reserve(LEASES_AT_ONCE);
+            let guard = self.read();
+            let mut rest = guard.store.leases().iter_from(id);
+            leases.extend(rest.by_ref().take(LEASES_AT_ONCE));
+            from = rest.next().map(|lease| lease.uid.id);
+        }
+        leases
     }
 
     /// Returns all leases and starts recording their changes.
@@ -272,7 +294,6 @@ impl ReadHandle {
     /// after unlocking.
     pub(crate) fn replace(&self, present: &mut Store, mut store: Store) -> Store {
         store.cache.succeed(&present.cache);
-        store.set_interest(self.watch_registry().interest());
         self.watch_registry().replaced(store.last_closed());
         std::mem::replace(present, store)
     }
@@ -412,13 +433,6 @@ impl ReadGuard<'_> {
     pub fn value_cache(&self) -> ValueCacheMetrics {
         let ValueCache { bytes, bytes_max, evictions, .. } = self.store.cache;
         ValueCacheMetrics { bytes, bytes_max, evictions }
-    }
-
-    /// The most bytes that [reservations](ReadHandle::cache_reservations) take from the value
-    /// cache.
-    #[must_use]
-    pub fn reservable_cache_bytes(&self) -> u64 {
-        self.store.cache.reservable_bytes()
     }
 
     /// Whether the key's newest value is evicted.

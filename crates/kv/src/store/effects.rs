@@ -32,6 +32,10 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 /// copied as they grow, and would not fit between the keys in the heap.
 const LARGE_VALUE_BYTES: usize = 1 << 10;
 
+/// The most that a batch keeps of replaced versions. They count towards the engine's lag, so with
+/// all those of a large deletion a watcher would delay the writes. Watchers look up the others.
+const REPLACED_BYTES_MAX: usize = 4 << 20;
+
 /// A change of anything but a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetadataChange {
@@ -217,15 +221,20 @@ impl Batch {
         (self.sealed_bytes() + self.entries.len() * (ROW_KEY_BYTES - ROW_CRC_BYTES)) as u64
     }
 
-    /// Keeps the version that the last row has replaced.
+    /// Keeps the version that the last row has replaced, if there is room.
     pub(crate) fn keep_replaced(&mut self, revision: i64, content: Content) {
+        if self.replaced_bytes >= REPLACED_BYTES_MAX {
+            return;
+        }
         let at = self.entries.len().checked_sub(1).expect("effects: a row was added");
         self.replaced_bytes += content.value.len() + size_of::<Replaced>();
         self.replaced.push(Replaced { at, revision, content });
     }
 
-    pub(crate) fn replaced(&self) -> &[Replaced] {
-        &self.replaced
+    /// The version that the row at `revision` has replaced, if it was kept.
+    pub(crate) fn replaced_by(&self, revision: Revision) -> Option<&Replaced> {
+        let replacing = |kept: &Replaced| self.version_id(kept.at).revision;
+        self.replaced.binary_search_by_key(&revision, replacing).ok().map(|at| &self.replaced[at])
     }
 
     /// The position of the first row after the main revision `revision`.

@@ -60,10 +60,6 @@ impl History {
         queue.get(queue.partition_point(|batch| batch.end() < revision))?.whole_row(revision)
     }
 
-    pub(crate) fn has_copies(&self) -> bool {
-        matches!(self, History::Engine { copies, .. } if !copies.is_empty())
-    }
-
     /// Keeps the content of a superseded version, unless a batch or the engine has it.
     pub(crate) fn keep(&mut self, revision: Revision, content: &Content) {
         if let History::Memory(contents) = self {

@@ -11,6 +11,12 @@ use crate::engine::EngineError;
 
 pub(crate) struct StoreLock {
     store: RwLock<Store>,
+    /// A writer holds this while it waits, and readers then pass through it. The standard lock is
+    /// free for anyone while a writer wakes up, so a reader that works in steps could take it again
+    /// each time, and keep the writer out until its last step.
+    turnstile: Mutex<()>,
+    /// Whether a writer holds `turnstile`. Otherwise readers skip it.
+    is_writer_waiting: AtomicBool,
     /// The first failed read of the engine.
     fault: Mutex<Option<EngineError>>,
     /// Whether `fault` is set. Every read checks this, so it needs no lock.
@@ -19,22 +25,32 @@ pub(crate) struct StoreLock {
 
 impl StoreLock {
     pub(crate) fn new(store: Store) -> StoreLock {
-        let unreadable = AtomicBool::new(false);
-        StoreLock { store: RwLock::new(store), fault: Mutex::default(), unreadable }
+        StoreLock {
+            store: RwLock::new(store),
+            turnstile: Mutex::default(),
+            is_writer_waiting: AtomicBool::new(false),
+            fault: Mutex::default(),
+            unreadable: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Store> {
+        if self.is_writer_waiting.load(Ordering::Relaxed) {
+            drop(self.turnstile.lock());
+        }
         // After a writer's panic, no reader may see the half-changed state.
         self.store.read().expect("the state machine stopped while applying")
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Store> {
-        self.store.write().expect("the state machine stopped while applying")
-    }
-
-    /// Like [`StoreLock::write`], but `None` instead of a panic if a writer has panicked.
-    pub(crate) fn write_unless_poisoned(&self) -> Option<RwLockWriteGuard<'_, Store>> {
-        self.store.write().ok()
+        if let Some(store) = self.try_write() {
+            return store;
+        }
+        let _closed = self.turnstile.lock();
+        self.is_writer_waiting.store(true, Ordering::Relaxed);
+        let store = self.store.write();
+        self.is_writer_waiting.store(false, Ordering::Relaxed);
+        store.expect("the state machine stopped while applying")
     }
 
     pub(crate) fn try_write(&self) -> Option<RwLockWriteGuard<'_, Store>> {

@@ -187,6 +187,13 @@ impl Store {
         }
     }
 
+    /// The closed batch with the changes of `revision`, if it is still in memory.
+    pub(crate) fn closed_batch(&self, revision: i64) -> Option<&Batch> {
+        let batches = self.closed_batches();
+        let batch = batches.get(batches.partition_point(|batch| batch.revision < revision))?;
+        (batch.since < revision).then_some(&**batch)
+    }
+
     pub(crate) fn keys(&self) -> &MvccIndex {
         &self.keys
     }

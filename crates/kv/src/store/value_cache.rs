@@ -11,8 +11,7 @@
 //! 2. `bytes` is the sum of the values in the index that have at least `value_bytes_min` bytes.
 //! 3. A store without an engine evicts nothing.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -31,43 +30,9 @@ use crate::index::mvcc_index::Cursor;
 /// The end of the batch evicts the excess.
 const PINNED_EXCESS_BYTES: u64 = 256 << 10;
 
-/// Charges other buffers to the value cache, so that one budget covers both.
-#[derive(Clone, Debug, Default)]
-pub struct CacheReservations(Arc<AtomicU64>);
-
-impl CacheReservations {
-    /// Takes `bytes` from the cache's limit until the result is dropped. Values make room at the
-    /// next write, or the next read of an evicted key.
-    #[must_use]
-    pub fn reserve(&self, bytes: usize) -> CacheReservation {
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-        CacheReservation { all: self.clone(), bytes: bytes as u64 }
-    }
-
-    /// The sum of all reservations.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Room in the value cache, until it is dropped.
-#[derive(Debug)]
-pub struct CacheReservation {
-    all: CacheReservations,
-    bytes: u64,
-}
-
-impl Drop for CacheReservation {
-    fn drop(&mut self) {
-        self.all.0.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 /// The limit and the accounts of the memory for values. The values themselves are in the index.
 #[derive(Debug)]
 pub(crate) struct ValueCache {
-    pub(crate) reservations: CacheReservations,
     pub(crate) bytes_max: u64,
     /// Shorter values stay in memory and do not count.
     pub(crate) value_bytes_min: usize,
@@ -87,7 +52,6 @@ pub(crate) struct ValueCache {
 impl ValueCache {
     pub(crate) fn new(bytes_max: u64, value_bytes_min: usize) -> ValueCache {
         ValueCache {
-            reservations: CacheReservations::default(),
             bytes_max,
             value_bytes_min: value_bytes_min.max(1),
             bytes: 0,
@@ -105,13 +69,12 @@ impl ValueCache {
 
     /// An empty cache for a second store, within the room that this one leaves.
     pub(crate) fn remainder(&self) -> ValueCache {
-        ValueCache::new(self.unreserved_bytes().saturating_sub(self.bytes), self.value_bytes_min)
+        ValueCache::new(self.bytes_max.saturating_sub(self.bytes), self.value_bytes_min)
     }
 
-    /// Takes over the limit and the reservations from the cache of a replaced store.
+    /// Takes over the limit from the cache of a replaced store.
     pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
         self.bytes_max = replaced.bytes_max;
-        self.reservations = replaced.reservations.clone();
         self.evictions += replaced.evictions;
         self.generation = replaced.generation + 1;
     }
@@ -150,17 +113,7 @@ impl ValueCache {
     }
 
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
-        self.bytes + bytes <= self.unreserved_bytes()
-    }
-
-    fn unreserved_bytes(&self) -> u64 {
-        self.bytes_max - self.reservations.bytes().min(self.reservable_bytes())
-    }
-
-    /// The most that reservations take from the limit. It is half, so that a client that does not
-    /// read its responses cannot empty the cache.
-    pub(crate) fn reservable_bytes(&self) -> u64 {
-        self.bytes_max / 2
+        self.bytes + bytes <= self.bytes_max
     }
 
     /// False if all values are certain to be in memory.
@@ -199,7 +152,7 @@ impl Store {
     /// Evicts values until the others fit.
     pub(crate) fn evict(&mut self) {
         let Store { keys, cache, .. } = self;
-        let bytes_max = cache.unreserved_bytes();
+        let bytes_max = cache.bytes_max;
         if cache.bytes <= bytes_max {
             return;
         }
@@ -229,7 +182,7 @@ impl Store {
         }
         let is_pinned = *self.cache.is_pinned.get_mut();
         for row in rows {
-            if is_pinned && self.cache.bytes > self.cache.unreserved_bytes() + PINNED_EXCESS_BYTES {
+            if is_pinned && self.cache.bytes > self.cache.bytes_max + PINNED_EXCESS_BYTES {
                 break;
             }
             let is_current = |record: &KeyIndex| record.newest().revision.main == row.main;

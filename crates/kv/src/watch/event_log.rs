@@ -1,50 +1,30 @@
-//! The event history that all watchers share, filled on demand.
+//! The history that all streams share, filled on demand.
 //!
-//! A queue of events for each watcher would grow with every client that stalls. So recent events
-//! are kept once, up to a limit. Older ones come from the waiting batches, or from the engine by a
-//! [`HistoryRead`].
+//! A queue of events for each watcher would grow with every client that stalls, and streams that
+//! each read the history would read it many times over. So whatever one stream has needed stays in
+//! a cache for the others: [parts](super::part) tell which keys changed, and [runs](super::run)
+//! hold the events that somebody wanted. Both come from memory if they can, and otherwise from the
+//! disk by a [`HistoryRead`].
 //!
-//! Invariants:
-//! 1. The recent events have no gap, and belong to the present state.
-//! 2. An engine read is complete: its snapshot and last revision are taken under one lock.
-//!    Compaction is checked after the read.
+//! Streams that miss the same thing each get a read. Those reads take turns, and all but the first
+//! find their result in the cache. A read that has not begun holds up nobody, so it does not matter
+//! whether a stream is polled again, or drops its read.
+//!
+//! Invariant: the caches hold nothing from before the last installed snapshot.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::encoded_events::{Builder, Events};
+use super::cache::{CACHE_BYTES_MAX, Cache};
+use super::part::Part;
+use super::run::{Form, ROUND_EVENTS, Run, Wanted};
 use super::watchable::WatchableStore;
 use crate::data::api::KvError;
-use crate::data::row::{Revision, RowKey, unseal};
-use crate::engine::{EngineError, Next, Snapshot, Table};
-use crate::index::key_index::VersionId;
-use crate::store::Store;
-use crate::store::effects::Batch;
-use crate::store::history::History;
+use crate::data::row::Revision;
 
-/// The memory for recent events, in bytes. A watcher that lags by less needs no read of the engine.
-pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
-
-/// Small batches are joined into parts of this size, so that a lagging watcher needs few steps.
-const JOIN_BYTES: usize = 64 << 10;
-
-/// The bytes read from the engine at a time: about a millisecond, for which other streams wait.
-const OLDER_BYTES: usize = 128 << 10;
-
-/// The rows read from the engine at a time, for the same reason.
-const OLDER_ROWS: usize = 512;
-
-/// How many parts of older events are cached for other streams. After an outage, clients reconnect
-/// at about the same revision.
-const OLDER_MAX: usize = 8;
-
-/// The memory for the cached older parts, which grow when they load their previous values.
-const OLDER_BYTES_MAX: usize = 16 << 20;
-
-/// The further parts that a read loads for a stream that follows the writes: as many as stay
-/// cached. A busy member applies many writes until the stream sees a read's result, so with single
-/// parts the stream would not catch up.
-const PARTS_AHEAD: usize = OLDER_MAX - 1;
+/// The memory for the history that watch streams share, in bytes: half for the keys that changed,
+/// and half for encoded events.
+pub const EVENT_LOG_BYTES_MAX: usize = 2 * CACHE_BYTES_MAX;
 
 /// Why events cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -58,356 +38,289 @@ pub enum WatchError {
     Replaced,
 }
 
-/// Why the events of a revision are not at hand.
+/// Why a piece of the history is not at hand.
 pub(super) enum Absent {
     /// The history is compacted up to this revision.
     Compacted(i64),
-    /// Only the engine has them, so a [`HistoryRead`] is needed.
-    InEngine,
+    /// It takes a [`HistoryRead`].
+    NeedsRead,
+    /// A snapshot has replaced the state that the caller has seen.
+    Replaced,
     Error(KvError),
 }
 
 /// Whether the caller may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum EngineAccess {
-    Read,
-    None,
+pub(super) enum DiskAccess {
+    Allowed,
+    Forbidden,
 }
 
-/// A blocking read of history. Keep it off the thread that runs the streams.
+impl DiskAccess {
+    pub(super) fn require(self) -> Result<(), Absent> {
+        match self {
+            DiskAccess::Allowed => Ok(()),
+            DiskAccess::Forbidden => Err(Absent::NeedsRead),
+        }
+    }
+}
+
+/// A blocking read of history, of a few megabytes at most. Keep it off the threads that run the
+/// streams. It may be dropped unrun.
 pub struct HistoryRead {
-    pub(super) watchable: Arc<WatchableStore>,
-    pub(super) from: i64,
-    pub(super) prev_kv: bool,
-    pub(super) is_replay: bool,
+    watchable: Arc<WatchableStore>,
+    /// The revision at which the stream waits.
+    from: i64,
+    need: Need,
+}
+
+/// What a stream lacks.
+pub(super) enum Need {
+    /// The part with the revision at which it waits.
+    Part,
+    /// The first of these events. The others are read ahead, up to `bytes_max` in all.
+    Events { part: Arc<Part>, wanted: Vec<Wanted>, bytes_max: usize },
 }
 
 /// The result of a [`HistoryRead`].
-pub struct HistoryPart {
-    pub(super) from: i64,
-    /// The number of snapshots that had been installed when the events were read.
-    generation: u64,
-    /// `None` if a snapshot or a compaction came between, so that the stream must look again.
-    events: Option<Arc<Events>>,
-}
+pub struct HistoryPart(pub(super) Loaded);
 
-impl std::fmt::Debug for HistoryPart {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HistoryPart").field("from", &self.from).finish_non_exhaustive()
-    }
+/// What the stream needs next. The cache may evict it before the stream continues, so the result of
+/// a read holds it too.
+#[derive(Default)]
+pub(super) enum Loaded {
+    /// After a snapshot or a compaction, the stream must look again.
+    #[default]
+    Nothing,
+    /// For the group that waits for this revision.
+    Part(i64, Arc<Part>),
+    Run(Arc<Run>),
 }
 
 impl HistoryRead {
-    /// Whether a watcher asked for these events after they had happened. Otherwise the stream only
-    /// follows the writes.
-    #[must_use]
-    pub fn is_replay(&self) -> bool {
-        self.is_replay
+    pub(super) fn new(watchable: &Arc<WatchableStore>, from: i64, need: Need) -> HistoryRead {
+        *watchable.events.lock().waiting.entry(from).or_default() += 1;
+        HistoryRead { watchable: Arc::clone(watchable), from, need }
     }
 
-    /// Reads the events. Pass them to [`WatchStream::resume`](super::WatchStream::resume).
+    /// Reads the history. Pass the result to [`WatchStream::resume`](super::WatchStream::resume).
     ///
     /// # Errors
     /// [`WatchError::Store`].
     pub fn run(self) -> Result<HistoryPart, WatchError> {
-        let part = self.load(self.from).map_err(WatchError::Store)?;
-        let (mut last, mut bytes) = (part.events.clone(), 0);
-        for _ in 0..if self.is_replay { 0 } else { PARTS_AHEAD } {
-            let Some(before) = last else { break };
-            bytes += before.weight();
-            // More would evict the parts that the stream needs next.
-            if bytes > OLDER_BYTES_MAX / 2 {
-                break;
+        let mut loaded = Loaded::Nothing;
+        let result = match &self.need {
+            Need::Part => self.read_part().map(|part| loaded = Loaded::Part(self.from, part)),
+            Need::Events { part, wanted, bytes_max } => {
+                self.read_events(part, wanted, *bytes_max, &mut loaded)
             }
-            last = self.load(before.last() + 1).map_err(WatchError::Store)?.events;
+        };
+        match result {
+            Err(Absent::Error(error)) => Err(WatchError::Store(error)),
+            Ok(()) | Err(_) => Ok(HistoryPart(loaded)),
         }
-        Ok(part)
     }
 
-    fn load(&self, from: i64) -> Result<HistoryPart, KvError> {
-        let part = self.watchable.events.load(&self.watchable, from)?;
-        if let Some(events) = part.events.as_ref().filter(|_| self.prev_kv) {
-            events.load_prev_kvs(&self.watchable, EngineAccess::Read)?;
+    fn read_part(&self) -> Result<Arc<Part>, Absent> {
+        let watchable = &*self.watchable;
+        if let Some(part) = watchable.events.current(watchable).part(self.from) {
+            return Ok(part);
         }
-        Ok(part)
+        let _turn = watchable.events.listing.lock().unwrap_or_else(PoisonError::into_inner);
+        watchable.events.part(watchable, self.from, DiskAccess::Allowed)
+    }
+
+    /// Brings events into the cache, and sets `first` to the run with the first of them.
+    fn read_events(
+        &self,
+        part: &Part,
+        mut wanted: &[Wanted],
+        bytes_max: usize,
+        first: &mut Loaded,
+    ) -> Result<(), Absent> {
+        let watchable = &*self.watchable;
+        let mut bytes = 0;
+        while !wanted.is_empty() && bytes < bytes_max {
+            let run = {
+                let _turn = part.reading.lock().unwrap_or_else(PoisonError::into_inner);
+                watchable.events.run(
+                    watchable,
+                    part,
+                    wanted.iter().copied(),
+                    DiskAccess::Allowed,
+                )?
+            };
+            while let Some(index) = wanted.first().and_then(|next| run.find(part, *next)) {
+                bytes += run.byte_length(index..index + 1);
+                wanted = &wanted[1..];
+            }
+            if matches!(first, Loaded::Nothing) {
+                *first = Loaded::Run(run);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for HistoryRead {
+    fn drop(&mut self) {
+        let waiting = &mut self.watchable.events.lock().waiting;
+        let count = waiting.get_mut(&self.from).expect("event log: each read is counted");
+        *count -= 1;
+        if *count == 0 {
+            waiting.remove(&self.from);
+        }
     }
 }
 
 impl std::fmt::Debug for HistoryRead {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "HistoryRead(from {})", self.from)
+        f.debug_struct("HistoryRead").field("from", &self.from).finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for HistoryPart {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HistoryPart").finish_non_exhaustive()
     }
 }
 
 #[derive(Default)]
 pub(crate) struct EventLog {
     inner: Mutex<Inner>,
+    /// Held while a part is listed from the disk. Reads that begin at different revisions may
+    /// overlap, so they all share one lock.
+    listing: Mutex<()>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// The number of snapshots that had been installed when these events happened.
+    /// The number of snapshots that had been installed when the caches were filled.
     generation: u64,
-    /// The newest events without a gap (invariant 1), each part with what it counts in `bytes`.
-    recent: VecDeque<(Arc<Events>, usize)>,
-    bytes: usize,
-    /// The parts that lagging watchers read last.
-    older: VecDeque<Arc<Events>>,
+    caches: Caches,
+    /// How many unfinished reads there are at each revision. They show where streams are catching
+    /// up. A stream whose client stalls has none, so the cache keeps nothing for it.
+    waiting: BTreeMap<i64, usize>,
+}
+
+#[derive(Default)]
+struct Caches {
+    /// By their first revisions.
+    parts: Cache<i64, Part>,
+    runs: Cache<(Form, Revision), Run>,
 }
 
 impl EventLog {
-    /// The part that includes the revision `from`, without waiting for the disk; `None` if there is
-    /// no such revision yet. `loaded` is what was read from the engine for this call.
-    pub(super) fn read(
+    /// A part that includes the revision `from`.
+    pub(super) fn part(
         &self,
         watchable: &WatchableStore,
         from: i64,
-        loaded: Option<HistoryPart>,
-    ) -> Result<Option<Arc<Events>>, Absent> {
-        let mut inner = self.inner();
-        let store = watchable.lock.read();
-        if store.last_closed() < from {
-            return Ok(None);
-        }
-        inner.follow(watchable.registry.generation());
-        inner.extend(&store, from);
-        if let Some(found) = inner.recent(from) {
-            return Ok(Some(found));
-        }
-        let compacted = store.compact_revision();
-        if from < compacted {
-            return Err(Absent::Compacted(compacted));
-        }
-        // Other streams may have evicted it from the cache.
-        let loaded = loaded.filter(|part| part.generation == inner.generation);
-        if let Some(found) = loaded.and_then(|part| part.events).or_else(|| inner.older(from)) {
-            return Ok(Some(found));
-        }
-        let events = Arc::new(older(&store, from).ok_or(Absent::InEngine)?);
-        inner.keep(&events);
-        Ok(Some(events))
-    }
-
-    /// Reads a part from the engine, unless another stream has done so.
-    fn load(&self, watchable: &WatchableStore, from: i64) -> Result<HistoryPart, KvError> {
-        let part = {
-            let inner = self.inner();
-            let events = inner.recent(from).or_else(|| inner.older(from));
-            HistoryPart { from, generation: inner.generation, events }
-        };
-        if part.events.is_some() {
-            return Ok(part);
-        }
-        let (generation, snapshot, last, with_copies) = {
-            let store = watchable.lock.read();
-            let generation = watchable.registry.generation();
-            let last = in_engine(&store);
-            let with_copies = batch_with(&store, from)
-                .filter(|batch| batch.has_copies() && from >= store.compact_revision())
-                .cloned();
-            if last < from && with_copies.is_none() {
-                // After a snapshot or a compaction, the stream must look again.
-                return Ok(HistoryPart { from, generation, events: None });
+        access: DiskAccess,
+    ) -> Result<Arc<Part>, Absent> {
+        let until = {
+            let mut inner = self.current(watchable);
+            if let Some(part) = inner.part(from) {
+                return Ok(part);
             }
-            // Invariant 2.
-            let snapshot = store.history().snapshot();
-            (generation, snapshot.map_err(|error| watchable.lock.fail(error))?, last, with_copies)
+            // The stream continues in the next cached part, as others have done.
+            inner.caches.parts.starting_at(from).next().map_or(i64::MAX, |next| next.first() - 1)
         };
-        let events = match with_copies {
-            Some(batch) => read_with_copies(snapshot.as_ref(), from, &batch),
-            None => read_older(snapshot.as_ref(), from, last),
-        };
-        let events = Arc::new(events.map_err(|error| watchable.lock.fail(error))?);
-        let mut inner = self.inner();
-        if inner.generation == generation {
-            inner.keep(&events);
+        let part = Arc::new(Part::list(watchable, from, until, access)?);
+        if access == DiskAccess::Allowed {
+            // Each of the streams that are behind would otherwise scan the whole part.
+            part.by_key();
         }
-        Ok(HistoryPart { from, generation, events: Some(events) })
+        self.current(watchable).keep(&part);
+        Ok(part)
     }
 
-    /// Counts the previous values that the part at `first` has loaded. Those of deletions may be
-    /// thousands of times larger than the events.
-    pub(super) fn recount(&self, first: i64) {
-        let inner = &mut *self.inner();
-        let at = inner.recent.partition_point(|(part, _)| part.last() < first);
-        if let Some((part, counted)) = inner.recent.get_mut(at) {
-            let weight = part.weight();
-            inner.bytes += weight - std::mem::replace(counted, weight);
-            inner.evict();
+    /// A run with the first of `wanted`, which must not be empty. If it has to be encoded, some of
+    /// the following events are encoded with it.
+    pub(super) fn run(
+        &self,
+        watchable: &WatchableStore,
+        part: &Part,
+        mut wanted: impl Iterator<Item = Wanted>,
+        access: DiskAccess,
+    ) -> Result<Arc<Run>, Absent> {
+        let first = wanted.next().expect("event log: an event is wanted");
+        let missing: Vec<Wanted> = {
+            let inner = self.current(watchable);
+            if inner.generation != part.generation() {
+                return Err(Absent::Replaced);
+            }
+            if let Some(run) = inner.run(part, first) {
+                return Ok(Arc::clone(run));
+            }
+            let following = wanted.take(ROUND_EVENTS - 1);
+            let following = following.filter(|next| inner.run(part, *next).is_none());
+            std::iter::once(first).chain(following).collect()
+        };
+        let runs = Run::encode(watchable, part, &missing, access)?;
+        let runs: Vec<Arc<Run>> = runs.into_iter().map(Arc::new).collect();
+        let mut inner = self.current(watchable);
+        if inner.generation == part.generation() {
+            for run in &runs {
+                // The oldest go first: a stream that is sending what it read ahead has no read.
+                inner.caches.runs.insert(run.key(), run, run.memory_bytes(), |_| None);
+            }
         }
-        while inner.older.iter().map(|part| part.weight()).sum::<usize>() > OLDER_BYTES_MAX
-            && inner.older.len() > 1
-        {
-            inner.older.pop_front();
-        }
+        Ok(Arc::clone(&runs[0]))
     }
 
-    /// Frees all events, because the last stream has ended.
+    /// Frees the caches, because the last stream has ended.
     pub(super) fn clear(&self) {
-        *self.inner() = Inner::default();
+        let caches = std::mem::take(&mut self.lock().caches);
+        drop(caches);
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    /// Locks the caches, and empties them if a snapshot has replaced their state.
+    fn current(&self, watchable: &WatchableStore) -> MutexGuard<'_, Inner> {
+        let mut inner = self.lock();
+        let generation = watchable.registry.generation();
+        if inner.generation != generation {
+            (inner.generation, inner.caches) = (generation, Caches::default());
+        }
+        inner
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Inner {
-    /// Discards the events if a snapshot has replaced their state.
-    fn follow(&mut self, generation: u64) {
-        if self.generation != generation {
-            *self = Inner { generation, ..Inner::default() };
+    /// The cached part with this revision.
+    ///
+    /// Streams that keep up leave a small part for each batch. A stream that is behind them would
+    /// need a read of the disk for each of those, and never catch up. So small parts are joined.
+    fn part(&mut self, revision: i64) -> Option<Arc<Part>> {
+        let parts = &mut self.caches.parts;
+        let part = parts.at_or_before(revision).filter(|part| revision <= part.last())?;
+        let following = parts.starting_at(part.last() + 1).map(|next| &**next);
+        let Some(joined) = part.join(following).map(Arc::new) else {
+            return Some(Arc::clone(part));
+        };
+        let firsts = parts.starting_at(joined.first()).map(|part| part.first());
+        for first in firsts.take_while(|first| *first <= joined.last()).collect::<Vec<_>>() {
+            parts.remove(first);
+        }
+        self.keep(&joined);
+        Some(joined)
+    }
+
+    fn keep(&mut self, part: &Arc<Part>) {
+        if self.generation == part.generation() {
+            self.caches.parts.insert(part.first(), part, part.memory_bytes(), |cached| {
+                let (nearest, _) = self.waiting.range(..=cached.last()).next_back()?;
+                Some(cached.first() - nearest)
+            });
         }
     }
 
-    /// Adds the batches that were closed since the last call. If there are no recent events, it
-    /// starts with the batch that includes `from`.
-    fn extend(&mut self, store: &Store, from: i64) {
-        let batches = store.closed_batches();
-        let end = self.recent.back().map_or(from - 1, |(events, _)| events.last());
-        if end == store.last_closed() {
-            return;
-        }
-        let mut start = batches.partition_point(|batch| batch.revision <= end);
-        // The values of copies are on the disk, so the recent events begin again after them.
-        if store.history().has_copies()
-            && let Some(last) = batches.iter().rposition(|batch| batch.has_copies())
-        {
-            start = start.max(last + 1);
-        }
-        let Some(first) = batches.get(start) else { return };
-        if self.recent.is_empty() {
-            if end < first.since {
-                return; // older than every batch that is in memory
-            }
-        } else if end < first.since {
-            self.recent.clear();
-            self.bytes = 0;
-        }
-        // The last batch may have been joined with a later one since.
-        let after = if self.recent.is_empty() { first.since } else { first.since.max(end) };
-        let mut begin = after + 1;
-        let mut builder = Builder::default();
-        for batch in batches.iter().skip(start) {
-            builder.batch(batch, after);
-            if builder.bytes() >= JOIN_BYTES && begin <= batch.revision {
-                let full = std::mem::take(&mut builder);
-                self.push(full.finish(begin, batch.revision));
-                begin = batch.revision + 1;
-            }
-        }
-        if begin <= store.last_closed() {
-            self.push(builder.finish(begin, store.last_closed()));
-        }
+    fn run(&self, part: &Part, wanted: Wanted) -> Option<&Arc<Run>> {
+        let run = self.caches.runs.at_or_before((wanted.form, part.version_id(wanted.at).revision));
+        run.filter(|run| run.find(part, wanted).is_some())
     }
-
-    fn recent(&self, from: i64) -> Option<Arc<Events>> {
-        let at = self.recent.partition_point(|(part, _)| part.last() < from);
-        self.recent.get(at).map(|(part, _)| part).filter(|part| covers(part, from)).map(Arc::clone)
-    }
-
-    fn older(&self, from: i64) -> Option<Arc<Events>> {
-        self.older.iter().find(|part| covers(part, from)).map(Arc::clone)
-    }
-
-    /// Caches older events for other streams.
-    fn keep(&mut self, events: &Arc<Events>) {
-        if self.older.len() >= OLDER_MAX {
-            self.older.pop_front();
-        }
-        self.older.push_back(Arc::clone(events));
-    }
-
-    fn push(&mut self, events: Events) {
-        let follows = self.recent.back().is_none_or(|(back, _)| back.last() + 1 == events.first());
-        assert!(follows, "event log invariant 1");
-        let weight = events.weight();
-        self.bytes += weight;
-        self.recent.push_back((Arc::new(events), weight));
-        self.evict();
-    }
-
-    fn evict(&mut self) {
-        while self.bytes > EVENT_LOG_BYTES_MAX && self.recent.len() > 1 {
-            let gone = self.recent.pop_front();
-            self.bytes -= gone.map_or(0, |(_, weight)| weight);
-        }
-    }
-}
-
-fn covers(part: &Events, revision: i64) -> bool {
-    (part.first()..=part.last()).contains(&revision)
-}
-
-/// The last revision whose events only the engine has.
-fn in_engine(store: &Store) -> i64 {
-    store.closed_batches().front().map_or(store.last_closed(), |batch| batch.since)
-}
-
-/// The batch in memory that has the events of `revision`.
-fn batch_with(store: &Store, revision: i64) -> Option<&Arc<Batch>> {
-    let batches = store.closed_batches();
-    let batch = batches.get(batches.partition_point(|batch| batch.revision < revision));
-    batch.filter(|batch| batch.since < revision)
-}
-
-/// The events of a batch whose copies need the engine. It reads nothing before `from`, because a
-/// compaction may have removed those values.
-fn read_with_copies(
-    snapshot: &dyn Snapshot,
-    from: i64,
-    batch: &Batch,
-) -> Result<Events, EngineError> {
-    let mut builder = Builder::default();
-    builder.read_batch(batch, from - 1, Some(snapshot))?;
-    Ok(builder.finish(from, batch.revision))
-}
-
-/// Events from `from` on that are not recent. `None` if they need the disk.
-fn older(store: &Store, from: i64) -> Option<Events> {
-    if let Some(batch) = batch_with(store, from).filter(|batch| !batch.has_copies()) {
-        let mut builder = Builder::default();
-        builder.batch(batch, batch.since);
-        return Some(builder.finish(batch.since + 1, batch.revision));
-    }
-    let History::Memory(contents) = store.history() else { return None };
-    let last = in_engine(store);
-    let mut builder = Builder::default();
-    let mut message = Vec::new();
-    for row in store.memory_rows(contents) {
-        if (from..=last).contains(&row.version_id.revision.main) {
-            message.clear();
-            row.content.row(&row.key, row.version_id).encode(&mut message);
-            let added = builder.row(row.version_id, &message);
-            added.expect("memory: a row is what it was encoded as");
-        }
-    }
-    Some(builder.finish(from, last))
-}
-
-/// Reads one part from the engine: whole revisions from `from` on, up to `last` at most.
-fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, EngineError> {
-    let before = RowKey::new(Revision { main: from - 1, sub: u32::MAX }, true);
-    let mut builder = Builder::default();
-    let (mut rows, mut end) = (0, last);
-    snapshot.rows_after(Table::Rows, Some(&before), &mut |row_key, sealed| {
-        let (revision, tombstone) = RowKey::decode(row_key)
-            .map_err(|error| EngineError::corrupted(Revision { main: from, sub: 0 }, error))?;
-        if last < revision.main {
-            return Ok(Next::Stop);
-        }
-        if let Some(so_far) = builder.last()
-            && so_far < revision.main
-            && (builder.bytes() >= OLDER_BYTES || rows >= OLDER_ROWS)
-        {
-            end = so_far;
-            return Ok(Next::Stop);
-        }
-        let version_id = VersionId { revision, tombstone };
-        let added = unseal(row_key, sealed).and_then(|message| builder.row(version_id, message));
-        added.map_err(|error| EngineError::corrupted(revision, error))?;
-        rows += 1;
-        Ok(Next::Go)
-    })?;
-    Ok(builder.finish(from, end))
 }

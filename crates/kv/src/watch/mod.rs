@@ -2,32 +2,45 @@
 //! permissions and the headers of responses are left to the caller.
 //!
 //! ```text
-//!  store: put, delete ─ effects.rs: batch ─ close ───┬─ engine
-//!                                                    └─ wake its watchers (registry.rs, wakeup.rs)
-//!  stream.rs: cursors ─ read ─► event_log.rs: recent events, in memory ─ older: batches, engine
-//!       │
-//!       └─► group.rs: which watcher wants which event ─► responses.rs: bytes, shared by all
+//!  store: a batch is closed ─► registry.rs, wakeup.rs: wake the streams that it concerns
+//!
+//!  of one stream                                shared by all streams (event_log.rs, cache.rs)
+//!  stream.rs: which revision is next ─────────► part.rs: which keys changed
+//!  group.rs, delivery.rs: who wants what ─────► run.rs: the wanted events, encoded
+//!  responses.rs: slices of those bytes
 //! ```
 //!
-//! Applying a command only wakes watchers. Each reads a shared history, so a stalled watcher costs
-//! only its cursor.
+//! Applying a command only wakes streams. Each reads the shared history at its own position, so a
+//! stalled watcher costs only that position.
+//!
+//! Streams run on any threads, while commands are applied. Three rules keep that safe:
+//!
+//! 1. The locks are taken in this order: one that makes a read of the disk single, the store's, the
+//!    registry's. No other lock is taken while that of the event log's caches is held.
+//! 2. A stream only ever reads the store, for a bounded time, and never under two guards at once.
+//!    The second guard would wait for a writer that waits for the first. So the caller of a stream
+//!    must not hold a guard either.
+//! 3. A stream never waits for another stream, only for a read that is already running.
 
-mod encoded_events;
+mod cache;
+mod delivery;
 mod event_log;
 mod group;
 mod interval_tree;
+mod part;
 mod range_watch;
 mod registry;
 mod responses;
+mod run;
 mod stream;
 mod wakeup;
 mod watchable;
+mod watched;
 
-pub use encoded_events::{EventKind, Events};
 pub use event_log::{EVENT_LOG_BYTES_MAX, HistoryPart, HistoryRead, WatchError};
 pub use range_watch::RangeWatch;
 pub(crate) use registry::StreamRegistry;
 pub use registry::WatchMetrics;
 pub use responses::{WatchResponse, WatchResponses};
-pub use stream::{WATCHERS_MAX, WatchOutput, WatchRefusal, WatchRequest, WatchStep, WatchStream};
+pub use stream::{WatchCreated, WatchOutput, WatchRefusal, WatchRequest, WatchStep, WatchStream};
 pub(crate) use watchable::WatchableStore;

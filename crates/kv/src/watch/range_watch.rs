@@ -6,9 +6,9 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::group::Watched;
 use super::registry::StreamRegistration;
 use super::watchable::WatchableStore;
+use super::watched::Watched;
 
 /// A range that a caller waits for.
 pub struct RangeWatch {
@@ -24,7 +24,7 @@ impl std::fmt::Debug for RangeWatch {
 
 impl RangeWatch {
     pub(crate) fn over(watchable: Arc<WatchableStore>, start: &Bytes, end: &Bytes) -> RangeWatch {
-        let watched = Watched::Span(start.clone(), Some(end.clone()));
+        let watched = Watched::span(start, Some(end));
         let registration = StreamRegistration::new(watchable);
         registration.watch(&watched);
         RangeWatch { registration, watched }

@@ -7,12 +7,14 @@
 //! 3. All fragments name the revision of the last. etcd's client joins them under the header of the
 //!    first, which must not be older than the events.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::encoded_events::Events;
+use super::group::Watcher;
+use super::run::Run;
 
 /// Events for one watcher.
 #[derive(Debug)]
@@ -22,11 +24,8 @@ pub struct WatchResponses {
     through: i64,
     /// Whether the watcher accepts a revision in several responses.
     fragments: bool,
-    events: Arc<Events>,
-    /// From this position on, events include the previous value.
-    prev_kv_from: usize,
-    /// The positions of the watcher's remaining events, as ascending ranges that are not empty.
-    positions: std::collections::VecDeque<Range<usize>>,
+    /// The remaining events.
+    pieces: VecDeque<Piece>,
 }
 
 /// One response.
@@ -44,29 +43,59 @@ pub struct WatchResponse {
     pub fragment: bool,
 }
 
+/// Some events of a run, at least one.
+#[derive(Debug)]
+struct Piece {
+    run: Arc<Run>,
+    events: Range<usize>,
+}
+
+/// The events that have been collected for one watcher, in their order.
+#[derive(Default)]
+pub(super) struct Gathered {
+    pieces: Vec<Piece>,
+    bytes: usize,
+}
+
+impl Gathered {
+    pub(super) fn push(&mut self, run: Arc<Run>, events: Range<usize>) {
+        self.bytes += run.byte_length(events.clone());
+        self.pieces.push(Piece { run, events });
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// How many runs the events keep in memory, at most.
+    pub(super) fn runs(&self) -> usize {
+        self.pieces.len()
+    }
+
+    pub(super) fn first_revision(&self) -> Option<i64> {
+        self.pieces.first().map(|piece| piece.run.revision(piece.events.start))
+    }
+
+    pub(super) fn last_revision(&self) -> Option<i64> {
+        self.pieces.last().map(|piece| piece.run.revision(piece.events.end - 1))
+    }
+}
+
 impl WatchResponses {
-    pub(super) fn new(
-        watcher: i64,
-        events: Arc<Events>,
-        through: i64,
-        fragments: bool,
-        prev_kv_from: usize,
-        positions: Vec<Range<usize>>,
-    ) -> WatchResponses {
-        WatchResponses {
-            watcher,
-            through,
-            fragments,
-            events,
-            prev_kv_from,
-            positions: positions.into(),
-        }
+    pub(super) fn new(watcher: &Watcher, events: Gathered, through: i64) -> WatchResponses {
+        let Watcher { id, fragments, .. } = *watcher;
+        WatchResponses { watcher: id, through, fragments, pieces: events.pieces.into() }
     }
 
     /// The watcher that receives the events.
     #[must_use]
     pub fn watcher(&self) -> i64 {
         self.watcher
+    }
+
+    /// The size of the remaining events.
+    pub(super) fn bytes(&self) -> usize {
+        self.pieces.iter().map(|piece| piece.run.byte_length(piece.events.clone())).sum()
     }
 
     /// The next response, if any. It ends between revisions once it has `bytes_enough` bytes. With
@@ -78,62 +107,39 @@ impl WatchResponses {
     ) -> Option<WatchResponse> {
         let mut response = WatchResponse::default();
         let mut revision = 0;
-        while let Some(positions) = self.positions.front().cloned() {
-            let mut end = positions.start;
-            let mut full = false;
-            while end < positions.end {
-                let length = self.length(end);
-                let cut = if self.fragments {
-                    response.events > 0 && response.bytes + length > fragment_bytes
+        while let Some(Piece { run, events }) = self.pieces.front_mut() {
+            let start = events.start;
+            while events.start < events.end {
+                let (next, length) =
+                    (events.start, run.byte_length(events.start..events.start + 1));
+                let is_full = if self.fragments {
+                    response.bytes + length > fragment_bytes
                 } else {
                     // Invariant 1.
-                    response.bytes >= bytes_enough && revision != self.events.revision(end)
+                    response.bytes >= bytes_enough && revision != run.revision(next)
                 };
-                if cut {
-                    full = true;
+                if is_full && response.events > 0 {
                     break;
                 }
-                revision = self.events.revision(end);
+                revision = run.revision(next);
                 response.bytes += length;
                 response.events += 1;
-                end += 1;
+                events.start += 1;
             }
-            self.take(&mut response, positions.start..end);
-            if full {
+            if start < events.start {
+                response.slices.push(run.bytes(start..events.start));
+            }
+            if events.start < events.end {
                 break;
             }
+            self.pieces.pop_front();
         }
         if response.events == 0 {
             return None;
         }
-        response.fragment = self.fragments && !self.positions.is_empty();
-        let ends_at_through = self.fragments || self.positions.is_empty();
+        response.fragment = self.fragments && !self.pieces.is_empty();
+        let ends_at_through = self.fragments || self.pieces.is_empty();
         response.revision = if ends_at_through { self.through } else { revision };
         Some(response)
-    }
-
-    fn length(&self, at: usize) -> usize {
-        if at < self.prev_kv_from {
-            self.events.byte_length(at)
-        } else {
-            self.events.byte_length_with_prev_kv(at)
-        }
-    }
-
-    /// Moves events from the front of `self.positions` to a response.
-    fn take(&mut self, response: &mut WatchResponse, positions: Range<usize>) {
-        let front =
-            self.positions.front_mut().expect("responses: positions are taken from the front");
-        front.start = positions.end;
-        if front.start == front.end {
-            self.positions.pop_front();
-        }
-        let middle = self.prev_kv_from.clamp(positions.start, positions.end);
-        if positions.start < middle {
-            response.slices.push(self.events.bytes(positions.start..middle));
-        }
-        if middle < positions.end {
-            response.slices.push(self.events.bytes_with_prev_kv(middle..positions.end));
-        }
     }
 }

@@ -3,33 +3,54 @@
 //! Watchers are grouped by their next revision. Steps alternate between the oldest and newest
 //! group, so new watchers do not wait for lagging ones.
 //!
+//! Commands are applied on another thread, and clients see their results before their batch is
+//! closed. So the store's revision may be ahead of the last one that has events. A client must not
+//! notice that: a new watcher starts after the store's revision, and progress reports await it.
+//!
 //! Invariants:
 //! 1. A watcher receives each event that it watches for once, in revision order.
 //! 2. Progress up to a revision is reported only after all events up to it were returned, and not
-//!    for a watcher that starts later.
+//!    for a watcher that starts later. No event above that revision was returned before.
 //! 3. If a compaction ends a watcher, this is reported before the watcher's ID can be used again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::encoded_events::{EventKind, Events};
-use super::event_log::{Absent, EngineAccess, HistoryPart, HistoryRead, WatchError};
-use super::group::{Watched, WatcherGroup};
-use super::registry::StreamRegistration;
+use super::delivery::{Delivered, Delivery};
+use super::event_log::{Absent, DiskAccess, HistoryPart, HistoryRead, Loaded, Need, WatchError};
+use super::group::{ProgressState, Watcher, Watchers};
+use super::interval_tree::Slot;
+use super::registry::{Backlog, StreamRegistration, WakeOn};
 use super::responses::WatchResponses;
 use super::watchable::WatchableStore;
+use super::watched::Watched;
 use crate::data::interval::Interval;
 
-/// The most watchers on one stream, which bounds its memory. A client that needs more opens another
-/// stream.
-pub const WATCHERS_MAX: usize = 1 << 16;
+/// About what a stream takes beside its own fields and its watchers: its slot in the registry, and
+/// the first node of each of its B-trees.
+const STREAM_BYTES: usize = 896;
 
-/// About what a watcher takes in the tables of its stream and of the store, without its keys.
-const WATCHER_BYTES: usize = 512;
+/// About what a watcher takes in the registry, without its keys.
+const REGISTERED_BYTES: usize = 64;
+
+/// About what a watcher takes that waits for a report of its compaction or its progress.
+const REPORT_BYTES: usize = 32;
+
+/// The most watchers that one step ends after a compaction.
+const ENDED_MAX: usize = 256;
+
+/// The bounds for the events that one read of the disk loads, in bytes. Within them, a read loads
+/// twice what the stream has used since the one before. A stream that keeps up with fast writes
+/// needs large reads, because on a busy machine each waits for a thread. But the cache would evict
+/// what is read far ahead of a slow client.
+const READ_BYTES_MIN: usize = 64 << 10;
+const READ_BYTES_MAX: usize = 2 << 20;
+
+/// How many groups that are not behind the metrics look at. There is usually one.
+const CURRENT_GROUPS_MAX: usize = 16;
 
 /// The parameters of a watcher.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -54,6 +75,16 @@ pub struct WatchRequest {
     pub no_delete: bool,
 }
 
+/// A new watcher.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WatchCreated {
+    /// Its ID.
+    pub id: i64,
+    /// The store's revision, for the header of the confirmation. A watcher without a start revision
+    /// receives exactly the changes after it.
+    pub revision: i64,
+}
+
 /// Why a watcher was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchRefusal {
@@ -66,21 +97,7 @@ pub enum WatchRefusal {
     /// The id is in use.
     #[error("the watcher ID is in use on this stream")]
     DuplicateId,
-    /// The stream already has [`WATCHERS_MAX`], or the keys of its watchers are too long in total.
-    #[error("the stream has too many watchers; open another stream")]
-    TooMany,
 }
-
-/// The matches of events to watchers after which a step ends: some hundred microseconds of work.
-/// The events of one revision stay together.
-const HITS_MAX: usize = 1 << 14;
-
-/// At this many matches, a step gives up within a revision, and a [`FanOut`] takes over. One event
-/// alone cannot reach the limit.
-const REVISION_HITS_MAX: usize = 4 * WATCHERS_MAX;
-
-/// The most bytes of keys and range ends that the watchers of one stream may have together.
-const KEY_BYTES_MAX: usize = 16 << 20;
 
 /// What the caller must send.
 #[derive(Debug)]
@@ -117,43 +134,37 @@ pub enum WatchStep {
     Idle,
 }
 
-/// The watchers of one stream.
+/// The watchers of one stream. Their number has no limit here, so the caller must limit
+/// [`WatchStream::memory_bytes`].
+///
+/// Its methods may lock the store, so the caller must not hold a [`ReadGuard`](crate::ReadGuard).
 pub struct WatchStream {
     watchable: Arc<WatchableStore>,
     registration: StreamRegistration,
-    /// Maps each watcher's ID to its slot in `watchers`.
-    ids: BTreeMap<i64, usize>,
-    watchers: Vec<Option<Watcher>>,
-    /// The unused slots in `watchers`.
-    free: Vec<usize>,
+    watchers: Watchers,
     /// Where the search for an unused ID continues.
     next_id: i64,
-    /// Watchers that a compaction has ended, until this is reported (invariant 3).
-    ending: BTreeSet<i64>,
-    /// The groups, by the revision that they wait for.
-    groups: BTreeMap<i64, WatcherGroup>,
-    /// The revision that each group waits for, by the group's ID.
-    group_revisions: BTreeMap<u64, i64>,
-    next_group: u64,
-    /// The newest revision when the stream last looked for events.
+    /// The watchers that a compaction has ended, with its revision, until this is reported
+    /// (invariant 3).
+    ending: BTreeMap<i64, i64>,
+    /// The newest revision with events when the stream last looked. No later event was returned.
     seen: i64,
-    /// The newest revision when a watcher last started in the past.
-    replayed_through: i64,
     /// Whether the next step reads for the newest group rather than the oldest.
     newest_next: bool,
-    /// What was read from the engine for the next step.
-    loaded: Option<HistoryPart>,
-    /// The bytes of all keys and range ends of the watchers.
-    key_bytes: usize,
-    /// What the next steps return, before they look for more.
-    outbox: VecDeque<WatchOutput>,
-    fan_out: Option<FanOut>,
-    /// The slots of the watchers that have events in the present step.
-    touched: Vec<usize>,
+    /// What was read from the disk for the next step.
+    loaded: Loaded,
+    /// The size of the events that were gathered since the last read of events.
+    bytes_since_read: usize,
+    /// Events of revisions that their group has passed. It ends before any group advances again.
+    delivery: Option<Box<Delivery>>,
+    /// Events that the caller could not send yet.
+    put_back: Option<Box<WatchResponses>>,
     /// Whether the client waits for a progress report for all watchers.
     progress_requested: bool,
     /// The IDs of the watchers whose periodic report is due.
-    progress_due: VecDeque<i64>,
+    progress_due: BTreeSet<i64>,
+    /// The lowest revision that a progress report may name, because the client may know of it.
+    progress_min: i64,
     /// Whether the stream waits for its waker.
     asleep: bool,
 }
@@ -164,75 +175,6 @@ impl std::fmt::Debug for WatchStream {
     }
 }
 
-struct Watcher {
-    id: i64,
-    watched: Watched,
-    /// The ID of its group.
-    group: u64,
-    start_revision: i64,
-    /// The first revision whose events may include the previous value; `None` if it wants none.
-    prev_kv_from: Option<i64>,
-    fragments: bool,
-    no_put: bool,
-    no_delete: bool,
-    /// `None` if it wants no periodic progress reports.
-    progress: Option<ProgressState>,
-    /// The positions of its events in the present step.
-    positions: Vec<Range<usize>>,
-}
-
-impl Watcher {
-    /// Adds the event at this position, unless the watcher filters out its kind.
-    fn add(&mut self, kind: EventKind, at: usize) {
-        let is_left_out = match kind {
-            EventKind::Put => self.no_put,
-            EventKind::Delete => self.no_delete,
-        };
-        match self.positions.last_mut() {
-            _ if is_left_out => {}
-            Some(last) if last.end == at => last.end = at + 1,
-            _ => self.positions.push(at..at + 1),
-        }
-    }
-
-    /// Takes the events that were added.
-    fn output(&mut self, events: &Arc<Events>, through: i64) -> WatchOutput {
-        if let Some(quiet) = &mut self.progress {
-            *quiet = ProgressState::Events;
-        }
-        let prev_kv_from = self.prev_kv_from.map_or(usize::MAX, |from| events.position_of(from));
-        let (events, positions) = (Arc::clone(events), std::mem::take(&mut self.positions));
-        let Watcher { id, fragments, .. } = *self;
-        WatchOutput::Events(WatchResponses::new(
-            id,
-            events,
-            through,
-            fragments,
-            prev_kv_from,
-            positions,
-        ))
-    }
-}
-
-/// A large revision for many watchers. Finding all their matches at once would take too much time
-/// and memory, so each step finds those of one watcher.
-struct FanOut {
-    events: Arc<Events>,
-    positions: Range<usize>,
-    through: i64,
-    /// The watchers that still wait for these events.
-    ids: BTreeSet<i64>,
-}
-
-/// What a watcher has received since progress was last due.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ProgressState {
-    Nothing,
-    /// Nothing for a whole interval, so progress must be reported.
-    Due,
-    Events,
-}
-
 impl WatchStream {
     pub(crate) fn over(watchable: Arc<WatchableStore>) -> WatchStream {
         let registration = StreamRegistration::new(Arc::clone(&watchable));
@@ -240,172 +182,96 @@ impl WatchStream {
             seen: watchable.registry.last_closed(),
             watchable,
             registration,
-            ids: BTreeMap::new(),
-            watchers: Vec::new(),
-            free: Vec::new(),
+            watchers: Watchers::default(),
             next_id: 0,
-            ending: BTreeSet::new(),
-            groups: BTreeMap::new(),
-            group_revisions: BTreeMap::new(),
-            next_group: 0,
-            replayed_through: 0,
+            ending: BTreeMap::new(),
             newest_next: true,
-            loaded: None,
-            key_bytes: 0,
-            outbox: VecDeque::new(),
-            fan_out: None,
-            touched: Vec::new(),
+            loaded: Loaded::Nothing,
+            bytes_since_read: 0,
+            delivery: None,
+            put_back: None,
             progress_requested: false,
-            progress_due: VecDeque::new(),
+            progress_due: BTreeSet::new(),
+            progress_min: 0,
             asleep: false,
         }
     }
 
-    /// The newest revision for which there are events.
+    /// The store's revision, for the header of a response that promises no events.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        self.watchable.registry.last_closed()
+        self.watchable.lock.read().revision()
     }
 
     /// The number of watchers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.ids.len()
-    }
-
-    /// The approximate memory that the watchers take.
-    #[must_use]
-    pub fn memory_bytes(&self) -> usize {
-        (self.watchers.len() + self.ending.len()) * WATCHER_BYTES + self.key_bytes
+        self.watchers.len()
     }
 
     /// Whether there are no watchers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+        self.len() == 0
     }
 
-    /// Adds a watcher and returns its ID. Confirm it to the client before the next step.
+    /// The approximate memory that the stream and its watchers take, in bytes. Events on their way
+    /// to the client are not included, because streams share them.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        // The registry may hold a copy of a range's prefix, which is shorter than half of its keys.
+        let registered = self.len() * REGISTERED_BYTES + self.watchers.key_bytes() / 2;
+        let reports = (self.ending.len() + self.progress_due.len()) * REPORT_BYTES;
+        size_of::<WatchStream>()
+            + STREAM_BYTES
+            + self.watchers.memory_bytes()
+            + registered
+            + reports
+    }
+
+    /// Adds a watcher. Confirm it to the client before the next step.
     ///
     /// # Errors
     /// See [`WatchRefusal`].
-    pub fn create(&mut self, request: WatchRequest) -> Result<i64, WatchRefusal> {
+    pub fn create(&mut self, request: WatchRequest) -> Result<WatchCreated, WatchRefusal> {
         if request.start_revision < 0 {
             return Err(WatchRefusal::Negative);
         }
         let watched = watched(&request)?;
+        let id = self.choose_id(request.id)?;
         // Changes that did not concern the other watchers may concern this one.
         self.awake();
-        let key_bytes = self.key_bytes + watched.bytes();
-        if self.ids.len() + self.ending.len() >= WATCHERS_MAX || key_bytes > KEY_BYTES_MAX {
-            return Err(WatchRefusal::TooMany);
-        }
-        let id = self.choose_id(request.id)?;
-        let (last_closed, compacted) = {
+        let (revision, compacted) = {
             let store = self.watchable.lock.read();
-            (store.last_closed(), store.compact_revision())
+            (store.revision(), store.compact_revision())
         };
+        self.progress_min = revision;
         let start_revision = request.start_revision;
         if start_revision > 0 && start_revision < compacted {
-            let compact_revision = compacted;
-            self.end(id, compact_revision);
-            return Ok(id);
+            self.ending.insert(id, compacted);
+            return Ok(WatchCreated { id, revision });
         }
         if request.prev_kv {
             self.registration.want_prev_kv();
         }
-        let next = if start_revision == 0 { last_closed + 1 } else { start_revision };
-        if next <= last_closed {
-            self.replayed_through = last_closed;
-        }
-        let group = self.group_at(next);
         let watcher = Watcher {
             id,
-            watched,
-            group,
             start_revision,
-            prev_kv_from: request.prev_kv.then_some(compacted + 1),
+            prev_kv_from: if request.prev_kv { compacted + 1 } else { i64::MAX },
             fragments: request.fragments,
             no_put: request.no_put,
             no_delete: request.no_delete,
             progress: request.progress.then_some(ProgressState::Nothing),
-            positions: Vec::new(),
         };
-        self.key_bytes = key_bytes;
-        self.registration.watch(&watcher.watched);
-        let slot = self.free.pop().unwrap_or(self.watchers.len());
-        let group = self.groups.get_mut(&next).expect("watch: the group is there");
-        group.add(&watcher.watched, slot);
-        if slot == self.watchers.len() {
-            self.watchers.push(Some(watcher));
-        } else {
-            self.watchers[slot] = Some(watcher);
-        }
-        self.ids.insert(id, slot);
-        Ok(id)
-    }
-
-    /// The ID of the group that waits for the revision `next`, which is created if necessary.
-    fn group_at(&mut self, next: i64) -> u64 {
-        let WatchStream { groups, group_revisions, next_group, .. } = self;
-        let group = groups.entry(next).or_insert_with(|| {
-            *next_group += 1;
-            group_revisions.insert(*next_group, next);
-            WatcherGroup::new(*next_group)
-        });
-        group.id()
-    }
-
-    fn choose_id(&mut self, wanted: i64) -> Result<i64, WatchRefusal> {
-        let used = |id| self.ids.contains_key(&id) || self.ending.contains(&id);
-        if wanted != 0 {
-            return if used(wanted) { Err(WatchRefusal::DuplicateId) } else { Ok(wanted) };
-        }
-        while used(self.next_id) {
-            self.next_id += 1;
-        }
-        self.next_id += 1;
-        Ok(self.next_id - 1)
+        self.registration.watch(&watched);
+        let next = if start_revision == 0 { revision + 1 } else { start_revision };
+        self.watchers.add(watched, watcher, next);
+        Ok(WatchCreated { id, revision })
     }
 
     /// Ends a watcher and drops its events. Returns whether it existed.
     pub fn cancel(&mut self, id: i64) -> bool {
-        let exists = self.ids.contains_key(&id);
-        if exists {
-            self.cancel_all(&[id]);
-        }
-        exists
-    }
-
-    /// Ends watchers and drops their events. `ids` must be sorted, and name existing watchers.
-    fn cancel_all(&mut self, ids: &[i64]) {
-        let mut by_group: BTreeMap<u64, BTreeMap<usize, Watched>> = BTreeMap::new();
-        for id in ids {
-            let slot = self.ids.remove(id).expect("watch: the id was found");
-            let watcher = self.watchers[slot].take().expect("watch: an id names a watcher");
-            self.registration.unwatch([&watcher.watched]);
-            self.key_bytes -= watcher.watched.bytes();
-            self.free.push(slot);
-            if let Some(fan_out) = &mut self.fan_out {
-                fan_out.ids.remove(id);
-            }
-            by_group.entry(watcher.group).or_default().insert(slot, watcher.watched);
-        }
-        for (group_id, removed) in by_group {
-            let next = self.group_revisions[&group_id];
-            let group = self.groups.get_mut(&next).expect("watch: a watcher is in its group");
-            group.remove(&removed);
-            if group.len() == 0 {
-                self.groups.remove(&next);
-                self.group_revisions.remove(&group_id);
-            }
-        }
-        let stays = |id: i64| ids.binary_search(&id).is_err();
-        self.outbox.retain(|output| match output {
-            WatchOutput::Events(responses) => stays(responses.watcher()),
-            WatchOutput::Progress { id, .. } => id.is_none_or(stays),
-            WatchOutput::Compacted { .. } => true,
-        });
+        self.watchers.slot_of(id).map(|slot| self.remove(slot)).is_some()
     }
 
     /// Checks `count` watchers from ID `from` on, and ends those without permission. Returns their
@@ -416,42 +282,49 @@ impl WatchStream {
         count: usize,
         mut is_permitted: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> (Vec<i64>, Option<i64>) {
-        let mut ids = self.ids.range(from..);
-        let mut ended = Vec::new();
-        for (id, slot) in ids.by_ref().take(count) {
-            let watcher = self.watchers[*slot].as_ref().expect("watch: an id names a watcher");
-            let (key, range_end) = watcher.watched.range();
-            if !is_permitted(key, range_end) {
-                ended.push(*id);
+        let mut slots = Vec::new();
+        let next = {
+            let mut ids = self.watchers.ids_from(from);
+            for (_, slot) in ids.by_ref().take(count) {
+                let watched = self.watchers.watched(slot);
+                if !is_permitted(watched.start(), watched.range_end()) {
+                    slots.push(slot);
+                }
             }
-        }
-        let next = ids.next().map(|(id, _)| *id);
-        self.cancel_all(&ended);
-        (ended, next)
+            ids.next().map(|(id, _)| id)
+        };
+        (slots.into_iter().map(|slot| self.remove(slot)).collect(), next)
     }
 
-    /// Requeues events that a step has returned. They are dropped if their watcher ends.
+    /// Requeues the events that the last step has returned. They are dropped if their watcher ends.
     pub fn put_back(&mut self, events: WatchResponses) {
-        self.outbox.push_front(WatchOutput::Events(events));
+        let earlier = self.put_back.replace(Box::new(events));
+        assert!(earlier.is_none(), "watch invariant 1");
     }
 
     /// Requests a progress report, sent once all watchers have caught up. There is none without
     /// watchers, or if one starts in the future.
     pub fn ask_progress(&mut self) {
-        self.progress_requested |= !self.is_empty();
+        if !self.is_empty() {
+            self.progress_requested = true;
+            self.progress_min = self.revision();
+        }
     }
 
     /// Schedules progress reports for watchers that received nothing in the last interval.
     pub fn interval_passed(&mut self) {
-        for watcher in self.watchers.iter_mut().flatten() {
+        for watcher in self.watchers.iter_mut() {
             match watcher.progress {
                 Some(ProgressState::Nothing) => {
                     watcher.progress = Some(ProgressState::Due);
-                    self.progress_due.push_back(watcher.id);
+                    self.progress_due.insert(watcher.id);
                 }
                 Some(ProgressState::Events) => watcher.progress = Some(ProgressState::Nothing),
                 Some(ProgressState::Due) | None => {}
             }
+        }
+        if !self.progress_due.is_empty() {
+            self.progress_min = self.revision();
         }
     }
 
@@ -461,38 +334,89 @@ impl WatchStream {
     /// The stream cannot continue.
     pub fn step(&mut self) -> Result<WatchStep, WatchError> {
         self.awake();
-        if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
-            return Ok(step);
+        if let Some(output) = self.queued() {
+            return Ok(WatchStep::Send(output));
         }
-        if let Some(step) = self.read()? {
-            return Ok(self.pop().unwrap_or(step));
+        if self.delivery.is_some() {
+            return self.deliver();
         }
-        Ok(self.progress(self.seen).map_or(WatchStep::Idle, WatchStep::Send))
+        let last_closed = self.watchable.registry.last_closed();
+        if last_closed < self.seen {
+            return Err(WatchError::Replaced);
+        }
+        // Before looking for news, because under steady writes there may always be some.
+        if let Some(output) = self.progress_if_caught_up() {
+            return Ok(WatchStep::Send(output));
+        }
+        self.seen = last_closed;
+        if self.watchers.oldest() <= self.seen {
+            return self.advance();
+        }
+        self.loaded = Loaded::Nothing;
+        Ok(self.progress_if_caught_up().map_or(WatchStep::Idle, WatchStep::Send))
     }
 
-    /// Continues with what was read from the engine.
+    /// Continues with what was read from the disk.
     pub fn resume(&mut self, part: HistoryPart) {
-        self.loaded = Some(part);
+        self.loaded = part.0;
     }
 
     /// Whether there are revisions that the stream has not seen.
     #[must_use]
     pub fn has_news(&self) -> bool {
-        self.seen != self.revision()
+        self.seen != self.watchable.registry.last_closed()
     }
 
     /// Updates the metrics. Call this when a step's result cannot be sent yet.
-    pub fn report(&self) {
-        let next = self.groups.first_key_value().map_or(i64::MAX, |(next, _)| *next);
-        let behind: usize = self.groups.range(..=self.seen).map(|(_, group)| group.len()).sum();
-        self.registration.report(next, self.len(), behind);
+    pub fn report(&mut self) {
+        let backlog = self.backlog();
+        self.registration.report(backlog);
     }
 
     /// Wakes `waker` when a change may concern a watcher. Call this after an idle step, and check
     /// [`WatchStream::has_news`] once more afterwards.
     pub fn arm(&mut self, waker: &Waker) {
-        self.asleep = self.registration.sleep(waker, self.seen);
-        self.report();
+        self.awake();
+        let awaits_progress = self.progress_requested || !self.progress_due.is_empty();
+        let wake_on = if awaits_progress { WakeOn::AnyRevision } else { WakeOn::WatchedKeys };
+        let backlog = self.backlog();
+        self.asleep = self.registration.sleep(waker, self.seen, wake_on, backlog);
+    }
+
+    fn backlog(&self) -> Backlog {
+        let (watchers, mut next, mut behind) = (self.len(), self.watchers.oldest(), 0);
+        if next <= self.seen {
+            let current = self.watchers.groups(self.seen + 1..).take(CURRENT_GROUPS_MAX);
+            behind = watchers - current.map(|(_, group)| group.len()).sum::<usize>();
+        }
+        if let Some(delivery) = &self.delivery {
+            (next, behind) = (next.min(delivery.first()), behind.max(delivery.watchers()));
+        }
+        Backlog { next, watchers, behind }
+    }
+
+    fn choose_id(&mut self, wanted: i64) -> Result<i64, WatchRefusal> {
+        let used = |id| self.watchers.slot_of(id).is_some() || self.ending.contains_key(&id);
+        if wanted != 0 {
+            return if used(wanted) { Err(WatchRefusal::DuplicateId) } else { Ok(wanted) };
+        }
+        while used(self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        Ok(self.next_id - 1)
+    }
+
+    /// Ends a watcher and drops its events. Returns its ID.
+    fn remove(&mut self, slot: Slot) -> i64 {
+        let (watched, Watcher { id, .. }) = self.watchers.remove(slot);
+        self.registration.unwatch([&watched]);
+        self.progress_due.remove(&id);
+        self.put_back.take_if(|events| events.watcher() == id);
+        if let Some(delivery) = &mut self.delivery {
+            delivery.remove(slot);
+        }
+        id
     }
 
     /// Ends the sleep, and moves the groups past the revisions that did not concern the stream.
@@ -502,206 +426,130 @@ impl WatchStream {
         }
         let skip_through = self.registration.awake();
         self.seen = self.seen.max(skip_through);
-        while let Some(first) =
-            self.groups.first_entry().filter(|first| *first.key() <= skip_through)
-        {
-            let group = first.remove();
-            self.put_group(skip_through + 1, group);
+        while self.watchers.oldest() <= skip_through {
+            self.watchers.advance(self.watchers.oldest(), skip_through + 1);
         }
     }
 
-    /// Advances one group by one part of the history, at most up to the next group, which it then
-    /// joins. `None` if all groups have caught up.
-    fn read(&mut self) -> Result<Option<WatchStep>, WatchError> {
-        let last_closed = self.revision();
-        if last_closed < self.seen {
-            return Err(WatchError::Replaced);
+    fn queued(&mut self) -> Option<WatchOutput> {
+        if let Some(events) = self.put_back.take() {
+            return Some(WatchOutput::Events(*events));
         }
-        self.seen = last_closed;
-        let mut active = self.groups.range(..=last_closed).map(|(next, _)| *next);
-        let (oldest, newest) = (active.next(), active.next_back());
-        let Some(oldest) = oldest else { return Ok(None) };
-        let loaded = self.loaded.take().filter(|part| self.groups.contains_key(&part.from));
-        let chosen = match &loaded {
-            Some(part) => part.from,
-            None => {
-                let chosen = newest.filter(|_| self.newest_next).unwrap_or(oldest);
-                self.newest_next = !self.newest_next;
-                chosen
+        let (id, compact_revision) = self.ending.pop_first()?;
+        Some(WatchOutput::Compacted { id, compact_revision })
+    }
+
+    /// Advances one group that is behind by one part of the history, at most up to the next group,
+    /// which it then joins.
+    fn advance(&mut self) -> Result<WatchStep, WatchError> {
+        let (from, found) = match std::mem::take(&mut self.loaded) {
+            Loaded::Part(from, part) if self.watchers.group(from).is_some() => (from, Ok(part)),
+            _ => {
+                let from = self.choose_group();
+                (from, self.watchable.events.part(&self.watchable, from, DiskAccess::Forbidden))
             }
         };
-        let bound = self.groups.range(chosen + 1..).next().map_or(i64::MAX, |(next, _)| next - 1);
-        let found = match self.watchable.events.read(&self.watchable, chosen, loaded) {
-            Ok(Some(events)) => {
-                let mut through = events.last().min(bound);
-                let mut group = self.groups.remove(&chosen).expect("watch: the group was found");
-                let handed = self.queue_events(&mut group, &events, chosen, &mut through);
-                let next = if handed.is_ok() { through + 1 } else { chosen };
-                self.put_group(next, group);
-                handed
+        let part = match found {
+            Ok(part) => part,
+            Err(Absent::NeedsRead) => {
+                return Ok(WatchStep::Read(HistoryRead::new(&self.watchable, from, Need::Part)));
             }
-            Ok(None) => return Err(WatchError::Replaced),
-            Err(absent) => Err(absent),
-        };
-        match found {
-            Ok(()) => Ok(Some(WatchStep::More)),
             Err(Absent::Compacted(compact_revision)) => {
-                self.end_compacted(chosen, compact_revision);
-                Ok(Some(WatchStep::More))
-            }
-            Err(Absent::InEngine) => Ok(Some(WatchStep::Read(HistoryRead {
-                watchable: Arc::clone(&self.watchable),
-                from: chosen,
-                prev_kv: self.registration.wants_prev_kv(),
-                is_replay: chosen <= self.replayed_through,
-            }))),
-            Err(Absent::Error(error)) => Err(WatchError::Store(error)),
-        }
-    }
-
-    /// Puts a group at the revision `next`, and merges it with any group that is already there.
-    fn put_group(&mut self, next: i64, mut group: WatcherGroup) {
-        if let Some(mut other) = self.groups.remove(&next) {
-            if group.len() < other.len() {
-                std::mem::swap(&mut group, &mut other);
-            }
-            for slot in other.watchers() {
-                let watcher = self.watchers[slot].as_mut();
-                watcher.expect("watch: a group holds watchers").group = group.id();
-            }
-            self.group_revisions.remove(&other.id());
-            group.merge(other);
-        }
-        self.group_revisions.insert(group.id(), next);
-        self.groups.insert(next, group);
-    }
-
-    /// Queues a group's events of the revisions `from..=through`. Lowers `through` if they have too
-    /// many matches for one step.
-    fn queue_events(
-        &mut self,
-        group: &mut WatcherGroup,
-        events: &Arc<Events>,
-        from: i64,
-        through: &mut i64,
-    ) -> Result<(), Absent> {
-        let (start, end) = (events.position_of(from), events.position_of(*through + 1));
-        let WatchStream { watchers, touched, .. } = self;
-        group.prepare();
-        let (mut hits, mut fans_out) = (0, false);
-        for at in start..end {
-            if hits >= HITS_MAX && events.revision(at - 1) < events.revision(at) {
-                *through = events.revision(at) - 1;
-                break;
-            }
-            if hits >= REVISION_HITS_MAX {
-                (*through, fans_out) = (events.revision(at), true);
-                break;
-            }
-            let kind = events.kind(at);
-            group.find(events.key(at), &mut |slot| {
-                hits += 1;
-                let watcher = watchers[slot].as_mut().expect("watch: a group holds watchers");
-                let was_empty = watcher.positions.is_empty();
-                watcher.add(kind, at);
-                if was_empty && !watcher.positions.is_empty() {
-                    touched.push(slot);
+                let group = self.watchers.group(from).expect("watch: the group was chosen");
+                for slot in self.watchers.members(group).take(ENDED_MAX).collect::<Vec<_>>() {
+                    self.end_compacted(slot, compact_revision);
                 }
-            });
-        }
-        let at = |slot: usize| watchers[slot].as_ref().expect("watch: a group holds watchers");
-        let waiting: Vec<usize> = if fans_out { group.watchers().collect() } else { Vec::new() };
-        let wants_prev_kv = |slot: &usize| at(*slot).prev_kv_from.is_some();
-        let prepared = match touched.iter().chain(&waiting).any(wants_prev_kv) {
-            true => events.load_prev_kvs(&self.watchable, EngineAccess::None),
-            false => Ok(true),
-        };
-        if fans_out && prepared == Ok(true) {
-            self.fan_out = Some(FanOut {
-                events: Arc::clone(events),
-                positions: start..events.position_of(*through + 1),
-                through: *through,
-                ids: waiting.into_iter().map(|slot| at(slot).id).collect(),
-            });
-        }
-        for slot in self.touched.drain(..) {
-            let watcher =
-                self.watchers[slot].as_mut().expect("watch: a touched slot holds a watcher");
-            match prepared {
-                Ok(true) if !fans_out => self.outbox.push_back(watcher.output(events, *through)),
-                _ => watcher.positions = Vec::new(),
+                return Ok(WatchStep::More);
             }
-        }
-        match prepared {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(Absent::InEngine),
-            Err(error) => Err(Absent::Error(error)),
-        }
-    }
-
-    fn continue_fan_out(&mut self) -> Option<WatchStep> {
-        let FanOut { events, positions, through, ids } = self.fan_out.as_mut()?;
-        let Some(id) = ids.pop_first() else {
-            self.fan_out = None;
-            return None;
+            Err(Absent::Replaced) => return Err(WatchError::Replaced),
+            Err(Absent::Error(error)) => return Err(WatchError::Store(error)),
         };
-        let watcher = self.watchers[self.ids[&id]].as_mut().expect("watch: an id names a watcher");
-        for at in positions.clone() {
-            if watcher.watched.contains(events.key(at)) {
-                watcher.add(events.kind(at), at);
+        let next_group = self.watchers.groups(from + 1..).next().map_or(i64::MAX, |(next, _)| next);
+        // Another stream may have listed revisions after `seen` (invariant 2).
+        let through = part.last().min(next_group - 1).min(self.seen);
+        let delivery = Delivery::new(part, &self.watchers, from, through);
+        self.watchers.advance(from, delivery.through() + 1);
+        self.delivery = Some(Box::new(delivery));
+        self.deliver()
+    }
+
+    /// The revision of the group whose turn it is.
+    fn choose_group(&mut self) -> i64 {
+        self.newest_next = !self.newest_next;
+        let mut behind = self.watchers.groups(..=self.seen);
+        let chosen = if self.newest_next { behind.next() } else { behind.next_back() };
+        chosen.expect("watch: a group is behind").0
+    }
+
+    fn deliver(&mut self) -> Result<WatchStep, WatchError> {
+        let delivery = self.delivery.as_mut().expect("watch: there is a delivery");
+        let loaded = match std::mem::take(&mut self.loaded) {
+            Loaded::Run(run) => Some(run),
+            Loaded::Part(..) | Loaded::Nothing => None,
+        };
+        let bytes_before = delivery.gathered_bytes();
+        let delivered = delivery.step(&self.watchable, &self.watchers, loaded);
+        let gathered = match &delivered {
+            Delivered::Events(_, events) => events.bytes(),
+            Delivered::More | Delivered::Absent(..) => delivery.gathered_bytes(),
+        };
+        self.bytes_since_read = READ_BYTES_MAX.min(self.bytes_since_read + gathered - bytes_before);
+        let step = match delivered {
+            Delivered::More => WatchStep::More,
+            Delivered::Events(slot, events) => {
+                let watcher = self.watchers.get_mut(slot);
+                if let Some(progress) = &mut watcher.progress {
+                    *progress = ProgressState::Events;
+                    self.progress_due.remove(&watcher.id);
+                }
+                WatchStep::Send(WatchOutput::Events(events))
             }
-        }
-        Some(match watcher.positions.is_empty() {
-            true => WatchStep::More,
-            false => WatchStep::Send(watcher.output(events, *through)),
-        })
+            Delivered::Absent(_, missed, Absent::NeedsRead) => {
+                let used = std::mem::take(&mut self.bytes_since_read);
+                let bytes_max = (2 * used).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+                let need = delivery.need(&self.watchers, bytes_max);
+                WatchStep::Read(HistoryRead::new(&self.watchable, missed, need))
+            }
+            Delivered::Absent(slot, _, Absent::Compacted(compact_revision)) => {
+                self.end_compacted(slot, compact_revision);
+                WatchStep::More
+            }
+            // The new state need not have the rows that the old part names.
+            Delivered::Absent(slot, missed, Absent::Replaced) => {
+                delivery.remove(slot);
+                self.watchers.rewind(slot, missed);
+                WatchStep::More
+            }
+            Delivered::Absent(_, _, Absent::Error(error)) => return Err(WatchError::Store(error)),
+        };
+        self.delivery.take_if(|delivery| delivery.watchers() == 0);
+        Ok(step)
     }
 
-    /// Ends the watchers of the group at the revision `next`, which is compacted.
-    fn end_compacted(&mut self, next: i64, compact_revision: i64) {
-        let group = self.groups.remove(&next).expect("watch: the group was found");
-        self.group_revisions.remove(&group.id());
-        for slot in group.watchers() {
-            let ended = self.watchers[slot].take().expect("watch: a group holds watchers");
-            self.registration.unwatch([&ended.watched]);
-            self.key_bytes -= ended.watched.bytes();
-            self.ids.remove(&ended.id);
-            self.free.push(slot);
-            self.end(ended.id, compact_revision);
-        }
+    fn end_compacted(&mut self, slot: Slot, compact_revision: i64) {
+        let id = self.remove(slot);
+        self.ending.insert(id, compact_revision);
     }
 
-    fn end(&mut self, id: i64, compact_revision: i64) {
-        self.ending.insert(id);
-        self.outbox.push_back(WatchOutput::Compacted { id, compact_revision });
-    }
-
-    fn pop(&mut self) -> Option<WatchStep> {
-        let output = self.outbox.pop_front()?;
-        if let WatchOutput::Compacted { id, .. } = &output {
-            self.ending.remove(id);
-        }
-        Some(WatchStep::Send(output))
+    fn progress_if_caught_up(&mut self) -> Option<WatchOutput> {
+        let is_caught_up = self.seen < self.watchers.oldest() && self.progress_min <= self.seen;
+        if is_caught_up { self.progress(self.seen) } else { None }
     }
 
     /// The next progress report, once all events up to `revision` were returned.
     fn progress(&mut self, revision: i64) -> Option<WatchOutput> {
         // Invariant 2.
-        let begun = |watcher: &Watcher| watcher.start_revision <= revision;
+        let has_begun = |start_revision: i64| start_revision <= revision;
         if std::mem::take(&mut self.progress_requested)
-            && !self.is_empty()
-            && self.watchers.iter().flatten().all(begun)
+            && self.watchers.latest_start().is_some_and(has_begun)
         {
             return Some(WatchOutput::Progress { id: None, revision });
         }
-        while let Some(id) = self.progress_due.pop_front() {
-            let Some(slot) = self.ids.get(&id) else { continue };
-            let watcher = self.watchers[*slot].as_mut().expect("watch: an id names a watcher");
-            if watcher.progress != Some(ProgressState::Due) {
-                continue;
-            }
+        while let Some(id) = self.progress_due.pop_first() {
+            let slot = self.watchers.slot_of(id).expect("watch: an ended watcher is not due");
+            let watcher = self.watchers.get_mut(slot);
             watcher.progress = Some(ProgressState::Nothing);
-            if begun(watcher) {
+            if has_begun(watcher.start_revision) {
                 return Some(WatchOutput::Progress { id: Some(id), revision });
             }
         }
@@ -711,25 +559,17 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.registration.unwatch(self.watchers.iter().flatten().map(|watcher| &watcher.watched));
+        let slots = self.watchers.ids_from(i64::MIN);
+        self.registration.unwatch(slots.map(|(_, slot)| self.watchers.watched(slot)));
     }
 }
 
 /// The keys that a request names. An empty key stands for the smallest one.
 fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
-    let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
-    match Interval::new(&key, &request.range_end) {
+    let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
+    match Interval::new(key, &request.range_end) {
         Interval::Empty => Err(WatchRefusal::EmptyRange),
-        Interval::One(_) => Ok(Watched::One(copy(&key))),
-        Interval::Span(_, None) => Ok(Watched::Span(copy(&key), None)),
-        Interval::Span(_, Some(end)) => {
-            let end = Bytes::copy_from_slice(end);
-            Ok(Watched::Span(copy(&key), Some(end)))
-        }
+        Interval::One(key) => Ok(Watched::one(key)),
+        Interval::Span(start, end) => Ok(Watched::span(start, end)),
     }
-}
-
-/// Copies a key, because a small slice would keep the whole receive buffer in memory.
-fn copy(bytes: &Bytes) -> Bytes {
-    Bytes::copy_from_slice(bytes)
 }

@@ -8,10 +8,9 @@
 //! 2. A range's prefix depends only on the range.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::group::Watched;
+use super::watched::Watched;
 
 /// Up to this length, a prefix can have any length.
 const EXACT_BYTES: usize = 16;
@@ -25,94 +24,119 @@ const PREFIX_BYTES_MAX: usize = 64;
 /// The slots of streams, by the single keys and the prefixes that they watch.
 #[derive(Default)]
 pub(super) struct Wakeup {
-    keys: BTreeMap<Bytes, Sleepers>,
-    prefixes: BTreeMap<Bytes, Sleepers>,
+    keys: BTreeMap<Arc<[u8]>, Streams>,
+    prefixes: BTreeMap<Arc<[u8]>, Streams>,
     /// How many prefixes there are of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
-/// The streams that are registered under one key or prefix.
-#[derive(Default)]
-struct Sleepers {
+/// The streams that are registered under one key or prefix. Most keys have one, for which a map
+/// would take ten times the memory.
+enum Streams {
+    One { slot: u32, watchers: u32 },
+    Many(Box<ManyStreams>),
+}
+
+struct ManyStreams {
     /// How many such watchers each stream has, by its slot.
-    slots: BTreeMap<usize, u32>,
+    slots: BTreeMap<u32, u32>,
     /// The number of the last search that found them.
     found_at: u64,
 }
 
 impl Wakeup {
-    pub(super) fn add(&mut self, watched: &Watched, slot: usize) {
-        let sleepers = match watched {
-            Watched::One(key) => self.keys.entry(key.clone()).or_default(),
-            Watched::Span(start, end) => {
-                let prefix = &start[..prefix_bytes(start, end.as_deref())];
-                if !self.prefixes.contains_key(prefix) {
-                    *self.lengths.entry(prefix.len()).or_default() += 1;
-                    self.prefixes.insert(Bytes::copy_from_slice(prefix), Sleepers::default());
-                }
-                self.prefixes.get_mut(prefix).expect("wakeup: the prefix was just added")
-            }
+    pub(super) fn add(&mut self, watched: &Watched, slot: u32) {
+        let first = || Streams::One { slot, watchers: 0 };
+        let streams = match watched.single_key() {
+            Some(key) => self.keys.entry(Arc::clone(key)).or_insert_with(first),
+            None => self.prefixes.entry(prefix(watched).into()).or_insert_with(|| {
+                *self.lengths.entry(prefix(watched).len()).or_default() += 1;
+                first()
+            }),
         };
-        *sleepers.slots.entry(slot).or_default() += 1;
+        streams.add(slot);
     }
 
-    pub(super) fn remove(&mut self, watched: &Watched, slot: usize) {
-        match watched {
-            Watched::One(key) => {
-                let sleepers = self.keys.get_mut(key).expect("wakeup invariant 2");
-                if sleepers.remove(slot) {
-                    self.keys.remove(key);
-                }
+    pub(super) fn remove(&mut self, watched: &Watched, slot: u32) {
+        if let Some(key) = watched.single_key() {
+            if self.keys.get_mut(key).expect("wakeup invariant 2").remove(slot) {
+                self.keys.remove(key);
             }
-            Watched::Span(start, end) => {
-                let prefix = &start[..prefix_bytes(start, end.as_deref())];
-                let sleepers = self.prefixes.get_mut(prefix).expect("wakeup invariant 2");
-                if !sleepers.remove(slot) {
-                    return;
+            return;
+        }
+        let prefix = prefix(watched);
+        if !self.prefixes.get_mut(prefix).expect("wakeup invariant 2").remove(slot) {
+            return;
+        }
+        self.prefixes.remove(prefix);
+        let count = self.lengths.get_mut(&prefix.len()).expect("wakeup: each length is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.lengths.remove(&prefix.len());
+        }
+    }
+
+    /// Calls `hit` with each stream that may watch `key`, for as long as it returns true. Returns
+    /// whether that was all of them. `search` numbers the search, from 1, so that it visits a long
+    /// list of streams only once.
+    pub(super) fn find(
+        &mut self,
+        search: u64,
+        key: &[u8],
+        hit: &mut impl FnMut(u32) -> bool,
+    ) -> bool {
+        self.keys.get_mut(key).is_none_or(|streams| streams.found(search, hit))
+            && self.lengths.range(..=key.len()).all(|(length, _)| {
+                let streams = self.prefixes.get_mut(&key[..*length]);
+                streams.is_none_or(|streams| streams.found(search, hit))
+            })
+    }
+}
+
+impl Streams {
+    fn add(&mut self, added: u32) {
+        match self {
+            Streams::One { slot, watchers } if *slot == added => *watchers += 1,
+            Streams::One { slot, watchers } => {
+                let slots = BTreeMap::from([(*slot, *watchers), (added, 1)]);
+                *self = Streams::Many(Box::new(ManyStreams { slots, found_at: 0 }));
+            }
+            Streams::Many(many) => *many.slots.entry(added).or_default() += 1,
+        }
+    }
+
+    /// Removes one watcher of a stream. Returns whether no stream is left.
+    fn remove(&mut self, removed: u32) -> bool {
+        match self {
+            Streams::One { slot, watchers } => {
+                assert!(*slot == removed, "wakeup invariant 2");
+                *watchers -= 1;
+                *watchers == 0
+            }
+            Streams::Many(many) => {
+                let watchers = many.slots.get_mut(&removed).expect("wakeup invariant 2");
+                *watchers -= 1;
+                if *watchers == 0 {
+                    many.slots.remove(&removed);
                 }
-                self.prefixes.remove(prefix);
-                let count = self
-                    .lengths
-                    .get_mut(&prefix.len())
-                    .expect("wakeup: each prefix's length is counted");
-                *count -= 1;
-                if *count == 0 {
-                    self.lengths.remove(&prefix.len());
-                }
+                many.slots.is_empty()
             }
         }
     }
 
-    /// Calls `hit` with each stream that may watch `key`. `search` numbers the search, from 1, so
-    /// that each key or prefix matches only once in it.
-    pub(super) fn find(&mut self, search: u64, key: &[u8], hit: &mut impl FnMut(usize)) {
-        if let Some(sleepers) = self.keys.get_mut(key) {
-            sleepers.found(search, hit);
-        }
-        for length in self.lengths.range(..=key.len()).map(|(length, _)| *length) {
-            if let Some(sleepers) = self.prefixes.get_mut(&key[..length]) {
-                sleepers.found(search, hit);
+    fn found(&mut self, search: u64, hit: &mut impl FnMut(u32) -> bool) -> bool {
+        match self {
+            Streams::One { slot, .. } => hit(*slot),
+            Streams::Many(many) => {
+                std::mem::replace(&mut many.found_at, search) == search
+                    || many.slots.keys().copied().all(hit)
             }
         }
     }
 }
 
-impl Sleepers {
-    /// Removes one watcher of a stream. Returns whether no stream is left.
-    fn remove(&mut self, slot: usize) -> bool {
-        let count = self.slots.get_mut(&slot).expect("wakeup invariant 2");
-        *count -= 1;
-        if *count == 0 {
-            self.slots.remove(&slot);
-        }
-        self.slots.is_empty()
-    }
-
-    fn found(&mut self, search: u64, hit: &mut impl FnMut(usize)) {
-        if std::mem::replace(&mut self.found_at, search) != search {
-            self.slots.keys().copied().for_each(hit);
-        }
-    }
+fn prefix(range: &Watched) -> &[u8] {
+    &range.start()[..prefix_bytes(range.start(), range.end())]
 }
 
 /// The length of the prefix under which a range is registered (invariant 1).
@@ -138,15 +162,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn found(wakeup: &mut Wakeup, search: u64, key: &[u8]) -> Vec<usize> {
+    fn found(wakeup: &mut Wakeup, search: u64, key: &[u8]) -> Vec<u32> {
         let mut found = Vec::new();
-        wakeup.find(search, key, &mut |slot| found.push(slot));
+        wakeup.find(search, key, &mut |slot| {
+            found.push(slot);
+            true
+        });
         found
     }
 
     fn span(start: &str, end: &str) -> Watched {
-        let end = (!end.is_empty()).then(|| Bytes::copy_from_slice(end.as_bytes()));
-        Watched::Span(Bytes::copy_from_slice(start.as_bytes()), end)
+        Watched::span(start.as_bytes(), (!end.is_empty()).then_some(end.as_bytes()))
     }
 
     #[test]
@@ -154,47 +180,48 @@ mod tests {
         let mut wakeup = Wakeup::default();
         wakeup.add(&span("foo", "fop"), 1);
         wakeup.add(&span("bar", "bas"), 2);
-        wakeup.add(&Watched::One(Bytes::from_static(b"foo/1")), 3);
+        wakeup.add(&Watched::one(b"foo/1"), 3);
         wakeup.add(&span("x", ""), 4);
-        assert_eq!(found(&mut wakeup, 1, b"foo/1"), [3, 4, 1]);
-        assert_eq!(found(&mut wakeup, 2, b"foo/2"), [4, 1]);
+        wakeup.add(&span("y", ""), 5);
+        assert_eq!(found(&mut wakeup, 1, b"foo/1"), [3, 4, 5, 1]);
+        assert_eq!(found(&mut wakeup, 2, b"foo/2"), [4, 5, 1]);
         assert_eq!(found(&mut wakeup, 2, b"bar"), [2]);
         wakeup.remove(&span("x", ""), 4);
+        wakeup.remove(&span("y", ""), 5);
         wakeup.remove(&span("foo", "fop"), 1);
-        assert_eq!(found(&mut wakeup, 3, b"foo/2"), Vec::<usize>::new());
+        assert_eq!(found(&mut wakeup, 3, b"foo/2"), Vec::<u32>::new());
     }
 
     proptest! {
         #[test]
         fn every_watcher_of_a_key_is_found(
             spans in prop::collection::vec(
-                (prop::collection::vec(any::<u8>(), 0..70), prop::collection::vec(any::<u8>(), 0..70),
-                 0..70usize, 0..4u8),
+                (prop::collection::vec(any::<u8>(), 0..70),
+                 prop::collection::vec(any::<u8>(), 0..70), 0..70usize, 0..4u8),
                 1..20,
             ),
             tail in prop::collection::vec(any::<u8>(), 0..4),
         ) {
             let mut wakeup = Wakeup::default();
             let mut watched = Vec::new();
-            for (slot, (start, other, shared, kind)) in spans.iter().enumerate() {
-                let start = Bytes::copy_from_slice(start);
-                let end = match kind {
+            for (slot, (start, other, shared, kind)) in (0..).zip(&spans) {
+                let end: Option<Vec<u8>> = match kind {
                     0 => None,
-                    1 => Some(Bytes::copy_from_slice(other)),
-                    2 => Some([&start[..start.len().min(*shared)], &other[..]].concat().into()),
+                    1 => Some(other.clone()),
+                    2 => Some([&start[..start.len().min(*shared)], &other[..]].concat()),
                     _ => {
                         let mut end = start.to_vec();
                         match end.last_mut() {
                             Some(last) => *last = last.saturating_add(1),
                             None => end.push(1),
                         }
-                        Some(end.into())
+                        Some(end)
                     }
                 };
-                if end.as_ref().is_some_and(|end| *end <= start) {
+                if end.as_ref().is_some_and(|end| end <= start) {
                     continue;
                 }
-                let span = Watched::Span(start, end);
+                let span = Watched::span(start, end.as_deref());
                 wakeup.add(&span, slot);
                 watched.push((span, slot));
             }
@@ -204,9 +231,7 @@ mod tests {
                     search += 1;
                     let hits = found(&mut wakeup, search, key);
                     for (span, slot) in &watched {
-                        let Watched::Span(start, end) = span else { unreachable!("all are spans") };
-                        let within = start <= key && end.as_ref().is_none_or(|end| key < end);
-                        prop_assert!(!within || hits.contains(slot));
+                        prop_assert!(!span.contains(key) || hits.contains(slot));
                     }
                 }
             }

@@ -204,7 +204,9 @@ impl Run {
         };
         let compacted = self.compacted();
         self.asleep = None; // a request wakes it
-        let Ok(id) = self.stream.create(request.clone()) else { return };
+        let Ok(created) = self.stream.create(request.clone()) else { return };
+        assert_eq!(created.revision, revision);
+        let id = created.id;
         let from = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         let (received, through) = (Vec::new(), 0);
         let watcher = Watcher { request, from, compacted, received, through, ended: None };
@@ -214,11 +216,13 @@ impl Run {
     fn cancel(&mut self) {
         let at = self.subject.roll(8) as usize;
         let Some(id) = self.watchers.keys().nth(at).copied() else { return };
-        let told = self.stream.cancel(id);
-        let watcher = self.watchers.remove(&id).expect("it was found");
-        // A compaction may have ended the watcher, unreported so far.
-        assert!(told || watcher.from < self.compacted() || watcher.through < self.compacted());
-        self.ended.push(watcher);
+        if self.stream.cancel(id) {
+            self.ended.extend(self.watchers.remove(&id));
+        } else {
+            // A compaction has ended the watcher, which is still to be reported.
+            let watcher = &self.watchers[&id];
+            assert!(watcher.from < self.compacted() || watcher.through < self.compacted());
+        }
     }
 
     fn compact(&mut self) {
@@ -260,7 +264,7 @@ impl Run {
             let from = (watcher.through + 1).max(watcher.from);
             let id = if *id == 0 { return } else { *id };
             let request = WatchRequest { id, start_revision: from, ..watcher.request.clone() };
-            assert_eq!(self.stream.create(request), Ok(id));
+            assert_eq!(self.stream.create(request).map(|created| created.id), Ok(id));
         }
         self.watchers = resumed;
     }
@@ -304,6 +308,7 @@ impl Run {
     fn take(&mut self, output: WatchOutput) {
         match output {
             WatchOutput::Events(mut delivery) => {
+                let compacted = self.compacted();
                 let watcher = self.watchers.get_mut(&delivery.watcher()).expect("it is not ended");
                 let (mut last, mut split) = (watcher.through, false);
                 let sizes = [(1, 1), (300, 200), (1 << 20, 1 << 20)];
@@ -317,6 +322,10 @@ impl Run {
                     let end = events.last().expect("a response has events").kv.revision;
                     assert!(last < first || split, "a revision is not split unasked for");
                     assert!(end <= response.revision);
+                    for event in events.iter().filter(|event| event.kv.revision > compacted) {
+                        let has_previous = watcher.request.prev_kv && event.kv.version != 1;
+                        assert_eq!(event.previous.is_some(), has_previous, "{event:?}");
+                    }
                     assert!(!response.fragment || watcher.request.fragments);
                     (last, split) = (end, response.fragment);
                     watcher.through = response.revision;

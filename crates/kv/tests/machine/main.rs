@@ -26,3 +26,5 @@ mod model;
 mod scrub;
 
 mod watch;
+mod watch_history;
+mod watch_threads;

@@ -364,22 +364,6 @@ fn a_prefetch_that_fails_is_a_fault_of_the_store() {
 }
 
 #[test]
-fn values_make_room_for_a_reservation_until_it_ends() {
-    let (mut subject, reader) = filled(&Disk::default());
-    let (reservations, cached) = (reader.cache_reservations(), || KEYS - evicted(&reader).len());
-    let reservation = reservations.reserve(40 * VALUE_BYTES);
-    subject.put("a short one", &[2]);
-    assert_eq!(cached(), 60);
-    let excess = reservations.reserve(KEYS * VALUE_BYTES);
-    subject.restore(&subject.chunks(&[]));
-    reader.prefetch((0..KEYS).map(|at| key(at).into()).collect());
-    assert_eq!(cached(), 50, "half of the cache stays");
-    drop((reservation, excess));
-    reader.prefetch((0..KEYS).map(|at| key(at).into()).collect());
-    assert_eq!(cached(), 100);
-}
-
-#[test]
 fn a_command_without_permission_prefetches_nothing() {
     let mut subject = users::subject(Some(&Disk::default()));
     let revision = subject.machine.reader().read().auth().revision();

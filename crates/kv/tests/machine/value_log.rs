@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use jangada_kv::{
     EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, StepResult,
-    ValueLogOptions, WatchRequest, WatchStep, WatchStream, WriteHandle,
+    ValueLogOptions, WatchRequest, WatchStream, WriteHandle,
 };
 
 use crate::defragment::{assert_recovers, open, request, start};
 use crate::harness::disk::{Directory, Disk, lock};
 use crate::harness::{OPTIONS, Subject};
+use crate::watch::sent;
 
 const VALUE_BYTES: usize = 10_000;
 
@@ -352,21 +353,6 @@ fn all_rows_stay_readable_while_one_defragmentation_follows_another() {
     }
 }
 
-/// Runs the stream until it is idle. Returns for each read of history whether it was a replay.
-fn history_reads(stream: &mut WatchStream) -> Vec<bool> {
-    let mut replays = Vec::new();
-    loop {
-        match stream.step().expect("the store is well") {
-            WatchStep::Idle => return replays,
-            WatchStep::Read(read) => {
-                replays.push(read.is_replay());
-                stream.resume(read.run().expect("the disk is well"));
-            }
-            WatchStep::More | WatchStep::Send(_) => {}
-        }
-    }
-}
-
 fn watch_all(start_revision: i64) -> WatchRequest {
     let RangeRequest { key, range_end, .. } = all();
     WatchRequest { key, range_end, start_revision, prev_kv: true, ..WatchRequest::default() }
@@ -378,40 +364,10 @@ fn a_watch_asks_the_disk_for_its_previous_values_together() {
     let mut subject = Subject::open_with(Some(&disk), LARGE);
     let mut stream = WatchStream::new(&subject.machine.reader());
     stream.create(watch_all(0)).expect("the range is valid");
-    (0..100).for_each(|at| subject.put(&format!("key {at}"), b"short"));
-    history_reads(&mut stream);
+    (0..10).for_each(|at| subject.put(&format!("key {}", 10 * at), b"short"));
+    sent(&mut stream);
     let values = disk.values.lock();
-    assert_eq!((values.reads, values.announced_reads), (100, 99));
-}
-
-#[test]
-fn a_watch_that_follows_the_writes_needs_fewer_reads_than_a_replay() {
-    let (_, mut subject) = filled();
-    let [mut following, mut replaying] =
-        [(); 2].map(|()| WatchStream::new(&subject.machine.reader()));
-    let next = subject.revision() + 1;
-    following.create(watch_all(0)).expect("the range is valid");
-    (0..3).for_each(|_| fill(&mut subject));
-    replaying.create(watch_all(next)).expect("the range is valid");
-    let [replayed, followed] = [&mut replaying, &mut following].map(|it| history_reads(it).len());
-    assert!(followed > 0 && 4 * followed < replayed, "{followed} and {replayed} reads");
-}
-
-#[test]
-fn a_watch_that_fell_behind_replays_only_what_happened_before_it() {
-    let (_, mut subject) = filled();
-    let mut streams = [0, 1].map(|start_revision| {
-        let mut stream = WatchStream::new(&subject.machine.reader());
-        stream.create(watch_all(start_revision)).expect("the range is valid");
-        stream
-    });
-    (0..2).for_each(|_| fill(&mut subject));
-    let kinds = streams.each_mut().map(|stream| {
-        let mut replays = history_reads(stream);
-        replays.dedup();
-        replays
-    });
-    assert_eq!(kinds, [vec![false], vec![true, false]]);
+    assert_eq!((values.reads, values.announced_reads), (10, 9));
 }
 
 #[test]
@@ -449,7 +405,7 @@ fn a_snapshot_and_a_backup_read_many_rows_at_once() {
 }
 
 #[test]
-fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
+fn previous_values_from_the_disk_count_towards_the_limit_of_the_event_log() {
     let disk = Disk::default();
     let mut subject = Subject::open_with(Some(&disk), LARGE);
     let value = vec![7; jangada_kv::EVENT_LOG_BYTES_MAX / 16];
@@ -462,10 +418,10 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
     });
     for at in 0..24 {
         subject.delete(&format!("key {at}"));
-        history_reads(&mut prompt);
+        sent(&mut prompt);
     }
     assert_eq!(disk.values.lock().reads, 24);
-    history_reads(&mut late);
+    sent(&mut late);
     assert!(disk.values.lock().reads >= 24 + 8, "the oldest values have left memory");
 }
 
@@ -609,7 +565,7 @@ fn a_lagging_watch_reads_the_previous_values_of_deletions_once() {
     stream.create(watch_all(0)).expect("the range is valid");
     keys().for_each(|key| subject.delete(&key));
     subject.settle();
-    history_reads(&mut stream);
+    sent(&mut stream);
     let values = disk.values.lock().read_bytes / VALUE_BYTES;
     assert!((4_000..5_000).contains(&values), "{values} values were read");
 }

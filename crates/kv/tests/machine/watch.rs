@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Wake, Waker};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
-    Command, DeleteRangeRequest, EVENT_LOG_BYTES_MAX, PutRequest, RangeWatch, RequestOp,
-    TxnRequest, WatchOutput, WatchRefusal, WatchRequest, WatchStep, WatchStream,
+    COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, EVENT_LOG_BYTES_MAX,
+    PutRequest, RangeWatch, RequestOp, TxnRequest, WatchOutput, WatchRefusal, WatchRequest,
+    WatchStep, WatchStream,
 };
 
 use crate::auth::auth;
-use crate::harness::Subject;
 use crate::harness::disk::Disk;
 use crate::harness::watching::{self, Event};
+use crate::harness::{Subject, record};
 
 #[test]
 fn watchers_receive_every_event_of_random_histories() {
@@ -69,11 +70,11 @@ pub(crate) fn events(sent: &[Sent]) -> Vec<Event> {
     events.collect()
 }
 
-fn revisions(sent: &[Sent]) -> Vec<i64> {
+pub(crate) fn revisions(sent: &[Sent]) -> Vec<i64> {
     events(sent).into_iter().map(|event| event.kv.revision).collect()
 }
 
-fn all(start_revision: i64) -> WatchRequest {
+pub(crate) fn all(start_revision: i64) -> WatchRequest {
     let range_end = Bytes::from_static(b"\0");
     WatchRequest { range_end, start_revision, ..WatchRequest::default() }
 }
@@ -82,14 +83,16 @@ fn all(start_revision: i64) -> WatchRequest {
 fn watch_ids_ascend_and_are_unique() {
     let subject = Subject::open(None);
     let mut stream = WatchStream::new(&subject.machine.reader());
-    let with_id = |id| WatchRequest { id, ..all(0) };
-    assert_eq!(stream.create(with_id(0)), Ok(0));
-    assert_eq!(stream.create(with_id(1)), Ok(1));
-    assert_eq!(stream.create(with_id(0)), Ok(2));
-    assert_eq!(stream.create(with_id(2)), Err(WatchRefusal::DuplicateId));
+    let create = |stream: &mut WatchStream, id| {
+        stream.create(WatchRequest { id, ..all(0) }).map(|created| created.id)
+    };
+    assert_eq!(create(&mut stream, 0), Ok(0));
+    assert_eq!(create(&mut stream, 1), Ok(1));
+    assert_eq!(create(&mut stream, 0), Ok(2));
+    assert_eq!(create(&mut stream, 2), Err(WatchRefusal::DuplicateId));
     assert!(stream.cancel(2) && !stream.cancel(2));
-    assert_eq!(stream.create(with_id(2)), Ok(2));
-    assert_eq!(stream.create(with_id(-7)), Ok(-7));
+    assert_eq!(create(&mut stream, 2), Ok(2));
+    assert_eq!(create(&mut stream, -7), Ok(-7));
     assert_eq!(stream.create(all(-1)), Err(WatchRefusal::Negative));
     let key = Bytes::from_static(b"b");
     let range_end = Bytes::from_static(b"a");
@@ -113,7 +116,7 @@ fn a_watch_begins_at_a_compaction_and_not_below_it() {
             subject.settle();
         }
         let mut stream = WatchStream::new(&subject.machine.reader());
-        let below = stream.create(all(3)).expect("the error is reported later");
+        let below = stream.create(all(3)).expect("the error is reported later").id;
         assert_eq!(sent(&mut stream), [Sent::Compacted(below, 4)]);
         assert!(stream.is_empty());
         let request = WatchRequest { prev_kv: true, ..all(4) };
@@ -185,7 +188,7 @@ fn a_compaction_cancels_idle_lagging_watchers_but_not_active_ones() {
     let (mut reader, mut sleeper) =
         (WatchStream::new(&subject.machine.reader()), WatchStream::new(&subject.machine.reader()));
     reader.create(all(0)).expect("it is the first");
-    let asleep = sleeper.create(all(0)).expect("it is the first");
+    let asleep = sleeper.create(all(0)).expect("it is the first").id;
     for _ in 0..100 {
         subject.put("a", b"value");
         assert_eq!(revisions(&sent(&mut reader)), [subject.revision()]);
@@ -232,8 +235,8 @@ fn the_event_log_is_bounded_and_evicted_events_come_from_the_engine() {
 fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
-    // More parts than the streams' shared cache holds.
-    let value = vec![7; 256 << 10];
+    // More events than the streams' shared cache holds.
+    let value = vec![7; 512 << 10];
     for _ in 0..20 {
         subject.put("a", &value);
         subject.settle();
@@ -243,10 +246,18 @@ fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
     for revision in 2..22 {
         let mut stream = WatchStream::new(&reader);
         stream.create(WatchRequest { prev_kv: true, ..all(revision) }).expect("it is new");
-        let Ok(WatchStep::Read(read)) = stream.step() else { panic!("the engine has it") };
-        streams.push((stream, std::thread::spawn(move || read.run())));
+        let Ok(WatchStep::Read(keys)) = stream.step() else { panic!("the engine has the keys") };
+        streams.push((stream, keys));
     }
-    let parts: Vec<_> = streams.into_iter().map(|(stream, read)| (stream, read.join())).collect();
+    let mut reading = Vec::new();
+    for (mut stream, keys) in streams {
+        stream.resume(keys.run().expect("the disk is well"));
+        let Ok(WatchStep::Read(values)) = stream.step() else {
+            panic!("the engine has the values")
+        };
+        reading.push((stream, std::thread::spawn(move || values.run())));
+    }
+    let parts: Vec<_> = reading.into_iter().map(|(stream, read)| (stream, read.join())).collect();
     for ((mut stream, part), revision) in parts.into_iter().zip(2..) {
         stream.resume(part.expect("it does not panic").expect("the disk is well"));
         let Ok(WatchStep::Send(WatchOutput::Events(mut events))) = stream.step() else {
@@ -265,7 +276,7 @@ fn progress_follows_all_events_and_skips_future_watchers() {
     let mut stream = WatchStream::new(&subject.machine.reader());
     stream.ask_progress();
     assert_eq!(sent(&mut stream), [], "there is no watcher");
-    let first = stream.create(WatchRequest { progress: true, ..all(0) }).expect("it is new");
+    let first = stream.create(WatchRequest { progress: true, ..all(0) }).expect("it is new").id;
     subject.put("a", b"1");
     stream.ask_progress();
     stream.interval_passed();
@@ -343,7 +354,7 @@ fn unrelated_changes_do_not_wake_a_watch_stream() {
         subject.delete("b");
         assert_eq!(count.get(), 2);
         assert_eq!(revisions(&sent(&mut stream)), [56, 56]);
-        let id = stream.create(WatchRequest { start_revision: 0, ..all(0) }).expect("it is new");
+        let id = stream.create(all(0)).expect("it is new").id;
         assert!(stream.cancel(id));
         assert_eq!(sent(&mut stream), []);
         stream.arm(&waker);
@@ -493,9 +504,6 @@ fn each_of_many_watchers_gets_every_event_once() {
     let first = seen.values().next().expect("there are watchers").clone();
     assert_eq!(first.len(), puts);
     assert!(first.is_sorted() && seen.values().all(|revisions| *revisions == first));
-    let long = WatchRequest { key: Bytes::from(vec![b'k'; 10 << 20]), ..all(0) };
-    stream.create(long.clone()).expect("there is room");
-    assert_eq!(stream.create(long), Err(WatchRefusal::TooMany), "what they name is bounded");
 }
 
 #[test]
@@ -515,7 +523,10 @@ fn a_large_revision_is_matched_for_one_of_many_watchers_at_a_time() {
     for request in requests.chain(std::iter::repeat_n(all(2), 500)) {
         stream.create(request).expect("it is valid");
     }
-    assert!(matches!(stream.step(), Ok(WatchStep::More)), "no events wait yet");
+    let Ok(WatchStep::Send(WatchOutput::Events(first))) = stream.step() else {
+        panic!("the events are in memory")
+    };
+    stream.put_back(first);
     assert!(stream.cancel(3));
     let mut seen = vec![Vec::new(); 503];
     for sent in sent(&mut stream) {
@@ -524,4 +535,116 @@ fn a_large_revision_is_matched_for_one_of_many_watchers_at_a_time() {
     }
     assert_eq!(seen[..4], [vec![2; 100], vec![2], vec![], vec![]]);
     assert!(seen[4..].iter().all(|seen| *seen == [vec![2; KEYS], vec![3]].concat()));
+}
+
+#[test]
+fn a_revision_whose_batch_is_open_precedes_new_watchers_and_progress_reports() {
+    for disk in [None, Some(Disk::default())] {
+        let mut subject = Subject::open(disk.as_ref());
+        let mut stream = WatchStream::new(&subject.machine.reader());
+        let mut payload = BytesMut::new();
+        Command::Put(PutRequest { key: "a".into(), ..PutRequest::default() })
+            .encode_into(&mut payload);
+        let (payload, version) = (&payload.freeze(), COMMAND_VERSION);
+        let put = CommittedCommand { index: 1, term: 1, time_ms: 0, version, payload };
+        subject.machine.apply_one(put).expect("it decodes");
+        subject.index = 1;
+        let from_b = WatchRequest { key: "b".into(), ..WatchRequest::default() };
+        assert_eq!(stream.create(from_b).expect("it is new").revision, 2);
+        let mut other = WatchStream::new(&subject.machine.reader());
+        other.create(all(0)).expect("it is new");
+        stream.ask_progress();
+        assert_eq!(sent(&mut stream), [], "revision 1 would be a step back");
+        let count = Arc::new(Count::default());
+        stream.arm(&Waker::from(Arc::clone(&count)));
+        subject.machine.end_batch(1, record(1));
+        assert_eq!(count.get(), 1, "the report is due, although the key is not watched");
+        assert_eq!(sent(&mut stream), [Sent::Progress(None, 2)]);
+        subject.put("a", b"2");
+        assert_eq!(revisions(&sent(&mut other)), [3]);
+    }
+}
+
+#[test]
+fn progress_is_reported_although_every_step_finds_a_new_revision() {
+    let mut subject = Subject::open(None);
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    stream.create(all(0)).expect("it is new");
+    subject.put("a", b"1");
+    stream.ask_progress();
+    subject.put("a", b"2");
+    assert!(matches!(stream.step(), Ok(WatchStep::Send(WatchOutput::Events(_)))));
+    subject.put("a", b"3");
+    let step = stream.step();
+    assert!(matches!(step, Ok(WatchStep::Send(WatchOutput::Progress { revision: 3, .. }))));
+}
+
+#[test]
+fn the_writer_hands_many_wakers_to_another_thread() {
+    let mut subject = Subject::open(None);
+    let reader = subject.machine.reader();
+    let (sender, handed) = std::sync::mpsc::channel();
+    reader.offload_wakeups(move |wakers| sender.send(wakers).expect("the test receives"));
+    let count = Arc::new(Count::default());
+    let mut streams: Vec<_> = (0..10).map(|_| WatchStream::new(&reader)).collect();
+    for stream in &mut streams {
+        stream.create(all(0)).expect("it is new");
+        stream.arm(&Waker::from(Arc::clone(&count)));
+    }
+    subject.put("a", b"1");
+    assert_eq!(count.get(), 0);
+    handed.try_iter().flatten().for_each(Waker::wake);
+    assert_eq!(count.get(), 10);
+}
+
+/// A watcher of its own key or, for every other number, of that prefix.
+fn numbered(number: usize, start_revision: i64) -> WatchRequest {
+    let range_end = if number % 2 == 1 { format!("key {number:06}0") } else { String::new() };
+    let (key, range_end) = (format!("key {number:06}/").into(), range_end.into());
+    WatchRequest { key, range_end, start_revision, ..WatchRequest::default() }
+}
+
+#[test]
+fn a_stream_serves_200_000_watchers_that_come_and_go_between_events() {
+    const WATCHERS: usize = 200_000;
+    let mut subject = Subject::open(None);
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    for number in 0..WATCHERS {
+        stream.create(numbered(number, 0)).expect("there is no limit");
+    }
+    // Each round would take milliseconds if any step visited all watchers.
+    for number in (0..WATCHERS).step_by(41) {
+        subject.put(&format!("key {number:06}/"), b"1");
+        stream.ask_progress();
+        let seen = sent(&mut stream);
+        let is_right = matches!(seen[..], [Sent::Events(id, _), Sent::Progress(None, _)]
+            if id == number as i64);
+        assert!(is_right, "{seen:?}");
+        assert!(stream.cancel(number as i64));
+        stream.create(numbered(number, 0)).expect("there is no limit");
+    }
+    assert_eq!(stream.len(), WATCHERS);
+}
+
+#[test]
+fn memory_bytes_covers_what_streams_and_watchers_allocate() {
+    for (streams, watchers, bytes_max) in [(1, 20_000, 400), (2_000, 1, 2_000)] {
+        let subject = Subject::open(None);
+        let (reader, mut all) = (subject.machine.reader(), Vec::new());
+        let allocated = allocation_counter::measure(|| {
+            all.reserve_exact(streams);
+            for first in 0..streams {
+                let mut stream = WatchStream::new(&reader);
+                for number in first..first + watchers {
+                    stream.create(numbered(number, 0)).expect("it is new");
+                }
+                stream.arm(Waker::noop());
+                all.push(stream);
+            }
+        });
+        let allocated = usize::try_from(allocated.bytes_current).expect("nothing else is freed");
+        let counted: usize = all.iter().map(WatchStream::memory_bytes).sum();
+        assert!((allocated..allocated * 3 / 2).contains(&counted), "{counted} for {allocated}");
+        assert!(allocated < streams * watchers * bytes_max, "{allocated} bytes");
+    }
 }

@@ -98,8 +98,11 @@ pub fn install_log(config: &LogConfig) -> Result<LogGuard, ConfigError> {
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Error => LevelFilter::ERROR,
     };
-    let filter =
-        Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("jangada", level);
+    let filter = Targets::new()
+        .with_default(level.min(LevelFilter::WARN))
+        .with_target("jangada", level)
+        // It warns about single frames, so any client could fill the log.
+        .with_target("h2", LevelFilter::OFF);
     let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
     let _ = tracing::subscriber::set_global_default(subscriber);
     Ok(LogGuard(()))

@@ -8,6 +8,7 @@
 //! 3. The election timeout is at least five heartbeat intervals.
 
 mod arguments;
+mod client_limits;
 pub(crate) mod cluster;
 mod compaction;
 mod directory;
@@ -42,6 +43,7 @@ use std::time::Duration;
 use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 
+pub use client_limits::ClientLimits;
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
 pub use directory::default_wal_dir;
@@ -101,6 +103,7 @@ impl Invocation {
             Some(_) => {
                 // The table checks the range of all other numbers.
                 memory_budget(&settings)?;
+                ClientLimits::from_settings(&settings)?;
                 Invocation::Print(help::print_config(&settings))
             }
             None => Invocation::Serve(Box::new(Config::from_settings(&settings)?)),
@@ -210,6 +213,8 @@ pub struct Config {
     pub snapshot_catchup_bytes: u64,
     /// The store's memory for values and buffers, in bytes; `None` derives it from the host.
     pub memory_budget: Option<u64>,
+    /// The configured totals of the limiter for clients.
+    pub client_limits: ClientLimits,
     /// Whether to time every call.
     pub metrics_extensive: bool,
     /// The duration above which a call is logged.
@@ -281,6 +286,7 @@ impl Config {
             host_whitelist: settings.list("host-whitelist").to_vec(),
             auth: auth(settings)?,
             memory_budget: memory_budget(settings)?,
+            client_limits: ClientLimits::from_settings(settings)?,
             snapshot_catchup_bytes: settings.integer("snapshot-catchup-bytes").unsigned_abs(),
             tls,
             grpc_gateway: settings.flag("enable-grpc-gateway"),

@@ -253,6 +253,30 @@ const LIMITS: &[Setting] = &[
         "bytes for values and buffers, 64 MiB or more (0: RAM / 4, up to 1 GiB)",
     ),
     Setting::supported(
+        "client-memory",
+        COUNT,
+        "0",
+        "bytes for all clients' calls and watchers, 32 MiB or more (0: RAM / 4)",
+    ),
+    Setting::supported(
+        "client-threads",
+        Integer { min: 0, max: 4096 },
+        "0",
+        "threads that serve clients (0: one for each processor)",
+    ),
+    Setting::supported(
+        "client-connections",
+        Integer { min: 0, max: u32::MAX as i64 },
+        "0",
+        "most open connections of clients (0: what open files and RAM allow)",
+    ),
+    Setting::supported(
+        "client-rates",
+        List,
+        "",
+        "requests a second for users or certificate names, as in ada=100,bob=20",
+    ),
+    Setting::supported(
         "max-txn-ops",
         Integer { min: 1, max: u32::MAX as i64 },
         "128",

@@ -3,9 +3,9 @@
 //! Resources open in this order and close in reverse: sockets, the log's lock, the store, the log,
 //! the transport, the API. Sockets come first, so that a port in use changes nothing on disk.
 //!
-//! One thread runs the event loop, peers and clients, because a hand-off costs more than most
-//! requests. The log and the storage engine have a thread each, and long work runs on threads with
-//! a lower priority (`docs/adr/007-threads.md`).
+//! The main thread is the event thread: it runs consensus, talks to the peers and applies commands.
+//! Clients have a runtime of their own, and the log and the storage engine have a thread each
+//! (`docs/adr/007-threads.md`).
 
 mod adopt;
 mod clean_shutdown;
@@ -39,8 +39,7 @@ use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{BeforeChange, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting};
-use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::oneshot;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
 use crate::config::{ClusterState, Config, ConfigError, Url, table};
@@ -153,14 +152,14 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let api = KvMember::new(member, store, TokioRuntime);
     let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
     let service = ApiService::new(api.clone(), settings(&config), metrics);
-    let (_is_running, stop) = oneshot::channel();
-    let accepting = accepting_runtime(stop)?;
-    let outside =
-        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown };
-    let runtime = member_runtime()?;
+    let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
+    let clients = client_runtime.handle().clone();
+    let outside = serve::ServeResources { listeners, acceptor, security, clients, clean_shutdown };
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     let serving = serve::serve(config.clone(), opened, engine, api, service, outside);
     let ended = run_locally(&runtime, serving)?;
     // Does not wait for blocking work, such as a DNS lookup.
+    client_runtime.shutdown_background();
     runtime.shutdown_background();
     if let Err(RunError::Node(NodeError::Ended(StopReason::Wiped { .. }))) = ended
         && let Err(error) = layout::remove_unused_files(&config, &directories.log)
@@ -273,18 +272,6 @@ fn store_options(
     }
 }
 
-/// Starts the thread that accepts client connections, until `stop` resolves. It keeps the normal
-/// priority, or new clients would wait long while the processors are busy.
-fn accepting_runtime(stop: oneshot::Receiver<()>) -> std::io::Result<Handle> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    std::thread::Builder::new().name("jangada-accept".to_owned()).spawn(move || {
-        let _ = runtime.block_on(stop);
-        runtime.shutdown_background();
-    })?;
-    Ok(handle)
-}
-
 /// Runs `main` and the local tasks that it spawns, and drops those tasks when `main` has ended.
 fn run_locally<T: 'static>(
     runtime: &Runtime,
@@ -296,27 +283,9 @@ fn run_locally<T: 'static>(
     local.block_on(runtime, main).map_err(std::io::Error::other)
 }
 
-/// The event thread's runtime. Its threads for blocking work get a lower priority.
-fn member_runtime() -> std::io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().on_thread_start(lower_thread_priority).build()
-}
-
 /// The rate limit for sending a snapshot, which is more than most disks take. The transfer's window
 /// already leaves the network to other messages.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 1 << 30;
-
-/// Gives long work for clients about a tenth of a contended processor.
-#[cfg(target_os = "linux")]
-const CLIENT_THREAD_NICENESS: i32 = 10;
-
-/// Lowers the current thread's priority, on Linux only. Elsewhere that would affect the whole
-/// process.
-fn lower_thread_priority() {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::nice(CLIENT_THREAD_NICENESS) {
-        tracing::debug!(%error, "cannot lower the priority of a thread");
-    }
-}
 
 fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
@@ -371,6 +340,24 @@ fn node_config(
     }
 }
 
+/// The totals for clients: those that are configured, and otherwise those for this machine.
+fn client_limits(config: &Config) -> jangada_listen::Limits {
+    let (configured, machine) = (&config.client_limits, jangada_listen::Limits::default());
+    let memory_bytes = configured.memory_bytes.unwrap_or(machine.memory_bytes);
+    let threads = configured.threads.unwrap_or(machine.threads);
+    let connections = configured.connections.unwrap_or(machine.connections);
+    let rates = configured.rates.clone();
+    tracing::info!(memory_bytes, threads, connections, ?rates, "limited what clients may use");
+    if connections > machine.connections {
+        tracing::warn!(
+            connections,
+            fitting = machine.connections,
+            "that many clients could use up the open files or the memory; lower --client-connections"
+        );
+    }
+    jangada_listen::Limits { memory_bytes, threads, connections, rates }
+}
+
 fn settings(config: &Config) -> Settings {
     let limits = &config.limits;
     let defaults = Settings::default();
@@ -379,6 +366,7 @@ fn settings(config: &Config) -> Settings {
         command_line: table::without_secrets(words),
         version: Versions::compatible_with(&config.reported_version),
         max_request_bytes: limits.request_bytes_max,
+        limits: client_limits(config),
         max_txn_ops: limits.transaction_operations_max,
         max_concurrent_streams: limits.concurrent_streams_max,
         keepalive_interval: limits.keepalive_interval.unwrap_or(NEVER),

@@ -18,15 +18,6 @@ const FIXTURES: &str = "fixtures";
 /// The application protocols offered to clients (ALPN).
 const CLIENT_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Concurrent handshakes per client address: enough for the reconnecting clients of a proxy.
-const CLIENT_HANDSHAKES_MAX: usize = 256;
-
-/// The threads for clients' handshakes: a quarter of the processors, so that requests continue
-/// while all clients reconnect.
-fn client_threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).div_ceil(4)
-}
-
 fn fixtures(config: &Config, name: &str) -> PathBuf {
     config.data_dir.join(FIXTURES).join(name)
 }
@@ -64,13 +55,8 @@ impl<'a> Files<'a> {
         Ok(Files { config, side, own })
     }
 
-    /// Starts the threads for incoming handshakes; `None` without a certificate.
-    fn acceptor(
-        &self,
-        alpn_protocols: &[&[u8]],
-        threads: usize,
-        per_address_max: usize,
-    ) -> Result<Option<Arc<Handshakes>>, TlsError> {
+    /// Starts the thread for incoming handshakes; `None` without a certificate.
+    fn acceptor(&self, alpn_protocols: &[&[u8]]) -> Result<Option<Arc<Handshakes>>, TlsError> {
         let Some(own) = self.own.clone() else { return Ok(None) };
         let side = self.side;
         // As in etcd, a self-signed port asks for no certificate.
@@ -86,8 +72,8 @@ impl<'a> Files<'a> {
             alpn_protocols: alpn_protocols.iter().map(|name| name.to_vec()).collect(),
         };
         let acceptor = Acceptor::open(settings)?;
-        let started =
-            Handshakes::start(acceptor, threads, per_address_max, super::lower_thread_priority);
+        // The limit concerns only peers. Clients shake hands on their own threads.
+        let started = Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX);
         let refused = |error| TlsError::Refused(format!("no thread for its handshakes: {error}"));
         Ok(Some(Arc::new(started.map_err(refused)?)))
     }
@@ -120,9 +106,7 @@ pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, Con
         &*config.listen_metrics_urls,
     ];
     let files = Files::open(config, &config.tls.client, "client", &urls);
-    let acceptor = |files: Files<'_>| {
-        files.acceptor(&CLIENT_PROTOCOLS, client_threads(), CLIENT_HANDSHAKES_MAX)
-    };
+    let acceptor = |files: Files<'_>| files.acceptor(&CLIENT_PROTOCOLS);
     files.and_then(acceptor).map_err(ConfigError::Tls)
 }
 
@@ -156,7 +140,7 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
     let open = || {
         let files = Files::open(config, &config.tls.peer, "peer", &urls)?;
         Ok(PeerSecurity {
-            acceptor: files.acceptor(&[], 1, PeerSecurity::HANDSHAKES_MAX)?,
+            acceptor: files.acceptor(&[])?,
             dialer: files.dialer()?,
             source: config.peer_source_address,
             has_one_certificate: has_one_certificate(&config.tls.peer),

@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use jangada::net::Security as PeerSecurity;
@@ -41,8 +42,8 @@ pub(super) struct ServeResources {
     /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
     pub(super) security: Arc<dyn PeerSecurity>,
-    /// The runtime that accepts client connections.
-    pub(super) accepting: Runtime,
+    /// The runtime that serves clients.
+    pub(super) clients: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
 }
 
@@ -57,8 +58,9 @@ pub(super) async fn serve(
 ) -> Result<(), RunError> {
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
-    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = resources;
-    let clients = accept_clients(&service, listeners, &acceptor, &accepting)?;
+    let ServeResources { listeners, acceptor, security, clients, clean_shutdown } = resources;
+    wake_watches_on(&api, clients.clone());
+    let clients = accept_clients(&service, listeners, &acceptor, clients)?;
     let ids = api.status();
     tracing::info!(
         local_member_id = %MemberId(ids.member_id),
@@ -104,14 +106,22 @@ pub(super) async fn serve(
     }
 }
 
-/// Accepts connections on the runtime `accepting`, and serves their requests on the current one.
+/// Has `runtime` wake the watch streams. One write may concern thousands, and the event thread must
+/// not spend its time on them.
+fn wake_watches_on(api: &KvMember, runtime: Runtime) {
+    api.store().offload_wakeups(move |wakers| {
+        runtime.spawn(async { wakers.into_iter().for_each(Waker::wake) });
+    });
+}
+
+/// Accepts and serves connections on `runtime`.
 fn accept_clients(
     service: &ApiService<KvMember>,
     listeners: Listeners,
     acceptor: &Option<Arc<Handshakes>>,
-    accepting: &Runtime,
+    runtime: Runtime,
 ) -> io::Result<Server> {
-    let mut server = Server::new(accepting.clone());
+    let mut server = Server::new(runtime);
     for (listeners, service, what) in [
         (listeners.client, service.clone(), "client requests"),
         (listeners.http, service.without_grpc(), "HTTP requests"),

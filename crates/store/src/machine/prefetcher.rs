@@ -25,8 +25,8 @@ struct Job {
 }
 
 impl Prefetcher {
-    /// Starts a thread for prefetches. The clients' threads will not do, because their priority is
-    /// lower.
+    /// Starts a thread for prefetches. The clients' threads will not do, because applying would
+    /// then wait behind the clients' reads.
     pub(super) fn with_thread() -> io::Result<Prefetcher> {
         let (sender, jobs) = mpsc::channel();
         let thread = std::thread::Builder::new().name("prefetch".to_owned());

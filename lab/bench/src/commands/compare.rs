@@ -6,21 +6,20 @@
 use serde_json::json;
 
 use super::CommandLine;
-use super::options::{Clusters, Compare, Measurable};
+use super::options::{Compare, Measurable};
 use super::side_by_side::{self, Runs, Scenario};
 use crate::baseline;
-use crate::cluster::{Server, Workspace};
+use crate::cluster::Workspace;
 use crate::error::BenchError;
 use crate::load::{self, Operation, Stop};
 use crate::measure::Output;
 use crate::output;
 
 pub(super) fn run(line: &dyn CommandLine, compare: &Compare) -> Result<(), BenchError> {
-    let Clusters { etcd, dir, base_port } = &compare.clusters;
-    let folder = Workspace::make(dir)?;
+    let folder = Workspace::make(&compare.clusters.dir)?;
     let baseline = baseline::measure(&folder.path)?;
     let flags = compare.memory_budget.iter().map(|bytes| format!("--memory-budget={bytes}"));
-    let clusters = folder.start_all(&Server::all(Some(etcd), *base_port, flags.collect())?)?;
+    let clusters = folder.start_all(&compare.clusters.servers(flags.collect())?)?;
     let mut scenarios = Vec::new();
     for operation in compare.operations.iter().copied().map(operation_of) {
         for clients in compare.clients.iter().copied() {
@@ -39,7 +38,12 @@ pub(super) fn run(line: &dyn CommandLine, compare: &Compare) -> Result<(), Bench
                         disk: Some(folder.path.clone()),
                         ..cluster.puts(compare.key_space, compare.val_size)
                     };
-                    measured.reports.push(load::run(&options, &|_| {})?);
+                    let mut report = load::run(&options, &|_| {})?;
+                    if !cluster.server.is_jangada {
+                        // Go runs any work on any thread, so etcd's main thread says nothing.
+                        report.main_thread_cpu_us_per_request.clear();
+                    }
+                    measured.reports.push(report);
                 }
             }
             scenarios.push(Scenario(measured));

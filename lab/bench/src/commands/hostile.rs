@@ -13,6 +13,7 @@ pub(super) fn run(line: &dyn CommandLine, bench: &HostileBench) -> Result<(), Be
     let targets = Targets::of(line, &bench.measured)?;
     let mut reports = Vec::new();
     for (name, target) in &targets.all {
+        tell!("measuring {name}");
         let report = hostile::run(&hostile::Options {
             endpoints: target.endpoints.clone(),
             access: target.access.clone(),

@@ -4,12 +4,15 @@ mod baseline;
 mod compare;
 mod connections;
 mod failover;
+mod figures;
 mod hostile;
+mod idle_watchers;
 mod leases;
 mod objects;
 mod options;
 mod requests;
 mod restart;
+mod resume;
 mod side_by_side;
 mod snapshot;
 mod table;
@@ -102,6 +105,8 @@ impl Bench {
             BenchCommand::Leases(options) => leases::run(line, options),
             BenchCommand::Baseline(options) => baseline::run(line, options),
             BenchCommand::Watch(options) => watch::run(line, options),
+            BenchCommand::Resume(options) => resume::run(line, options),
+            BenchCommand::IdleWatchers(options) => idle_watchers::run(line, options),
         }
     }
 }

@@ -11,18 +11,17 @@ use std::time::{Duration, Instant};
 
 use jangada_etcd_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use jangada_tls::{Dialer, DialerSettings, Protocol, Trust};
-use serde::Serialize;
 use serde_json::json;
 use tonic::{Code, Status};
 
 use super::CommandLine;
-use super::options::{Clusters, ObjectScenario, Objects};
-use super::side_by_side::ratios;
+use super::figures::{Figures, Metrics};
+use super::options::{ObjectScenario, Objects};
 use crate::cluster::{Cluster, Server, Setup, Workspace, own_program};
 use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
-use crate::measure::{Metric, Output, Spread, alternate};
+use crate::measure::Output;
 use crate::runtime::block_on;
 use crate::{output, process, status};
 
@@ -52,54 +51,39 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit for a restart, for saving a snapshot, or for a new member to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-type Metrics = Vec<(&'static str, f64)>;
-
-#[derive(Serialize)]
-struct Row {
-    metric: String,
-    /// By server, then by run.
-    values: Vec<Vec<f64>>,
-}
-
 pub(super) fn run(line: &dyn CommandLine, options: &Objects) -> Result<(), BenchError> {
     let servers = servers(options)?;
-    let names: Vec<String> = servers.iter().map(|server| server.name.clone()).collect();
-    let mut rows: Vec<Row> = Vec::new();
+    let mut figures = Figures::new(&servers);
     for scenario in &options.scenarios {
         let title = format!("{scenario:?}").to_lowercase();
-        let measured = alternate(&title, &names, options.runs, |run, place| {
-            tell!("{title}, run {run} of {}: {}", options.runs, names[place]);
-            let mut metrics = Vec::new();
-            for (name, value) in measure(*scenario, &servers[place], options)? {
-                tell!("  {name}: {}", number(value));
-                metrics.push(Metric::new(name, "", value));
-            }
-            Ok::<_, BenchError>(metrics)
-        })?;
-        for (at, metric) in measured[0].metrics.iter().enumerate() {
-            let values = measured.iter().map(|server| server.metrics[at].spread.runs.clone());
-            rows.push(Row {
-                metric: format!("{title}: {}", metric.name),
-                values: values.collect(),
-            });
-        }
+        let run = |place: usize| measure(*scenario, &servers[place], options);
+        figures.measure(&title, options.runs, run)?;
     }
+    let budget = (!options.default_flags).then_some(options.memory_budget);
     if line.output() == Output::Json {
         return Ok(output::print_json(&json!({
             "keys": options.keys,
             "valueBytes": options.val_size,
-            "memoryBudget": options.memory_budget,
-            "servers": names,
-            "rows": rows,
+            "memoryBudget": budget,
+            "servers": figures.servers,
+            "rows": figures.rows,
         }))?);
     }
-    Ok(print(options, &names, &rows)?)
+    figures.print(Output::Table)?;
+    let flags = match budget {
+        Some(bytes) => format!("jangada with --memory-budget {bytes} ({} MiB)", bytes >> 20),
+        None => "default flags".to_owned(),
+    };
+    let (runs, value_bytes) = (options.runs, options.val_size);
+    Ok(writeln!(io::stdout().lock(), "runs: {runs}, {value_bytes} B values, {flags}")?)
 }
 
 fn servers(options: &Objects) -> Result<Vec<Server>, BenchError> {
-    let Clusters { etcd, base_port, .. } = &options.clusters;
+    if options.default_flags {
+        return options.clusters.servers(Vec::new());
+    }
     let budget = format!("--memory-budget={}", options.memory_budget);
-    let mut servers = Server::all(Some(etcd), *base_port, vec![budget])?;
+    let mut servers = options.clusters.servers(vec![budget])?;
     for server in &mut servers {
         server.flags.push(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     }
@@ -431,38 +415,4 @@ fn with_errors(mut metrics: Metrics, reports: &[Report]) -> Metrics {
     metrics.push(("refused", reports.iter().map(|report| report.busy).sum::<u64>() as f64));
     metrics.push(("failed", reports.iter().map(Report::error_count).sum::<u64>() as f64));
     metrics
-}
-
-fn print(options: &Objects, servers: &[String], rows: &[Row]) -> io::Result<()> {
-    let mut heading = vec!["median (least..most)"];
-    heading.extend(servers.iter().map(String::as_str));
-    if servers.len() == 2 {
-        heading.push("jangada / etcd");
-    }
-    output::print_table(&heading, &rows.iter().map(cells).collect::<Vec<_>>())?;
-    writeln!(
-        io::stdout().lock(),
-        "runs: {}, {} B values, jangada with --memory-budget {} ({} MiB)",
-        options.runs,
-        options.val_size,
-        options.memory_budget,
-        options.memory_budget >> 20
-    )
-}
-
-fn cells(row: &Row) -> Vec<String> {
-    let mut cells = vec![row.metric.clone()];
-    for spread in row.values.iter().cloned().filter_map(Spread::of) {
-        let [median, least, most] = [spread.median, spread.least, spread.most].map(number);
-        let has_range = spread.runs.len() > 1;
-        cells.push(if has_range { format!("{median} ({least}..{most})") } else { median });
-    }
-    if let [theirs, ours] = &row.values[..] {
-        cells.push(ratios(ours, theirs));
-    }
-    cells
-}
-
-fn number(value: f64) -> String {
-    if value == 0.0 || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") }
 }

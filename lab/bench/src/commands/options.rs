@@ -127,10 +127,11 @@ Examples:
   jangada bench compare
   jangada bench compare --etcd /opt/etcd/etcd --clients 1,64 --duration 10s
   jangada bench compare --operations put,txn --runs 5 --output json
+  jangada bench compare --etcd ./older-jangada     two builds of Jangada
 
 Operations are put, get, serializable-get, txn, mixed, range and keep-alive. The
 command starts both clusters in a temporary folder in --dir. Without an etcd it
-measures only Jangada.")]
+measures only Jangada. The main thread of a Jangada member is its event thread.")]
     Compare(Compare),
     /// Print the table of the performance page, as Markdown.
     #[command(after_help = "\
@@ -156,6 +157,29 @@ The baseline of a put is one sync and two round trips.")]
     /// Measure watch events, also with a stalled stream.
     #[command(after_help = WATCH_BENCH_AFTER_HELP)]
     Watch(WatchBench),
+    /// Measure how long watches catch up after a restart.
+    #[command(after_help = "\
+Examples:
+  jangada bench resume --etcd /opt/etcd/etcd
+  jangada bench resume --watches 1000 --runs 5 --output json
+
+Each run starts one member in a temporary folder in --dir, writes a history and
+restarts the member. Then all watches resume from old revisions, each on its own
+connection and with previous values, as those of Kubernetes do. Each has only
+one event, at the end. Without an etcd the command measures only Jangada.")]
+    Resume(Resume),
+    /// Create many idle watchers, and measure their memory.
+    #[command(after_help = "\
+Examples:
+  jangada bench idle-watchers --etcd /opt/etcd/etcd
+  jangada bench idle-watchers --watchers 50000 --layouts stream-each
+
+Layouts are one-stream and stream-each. Each run starts one member in a
+temporary folder in --dir, watches one key for each watcher on one connection,
+and checks that 100 of the watchers receive an event. Memory is the growth of
+RssAnon. With a stream for each watcher, etcd needs several gigabytes. Without
+an etcd the command measures only Jangada.")]
+    IdleWatchers(IdleWatchers),
     /// Open many idle connections, and measure their cost.
     #[command(after_help = CONNECTIONS_BENCH_AFTER_HELP)]
     Connections(ConnectionsBench),
@@ -188,6 +212,7 @@ etcd it measures only Jangada.")]
 Examples:
   jangada bench objects --etcd /opt/etcd/etcd
   jangada bench objects --scenarios bulk,list --keys 100000 --runs 3
+  jangada bench objects --scenarios list --default-flags --duration 75s
 
 Scenarios:
   kubernetes  3 members, TLS: 64 clients imitate Kubernetes with 100,000 objects
@@ -209,6 +234,9 @@ pub(super) struct Clusters {
     /// The etcd binary
     #[arg(long, default_value = "etcd")]
     pub(super) etcd: PathBuf,
+    /// The Jangada binary [default: this one]
+    #[arg(long)]
+    pub(super) jangada: Option<PathBuf>,
     /// Directory on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
@@ -263,6 +291,9 @@ pub(super) struct Objects {
     #[arg(long, default_value_t = 64 << 20, value_name = "BYTES",
           value_parser = clap::value_parser!(u64).range(67_108_864..))]
     pub(super) memory_budget: u64,
+    /// Set neither that budget nor a higher quota
+    #[arg(long, conflicts_with = "memory_budget")]
+    pub(super) default_flags: bool,
     #[command(flatten)]
     pub(super) clusters: Clusters,
 }
@@ -292,6 +323,59 @@ pub(super) struct Restart {
     pub(super) runs: u32,
     #[command(flatten)]
     pub(super) clusters: Clusters,
+}
+
+/// Options of `bench resume`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Resume {
+    /// Number of watches
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) watches: u64,
+    /// Size of the history
+    #[arg(long, default_value_t = 40_000_000, value_name = "BYTES")]
+    pub(super) history_bytes: u64,
+    /// Time limit for catching up
+    #[arg(long, default_value = "30s", value_parser = duration)]
+    pub(super) patience: Duration,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
+}
+
+/// Options of `bench idle-watchers`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct IdleWatchers {
+    /// Number of watchers
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) watchers: u64,
+    /// Layouts [default: both]
+    #[arg(
+        long,
+        value_enum,
+        value_name = "LIST",
+        hide_possible_values = true,
+        value_delimiter = ',',
+        hide_default_value = true,
+        default_value = "one-stream,stream-each"
+    )]
+    pub(super) layouts: Vec<Layout>,
+    /// Time limit of each run
+    #[arg(long, default_value = "2m", value_parser = duration)]
+    pub(super) patience: Duration,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
+}
+
+/// How `bench idle-watchers` puts its watchers on streams.
+#[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
+pub(super) enum Layout {
+    OneStream,
+    StreamEach,
 }
 
 /// Options of `bench snapshot`.

@@ -190,6 +190,9 @@ fn print_load(report: &load::Report, baseline: Option<&Baseline>) -> io::Result<
         let anonymous = output::bytes_text(servers.anonymous_peak_bytes);
         writeln!(out, "their anonymous memory (RssAnon): {anonymous} at most")?;
     }
+    if let Some(cpu) = report.main_thread_cpu_us_per_request.iter().copied().reduce(f64::max) {
+        writeln!(out, "the busiest main thread (Jangada's event thread): {cpu:.1} us a request")?;
+    }
     if let Some(bytes) = report.disk_bytes_per_request {
         writeln!(out, "this machine, to the disk: {bytes:.0} B a request")?;
     }

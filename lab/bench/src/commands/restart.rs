@@ -3,9 +3,9 @@
 use serde::Serialize;
 use serde_json::json;
 
-use super::options::{Clusters, Restart};
+use super::options::Restart;
 use super::{CommandLine, side_by_side};
-use crate::cluster::{Server, Workspace};
+use crate::cluster::Workspace;
 use crate::error::BenchError;
 use crate::measure::Output;
 use crate::output;
@@ -18,9 +18,8 @@ struct Measured {
 }
 
 pub(super) fn run(line: &dyn CommandLine, options: &Restart) -> Result<(), BenchError> {
-    let Clusters { etcd, dir, base_port } = &options.clusters;
-    let folder = Workspace::make(dir)?;
-    let mut clusters = folder.start_all(&Server::all(Some(etcd), *base_port, Vec::new())?)?;
+    let folder = Workspace::make(&options.clusters.dir)?;
+    let mut clusters = folder.start_all(&options.clusters.servers(Vec::new())?)?;
     for cluster in &clusters {
         cluster.fill(options.keys, options.val_size)?;
     }

@@ -39,6 +39,16 @@ const METRICS: &[Metric] = &[
         text: |time| format!("{time:.1}"),
     },
     Metric {
+        name: "of it, main threads",
+        of: |report| report.main_thread_cpu_us_per_request.iter().copied().reduce(|a, b| a + b),
+        text: |time| format!("{time:.1}"),
+    },
+    Metric {
+        name: "busiest main thread",
+        of: |report| report.main_thread_cpu_us_per_request.iter().copied().reduce(f64::max),
+        text: |time| format!("{time:.1}"),
+    },
+    Metric {
         name: "disk B/op",
         of: |report| report.disk_bytes_per_request,
         text: |bytes| format!("{bytes:.0}"),
@@ -100,13 +110,18 @@ fn name(runs: &Runs) -> String {
     }
 }
 
-/// `None` if the metric is unknown for a server.
+/// `None` if the metric is unknown for all servers.
 fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
     let values = servers.iter().map(|runs| runs.reports.iter().map(metric.of).collect());
-    let values: Vec<Vec<f64>> = values.collect::<Option<_>>()?;
+    let values: Vec<Option<Vec<f64>>> = values.collect();
+    if values.iter().all(Option::is_none) {
+        return None;
+    }
     let mut row = vec![metric.name.to_owned()];
-    row.extend(values.iter().map(|values| (metric.text)(median(values.clone()))));
-    if let [theirs, ours] = &values[..] {
+    for values in &values {
+        row.push(values.clone().map(median).map(metric.text).unwrap_or_default());
+    }
+    if let [Some(theirs), Some(ours)] = &values[..] {
         row.push(ratios(ours, theirs));
     }
     Some(row)

@@ -16,10 +16,10 @@ use serde_json::json;
 
 use super::CommandLine;
 use super::compare::connections_for;
-use super::options::{Clusters, Table};
+use super::options::Table;
 use super::side_by_side::{median, ratio_text};
 use crate::baseline::{self, Baseline};
-use crate::cluster::{Cluster, Server, Setup, Workspace};
+use crate::cluster::{Cluster, Setup, Workspace};
 use crate::error::BenchError;
 use crate::load::{self, Busy, Operation, Report, Stop};
 use crate::measure::{Measured, Metric, Output, Spread, alternate};
@@ -86,8 +86,8 @@ struct Row {
 }
 
 pub(super) fn run(line: &dyn CommandLine, options: &Table) -> Result<(), BenchError> {
-    let Clusters { etcd, dir, base_port } = &options.clusters;
-    let servers = Server::all(Some(etcd), *base_port, Vec::new())?;
+    let dir = &options.clusters.dir;
+    let servers = options.clusters.servers(Vec::new())?;
     let names: Vec<String> = servers.iter().map(|server| server.name.clone()).collect();
     let baseline = baseline::measure(dir)?;
     let begin = Instant::now();

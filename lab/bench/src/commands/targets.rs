@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::json;
 
-use super::options::Measured;
+use super::options::{Clusters, Measured};
 use super::{CommandLine, Target};
 use crate::cluster::{Cluster, Server, Workspace};
 use crate::error::BenchError;
@@ -37,6 +37,17 @@ impl Targets {
         let named = |cluster: &Cluster| (cluster.server.name.clone(), Target::of(cluster));
         let all = clusters.iter().map(named).collect();
         Ok(Targets { all, _clusters: clusters, _folder: Some(folder) })
+    }
+}
+
+impl Clusters {
+    /// The servers to compare: etcd if that program runs, and then Jangada with these flags.
+    pub(super) fn servers(&self, jangada_flags: Vec<String>) -> Result<Vec<Server>, BenchError> {
+        let mut servers = Server::all(Some(&self.etcd), self.base_port, jangada_flags)?;
+        if let (Some(program), Some(jangada)) = (&self.jangada, servers.last_mut()) {
+            jangada.program.clone_from(program);
+        }
+        Ok(servers)
     }
 }
 

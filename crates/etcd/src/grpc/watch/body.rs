@@ -3,6 +3,9 @@
 //! The connection polls the body only when it has room to send. So a client that does not read
 //! costs one chunk and its watchers' positions, however many events it misses.
 //!
+//! Commands are applied on another thread meanwhile. So the body looks for new revisions and new
+//! permissions once more after it has asked to be woken.
+//!
 //! Invariants:
 //! 1. At most [`CHUNK_BYTES`] and one response wait to be sent.
 //! 2. A watcher's `created` response comes before its other responses.
@@ -17,8 +20,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 use jangada_kv::auth::Access;
 use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, WatchStream};
-use jangada_listen::Ended;
-use jangada_listen::admission::WatcherMemory;
+use jangada_listen::{Ended, Grant, Resource};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -48,7 +50,7 @@ const STEPS_MAX: usize = 8;
 const REQUESTS_MAX: usize = 64;
 
 /// How many watchers are authorised in a row after a change of permissions. A stream may have
-/// 65,536, and others share the thread.
+/// any number, and others share the thread.
 const REAUTHORIZED_MAX: usize = 4096;
 
 /// The progress interval is extended by up to one part in this many, so that streams created
@@ -71,7 +73,7 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     /// The watchers, and their positions in the history.
     stream: WatchStream,
     /// Charges the watchers' memory to the client.
-    memory: WatcherMemory,
+    memory: Grant,
     /// Set while the next events are being read from the storage engine.
     reading: Option<Reading>,
     /// Encoded responses that the connection has not taken yet.
@@ -103,7 +105,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             .then(|| LeaderWatch::new(&context.api, election_timeout));
         WatchBody {
             stream: WatchStream::new(context.api.store()),
-            memory: context.share.watcher_memory(),
+            memory: context.share.nothing_of(Resource::Streams),
             context: context.clone(),
             user: OpenCall::new(context.api.store(), credentials),
             reauthorizing: None,
@@ -154,8 +156,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             self.progress = Some(Ticks::new(&self.context.api, period));
         }
         let response =
-            answer(&self.context, &mut self.user, &mut self.stream, &self.memory, request);
-        self.memory.set(self.stream.memory_bytes());
+            answer(&self.context, &mut self.user, &mut self.stream, &mut self.memory, request);
+        self.memory.resize(self.stream.memory_bytes());
         match response {
             Some(response) => self.send(&response, Vec::new(), 0),
             None => Ok(()),
@@ -189,9 +191,11 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         if next.is_none() {
             self.user.mark_checked(version);
         }
+        self.memory.resize(self.stream.memory_bytes());
+        let revision = self.stream.revision();
         for id in revoked {
             let cancel_reason = status_text(ApiError::PermissionDenied);
-            let head = self.head(id, self.stream.revision());
+            let head = self.head(id, revision);
             self.send(&pb::WatchResponse { canceled: true, cancel_reason, ..head }, Vec::new(), 0)?;
         }
         Ok(self.user.is_current(self.context.api.store()))
@@ -205,7 +209,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             }
             match self.stream.step().map_err(status_of)? {
                 WatchStep::Idle => return Ok(false),
-                // Even a scan without matches takes some 100 µs.
+                // Even a step without matches may take a millisecond.
                 WatchStep::More => return Ok(true),
                 WatchStep::Read(read) => {
                     let context = self.context.clone();
@@ -214,7 +218,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                     self.stream.report();
                     return Ok(true);
                 }
-                // These events may follow a permission change that is not yet checked.
+                // Commands are applied meanwhile, so these events may follow a change of
+                // permissions. The version is published before them, so it is read after them.
                 WatchStep::Send(WatchOutput::Events(events))
                     if !self.user.is_current(self.context.api.store()) =>
                 {
@@ -230,7 +235,6 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
     /// Queues the responses for events, a compaction or progress. Many events are split into
     /// several responses.
     fn send_output(&mut self, output: WatchOutput) -> Result<(), Status> {
-        let revision = self.stream.revision();
         match output {
             WatchOutput::Events(mut delivery) => {
                 let settings = &self.context.settings;
@@ -250,7 +254,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 Ok(())
             }
             WatchOutput::Compacted { id, compact_revision } => {
-                let head = self.head(id, revision);
+                self.memory.resize(self.stream.memory_bytes());
+                let head = self.head(id, self.stream.revision());
                 let response = pb::WatchResponse { canceled: true, compact_revision, ..head };
                 self.send(&response, Vec::new(), 0)
             }

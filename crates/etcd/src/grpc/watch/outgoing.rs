@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada_http2::frames::PAYLOAD_MAX;
+use jangada_listen::http2::PAYLOAD_MAX;
 use prost::Message;
 use tonic::Status;
 

@@ -1,8 +1,8 @@
 //! The requests of a watch stream, and the immediate responses to them.
 
 use jangada_kv::auth::Access;
-use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
-use jangada_listen::admission::WatcherMemory;
+use jangada_kv::{WatchCreated, WatchRefusal, WatchRequest, WatchStream};
+use jangada_listen::Grant;
 use jangada_store::MemberApi;
 
 use crate::auth::OpenCall;
@@ -21,7 +21,7 @@ pub(super) fn answer<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
-    memory: &WatcherMemory,
+    memory: &mut Grant,
     request: pb::WatchRequest,
 ) -> Option<pb::WatchResponse> {
     match request.request_union? {
@@ -50,28 +50,33 @@ fn create<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
-    memory: &WatcherMemory,
+    memory: &mut Grant,
     request: pb::WatchCreateRequest,
 ) -> pb::WatchResponse {
-    let header = Some(header(&context.api, stream.revision()));
-    let added = add_watcher(context, user, stream, memory, request);
-    let created = pb::WatchResponse { header, created: true, ..pb::WatchResponse::default() };
-    match added {
-        Ok(watch_id) => pb::WatchResponse { watch_id, ..created },
+    let created = |watch_id, revision| pb::WatchResponse {
+        header: Some(header(&context.api, revision)),
+        watch_id,
+        created: true,
+        ..pb::WatchResponse::default()
+    };
+    match add_watcher(context, user, stream, memory, request) {
+        // A client resumes from this header, so it must be the revision that the watcher follows.
+        Ok(WatchCreated { id, revision }) => created(id, revision),
         Err(cancel_reason) => {
-            pb::WatchResponse { watch_id: NO_WATCHER, canceled: true, cancel_reason, ..created }
+            let created = created(NO_WATCHER, stream.revision());
+            pb::WatchResponse { canceled: true, cancel_reason, ..created }
         }
     }
 }
 
-/// Authorises and adds a watcher. Returns its ID, or the reason for the refusal.
+/// Authorises and adds a watcher. The error is the reason for the refusal.
 fn add_watcher<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
-    memory: &WatcherMemory,
+    memory: &mut Grant,
     request: pb::WatchCreateRequest,
-) -> Result<i64, String> {
+) -> Result<WatchCreated, String> {
     let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
     let (no_put, no_delete) = (filters(FilterType::Noput), filters(FilterType::Nodelete));
     let key = if request.key.is_empty() { b"\0".as_slice().into() } else { request.key };
@@ -80,7 +85,7 @@ fn add_watcher<B: MemberApi>(
         let access = Access::Read(&key, &request.range_end);
         user.authorize_new(&context.guard, &context.api, access).map_err(status_text)?;
     }
-    if !memory.has_room() {
+    if !memory.claim(stream.memory_bytes() + key.len() + request.range_end.len()) {
         return Err(ApiError::TooManyRequests.text().to_owned());
     }
     let watch = WatchRequest {
@@ -98,6 +103,5 @@ fn add_watcher<B: MemberApi>(
         WatchRefusal::Negative => ApiError::Compacted.text().to_owned(),
         WatchRefusal::EmptyRange => WATCH_EMPTY_RANGE.to_owned(),
         WatchRefusal::DuplicateId => WATCH_DUPLICATE_ID.to_owned(),
-        WatchRefusal::TooMany => ApiError::TooManyRequests.text().to_owned(),
     })
 }

@@ -1,5 +1,0 @@
-//! Tests of whole connections.
-
-mod clients;
-mod rules;
-mod support;

@@ -1,0 +1,198 @@
+use std::future::pending;
+use std::num::NonZeroU32;
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// A limiter with 32 MiB for streams, 16 MiB for responses, one processor and 12 connections.
+fn limiter() -> Limiter {
+    let rates = [("slow".to_owned(), NonZeroU32::new(10).unwrap())].into();
+    Limiter::new(&Limits { memory_bytes: 64 * MIB, threads: 1, connections: 12, rates })
+}
+
+fn try_connect(limiter: &Limiter, host: u8) -> Option<ConnectionSlot> {
+    limiter.connect(([10, 0, 0, host], 1).into())
+}
+
+fn connect(limiter: &Limiter, host: u8) -> ConnectionSlot {
+    try_connect(limiter, host).unwrap()
+}
+
+fn usage(limiter: &Limiter, resource: Resource) -> Usage {
+    limiter.usage().into_iter().find(|usage| usage.resource == resource).unwrap()
+}
+
+fn is_closed(slot: &ConnectionSlot) -> bool {
+    slot.hold(pending::<()>()).now_or_never().is_some()
+}
+
+type Waiting = Pin<Box<dyn Future<Output = Grant> + Send>>;
+
+fn enqueue(slot: &ConnectionSlot, resource: Resource, amount: usize) -> Waiting {
+    let mut waiting: Waiting = Box::pin(slot.share().reserve(resource, amount));
+    assert!(waiting.as_mut().now_or_never().is_none(), "the resource has room");
+    waiting
+}
+
+/// The labels of the requests in the order in which they are granted, if each ends at once.
+fn order_of<L>(mut waiting: Vec<(L, Waiting)>) -> Vec<L> {
+    let mut order = Vec::new();
+    while !waiting.is_empty() {
+        let granted = waiting.iter_mut().position(|(_, it)| it.as_mut().now_or_never().is_some());
+        order.push(waiting.remove(granted.expect("the queue has stalled")).0);
+    }
+    order
+}
+
+#[tokio::test]
+async fn a_lone_connection_gets_the_whole_total_without_waiting() {
+    let limiter = limiter();
+    let slot = connect(&limiter, 1);
+    let grant = || slot.share().try_reserve(Resource::Responses, MIB);
+    let grants: Vec<_> = std::iter::from_fn(grant).collect();
+    assert_eq!(grants.len(), 16);
+    drop(grants);
+    assert!(slot.share().try_reserve(Resource::Responses, 1000 * MIB).is_some());
+    let Usage { used, waited, refused, .. } = usage(&limiter, Resource::Responses);
+    assert_eq!((used, waited, refused), (0, 0, 0));
+}
+
+#[tokio::test]
+async fn clients_take_turns_and_so_do_their_connections() {
+    let limiter = limiter();
+    let slots = [1, 1, 2].map(|host| connect(&limiter, host));
+    let running = slots[0].share().try_reserve(Resource::Processors, 1).unwrap();
+    let requests = [0, 0, 0, 1, 1, 2, 2];
+    let waiting = requests.map(|at| (at, enqueue(&slots[at], Resource::Processors, 1)));
+    drop(running);
+    assert_eq!(order_of(waiting.into()), [0, 2, 1, 2, 0, 1, 0]);
+    assert_eq!(usage(&limiter, Resource::Processors).waited, 7);
+}
+
+#[tokio::test]
+async fn a_user_is_one_client_at_all_its_addresses() {
+    let limiter = limiter();
+    let slots = [1, 2, 3, 3].map(|host| connect(&limiter, host));
+    slots[..3].iter().for_each(|slot| slot.share().identify(&"ada".into()));
+    let running = slots[0].share().try_reserve(Resource::Processors, 1).unwrap();
+    let waiting = [0, 1, 2, 3].map(|at| (at, enqueue(&slots[at], Resource::Processors, 1)));
+    drop(running);
+    assert_eq!(order_of(waiting.into()), [0, 3, 1, 2]);
+}
+
+#[tokio::test]
+async fn small_requests_overtake_large_ones_of_the_same_connection_without_starving_them() {
+    let limiter = limiter();
+    let slot = connect(&limiter, 1);
+    // Leaves room for one request at a time.
+    let _rest = slot.share().charge(Resource::Responses, 16 * MIB - 1);
+    let running = slot.share().charge(Resource::Responses, 1);
+    let amounts = [10, 10, 10, 3, 3, 3, 3];
+    let waiting = amounts.map(|amount| (amount, enqueue(&slot, Resource::Responses, amount)));
+    drop(running);
+    assert_eq!(order_of(waiting.into()), [10, 3, 3, 3, 10, 3, 10]);
+}
+
+#[tokio::test]
+async fn a_cancelled_request_holds_nothing_whether_or_not_it_was_granted() {
+    let limiter = limiter();
+    let slot = connect(&limiter, 1);
+    let running = slot.share().try_reserve(Resource::Processors, 1).unwrap();
+    let [granted, queued] = [(); 2].map(|()| enqueue(&slot, Resource::Processors, 1));
+    drop((running, queued, granted));
+    assert_eq!(usage(&limiter, Resource::Processors).used, 0);
+}
+
+#[tokio::test]
+async fn of_two_growing_responses_that_do_not_fit_together_one_can_finish() {
+    let limiter = limiter();
+    let slot = connect(&limiter, 1);
+    let [mut first, mut second] = [(); 2].map(|()| slot.share().nothing_of(Resource::Responses));
+    assert!(first.try_grow(10 * MIB) && second.try_grow(10 * MIB) && first.try_grow(20 * MIB));
+    assert!(!second.try_grow(11 * MIB));
+    assert!(first.try_grow(100 * MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_hoards_memory_is_closed_once_the_queue_has_stalled() {
+    // The neighbour is at another address, and then at the same.
+    for host in [2, 1] {
+        let limiter = limiter();
+        let [modest, deaf, neighbour] = [1, 1, host].map(|host| connect(&limiter, host));
+        let _read = modest.share().charge(Resource::Responses, MIB);
+        let unread = deaf.share().charge(Resource::Responses, 15 * MIB);
+        // The time of a request that has given up counts for the next.
+        let attempt = || {
+            let waiting = enqueue(&neighbour, Resource::Responses, MIB);
+            tokio::time::timeout(Duration::from_secs(3), waiting)
+        };
+        assert!(attempt().await.is_err() && !is_closed(&deaf));
+        let _granted = attempt().await.unwrap();
+        assert!(is_closed(&deaf) && !is_closed(&modest));
+        drop(unread);
+        let Usage { used, disconnected, .. } = usage(&limiter, Resource::Responses);
+        assert_eq!((used, disconnected), (2 * MIB, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_connection_is_closed_for_one_that_has_as_much() {
+    let limiter = limiter();
+    let slots = [1, 2].map(|host| connect(&limiter, host));
+    let _held = slots.each_ref().map(|slot| slot.share().charge(Resource::Responses, 8 * MIB));
+    let waiting = enqueue(&slots[0], Resource::Responses, MIB);
+    assert!(tokio::time::timeout(Duration::from_secs(60), waiting).await.is_err());
+    assert!(!slots.iter().any(is_closed));
+}
+
+#[tokio::test]
+async fn a_client_with_all_slots_loses_its_newest_connections_to_another() {
+    let limiter = limiter();
+    let greedy: Vec<_> = std::iter::from_fn(|| try_connect(&limiter, 1)).collect();
+    assert_eq!(greedy.len(), 12);
+    let other: Vec<_> = std::iter::from_fn(|| try_connect(&limiter, 2)).collect();
+    assert_eq!(other.len(), 4);
+    let closed: Vec<_> = (0..12).filter(|at| is_closed(&greedy[*at])).collect();
+    assert_eq!(closed, [8, 9, 10, 11]);
+    drop((greedy, other));
+    let Usage { used, refused, .. } = usage(&limiter, Resource::Connections);
+    assert_eq!((used, refused), (0, 2));
+}
+
+#[tokio::test]
+async fn many_addresses_do_not_displace_a_user() {
+    let limiter = limiter();
+    let user = connect(&limiter, 0);
+    let _watchers = user.share().charge(Resource::Streams, 20 * MIB);
+    user.share().identify(&"apiserver".into());
+    let strangers: Vec<_> = (1..=6).map(|host| connect(&limiter, host)).collect();
+    let _held: Vec<_> =
+        strangers.iter().map(|slot| slot.share().charge(Resource::Streams, 2 * MIB)).collect();
+    assert!(!connect(&limiter, 7).share().nothing_of(Resource::Streams).claim(MIB));
+    assert!(!is_closed(&user));
+}
+
+#[tokio::test]
+async fn end_after_closes_the_connection() {
+    let slot = connect(&limiter(), 1);
+    slot.end_after(async {});
+    assert_eq!(slot.hold(pending::<()>()).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_with_a_rate_gets_a_burst_and_then_that_rate_on_all_its_connections() {
+    let limiter = limiter();
+    let slots = [1, 2].map(|host| connect(&limiter, host));
+    let admitted = |user| (0..100).filter(|at| slots[at % 2].share().is_within_rate(user)).count();
+    assert_eq!((admitted("slow"), admitted("other")), (10, 100));
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(admitted("slow"), 3);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(admitted("slow"), 10);
+    assert_eq!(limiter.refused_by_rate(), 277);
+}

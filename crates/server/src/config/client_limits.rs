@@ -1,0 +1,58 @@
+//! The flags `--client-memory`, `--client-threads`, `--client-connections` and `--client-rates`.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use jangada_listen::Limits;
+
+use super::error::ConfigError;
+use super::settings::Settings;
+
+/// The totals that all clients share. `None` leaves a total to follow from the machine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClientLimits {
+    /// Memory for calls, watchers, requests and responses, in bytes.
+    pub memory_bytes: Option<usize>,
+    /// The threads that serve clients.
+    pub threads: Option<usize>,
+    /// The most open connections.
+    pub connections: Option<usize>,
+    /// Requests per second on this member, by user or certificate name.
+    pub rates: BTreeMap<String, NonZeroU32>,
+}
+
+impl ClientLimits {
+    pub(super) fn from_settings(settings: &Settings) -> Result<ClientLimits, ConfigError> {
+        let total = |name| {
+            let total = usize::try_from(settings.integer(name)).unwrap_or(usize::MAX);
+            (total > 0).then_some(total)
+        };
+        let invalid = |name, value: String, expected: String| ConfigError::InvalidValue {
+            name,
+            source: settings.source(name),
+            value,
+            expected,
+        };
+        let memory_bytes = total("client-memory");
+        if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < Limits::MEMORY_BYTES_MIN) {
+            let expected = format!("0, or at least {} bytes", Limits::MEMORY_BYTES_MIN);
+            return Err(invalid("client-memory", bytes.to_string(), expected));
+        }
+        let rates = settings.list("client-rates").iter().map(|item| {
+            let expected = "a name, = and a whole number above 0, such as ada=100";
+            rate(item).ok_or_else(|| invalid("client-rates", item.clone(), expected.to_owned()))
+        });
+        Ok(ClientLimits {
+            memory_bytes,
+            threads: total("client-threads"),
+            connections: total("client-connections"),
+            rates: rates.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// Parses `NAME=RATE`. The name of a certificate may itself contain `=`.
+fn rate(item: &str) -> Option<(String, NonZeroU32)> {
+    let (name, rate) = item.rsplit_once('=').filter(|(name, _)| !name.is_empty())?;
+    Some((name.to_owned(), rate.parse().ok()?))
+}
