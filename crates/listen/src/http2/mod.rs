@@ -8,11 +8,11 @@
 //! Invariants:
 //! 1. A call is polled whenever it is woken, because it may hold what other clients wait for. Only
 //!    the body of a response waits for the client.
-//! 2. Beyond [`OWN_BYTES`], the memory of calls and small messages is claimed from
+//! 2. Beyond `OWN_BYTES`, the memory of calls and small messages is claimed from
 //!    [`Resource::Streams`]. Without it, new streams are refused, and open ones go on.
 //! 3. The server does not read from a client that leaves its socket unread, or reads it too slowly
 //!    for the responses that it asks for.
-//! 4. A connection yields after a [`TURN`].
+//! 4. A connection yields after a `TURN`.
 
 mod authority;
 mod call;
