@@ -44,8 +44,8 @@ const FILES_RESERVED: usize = 150;
 /// GB has about 250.
 const VALUE_LOG_FILES_PART: usize = 8;
 
-/// Memory that a connection may use outside the totals: its buffers and its first calls. An idle
-/// one uses about a tenth of that.
+/// The memory that is planned for each connection outside the totals: its buffers and its first
+/// calls. One that fills all its buffers and allowances at once takes about half as much again.
 const CONNECTION_BYTES_MAX: u64 = 256 << 10;
 
 impl Limits {
@@ -83,8 +83,8 @@ impl Default for Limits {
     }
 }
 
-/// The connections that fit into the unreserved file descriptors, and into half the memory whatever
-/// their clients send.
+/// The connections that fit into the unreserved file descriptors, and into half the memory at
+/// [`CONNECTION_BYTES_MAX`] each.
 fn connections_within(files: usize, memory_bytes: u64) -> usize {
     let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
     files.saturating_sub(FILES_RESERVED + files / VALUE_LOG_FILES_PART).min(fitting).max(64)
