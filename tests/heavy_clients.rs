@@ -221,3 +221,23 @@ fn a_user_beyond_its_rate_is_refused_and_named_in_the_log() {
         target.cluster.process(0).logged("refused a client because a limit is reached").await;
     });
 }
+
+#[test]
+fn watch_streams_do_not_count_towards_the_rate_of_their_user() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4);
+        let target = Target::of(plan.flag("client-rates", "root=1")).await;
+        users::enable(&mut users::users(&target.cluster, 0)).await;
+        let token = users::login(&target.cluster, 0).await;
+        let block = head(WATCH, &[("token", token.as_bytes())]);
+        let mut raw = Raw::open(&target.address).await;
+        for number in 0..50 {
+            let stream = 2 * number + 1;
+            let begin = frame(HEADERS, END_HEADERS, stream, &block);
+            assert!(raw.send(&[begin, frame(DATA, 0, stream, &watch(number))].concat()).await);
+            let response = next_watch_response(&mut raw).await;
+            assert!(response.created && !response.canceled, "{response:?}");
+        }
+        assert_eq!(limits_that_acted(&target).await, [""; 0]);
+    });
+}

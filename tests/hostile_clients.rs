@@ -175,6 +175,107 @@ fn unread_responses_of_any_method_keep_within_the_memory_for_responses() {
     });
 }
 
+/// The least `--client-memory`. A quarter of it is for responses.
+const LITTLE_MEMORY_BYTES: u64 = 32 << 20;
+
+/// Requests the events of the keys under `k/`.
+fn watch_from(start_revision: i64, prev_kv: bool) -> Vec<u8> {
+    let (key, range_end) = ("k/".into(), "k0".into());
+    let create =
+        pb::WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() };
+    let create = pb::watch_request::RequestUnion::CreateRequest(create);
+    framed(&pb::WatchRequest { request_union: Some(create) })
+}
+
+/// The next response of a connection's only watch stream.
+async fn next_watch_response(raw: &mut Raw) -> pb::WatchResponse {
+    let mut bytes = Vec::new();
+    loop {
+        bytes.extend(raw.until(|frame| frame.kind == DATA).await.expect("it is open").payload);
+        let length = u32::from_be_bytes(bytes[1..5].try_into().expect("it has a prefix"));
+        if bytes.len() == 5 + length as usize {
+            return prost::Message::decode(&bytes[5..]).expect("it is a response");
+        }
+    }
+}
+
+#[test]
+fn watches_that_stall_at_different_revisions_keep_within_the_memory_for_responses() {
+    const STREAMS: u32 = 128;
+    const WAITED: &str = r#"jangada_client_limited_total{action="waited",limit="response_bytes"}"#;
+    run(LIMIT, async {
+        let mut server = Target::with_client_memory(LITTLE_MEMORY_BYTES).await;
+        let (value, mut revisions) = ("v".repeat(1 << 20), Vec::new());
+        for _ in 0..STREAMS {
+            revisions.push(server.client.put_key("k/a", &value).await.expect("it serves"));
+        }
+        let mut deaf = with_small_windows(&server.address).await;
+        for (call, revision) in (0..STREAMS).zip(&revisions) {
+            assert!(deaf.call(2 * call + 1, WATCH, &watch_from(*revision, false)).await);
+        }
+        // In the end each stream either has its event, or waits for memory.
+        until(async || {
+            let metrics = get_http(&server.address, "/metrics").await.expect("it serves");
+            let sample = |name: &str| {
+                let sample = metrics.lines().find_map(|line| line.strip_prefix(name));
+                sample.map_or(0.0, |sample| sample.trim().parse::<f64>().expect("it is a number"))
+            };
+            let unsent = sample(SENT_BYTES);
+            assert!(unsent < f64::from(32 << 20), "{unsent} bytes of events wait for the client");
+            (sample(WAITED) + unsent / f64::from(1 << 20) >= f64::from(STREAMS)).then_some(())
+        })
+        .await;
+
+        let mut honest = Raw::open(&server.address).await;
+        honest.open_windows().await;
+        assert!(honest.call(1, WATCH, &watch_from(revisions[0], false)).await);
+        let mut received = Vec::new();
+        while received.len() < revisions.len() {
+            let events = next_watch_response(&mut honest).await.events;
+            received.extend(events.into_iter().map(|it| it.kv.expect("it is a put").mod_revision));
+        }
+        assert_eq!(received, revisions);
+        assert!(deaf.until(|_| false).await.is_none(), "the hoarder loses its connection");
+    });
+}
+
+#[test]
+fn watchers_receive_a_revision_that_exceeds_the_memory_for_responses() {
+    const KEYS: usize = 12;
+    run(LIMIT, async {
+        let mut server = Target::with_client_memory(LITTLE_MEMORY_BYTES).await;
+        let (value, keys) = ("v".repeat(1 << 20), (0..KEYS).map(|key| format!("k/{key:02}")));
+        for key in keys.clone() {
+            server.client.put_key(&key, &value).await.expect("it serves");
+        }
+        let (key, range_end) = ("k/".into(), "k0".into());
+        let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
+        let deleted = server.client.delete_range(delete).await.expect("it serves");
+        let revision = deleted.header.expect("it has a header").revision;
+
+        let mut raw = Raw::open(&server.address).await;
+        raw.open_windows().await;
+        assert!(raw.call(1, WATCH, &watch_from(revision, true)).await);
+        assert!(next_watch_response(&mut raw).await.created);
+        let events = next_watch_response(&mut raw).await.events;
+        let previous = events.into_iter().map(|it| it.prev_kv.expect("it was requested").key);
+        assert_eq!(previous.collect::<Vec<_>>(), keys.collect::<Vec<_>>());
+
+        // The conversion to JSON must not wait for the memory that its own events hold.
+        let create = serde_json::json!({"create_request": {
+            "key": "ay8=", "range_end": "azA=", "start_revision": revision, "prev_kv": true,
+        }});
+        let begin = frame(HEADERS, END_HEADERS, 3, &head_of_json("/v3/watch"));
+        assert!(
+            raw.send(&[begin, frame(DATA, 0, 3, create.to_string().as_bytes())].concat()).await
+        );
+        let mut bytes = 0;
+        while bytes < KEYS * value.len() {
+            bytes += raw.until(|frame| frame.kind == DATA).await.expect("it is open").payload.len();
+        }
+    });
+}
+
 #[test]
 fn responses_that_were_read_give_their_memory_back() {
     const WATCHES: u32 = 24;

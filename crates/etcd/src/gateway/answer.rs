@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use jangada_listen::Share;
+use jangada_listen::{Resource, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
@@ -158,14 +158,16 @@ pub(super) struct LineWriter {
     pub(super) translator: Translator,
     pub(super) share: Share,
     pub(super) kind: MessageDescriptor,
-    /// Set for watches, whose shared events the limiter does not count.
-    pub(super) are_shared: bool,
+    /// Set for watches, whose short pieces are copies that the limiter does not count.
+    pub(super) is_watch: bool,
 }
 
 impl LineWriter {
     async fn write(self, parts: Vec<Bytes>) -> Result<Bytes, Status> {
-        let bytes = parts.iter().map(Bytes::len).sum();
-        let _copy = self.share.room_for_response(if self.are_shared { bytes } else { 0 }).await;
+        let bytes: usize = parts.iter().map(Bytes::len).sum();
+        // The message has had its turn for memory, and must not wait for itself.
+        let is_counted = self.is_watch && bytes >= SMALL_BYTES;
+        let _copy = is_counted.then(|| self.share.charge(Resource::Responses, bytes));
         let line = self.translator.write(&self.kind, parts.concat().into(), LINE).await?;
         Ok(self.share.count_response(line))
     }

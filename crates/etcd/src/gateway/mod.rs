@@ -134,8 +134,8 @@ async fn answer_post<B: MemberApi>(
     let begun = match answering.await {
         Ok(body) => {
             let (share, kind) = (context.share.clone(), described.output());
-            let are_shared = method == Method::Watch;
-            let writer = answer::LineWriter { translator, share, kind, are_shared };
+            let is_watch = method == Method::Watch;
+            let writer = answer::LineWriter { translator, share, kind, is_watch };
             answer::Lines::begin(body, writer, deadline, refusal, errors).await
         }
         Err(status) => Err(status),

@@ -231,10 +231,10 @@ async fn compress<B: MemberApi>(
 ) -> Result<Bytes, BodyError> {
     let prefix = piece.split_to(PREFIX_BYTES);
     let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
-    // Watches share their events, so the limiter does not count them yet. Other responses count
-    // already, and must not wait for themselves.
-    let copied = if method == Method::Watch { left } else { 0 };
-    let _copy = context.share.room_for_response(copied).await;
+    // A response counts already, and must not wait for itself. But a watch's events cease to count
+    // piece by piece, while their copy grows.
+    let is_counted = method == Method::Watch && left >= SMALL_BYTES;
+    let _copy = is_counted.then(|| context.share.charge(Resource::Responses, left));
     // Created lazily, so that a waiting response holds no tables.
     let mut encoder = None;
     while left > 0 {

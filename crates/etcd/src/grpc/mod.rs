@@ -135,8 +135,11 @@ fn answer_bidirectional<B: MemberApi>(
     credentials: Credentials<'_>,
     body: RequestBody,
     encoding: Encoding,
-    call: Call,
+    mut call: Call,
 ) -> Response<Body> {
+    if encoding == Encoding::Gzip || matches!(body, RequestBody::Local(_)) {
+        call.event_buffers = watch::EventBuffers::Copied;
+    }
     let requests = match body {
         RequestBody::Wire(body) if encoding == Encoding::Gzip => {
             Box::new(gzip::requests(context, call.method, credentials, body))
@@ -417,6 +420,8 @@ pub(crate) struct Call {
     /// When the call began, if its duration is measured.
     began: Option<Instant>,
     ended: bool,
+    /// How the memory of its events counts, if it is a watch.
+    event_buffers: watch::EventBuffers,
 }
 
 impl Call {
@@ -425,7 +430,7 @@ impl Call {
         let counts = metrics.calls.of(method);
         counts.started.increment();
         let began = counts.begin();
-        Call { metrics, method, began, ended: false }
+        Call { metrics, method, began, ended: false, event_buffers: watch::EventBuffers::Shared }
     }
 
     fn succeeded<B: MemberApi>(

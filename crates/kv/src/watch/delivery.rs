@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::event_log::{Absent, DiskAccess, Need};
+use super::event_log::{Absent, DiskAccess, Loaded, Need};
 use super::group::{Group, Watcher, Watchers};
 use super::interval_tree::Slot;
+use super::memory::{HeldRun, Memory};
 use super::part::Part;
 use super::responses::{Gathered, WatchResponses};
 use super::run::{Form, Run, Wanted};
@@ -41,6 +42,10 @@ const GATHERED_BYTES: usize = 64 << 10;
 /// Events from more runs leave before a read of the disk. The client may stall during the read, and
 /// each event keeps its whole run in memory.
 const HELD_RUNS_MAX: usize = 8;
+
+/// If there is no room for a run, events of less than this size are copied out of it, so that small
+/// responses do not wait because of their large neighbours.
+const COPIED_BYTES_MAX: usize = 32 << 10;
 
 /// The most events that one read of the disk loads.
 const READ_EVENTS_MAX: usize = 4096;
@@ -69,6 +74,8 @@ pub(super) enum Delivered {
     More,
     /// The watcher's next event is not at hand. It has received all events before this revision.
     Absent(Slot, i64, Absent),
+    /// The gathered events were given back. The next attempt should have room for this many bytes.
+    NoRoom(usize),
 }
 
 impl Delivery {
@@ -119,7 +126,8 @@ impl Delivery {
         &mut self,
         watchable: &WatchableStore,
         watchers: &Watchers,
-        mut loaded: Option<Arc<Run>>,
+        memory: &Memory,
+        mut loaded: Loaded,
     ) -> Delivered {
         if self.matched.is_empty() {
             self.search(watchers);
@@ -143,32 +151,52 @@ impl Delivery {
                 return Delivered::More;
             }
             let first = wanted(part, watcher, next.start);
-            let found = match loaded.take().filter(|run| run.find(part, first).is_some()) {
-                Some(run) => Ok(run),
-                None => {
+            // The events of a run that are taken now.
+            let events_in = |run: &Run| {
+                let index = run.find(part, first).expect("delivery: the run has the first event");
+                let mut end = next.end.min(next.start + run.len() - index);
+                if is_full {
+                    end = end.min(part.position_of(revision + 1));
+                }
+                if first.form == Form::Plain {
+                    end = end.min(part.position_of(watcher.prev_kv_from));
+                }
+                index..index + (end - next.start)
+            };
+            let held = match std::mem::take(&mut loaded) {
+                Loaded::Run(run) if run.find(part, first).is_some() => Ok(run),
+                loaded => {
                     let all = all_wanted(part, watcher, positions);
-                    watchable.events.run(watchable, part, all, DiskAccess::Forbidden)
+                    let found = watchable.events.run(watchable, part, all, DiskAccess::Forbidden);
+                    match (found, loaded) {
+                        (Ok(run), _) => hold(memory, gathered, &run, events_in(&run)),
+                        // Another read would end in the same way.
+                        (Err(Absent::NeedsRead), Loaded::NoRoom(bytes)) => Err(bytes),
+                        (Err(_), _) if is_whole && gathered.runs() > HELD_RUNS_MAX => {
+                            return leave(gathered, revision - 1);
+                        }
+                        (Err(absent), _) => {
+                            let missed = gathered.first_revision().unwrap_or(revision);
+                            return Delivered::Absent(slot, missed, absent);
+                        }
+                    }
                 }
             };
-            let run = match found {
+            let run = match held {
                 Ok(run) => run,
-                Err(_) if is_whole && gathered.runs() > HELD_RUNS_MAX => {
-                    return leave(gathered, revision - 1);
-                }
-                Err(absent) => {
-                    let missed = gathered.first_revision().unwrap_or(revision);
-                    return Delivered::Absent(slot, missed, absent);
+                Err(_) if is_whole => return leave(gathered, revision - 1),
+                Err(refused_bytes) => {
+                    // Twice as much, so that few attempts at a large revision are wasted.
+                    let bytes = 2 * gathered.held_bytes() + refused_bytes;
+                    for range in std::mem::take(gathered).into_positions().rev() {
+                        positions.push_front(range);
+                    }
+                    return Delivered::NoRoom(bytes);
                 }
             };
-            let index = run.find(part, first).expect("delivery: the run has the first event");
-            let mut end = next.end.min(next.start + run.len() - index);
-            if is_full {
-                end = end.min(part.position_of(revision + 1));
-            }
-            if first.form == Form::Plain {
-                end = end.min(part.position_of(watcher.prev_kv_from));
-            }
-            gathered.push(run, index..index + (end - next.start));
+            let events = events_in(&run);
+            let end = next.start + events.len();
+            gathered.push(run, events, next.start);
             positions[0].start = end;
             if end == next.end {
                 positions.pop_front();
@@ -179,7 +207,7 @@ impl Delivery {
     }
 
     /// What to read for the watcher that is gathering, and for those after it.
-    pub(super) fn need(&self, watchers: &Watchers, bytes_max: usize) -> Need {
+    pub(super) fn need(&self, watchers: &Watchers, memory: &Memory, bytes_max: usize) -> Need {
         let (part, mut distinct, mut bytes) = (&self.part, BTreeSet::new(), 0);
         let mut wanted = Vec::new();
         let all = self.matched.iter();
@@ -192,7 +220,8 @@ impl Delivery {
                 break;
             }
         }
-        Need::Events { part: Arc::clone(part), wanted, bytes_max }
+        let (memory, held_bytes) = (memory.clone(), self.gathered.held_bytes());
+        Need::Events { part: Arc::clone(part), wanted, bytes_max, memory, held_bytes }
     }
 
     fn positions(&self) -> Range<usize> {
@@ -262,6 +291,21 @@ impl Delivery {
             }
         }
     }
+}
+
+/// Holds a run with these events beside the gathered ones. Fails with the size that had no room.
+fn hold(
+    memory: &Memory,
+    gathered: &Gathered,
+    run: &Arc<Run>,
+    events: Range<usize>,
+) -> Result<HeldRun, usize> {
+    let hold = |run: &Arc<Run>| memory.hold(run, gathered.held_bytes());
+    let held = gathered.held(run).cloned().or_else(|| hold(run)).or_else(|| {
+        let is_small = run.byte_length(events.clone()) < COPIED_BYTES_MAX;
+        if is_small { hold(&Arc::new(run.copy_of(events))) } else { None }
+    });
+    held.ok_or(run.buffer().len())
 }
 
 fn passes_filter(part: &Part, watcher: &Watcher, at: usize) -> bool {

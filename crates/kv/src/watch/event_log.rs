@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::cache::{CACHE_BYTES_MAX, Cache};
+use super::memory::{HeldRun, Memory};
 use super::part::Part;
 use super::run::{Form, ROUND_EVENTS, Run, Wanted};
 use super::watchable::WatchableStore;
@@ -78,8 +79,16 @@ pub struct HistoryRead {
 pub(super) enum Need {
     /// The part with the revision at which it waits.
     Part,
-    /// The first of these events. The others are read ahead, up to `bytes_max` in all.
-    Events { part: Arc<Part>, wanted: Vec<Wanted>, bytes_max: usize },
+    /// The first of these events. The others are read ahead, up to `bytes_max` in all. The client
+    /// may stall before the stream takes the result, so that counts in `memory` at once, beside the
+    /// `held_bytes` that the stream has gathered.
+    Events {
+        part: Arc<Part>,
+        wanted: Vec<Wanted>,
+        bytes_max: usize,
+        memory: Memory,
+        held_bytes: usize,
+    },
 }
 
 /// The result of a [`HistoryRead`].
@@ -94,7 +103,9 @@ pub(super) enum Loaded {
     Nothing,
     /// For the group that waits for this revision.
     Part(i64, Arc<Part>),
-    Run(Arc<Run>),
+    Run(HeldRun),
+    /// The stream had no room for a run of this many bytes, so only the cache has it.
+    NoRoom(usize),
 }
 
 impl HistoryRead {
@@ -111,8 +122,14 @@ impl HistoryRead {
         let mut loaded = Loaded::Nothing;
         let result = match &self.need {
             Need::Part => self.read_part().map(|part| loaded = Loaded::Part(self.from, part)),
-            Need::Events { part, wanted, bytes_max } => {
-                self.read_events(part, wanted, *bytes_max, &mut loaded)
+            Need::Events { part, wanted, bytes_max, memory, held_bytes } => {
+                let mut first = None;
+                let result = self.read_events(part, wanted, *bytes_max, &mut first);
+                if let Some(run) = first {
+                    let held = memory.hold(&run, *held_bytes);
+                    loaded = held.map_or(Loaded::NoRoom(run.buffer().len()), Loaded::Run);
+                }
+                result
             }
         };
         match result {
@@ -136,7 +153,7 @@ impl HistoryRead {
         part: &Part,
         mut wanted: &[Wanted],
         bytes_max: usize,
-        first: &mut Loaded,
+        first: &mut Option<Arc<Run>>,
     ) -> Result<(), Absent> {
         let watchable = &*self.watchable;
         let mut bytes = 0;
@@ -154,9 +171,7 @@ impl HistoryRead {
                 bytes += run.byte_length(index..index + 1);
                 wanted = &wanted[1..];
             }
-            if matches!(first, Loaded::Nothing) {
-                *first = Loaded::Run(run);
-            }
+            first.get_or_insert(run);
         }
         Ok(())
     }

@@ -8,10 +8,11 @@
 //!  stream.rs: which revision is next ─────────► part.rs: which keys changed
 //!  group.rs, delivery.rs: who wants what ─────► run.rs: the wanted events, encoded
 //!  responses.rs: slices of those bytes
+//!  memory.rs: whether there is room to keep them
 //! ```
 //!
 //! Applying a command only wakes streams. Each reads the shared history at its own position, so a
-//! stalled watcher costs only that position.
+//! stalled watcher costs only that position, and the events that it has begun to send.
 //!
 //! Streams run on any threads, while commands are applied. Three rules keep that safe:
 //!
@@ -20,13 +21,15 @@
 //! 2. A stream only ever reads the store, for a bounded time, and never under two guards at once.
 //!    The second guard would wait for a writer that waits for the first. So the caller of a stream
 //!    must not hold a guard either.
-//! 3. A stream never waits for another stream, only for a read that is already running.
+//! 3. A stream never waits for another stream, only for a read that is already running, or for
+//!    memory while it has gathered no events.
 
 mod cache;
 mod delivery;
 mod event_log;
 mod group;
 mod interval_tree;
+mod memory;
 mod part;
 mod range_watch;
 mod registry;
@@ -38,6 +41,7 @@ mod watchable;
 mod watched;
 
 pub use event_log::{EVENT_LOG_BYTES_MAX, HistoryPart, HistoryRead, WatchError};
+pub use memory::EventMemory;
 pub use range_watch::RangeWatch;
 pub(crate) use registry::StreamRegistry;
 pub use registry::WatchMetrics;

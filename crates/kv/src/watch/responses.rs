@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::group::Watcher;
+use super::memory::HeldRun;
 use super::run::Run;
 
 /// Events for one watcher.
@@ -46,8 +46,10 @@ pub struct WatchResponse {
 /// Some events of a run, at least one.
 #[derive(Debug)]
 struct Piece {
-    run: Arc<Run>,
+    run: HeldRun,
     events: Range<usize>,
+    /// The position in its part of the first event that was gathered.
+    at: usize,
 }
 
 /// The events that have been collected for one watcher, in their order.
@@ -55,12 +57,32 @@ struct Piece {
 pub(super) struct Gathered {
     pieces: Vec<Piece>,
     bytes: usize,
+    held_bytes: usize,
 }
 
 impl Gathered {
-    pub(super) fn push(&mut self, run: Arc<Run>, events: Range<usize>) {
+    /// Appends some events of a run. The first of them has the position `at` in its part.
+    pub(super) fn push(&mut self, run: HeldRun, events: Range<usize>, at: usize) {
         self.bytes += run.byte_length(events.clone());
-        self.pieces.push(Piece { run, events });
+        if self.held(&run).is_none() {
+            self.held_bytes += run.buffer().len();
+        }
+        self.pieces.push(Piece { run, events, at });
+    }
+
+    /// This run, if the last events are from it.
+    pub(super) fn held(&self, run: &Run) -> Option<&HeldRun> {
+        self.pieces.last().map(|piece| &piece.run).filter(|last| std::ptr::eq::<Run>(&***last, run))
+    }
+
+    /// The size of the runs that the events keep in memory.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// Drops the events, and returns their positions in their part.
+    pub(super) fn into_positions(self) -> impl DoubleEndedIterator<Item = Range<usize>> {
+        self.pieces.into_iter().map(|piece| piece.at..piece.at + piece.events.len())
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -107,7 +129,7 @@ impl WatchResponses {
     ) -> Option<WatchResponse> {
         let mut response = WatchResponse::default();
         let mut revision = 0;
-        while let Some(Piece { run, events }) = self.pieces.front_mut() {
+        while let Some(Piece { run, events, .. }) = self.pieces.front_mut() {
             let start = events.start;
             while events.start < events.end {
                 let (next, length) =

@@ -121,8 +121,22 @@ impl Run {
         self.events[index].0.main
     }
 
-    pub(super) fn bytes(&self, events: Range<usize>) -> Bytes {
-        self.bytes.slice(self.start(events.start)..self.start(events.end))
+    /// All the encoded events.
+    pub(super) fn buffer(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// Where some events are in the [buffer](Run::buffer).
+    pub(super) fn byte_range(&self, events: Range<usize>) -> Range<usize> {
+        self.start(events.start)..self.start(events.end)
+    }
+
+    /// A run of only these events, which does not keep the others in memory.
+    pub(super) fn copy_of(&self, events: Range<usize>) -> Run {
+        let range = self.byte_range(events.clone());
+        let events = self.events[events].iter().map(|(change, end)| (*change, end - range.start));
+        let events = events.collect();
+        Run { form: self.form, events, bytes: Bytes::copy_from_slice(&self.bytes[range]) }
     }
 
     pub(super) fn byte_length(&self, events: Range<usize>) -> usize {
@@ -231,7 +245,7 @@ impl Round {
             return Err(Absent::Compacted(store.compact_revision()));
         }
         Ok(match store.keys().get(key) {
-            Some(record) if record.newest() == id && !record.is_evicted() => {
+            Some(record) if record.newest() == id && !record.is_out_of_line() => {
                 self.copy(record.row())
             }
             _ => self.look_up(store, key, change),
@@ -249,7 +263,7 @@ impl Round {
         }
         Some(match store.keys().get(key)?.find(Revision::end_of(change.main - 1))? {
             Found::Newest(record) => self.copy(record.row()),
-            Found::Evicted(record) => self.look_up(store, key, record.newest().revision),
+            Found::OutOfLine(record) => self.look_up(store, key, record.newest().revision),
             Found::Older(revision) => self.look_up(store, key, revision),
         })
     }

@@ -23,6 +23,7 @@ use super::delivery::{Delivered, Delivery};
 use super::event_log::{Absent, DiskAccess, HistoryPart, HistoryRead, Loaded, Need, WatchError};
 use super::group::{ProgressState, Watcher, Watchers};
 use super::interval_tree::Slot;
+use super::memory::{EventMemory, Memory};
 use super::registry::{Backlog, StreamRegistration, WakeOn};
 use super::responses::WatchResponses;
 use super::watchable::WatchableStore;
@@ -130,6 +131,9 @@ pub enum WatchStep {
     /// Run this on another thread, and pass the result to [`WatchStream::resume`] before the next
     /// step.
     Read(HistoryRead),
+    /// The stream's [`EventMemory`] has no room for the next events. Step again once it can hold
+    /// this many bytes. The stream has gathered no events meanwhile.
+    NoRoom(usize),
     /// Nothing to do until a new revision or another call.
     Idle,
 }
@@ -151,6 +155,8 @@ pub struct WatchStream {
     seen: i64,
     /// Whether the next step reads for the newest group rather than the oldest.
     newest_next: bool,
+    /// Counts the runs that the stream keeps.
+    memory: Memory,
     /// What was read from the disk for the next step.
     loaded: Loaded,
     /// The size of the events that were gathered since the last read of events.
@@ -186,6 +192,7 @@ impl WatchStream {
             next_id: 0,
             ending: BTreeMap::new(),
             newest_next: true,
+            memory: Memory::default(),
             loaded: Loaded::Nothing,
             bytes_since_read: 0,
             delivery: None,
@@ -195,6 +202,13 @@ impl WatchStream {
             progress_min: 0,
             asleep: false,
         }
+    }
+
+    /// Counts the events on their way to the client in `memory`. Without this they have no limit.
+    #[must_use]
+    pub fn counted_in(mut self, memory: Arc<dyn EventMemory>) -> WatchStream {
+        self.memory = Memory(Some(memory));
+        self
     }
 
     /// The store's revision, for the header of a response that promises no events.
@@ -216,7 +230,7 @@ impl WatchStream {
     }
 
     /// The approximate memory that the stream and its watchers take, in bytes. Events on their way
-    /// to the client are not included, because streams share them.
+    /// to the client are not included, because they count in its [`EventMemory`].
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         // The registry may hold a copy of a range's prefix, which is shorter than half of its keys.
@@ -483,19 +497,18 @@ impl WatchStream {
 
     fn deliver(&mut self) -> Result<WatchStep, WatchError> {
         let delivery = self.delivery.as_mut().expect("watch: there is a delivery");
-        let loaded = match std::mem::take(&mut self.loaded) {
-            Loaded::Run(run) => Some(run),
-            Loaded::Part(..) | Loaded::Nothing => None,
-        };
+        let loaded = std::mem::take(&mut self.loaded);
         let bytes_before = delivery.gathered_bytes();
-        let delivered = delivery.step(&self.watchable, &self.watchers, loaded);
+        let delivered = delivery.step(&self.watchable, &self.watchers, &self.memory, loaded);
         let gathered = match &delivered {
             Delivered::Events(_, events) => events.bytes(),
             Delivered::More | Delivered::Absent(..) => delivery.gathered_bytes(),
+            Delivered::NoRoom(_) => bytes_before,
         };
         self.bytes_since_read = READ_BYTES_MAX.min(self.bytes_since_read + gathered - bytes_before);
         let step = match delivered {
             Delivered::More => WatchStep::More,
+            Delivered::NoRoom(bytes) => WatchStep::NoRoom(bytes),
             Delivered::Events(slot, events) => {
                 let watcher = self.watchers.get_mut(slot);
                 if let Some(progress) = &mut watcher.progress {
@@ -507,7 +520,7 @@ impl WatchStream {
             Delivered::Absent(_, missed, Absent::NeedsRead) => {
                 let used = std::mem::take(&mut self.bytes_since_read);
                 let bytes_max = (2 * used).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-                let need = delivery.need(&self.watchers, bytes_max);
+                let need = delivery.need(&self.watchers, &self.memory, bytes_max);
                 WatchStep::Read(HistoryRead::new(&self.watchable, missed, need))
             }
             Delivered::Absent(slot, _, Absent::Compacted(compact_revision)) => {

@@ -282,6 +282,7 @@ impl Run {
             match self.stream.step().expect("the disk is well") {
                 WatchStep::Idle => return self.sleep(),
                 WatchStep::More => {}
+                WatchStep::NoRoom(_) => panic!("the stream has no limit"),
                 WatchStep::Read(read) => self.reading = Some(Reading::Waits(read)),
                 WatchStep::Send(output) => {
                     if let (WatchOutput::Events(_), Some(woken)) = (&output, self.asleep.take()) {

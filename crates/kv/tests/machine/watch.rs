@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, EVENT_LOG_BYTES_MAX,
-    PutRequest, RangeWatch, RequestOp, TxnRequest, WatchOutput, WatchRefusal, WatchRequest,
-    WatchStep, WatchStream,
+    EventMemory, PutRequest, RangeWatch, RequestOp, TxnRequest, WatchOutput, WatchRefusal,
+    WatchRequest, WatchStep, WatchStream,
 };
 
 use crate::auth::auth;
@@ -44,6 +44,7 @@ pub(crate) fn sent(stream: &mut WatchStream) -> Vec<Sent> {
         match stream.step().expect("the store is well") {
             WatchStep::Idle => return all,
             WatchStep::More => {}
+            WatchStep::NoRoom(_) => panic!("the stream has no limit"),
             WatchStep::Read(read) => stream.resume(read.run().expect("the disk is well")),
             WatchStep::Send(WatchOutput::Events(mut delivery)) => {
                 let id = delivery.watcher();
@@ -415,6 +416,7 @@ fn a_revoked_watcher_gets_no_events_and_the_others_get_all() {
                 panic!("there are events in memory")
             }
             WatchStep::More => {}
+            WatchStep::NoRoom(_) => panic!("the stream has no limit"),
         }
     };
     assert_eq!(events.watcher(), 1);
@@ -647,4 +649,74 @@ fn memory_bytes_covers_what_streams_and_watchers_allocate() {
         assert!((allocated..allocated * 3 / 2).contains(&counted), "{counted} for {allocated}");
         assert!(allocated < streams * watchers * bytes_max, "{allocated} bytes");
     }
+}
+
+/// Has room for this many bytes in a response.
+struct Room(AtomicUsize);
+
+impl EventMemory for Room {
+    fn hold(&self, buffer: &Bytes, held_bytes: usize) -> Option<Bytes> {
+        (held_bytes + buffer.len() <= self.0.load(Ordering::Relaxed)).then(|| buffer.clone())
+    }
+}
+
+#[test]
+fn a_stream_that_waits_for_memory_sends_the_same_events() {
+    for with_engine in [true, false] {
+        let disk = Disk::default();
+        let mut subject = Subject::open(with_engine.then_some(&disk));
+        for key in 0..60 {
+            subject.put(&format!("k{key}"), &vec![key; 100 << 10]);
+        }
+        let (key, range_end) = ("k".into(), "l".into());
+        let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+        let success = vec![RequestOp::DeleteRange(delete)];
+        subject.apply(&Command::Txn(TxnRequest { success, ..TxnRequest::default() }));
+        if with_engine {
+            subject.settle();
+        }
+        let (reader, room) = (subject.machine.reader(), Arc::new(Room(AtomicUsize::new(0))));
+        let mut limited = WatchStream::new(&reader).counted_in(room.clone());
+        let mut unlimited = WatchStream::new(&reader);
+        for stream in [&mut limited, &mut unlimited] {
+            stream.create(WatchRequest { prev_kv: true, ..all(2) }).expect("it is new");
+        }
+        let (mut received, mut most) = (Vec::new(), 0);
+        loop {
+            match limited.step().expect("the store is well") {
+                WatchStep::Idle => break,
+                WatchStep::More => {}
+                WatchStep::NoRoom(bytes) => {
+                    room.0.store(bytes, Ordering::Relaxed);
+                    most = most.max(bytes);
+                }
+                WatchStep::Read(read) => limited.resume(read.run().expect("the disk is well")),
+                WatchStep::Send(WatchOutput::Events(mut events)) => {
+                    room.0.store(0, Ordering::Relaxed);
+                    let response = events.next_response(usize::MAX, usize::MAX).expect("not empty");
+                    received.extend(watching::decode(&response.slices.concat()));
+                }
+                WatchStep::Send(other) => panic!("{other:?}"),
+            }
+        }
+        assert!(most >= 60 * (100 << 10), "the deletion is gathered as a whole");
+        assert_eq!(received.len(), 120);
+        assert!(received == events(&sent(&mut unlimited)));
+    }
+}
+
+#[test]
+fn a_small_event_does_not_wait_for_the_memory_of_its_large_neighbour() {
+    let mut subject = Subject::open(None);
+    let reader = subject.machine.reader();
+    subject.put("large", &vec![7; 64 << 10]);
+    subject.put("small", b"1");
+    // This stream encodes both events into one buffer.
+    let mut first = WatchStream::new(&reader);
+    first.create(all(2)).expect("it is new");
+    let both = events(&sent(&mut first));
+    let mut second = WatchStream::new(&reader).counted_in(Arc::new(Room(AtomicUsize::new(1000))));
+    let small = WatchRequest { key: "small".into(), start_revision: 2, ..WatchRequest::default() };
+    second.create(small).expect("it is new");
+    assert_eq!(events(&sent(&mut second)), both[1..]);
 }

@@ -55,6 +55,7 @@ fn receive(reader: &ReadHandle, stream: &mut WatchStream, expected: &[i64], prev
     while let Some(&&next) = expected.peek() {
         match stream.step().expect("the disk is well") {
             WatchStep::More => {}
+            WatchStep::NoRoom(_) => panic!("the stream has no limit"),
             WatchStep::Read(read) => stream.resume(read.run().expect("the disk is well")),
             WatchStep::Idle => {
                 stream.arm(&waker);

@@ -13,6 +13,7 @@
 //! 2. A request of less than [`SMALL_BYTES`] needs no memory from the totals.
 //! 3. No task waits for a resource while it holds some of the same, so the queues cannot deadlock.
 
+mod buffers;
 mod limits;
 mod pool;
 mod queue;
@@ -28,6 +29,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use buffers::Buffers;
 pub use limits::Limits;
 use pool::Pool;
 use rate::Rate;
@@ -128,6 +130,8 @@ pub struct Limiter(Arc<Pools>);
 struct Pools {
     /// One for each of [`Resource::ALL`].
     pools: [Mutex<Pool>; Resource::ALL.len()],
+    /// The buffers that responses share.
+    buffers: Mutex<Buffers>,
     /// The configured rates, by user.
     rates: HashMap<String, Rate>,
     /// The number of the newest connection.
@@ -148,6 +152,7 @@ impl Limiter {
         let rates = limits.rates.iter().map(|(user, rate)| (user.clone(), Rate::new(*rate)));
         Limiter(Arc::new(Pools {
             pools: Resource::ALL.map(pool),
+            buffers: Mutex::default(),
             rates: rates.collect(),
             connection_last: AtomicU64::new(0),
         }))

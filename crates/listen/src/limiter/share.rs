@@ -140,6 +140,19 @@ impl Share {
         grant.try_grow(amount).then_some(grant)
     }
 
+    /// As [`Share::try_reserve`], for work that has `own` in other grants already. The result is
+    /// `None` only if others have used up the resource, so that lone work of any size can finish.
+    #[must_use]
+    pub fn try_reserve_beside(
+        &self,
+        resource: Resource,
+        own: usize,
+        amount: usize,
+    ) -> Option<Grant> {
+        let mut grant = self.nothing_of(resource);
+        grant.grow(amount, |pool, account, more| pool.try_add(account, own, more)).then_some(grant)
+    }
+
     async fn wait_for(self, resource: Resource, amount: usize) -> Grant {
         let account = self.0.as_ref().expect("an unlimited share never waits");
         let (ticket, mut granted) = {
@@ -255,6 +268,10 @@ impl Share {
         })
     }
 
+    pub(super) fn limiter(&self) -> Option<&Limiter> {
+        self.0.as_ref().map(|account| &account.limiter)
+    }
+
     pub(super) fn close(&self) {
         self.0.iter().for_each(|account| account.close());
     }
@@ -324,6 +341,12 @@ impl Grant {
     #[must_use]
     pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Attached { bytes, _grant: self })
+    }
+
+    /// Moves `amount` into a grant of its own.
+    pub(super) fn split_off(&mut self, amount: usize) -> Grant {
+        self.amount -= amount;
+        Grant { share: self.share.clone(), resource: self.resource, amount }
     }
 
     fn grow(

@@ -118,6 +118,34 @@ async fn of_two_growing_responses_that_do_not_fit_together_one_can_finish() {
     assert!(first.try_grow(100 * MIB));
 }
 
+#[tokio::test]
+async fn a_shared_buffer_counts_once_until_its_last_slice_is_dropped() {
+    let limiter = limiter();
+    let slots = [1, 2, 3].map(|host| connect(&limiter, host));
+    let [buffer, other] = [20 * MIB, MIB].map(|bytes| bytes::Bytes::from(vec![0; bytes]));
+    let held = slots.each_ref().map(|slot| slot.share().try_hold(&buffer, 0).unwrap());
+    assert_eq!(usage(&limiter, Resource::Responses).used, 20 * MIB + 3 * buffers::HOLDER_BYTES);
+    assert!(slots[1].share().try_hold(&other, 0).is_none());
+    assert!(slots[1].share().try_hold(&other, buffer.len()).is_some());
+    let slice = held[1].slice(..1);
+    drop(held);
+    assert_eq!(usage(&limiter, Resource::Responses).used, 20 * MIB + buffers::HOLDER_BYTES);
+    drop(slice);
+    assert_eq!(usage(&limiter, Resource::Responses).used, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_buffer_counts_for_the_connection_that_keeps_it() {
+    let limiter = limiter();
+    let [reading, deaf, waiting] = [1, 2, 3].map(|host| connect(&limiter, host));
+    let buffer = bytes::Bytes::from(vec![0; 16 * MIB]);
+    let read = reading.share().try_hold(&buffer, 0).unwrap();
+    let _unread = deaf.share().try_hold(&buffer, 0).unwrap();
+    drop(read);
+    let _granted = enqueue(&waiting, Resource::Responses, MIB).await;
+    assert!(is_closed(&deaf) && !is_closed(&reading));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_hoards_memory_is_closed_once_the_queue_has_stalled() {
     // The neighbour is at another address, and then at the same.

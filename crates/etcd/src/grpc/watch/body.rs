@@ -1,7 +1,8 @@
 //! The response body of a watch stream.
 //!
 //! The connection polls the body only when it has room to send. So a client that does not read
-//! costs one chunk and its watchers' positions, however many events it misses.
+//! costs one chunk and its watchers' positions, however many events it misses. A
+//! large response counts towards the memory for responses (`memory.rs`), and may wait for it.
 //!
 //! Commands are applied on another thread meanwhile. So the body looks for new revisions and new
 //! permissions once more after it has asked to be woken.
@@ -12,6 +13,7 @@
 //! 3. A watcher that loses its permission receives no events of later revisions, and is cancelled.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::leader::LeaderWatch;
+use super::memory::ResponseMemory;
 use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
@@ -60,6 +63,9 @@ const JITTER_FRACTION: u32 = 10;
 /// A read of the storage engine on another thread.
 type Reading = Pin<Box<dyn Future<Output = Result<HistoryPart, WatchError>> + Send>>;
 
+/// A wait for the memory of the next response.
+type Reserving = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// One watch stream: it takes requests, and produces the responses of all its watchers.
 pub(super) struct WatchBody<B: MemberApi, R> {
     context: Context<B>,
@@ -74,6 +80,10 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     stream: WatchStream,
     /// Charges the watchers' memory to the client.
     memory: Grant,
+    /// Charges the events that have not been sent.
+    event_memory: Arc<ResponseMemory>,
+    /// Set while the next events wait for memory.
+    reserving: Option<Reserving>,
     /// Set while the next events are being read from the storage engine.
     reading: Option<Reading>,
     /// Encoded responses that the connection has not taken yet.
@@ -103,8 +113,11 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         let election_timeout = context.settings.election_timeout;
         let leader = wants_leader(credentials.headers)
             .then(|| LeaderWatch::new(&context.api, election_timeout));
+        let event_memory = Arc::new(ResponseMemory::new(context.share.clone(), call.event_buffers));
         WatchBody {
-            stream: WatchStream::new(context.api.store()),
+            stream: WatchStream::new(context.api.store()).counted_in(event_memory.clone()),
+            event_memory,
+            reserving: None,
             memory: context.share.nothing_of(Resource::Streams),
             context: context.clone(),
             user: OpenCall::new(context.api.store(), credentials),
@@ -208,13 +221,22 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 return Ok(true);
             }
             match self.stream.step().map_err(status_of)? {
-                WatchStep::Idle => return Ok(false),
+                WatchStep::Idle => {
+                    self.event_memory.release();
+                    return Ok(false);
+                }
                 // Even a step without matches may take a millisecond.
                 WatchStep::More => return Ok(true),
                 WatchStep::Read(read) => {
                     let context = self.context.clone();
                     let reading = async move { context.read_history(read).await };
                     self.reading = Some(Box::pin(reading));
+                    self.stream.report();
+                    return Ok(true);
+                }
+                WatchStep::NoRoom(bytes) => {
+                    // It joins the queue only once `outgoing` is empty, so it holds no events.
+                    self.reserving = Some(Box::pin(Arc::clone(&self.event_memory).reserve(bytes)));
                     self.stream.report();
                     return Ok(true);
                 }
@@ -237,6 +259,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
     fn send_output(&mut self, output: WatchOutput) -> Result<(), Status> {
         match output {
             WatchOutput::Events(mut delivery) => {
+                self.event_memory.release();
                 let settings = &self.context.settings;
                 let largest = settings.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
                 let limit = settings.watch_response_limits.fragment_bytes.unwrap_or(largest);
@@ -302,6 +325,10 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 self.stream.interval_passed();
             }
         }
+        if self.reserving.as_mut().is_some_and(|it| it.as_mut().poll(task).is_pending()) {
+            return Ok(false);
+        }
+        self.reserving = None;
         if let Some(reading) = &mut self.reading {
             let Poll::Ready(part) = reading.as_mut().poll(task) else { return Ok(false) };
             self.reading = None;

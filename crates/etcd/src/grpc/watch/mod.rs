@@ -5,6 +5,7 @@
 
 mod body;
 pub(super) mod leader;
+mod memory;
 mod outgoing;
 mod requests;
 mod ticks;
@@ -18,6 +19,7 @@ use crate::auth::Credentials;
 use crate::context::Context;
 use crate::grpc::body::StreamBody;
 use body::WatchBody;
+pub(super) use memory::EventBuffers;
 
 pub(crate) fn watch<B: MemberApi>(
     context: &Context<B>,
