@@ -50,6 +50,9 @@ impl Sources {
             for old in Sources::read(to)?.0.keys().filter(|old| !self.0.contains_key(*old)) {
                 let path = to.join(old);
                 fs::remove_file(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+                // Cargo would take the empty folder of a removed crate for a broken one.
+                let mut folders = path.ancestors().skip(1);
+                while folders.next().is_some_and(|folder| fs::remove_dir(folder).is_ok()) {}
             }
         }
         for (path, bytes) in &self.0 {
