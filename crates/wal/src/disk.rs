@@ -70,6 +70,19 @@ pub trait File: Send + 'static {
     /// been written.
     fn write_at(&self, offset: u64, slices: &[&[u8]]) -> io::Result<()>;
 
+    /// Makes the file `bytes` long, all of which read as zeros, and reserves their space without
+    /// writing them. The file must not be longer already. Like a write, this is durable only after
+    /// [`File::sync`].
+    ///
+    /// Returns `false`, and changes nothing, if the disk cannot do that. The log then writes zeros.
+    ///
+    /// # Errors
+    /// If the disk is full ([`io::ErrorKind::StorageFull`]) or fails. Part of the file may have
+    /// changed.
+    fn allocate(&self, _bytes: u64) -> io::Result<bool> {
+        Ok(false)
+    }
+
     /// Makes contents and length durable.
     ///
     /// # Errors

@@ -270,6 +270,24 @@ impl File for FileDiskFile {
         Ok(())
     }
 
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, bytes: u64) -> io::Result<bool> {
+        use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+        use rustix::io::{Errno, retry_on_intr};
+        // XFS frees the file's blocks before it allocates others. On a full disk, another program
+        // could take them in between, whereas written zeros keep them.
+        let free = fstatvfs(&self.file).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        if !free.is_ok_and(|free| free >= bytes) {
+            return Ok(false);
+        }
+        match retry_on_intr(|| fallocate(&self.file, FallocateFlags::ZERO_RANGE, 0, bytes)) {
+            Ok(()) => Ok(true),
+            // The file system, the kernel or a sandbox does not offer it.
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::fdatasync(&self.file)?)
     }

@@ -42,6 +42,7 @@ mod table;
 mod verify;
 mod wal;
 mod window;
+mod written;
 
 pub use batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
 pub use disk::{Disk, File};
@@ -57,3 +58,4 @@ pub use preallocate::{Preallocation, Prepared};
 pub use recover::{Lost, PurgedCorruption, Recovered, Report};
 pub use segment::METADATA_BYTES_MAX;
 pub use wal::{Batch, BatchPriority, LogReset, Space, Wal};
+pub use written::{WrittenBytes, written_bytes};

@@ -111,6 +111,11 @@ impl File for MemoryFile {
         Ok(())
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<bool> {
+        *lock(&self.contents) = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
+        Ok(true)
+    }
+
     fn sync(&self) -> io::Result<()> {
         Ok(())
     }

@@ -29,6 +29,10 @@ pub struct Options {
     /// How many segments are prepared in advance. The next roll uses one. With a second one, a full
     /// disk is noticed before the log needs the space.
     pub spares: usize,
+    /// While the entries of recent batches have at least this many bytes on average, spares are
+    /// only allocated instead of being written with zeros. That halves the bytes that the log
+    /// writes, but makes each sync slower. 0 always allocates, and `u64::MAX` never does.
+    pub allocate_from_batch_bytes: u64,
     /// The source of salts and incarnations; `None` uses the operating system's random numbers. A
     /// simulator passes a new seed at each opening, so that equal runs write equal bytes.
     pub seed: Option<u64>,
@@ -43,6 +47,9 @@ impl Default for Options {
             // soon.
             segment_bytes_max: 64 << 20,
             spares: 2,
+            // From here on, allocation saves at least 30 % of the bytes that reach the disk. At
+            // half this size it may save only an eighth (ADR 1).
+            allocate_from_batch_bytes: 32 << 10,
             seed: None,
         }
     }

@@ -1,13 +1,14 @@
 //! Prepares segments in advance, so that no write waits for one.
 //!
-//! A prepared segment, new or reused, is filled with durable zeros. A sync then changes no
-//! metadata, which was measured to be 1.3 to 3 times faster. Recovery can also tell an unwritten
-//! sector from a corrupt one.
+//! A prepared segment, new or reused, durably reads as zeros, so that recovery can tell an
+//! unwritten sector from a corrupt one. [`Zeroing`] has the two ways to get there, and
+//! `docs/adr/001-torn-write-or-corruption.md` their figures.
 
 use std::io;
 
 use crate::disk::{Disk, File};
 use crate::error::WalError;
+use crate::written;
 
 /// The most zeros between two syncs of a spare. A sync of the log may have to wait for one such
 /// piece, so this bounds the delay that preallocation adds to a write.
@@ -31,8 +32,20 @@ pub(crate) struct SpareRequest {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) origin: SegmentSource,
+    pub(crate) zeroing: Zeroing,
     /// How many bytes of zeros are written between two syncs.
     pub(crate) piece_bytes: u64,
+}
+
+/// How a spare comes to read as zeros.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Zeroing {
+    /// The zeros are written. The disk takes every byte of the log twice, but the sync of a batch
+    /// changes no metadata, and so is as fast as it can be.
+    Write,
+    /// The file system marks the blocks as unwritten. The sync of each batch must then also make
+    /// the removal of that mark durable. Where the disk cannot allocate, the zeros are written.
+    Allocate,
 }
 
 /// Whether a spare gets a new file or reuses one.
@@ -57,7 +70,7 @@ pub struct Prepared {
 }
 
 impl Preallocation {
-    /// Runs the job. This takes as long as the disk needs to write a segment.
+    /// Runs the job. This can take as long as the disk needs to write a segment.
     #[must_use]
     pub fn run<D: Disk>(self, disk: &D) -> Prepared {
         Prepared { result: self.try_run(disk).map_err(WalError::from) }
@@ -84,7 +97,7 @@ impl Preallocation {
 }
 
 impl SpareRequest {
-    /// Creates or opens the file, fills it with zeros, and makes both durable.
+    /// Creates or opens the file, makes it read as zeros, and makes both durable.
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {
             SegmentSource::New => disk.create(&self.name)?,
@@ -94,15 +107,26 @@ impl SpareRequest {
             },
         };
         let bytes = self.bytes.max(file.length()?);
-        let mut at = 0;
-        while at < bytes {
-            let piece = (bytes - at).min(self.piece_bytes);
-            fill(&file, at, piece)?;
+        if self.zeroing == Zeroing::Allocate && file.allocate(bytes)? {
+            // Otherwise a power failure could bring back the old batches of a recycled file.
             file.sync()?;
-            at += piece;
+        } else {
+            self.write_zeros(&file, bytes)?;
         }
         disk.sync_directory()?;
         Ok((Spare { name: self.name.clone(), bytes }, file))
+    }
+
+    fn write_zeros<F: File>(&self, file: &F, bytes: u64) -> io::Result<()> {
+        let mut at = 0;
+        while at < bytes {
+            let piece = (bytes - at).min(self.piece_bytes);
+            fill(file, at, piece)?;
+            written::count_zeros(piece);
+            file.sync()?;
+            at += piece;
+        }
+        Ok(())
     }
 }
 

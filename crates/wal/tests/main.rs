@@ -5,6 +5,7 @@ mod crash_points;
 mod leftovers;
 mod support;
 
+mod allocation;
 mod corruption;
 mod crash;
 mod log;

@@ -15,7 +15,13 @@ pub(crate) const SECTOR: usize = 512;
 
 /// Small segments, so that short histories fill them.
 pub(crate) fn options(seed: u64) -> Options {
-    Options { segment_bytes_min: 4096, segment_bytes_max: 8192, spares: 1, seed: Some(seed) }
+    Options {
+        segment_bytes_min: 4096,
+        segment_bytes_max: 8192,
+        spares: 1,
+        seed: Some(seed),
+        ..Options::default()
+    }
 }
 
 /// The contents of a log at one point of its history, and a copy of its files.

@@ -807,6 +807,12 @@ impl File for SimFile {
         self.write(offset, &slices.concat())
     }
 
+    /// A file system changes whole extents, in no certain order. A write of zeros has all those
+    /// outcomes: until the sync, each sector may keep its old contents and the file its old length.
+    fn allocate(&self, bytes: u64) -> io::Result<bool> {
+        self.write(0, &vec![0; bytes as usize]).map(|()| true)
+    }
+
     fn sync(&self) -> io::Result<()> {
         let moment = if is_of_log(&self.name) { Moment::LogSynced } else { Moment::EngineSynced };
         lock(&self.state).begin_sync(self.life, moment)?;

@@ -38,6 +38,26 @@ fn kill_keeps_data_and_invalidates_handles() {
 }
 
 #[test]
+fn allocation_is_durable_only_after_a_sync() {
+    let (mut unsynced, mut synced) = (BTreeSet::new(), BTreeSet::new());
+    for seed in 0..50 {
+        let disk = SimDisk::new();
+        let files = ["a", "b"].map(|name| written(&disk, name, b"old"));
+        for file in &files {
+            file.sync().expect("synced");
+            assert!(file.allocate(3).expect("allocated"));
+        }
+        files[1].sync().expect("synced");
+        disk.handle().sync_directory().expect("synced");
+        lose_power(&disk, seed);
+        unsynced.extend(contents(&disk, "a"));
+        synced.extend(contents(&disk, "b"));
+    }
+    assert_eq!(unsynced, BTreeSet::from([b"old".to_vec(), vec![0; 3]]));
+    assert_eq!(synced, BTreeSet::from([vec![0; 3]]));
+}
+
+#[test]
 fn synced_file_may_lose_its_unsynced_name() {
     let mut found = BTreeSet::new();
     for seed in 0..50 {

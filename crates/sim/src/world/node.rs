@@ -467,6 +467,8 @@ impl<A: Application> SimNode<A> {
         let options = Options {
             segment_bytes_min,
             segment_bytes_max,
+            // Half of the processes allocate their spares, and the others write zeros.
+            allocate_from_batch_bytes: if seed.is_multiple_of(2) { u64::MAX } else { 0 },
             seed: Some(seed),
             ..Options::default()
         };

@@ -598,5 +598,7 @@ fn write_batch<F: File>(
     slices.push(&list);
     slices.push(padding(header.header_bytes()));
     slices.push(zeros);
-    file.write_at(offset, &slices)
+    file.write_at(offset, &slices)?;
+    crate::written::count_batch(slices.iter().map(|slice| slice.len() as u64).sum());
+    Ok(())
 }

@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
 use crate::preallocate::{
-    PIECE_BYTES_MAX, Preallocation, Prepared, SegmentSource, Spare, SpareRequest,
+    PIECE_BYTES_MAX, Preallocation, Prepared, SegmentSource, Spare, SpareRequest, Zeroing,
 };
 
 /// An attempt to make a spare writes up to a segment of zeros, and the log has no clock, so it
@@ -31,6 +31,10 @@ const PIECE_BATCHES: u64 = 4;
 
 /// The smallest piece, which bounds the number of syncs for one spare when batches are small.
 const PIECE_BYTES_MIN: u64 = 256 << 10;
+
+/// How many of the newest batches decide whether a spare is only allocated. A few large batches
+/// among small ones do not, and a lasting change of the load does within a few segments.
+const RECENT_BATCHES: usize = 256;
 
 impl<D: Disk> Wal<D> {
     /// Whether the disk has space for the log to grow. A lack of space shows before the active
@@ -127,7 +131,22 @@ impl<D: Disk> Wal<D> {
             Some(name) => (name, SegmentSource::Recycled),
             None => (self.new_spare_name(), SegmentSource::New),
         };
-        SpareRequest { name, bytes: self.segment_bytes, origin, piece_bytes }
+        let zeroing = self.next_zeroing();
+        SpareRequest { name, bytes: self.segment_bytes, origin, zeroing, piece_bytes }
+    }
+
+    /// Written zeros cost something for each byte, and allocation costs something for each sync. So
+    /// allocation is the cheaper way if batches are large. A log that is out of space writes zeros,
+    /// because only that is certain to leave a recycled file its blocks.
+    fn next_zeroing(&self) -> Zeroing {
+        let recent = self.state.batches.iter().rev().take(RECENT_BATCHES);
+        let count = recent.len().max(1) as u64;
+        let mean_bytes = recent.map(|batch| batch.entries_bytes).sum::<u64>() / count;
+        if mean_bytes >= self.options.allocate_from_batch_bytes && !self.out_of_space {
+            Zeroing::Allocate
+        } else {
+            Zeroing::Write
+        }
     }
 
     /// A name that no file has had since the log was opened.
@@ -203,8 +222,8 @@ pub(super) fn prepare_inline<D: Disk>(
     recycled: &mut Vec<String>,
     bytes: u64,
 ) -> io::Result<(Spare, D::File)> {
-    let piece_bytes = PIECE_BYTES_MAX;
-    let make = SpareRequest { name, bytes, origin: SegmentSource::New, piece_bytes };
+    let (zeroing, piece_bytes) = (Zeroing::Write, PIECE_BYTES_MAX);
+    let make = SpareRequest { name, bytes, origin: SegmentSource::New, zeroing, piece_bytes };
     let error = match make.run(disk) {
         Ok(made) => return Ok(made),
         Err(error) => error,
@@ -215,7 +234,7 @@ pub(super) fn prepare_inline<D: Disk>(
         return Err(error);
     }
     let Some(name) = recycled.pop() else { return Err(error) };
-    let make = SpareRequest { name, bytes, origin: SegmentSource::Recycled, piece_bytes };
+    let make = SpareRequest { name, bytes, origin: SegmentSource::Recycled, zeroing, piece_bytes };
     let made = make.run(disk);
     if made.is_err() {
         recycled.push(make.name);

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId};
 use jangada_wal::inspect::{Finding, inspect};
-use jangada_wal::{Batch, LastApplied, LogReset, Recovered, Wal, WalError};
+use jangada_wal::{Batch, LastApplied, LogReset, Options, Recovered, Wal, WalError};
 
 use crate::support::fault::{Fate, Fault, FaultDisk, SECTOR, State};
 use crate::support::{
-    command, configuration, configuration_entry, identity, log_id, options, vote,
+    allocating, command, configuration, configuration_entry, identity, log_id, options, vote,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -453,11 +453,31 @@ fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
     after
 }
 
+/// The options of a log, given the seed of an opening.
+type OptionsOf = fn(u64) -> Options;
+
+/// Crashes the last operation at every point. A history that prepares a spare runs with both kinds.
 pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, dice: &mut Dice) {
-    let (states, allowed) = run_history(history);
+    crash_with(options, history, effort, tally, dice);
+    if history.contains(&Prepare) {
+        crash_with(allocating, history, effort, tally, dice);
+    }
+}
+
+fn crash_with(
+    options: OptionsOf,
+    history: &[Operation],
+    effort: Effort,
+    tally: &mut Tally,
+    dice: &mut Dice,
+) {
+    let (states, allowed) = run_history(options, history);
+    let threshold = options(0).allocate_from_batch_bytes;
     let created_here = history.is_empty();
     for (step, state) in states.iter().enumerate() {
-        let what = |how: &str| format!("{history:?}, killed after step {step}, {how}");
+        let what = |how: &str| {
+            format!("{history:?}, allocating from {threshold}, killed after step {step}, {how}")
+        };
         // Each state is the result of a completed operation, or one in the middle of an operation.
         let returned = step + 1 == states.len();
         let allowed = if returned { &allowed[allowed.len() - 1..] } else { &allowed[..] };
@@ -476,7 +496,7 @@ pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, di
 }
 
 /// Returns the disk's states during the last operation, and the allowed models.
-fn run_history(history: &[Operation]) -> (Vec<State>, Vec<Model>) {
+fn run_history(options: OptionsOf, history: &[Operation]) -> (Vec<State>, Vec<Model>) {
     let disk = FaultDisk::new(State::default());
     let mut model = Model::default();
     let mut allowed = vec![Model::default()];
@@ -554,7 +574,7 @@ pub(crate) fn released_segments(tally: &mut Tally) {
     for history in
         [&[Large, Large, Purge][..], &[Large, Large, Large, Purge], &[Large, Large, BeginAnew]]
     {
-        let (states, allowed) = run_history(history);
+        let (states, allowed) = run_history(options, history);
         for (step, state) in states.iter().enumerate() {
             let returned = step + 1 == states.len();
             let allowed = if returned { &allowed[allowed.len() - 1..] } else { &allowed[..] };

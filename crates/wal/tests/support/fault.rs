@@ -47,6 +47,7 @@ struct Inner {
     history: Option<Vec<State>>,
     fault: Option<Fault>,
     broken: bool,
+    allocations: u64,
 }
 
 #[derive(Clone)]
@@ -164,7 +165,7 @@ impl State {
 
 impl FaultDisk {
     pub(crate) fn new(state: State) -> FaultDisk {
-        let inner = Inner { state, history: None, fault: None, broken: false };
+        let inner = Inner { state, history: None, fault: None, broken: false, allocations: 0 };
         FaultDisk { inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -174,6 +175,11 @@ impl FaultDisk {
 
     pub(crate) fn state(&self) -> State {
         self.inner().state.clone()
+    }
+
+    /// How often a file was allocated, or that was tried.
+    pub(crate) fn allocations(&self) -> u64 {
+        self.inner().allocations
     }
 
     pub(crate) fn corruption(&self, name: &str, at: usize) {
@@ -341,6 +347,13 @@ impl File for FaultFile {
             }
         });
         if full.is_some() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    /// Until the sync, each sector may keep its old contents, as after a write of zeros.
+    fn allocate(&self, bytes: u64) -> io::Result<bool> {
+        assert!(self.length()? <= bytes, "an allocation covers the whole file");
+        self.disk.inner().allocations += 1;
+        self.write_at(0, &[&vec![0; bytes as usize]]).map(|()| true)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -20,7 +20,18 @@ pub(crate) fn configuration() -> Configuration {
 
 /// Small segments, so that short histories fill them.
 pub(crate) fn options(seed: u64) -> Options {
-    Options { segment_bytes_min: 4096, segment_bytes_max: 16384, spares: 1, seed: Some(seed) }
+    Options {
+        segment_bytes_min: 4096,
+        segment_bytes_max: 16384,
+        spares: 1,
+        seed: Some(seed),
+        ..Options::default()
+    }
+}
+
+/// Like [`options`], but spares are allocated instead of being written with zeros.
+pub(crate) fn allocating(seed: u64) -> Options {
+    Options { allocate_from_batch_bytes: 0, ..options(seed) }
 }
 
 pub(crate) fn log_id(index: u64, term: u64) -> LogId {
