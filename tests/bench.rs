@@ -50,7 +50,7 @@ async fn check(cluster: &Cluster) {
         (&["get", "--total=50", "--key-order=skewed"], 0),
         (&["keep-alive", "--total=50", "--clients=4"], 0),
         (&["mixed", "--total=50", "--reads=0", "--rate=2000"], 50),
-        (&["put", "--total=12", "--clients=3", "--val-size=200000"], 12),
+        (&["put", "--total=12", "--clients=3", "--val-size=200kB"], 12),
     ] {
         let (_, before) = written(cluster).await;
         let mut words = words.to_vec();
@@ -58,6 +58,7 @@ async fn check(cluster: &Cluster) {
         let report = bench(&endpoints, &words).await;
         assert_eq!(report["report"]["errors"], serde_json::json!({}), "{words:?}");
         assert_eq!(written(cluster).await.1 - before, writes, "{words:?}");
+        assert_eq!(report["report"]["puts"], writes, "{words:?}");
     }
     let leases = ask(&endpoints, &["lease", "list"]).await;
     assert_eq!(leases["leases"].as_array().map_or(0, Vec::len), 0, "{leases}");
@@ -150,7 +151,7 @@ fn row<'a>(report: &'a Value, metric: &str) -> &'a Value {
 
 #[test]
 fn bench_resume_waits_until_every_watch_has_caught_up() {
-    let report = compare_with_itself(&["resume", "--watches=5", "--history-bytes=1000000"]);
+    let report = compare_with_itself(&["resume", "--watches=5", "--history-bytes=1MB"]);
     assert_eq!(report["servers"], serde_json::json!(["other jangada", "jangada"]));
     let ratio = &row(&report, "5 watches: all have caught up, ms")["ratio"];
     assert!(ratio["median"].as_f64() > Some(0.0), "{report}");
@@ -175,6 +176,27 @@ fn bench_compare_reports_the_event_thread_of_each_member() {
         let run = &report["scenarios"][0][server]["reports"][0];
         let threads = run["main_thread_cpu_us_per_request"].as_array();
         assert_eq!(threads.map(Vec::len), Some(3), "{report}");
+    }
+}
+
+#[test]
+fn bench_compare_compacts_both_servers_and_reports_the_bytes_of_a_put_by_file() {
+    let load = ["--operations=txn-or-get", "--clients=4", "--key-space=100", "--val-size=4KiB"];
+    let times = ["--duration=2s", "--compact-interval=10ms"];
+    let report = compare_with_itself(&[&["compare"], &load[..], &times].concat());
+    for server in 0..2 {
+        let run = &report["scenarios"][0][server]["reports"][0];
+        assert_eq!(run["errors"], serde_json::json!({}), "{run}");
+        assert!(run["compactions"].as_u64() > Some(0), "{run}");
+        let (puts, requests) = (run["puts"].as_u64(), run["latency"]["count"].as_u64());
+        assert!(puts > Some(0) && puts < requests, "{run}");
+        // Not every file system counts the bytes written to it.
+        let bytes = &run["disk_bytes_per_put"];
+        if !bytes.is_null() {
+            // At least a quorum has each value in its log.
+            assert!(bytes["by_file"]["log"].as_f64() > Some(2.0 * 4096.0), "{run}");
+            assert!(bytes["remainder"].is_f64(), "{run}");
+        }
     }
 }
 
@@ -221,12 +243,12 @@ fn bench_table_measures_every_row_and_removes_its_clusters() {
         .output()
         .unwrap();
     let progress = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && progress.contains("[6/6, "), "{progress}");
+    assert!(output.status.success() && progress.contains("[7/7, "), "{progress}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     // Not every file system counts the bytes written to it.
     let rows = report["rows"].as_array().unwrap().iter().filter(|row| row["unit"] != "B");
     let medians: Vec<f64> = rows.map(|row| row["jangada"]["median"].as_f64().unwrap()).collect();
-    assert!(medians.len() == 16 && medians.iter().all(|median| *median > 0.0), "{report}");
+    assert!(medians.len() == 18 && medians.iter().all(|median| *median > 0.0), "{report}");
     assert_eq!(folder.path().read_dir().unwrap().count(), 0);
 }
 

@@ -76,12 +76,8 @@ impl Server {
         })
     }
 
-    /// The servers of a comparison: etcd if that program runs, and then Jangada with these flags.
-    pub(crate) fn all(
-        etcd: Option<&Path>,
-        base_port: u16,
-        jangada_flags: Vec<String>,
-    ) -> Result<Vec<Server>, BenchError> {
+    /// The servers of a comparison: etcd if that program runs, and then Jangada.
+    pub(crate) fn all(etcd: Option<&Path>, base_port: u16) -> Result<Vec<Server>, BenchError> {
         let mut servers = Vec::new();
         if let Some(program) = etcd {
             match Server::etcd(program, base_port) {
@@ -93,7 +89,7 @@ impl Server {
                 ),
             }
         }
-        servers.push(Server { flags: jangada_flags, ..Server::jangada(base_port)? });
+        servers.push(Server::jangada(base_port)?);
         Ok(servers)
     }
 }

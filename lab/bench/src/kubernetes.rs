@@ -1,5 +1,5 @@
 //! The requests that Kubernetes' API servers make: conditional updates of objects of a few
-//! kilobytes, events with a lease, reads and lists, watches with previous values, and compactions.
+//! kilobytes, events with a lease, reads and lists, and watches with previous values.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,11 +16,9 @@ use tonic::Status;
 
 use crate::channel::Channel;
 use crate::connection::Access;
-use crate::operation::{RANGE, TXN};
+use crate::operation::{Effect, RANGE, TXN};
 use crate::renewal;
 use crate::watch::WatchStream;
-
-const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
 /// Objects and events lie between these keys.
 const PREFIX: &str = "bench-registry/";
@@ -57,7 +55,6 @@ const CREATORS: u64 = 64;
 pub(crate) struct Objects {
     /// Each object's last known revision; 0 if it does not exist.
     revisions: RefCell<Vec<i64>>,
-    newest: Cell<i64>,
     lease: Cell<i64>,
     /// Random bytes, of which each value is a part.
     noise: Bytes,
@@ -70,7 +67,6 @@ impl Objects {
         let mut random = fastrand::Rng::with_seed(count);
         let objects = Rc::new(Objects {
             revisions: RefCell::new(vec![0; count as usize]),
-            newest: Cell::new(0),
             lease: Cell::new(0),
             noise: (0..2 * SIZES[3].2).map(|_| random.u8(..)).collect(),
             watch_events: Cell::new(0),
@@ -115,7 +111,7 @@ impl Objects {
         channel: &Channel,
         number: u64,
         random: &mut fastrand::Rng,
-    ) -> Result<(), Status> {
+    ) -> Result<Effect, Status> {
         let request = match random.u32(..1_000) {
             kind if kind < UPDATES => return self.update(channel, number, random).await,
             kind if kind < UPDATES + EVENTS => {
@@ -125,29 +121,14 @@ impl Objects {
                     lease: self.lease.get(),
                     ..pb::PutRequest::default()
                 };
-                return self.put_if(channel, put, 0).await.map(drop);
+                return self.put_if(channel, put, 0).await.map(|(_, effect)| effect);
             }
             kind if kind < UPDATES + EVENTS + PAGES => {
                 pb::RangeRequest { limit: PAGE_KEYS as i64, ..range(number, LIST_KEYS) }
             }
             _ => pb::RangeRequest { key: key(number), ..pb::RangeRequest::default() },
         };
-        channel.call_unread(RANGE, request).await
-    }
-
-    /// Compacts up to the revision of one interval ago, as the API server does. Ends with an error.
-    pub(crate) async fn compact(&self, channel: &Channel, interval: Duration) -> Status {
-        let mut compacted = 0;
-        loop {
-            let revision = self.newest.get();
-            tokio::time::sleep(interval).await;
-            let request = pb::CompactionRequest { revision, physical: false };
-            if std::mem::replace(&mut compacted, revision) < revision
-                && let Err(status) = channel.call(COMPACT, request).await
-            {
-                return status;
-            }
-        }
+        channel.call_unread(RANGE, request).await.map(|()| Effect::NoPut)
     }
 
     /// Lists one resource and grants the events a new lease, once a minute. Ends with an error.
@@ -187,14 +168,14 @@ impl Objects {
         channel: &Channel,
         number: u64,
         random: &mut fastrand::Rng,
-    ) -> Result<(), Status> {
+    ) -> Result<Effect, Status> {
         let start = random.usize(..SIZES[3].2);
         let value = self.noise.slice(start..start + size_of_object(number));
         let put = pb::PutRequest { key: key(number), value, ..pb::PutRequest::default() };
         let known = self.revisions.borrow()[number as usize];
-        let revision = self.put_if(channel, put, known).await?;
+        let (revision, effect) = self.put_if(channel, put, known).await?;
         self.revisions.borrow_mut()[number as usize] = revision;
-        Ok(())
+        Ok(effect)
     }
 
     /// Puts a key if it has this revision, and otherwise reads it. Returns its revision afterwards.
@@ -203,7 +184,7 @@ impl Objects {
         channel: &Channel,
         put: pb::PutRequest,
         revision: i64,
-    ) -> Result<i64, Status> {
+    ) -> Result<(i64, Effect), Status> {
         let compare = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
@@ -217,10 +198,11 @@ impl Objects {
         let txn = pb::TxnRequest { compare: vec![compare], success, failure };
         let response: pb::TxnResponse = decode(channel.call(TXN, txn).await?)?;
         let newest = response.header.map_or(0, |header| header.revision);
-        self.newest.set(self.newest.get().max(newest));
         Ok(match response.responses.into_iter().next().and_then(|op| op.response) {
-            Some(Response::ResponseRange(read)) => read.kvs.first().map_or(0, |kv| kv.mod_revision),
-            _ => newest,
+            Some(Response::ResponseRange(read)) => {
+                (read.kvs.first().map_or(0, |kv| kv.mod_revision), Effect::NoPut)
+            }
+            _ => (newest, Effect::Put),
         })
     }
 }

@@ -19,11 +19,15 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use crate::channel::Channel;
+use crate::compaction;
 use crate::connection::Access;
+pub use crate::disk::BytesPerPut;
+use crate::disk::Written;
 use crate::error::BenchError;
 use crate::kubernetes::{self, Objects};
 use crate::latency::{Latency, Recorder};
 use crate::open_loop::OpenLoop;
+use crate::operation::Effect;
 pub use crate::operation::{KeyOrder, Operation};
 use crate::process::{self, Usage};
 use crate::renewal;
@@ -35,6 +39,10 @@ pub(crate) const CONNECTIONS: usize = 16;
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The default length of a run.
 pub(crate) const DURATION: Duration = Duration::from_secs(10);
+/// The time between compactions on temporary clusters. A store then has up to twice this much
+/// history: 0.6 GB at 15,000 puts of 4 KiB a second, which leaves room for 100,000 such keys within
+/// the default quota of 2 GiB.
+pub(crate) const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often progress is reported and a stall is looked for.
 const TICK: Duration = Duration::from_millis(200);
 /// The pause before a reconnect, which keeps a client from calling a dead server in a busy loop.
@@ -66,13 +74,6 @@ pub enum Stop {
     Total(u64),
     /// After this time. Requests in flight may still complete.
     Duration(Duration),
-    /// After a number of requests or a time, whichever comes first.
-    TotalWithin {
-        /// The number of requests.
-        total: u64,
-        /// The time after which no more of them begin.
-        time_max: Duration,
-    },
 }
 
 /// The parameters of a run.
@@ -100,6 +101,9 @@ pub struct Options {
     pub key_order: KeyOrder,
     /// Bytes of a value.
     pub value_bytes: usize,
+    /// The time between two compactions of the whole store, each up to the revision of one interval
+    /// ago; `None` for no compactions.
+    pub compact_interval: Option<Duration>,
     /// What happens to a request that is rejected as busy.
     pub busy: Busy,
     /// After this time without a response, the run ends, and requests in flight count as errors.
@@ -128,6 +132,7 @@ impl Options {
             key_space: 100_000,
             key_order: KeyOrder::Random,
             value_bytes: 256,
+            compact_interval: None,
             busy: Busy::Fails,
             stall: STALL_TIMEOUT,
             pids: Vec::new(),
@@ -173,6 +178,10 @@ pub struct Report {
     pub errors: BTreeMap<String, u64>,
     /// How often a request was rejected as busy and repeated.
     pub busy: u64,
+    /// The successful requests that have written a key.
+    pub puts: u64,
+    /// The successful compactions.
+    pub compactions: u64,
     /// The events that the load's watches received, if it has any.
     pub watch_events: Option<u64>,
     /// CPU time of this process per request, in microseconds.
@@ -185,6 +194,8 @@ pub struct Report {
     pub main_thread_cpu_us_per_request: Vec<f64>,
     /// Bytes written to the disk per request, if the disk is known and the system reports them.
     pub disk_bytes_per_request: Option<f64>,
+    /// The same bytes for each put, and where they go; also `None` if there were no puts.
+    pub disk_bytes_per_put: Option<BytesPerPut>,
 }
 
 /// The resources that all servers together used during a run.
@@ -274,7 +285,7 @@ fn check(options: &Options) -> Result<(), BenchError> {
         "there is no endpoint; name one with --endpoints"
     } else if options.key_space == 0 {
         "the key space must hold at least one key"
-    } else if matches!(options.stop, Stop::Total(0) | Stop::TotalWithin { total: 0, .. }) {
+    } else if options.stop == Stop::Total(0) {
         "there must be at least one request"
     } else if options.rate.is_some_and(|rate| !(rate > 0.0 && rate <= RATE_MAX)) {
         "the rate must be above zero and at most ten million requests a second"
@@ -296,8 +307,8 @@ async fn drive(
     }
     let mut objects = None;
     let mut background = JoinSet::new();
-    if let Operation::Kubernetes { compact_interval } = options.operation {
-        let started = start_kubernetes(options, links[0].channel(), compact_interval).await;
+    if options.operation == Operation::Kubernetes {
+        let started = start_kubernetes(options, links[0].channel()).await;
         let started = started.map_err(|status| unprepared(options, &status))?;
         (objects, background) = (Some(started.0), started.1);
     }
@@ -307,9 +318,18 @@ async fn drive(
         let granted = renewal::grant(&links[0].channel(), subjects.clone()).await;
         granted.map_err(|status| unprepared(options, &status))?;
     }
+    let disk =
+        async || Written::read(options.disk.as_deref()?, &options.endpoints, &options.access).await;
+    // This may take a while, so it comes before the run's time begins.
+    let disk_before = disk().await;
     let run = Rc::new(Run::new(options, subjects, objects));
-    let disk = || options.disk.as_deref().and_then(process::written_bytes);
-    let (before, disk_before) = (process::usage_of_all(&options.pids), disk());
+    if let Some(interval) = options.compact_interval {
+        let (run, channel) = (Rc::clone(&run), links[0].channel());
+        background.spawn_local(async move {
+            compaction::run(&channel, interval, &run.compactions).await
+        });
+    }
+    let before = process::usage_of_all(&options.pids);
     let main_threads = || -> Option<Vec<Duration>> {
         options.pids.iter().copied().map(process::main_thread_cpu).collect()
     };
@@ -325,13 +345,14 @@ async fn drive(
     while let Some(ended) = background.try_join_next() {
         run.fail_with(&ended.expect("a task does not panic"));
     }
+    background.abort_all();
     let seconds = run.last_answer.get().duration_since(begin).as_secs_f64();
     let own_after = process::usage(std::process::id()).unwrap_or_default();
     let after = process::usage_of_all(&options.pids)
         .map(|after| Usage { anonymous_bytes: after.anonymous_bytes.max(anonymous_peak), ..after });
     let servers = before.zip(after);
     let main_threads = main_threads_before.into_iter().zip(main_threads().unwrap_or_default());
-    let written = disk_before.zip(disk()).map(|(before, after)| after.saturating_sub(before));
+    let written = disk_before.zip(disk().await);
     if renews {
         // Leases that remain will expire.
         let _ = renewal::revoke(&links[0].channel(), run.subjects.clone()).await;
@@ -350,12 +371,18 @@ async fn drive(
         latency,
         errors: run.errors.take(),
         busy: run.busy_count.get(),
+        puts: run.puts.get(),
+        compactions: run.compactions.get(),
         watch_events: run.objects.as_ref().map(|objects| objects.watch_events()),
         client_cpu_us_per_request: per_request(own_after.cpu.saturating_sub(own_before.cpu)),
         main_thread_cpu_us_per_request: main_threads
             .map(|(before, after)| per_request(after.saturating_sub(before)))
             .collect(),
-        disk_bytes_per_request: written.map(|bytes| bytes as f64 / latency.count.max(1) as f64),
+        disk_bytes_per_request: written
+            .as_ref()
+            .map(|(before, after)| after.since(before) as f64 / latency.count.max(1) as f64),
+        disk_bytes_per_put: written
+            .and_then(|(before, after)| after.per_put(&before, run.puts.get())),
         servers: servers.map(|(before, after)| ServerReport::between(before, after, latency.count)),
     })
 }
@@ -364,7 +391,6 @@ async fn drive(
 async fn start_kubernetes(
     options: &Options,
     channel: Channel,
-    compact_interval: Duration,
 ) -> Result<(Rc<Objects>, JoinSet<Status>), Status> {
     let objects = Objects::prepare(&channel, options.key_space).await?;
     let mut tasks = JoinSet::new();
@@ -373,8 +399,6 @@ async fn start_kubernetes(
         let objects = Rc::clone(&objects);
         tasks.spawn_local(async move { objects.watch(stream).await });
     }
-    let shared = Rc::clone(&objects);
-    tasks.spawn_local(async move { shared.compact(&channel, compact_interval).await });
     // A list would delay the other responses on a shared connection.
     let channel = Channel::open(&options.endpoints[0], &options.access).await;
     let (shared, channel) = (Rc::clone(&objects), channel.map_err(Status::unavailable)?);
@@ -450,6 +474,8 @@ struct Run {
     busy: Busy,
     busy_count: Cell<u64>,
     answered: Cell<u64>,
+    puts: Cell<u64>,
+    compactions: Cell<u64>,
     failed: Cell<u64>,
     last_answer: Cell<Instant>,
     recorder: RefCell<Recorder>,
@@ -464,7 +490,6 @@ impl Run {
         let (total, end) = match options.stop {
             Stop::Total(total) => (total, OnceCell::new()),
             Stop::Duration(duration) => (u64::MAX, OnceCell::from(now + duration)),
-            Stop::TotalWithin { total, time_max } => (total, OnceCell::from(now + time_max)),
         };
         Run {
             operation: options.operation,
@@ -479,6 +504,8 @@ impl Run {
             busy: options.busy,
             busy_count: Cell::new(0),
             answered: Cell::new(0),
+            puts: Cell::new(0),
+            compactions: Cell::new(0),
             failed: Cell::new(0),
             last_answer: Cell::new(now),
             recorder: RefCell::new(Recorder::default()),
@@ -506,7 +533,8 @@ impl Run {
         Some((number, begin))
     }
 
-    fn answer(&self, begin: Instant, end: Instant) {
+    fn answer(&self, effect: Effect, begin: Instant, end: Instant) {
+        self.puts.set(self.puts.get() + u64::from(effect == Effect::Put));
         self.answered.set(self.answered.get() + 1);
         self.last_answer.set(end);
         self.recorder.borrow_mut().record(end - begin);
@@ -614,7 +642,7 @@ async fn client(run: Rc<Run>, link: Rc<Link>, seed: u64) {
             }
         };
         match answer {
-            Ok(()) => run.answer(begin, Instant::now()),
+            Ok(effect) => run.answer(effect, begin, Instant::now()),
             Err(status) => {
                 run.fail_with(&status);
                 link.reopen().await;
@@ -640,6 +668,7 @@ mod tests {
             key_space: 100,
             key_order: KeyOrder::Sequential,
             value_bytes: 16,
+            compact_interval: None,
             busy: Busy::Fails,
             stall: Duration::from_secs(1),
             pids: Vec::new(),
@@ -679,8 +708,7 @@ mod tests {
             })
         };
         assert_eq!(begun(Stop::Total(10)), 10, "load invariant 2");
-        assert_eq!(begun(Stop::TotalWithin { total: 10, time_max: Duration::from_secs(3600) }), 10);
-        assert_eq!(begun(Stop::TotalWithin { total: 10, time_max: Duration::ZERO }), 0);
+        assert_eq!(begun(Stop::Duration(Duration::ZERO)), 0);
     }
 
     #[test]

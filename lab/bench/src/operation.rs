@@ -1,7 +1,5 @@
 //! The operations of a load, and the keys that they use.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use jangada_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use jangada_etcd_proto::etcdserverpb::request_op::Request;
@@ -31,6 +29,8 @@ pub enum Operation {
         /// The percentage of reads.
         reads_percent: u8,
     },
+    /// [`Operation::Txn`] or [`Operation::GetLinearizable`], each as likely as the other.
+    TxnOrGet,
     /// Reads consecutive keys linearizably.
     RangeLinearizable {
         /// The number of keys.
@@ -46,10 +46,14 @@ pub enum Operation {
     KeepAlive,
     /// Makes the requests of Kubernetes. Its objects have their own sizes, and are created before
     /// the first request. Each endpoint has a watch on all of them.
-    Kubernetes {
-        /// The time between two compactions.
-        compact_interval: Duration,
-    },
+    Kubernetes,
+}
+
+/// What a successful request has done, so that written bytes can be divided among the puts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Effect {
+    Put,
+    NoPut,
 }
 
 impl Operation {
@@ -62,11 +66,28 @@ impl Operation {
             Operation::GetSerializable => "get, serializable".to_owned(),
             Operation::Txn => "txn".to_owned(),
             Operation::Mixed { reads_percent } => format!("mixed, {reads_percent} % reads"),
+            Operation::TxnOrGet => "half txn, half get".to_owned(),
             Operation::RangeLinearizable { keys } => format!("range of {keys}, linearizable"),
             Operation::RangeSerializable { keys } => format!("range of {keys}, serializable"),
             Operation::KeepAlive => "lease keep-alive".to_owned(),
-            Operation::Kubernetes { .. } => "kubernetes".to_owned(),
+            Operation::Kubernetes => "kubernetes".to_owned(),
         }
+    }
+
+    /// Whether it reads keys, which should therefore be written before it is measured.
+    pub(crate) fn reads_keys(self) -> bool {
+        use Operation::{KeepAlive, Kubernetes, Put, Txn};
+        !matches!(self, Put | Txn | KeepAlive | Kubernetes)
+    }
+
+    /// The operation of one request, which a mix chooses at random.
+    fn choose(self, random: &mut fastrand::Rng) -> Operation {
+        let (reads_percent, write) = match self {
+            Operation::Mixed { reads_percent } => (reads_percent, Operation::Put),
+            Operation::TxnOrGet => (50, Operation::Txn),
+            single => return single,
+        };
+        if random.u8(..100) < reads_percent { Operation::GetLinearizable } else { write }
     }
 
     pub(crate) async fn request(
@@ -75,7 +96,7 @@ impl Operation {
         number: u64,
         value: &Bytes,
         random: &mut fastrand::Rng,
-    ) -> Result<(), Status> {
+    ) -> Result<Effect, Status> {
         let key = key(number);
         let put = |key| PutRequest { key, value: value.clone(), ..PutRequest::default() };
         let range = |key, keys, serializable| RangeRequest {
@@ -84,7 +105,8 @@ impl Operation {
             serializable,
             ..RangeRequest::default()
         };
-        match self {
+        let operation = self.choose(random);
+        let answer = match operation {
             Operation::Put => channel.call_unread(PUT, put(key)).await,
             Operation::GetLinearizable => channel.call_unread(RANGE, range(key, 1, false)).await,
             Operation::GetSerializable => channel.call_unread(RANGE, range(key, 1, true)).await,
@@ -94,12 +116,9 @@ impl Operation {
             Operation::RangeSerializable { keys } => {
                 channel.call_unread(RANGE, range(key, keys, true)).await
             }
-            Operation::Mixed { reads_percent } => match random.u8(..100) < reads_percent {
-                true => channel.call_unread(RANGE, range(key, 1, false)).await,
-                false => channel.call_unread(PUT, put(key)).await,
-            },
+            Operation::Mixed { .. } | Operation::TxnOrGet => unreachable!("a part was chosen"),
             Operation::KeepAlive => renewal::renew(channel, number).await,
-            Operation::Kubernetes { .. } => unreachable!("its objects make the requests"),
+            Operation::Kubernetes => unreachable!("its objects make the requests"),
             Operation::Txn => {
                 let compare = Compare {
                     result: CompareResult::Greater.into(),
@@ -112,7 +131,9 @@ impl Operation {
                 let txn = TxnRequest { compare: vec![compare], success, ..TxnRequest::default() };
                 channel.call_unread(TXN, txn).await
             }
-        }
+        };
+        let puts = matches!(operation, Operation::Put | Operation::Txn);
+        answer.map(|()| if puts { Effect::Put } else { Effect::NoPut })
     }
 }
 

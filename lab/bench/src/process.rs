@@ -53,11 +53,16 @@ pub fn main_thread_cpu(pid: u32) -> Option<Duration> {
 
 /// The bytes that the machine has written to the disk of this folder; `None` if the system does not
 /// report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count a
-/// whole folio of a file, up to megabytes, whenever one byte of it changes.
+/// whole folio of a file, up to megabytes, whenever one byte of it changes, and miss the journal.
+///
+/// The file system is synced first, because a write that still waits in the page cache would
+/// otherwise count for whatever is measured next.
 #[must_use]
 pub fn written_bytes(folder: &Path) -> Option<u64> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let numbers = (rustix::fs::major(device), rustix::fs::minor(device));
+    #[cfg(target_os = "linux")]
+    rustix::fs::syncfs(std::fs::File::open(folder).ok()?).ok()?;
     written_of(&std::fs::read_to_string("/proc/diskstats").ok()?, numbers)
 }
 

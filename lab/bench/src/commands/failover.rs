@@ -67,7 +67,7 @@ struct Kills {
 
 fn run_many(line: &dyn CommandLine, bench: &Failover, kills: u32) -> Result<(), BenchError> {
     let folder = Workspace::make(&bench.work_dir)?;
-    let servers = Server::all(bench.etcd.as_deref(), bench.base_port, Vec::new())?;
+    let servers = Server::all(bench.etcd.as_deref(), bench.base_port)?;
     let mut clusters = folder.start_all(&servers)?;
     let names = servers.into_iter().map(|server| server.name);
     let mut killed: Vec<Kills> =

@@ -28,7 +28,7 @@ const PROGRESS_STREAMS: usize = 50_000;
 const SAMPLES_MAX: u64 = 100;
 
 pub(super) fn run(line: &dyn CommandLine, options: &IdleWatchers) -> Result<(), BenchError> {
-    let servers = options.clusters.servers(Vec::new())?;
+    let servers = options.clusters.servers()?;
     let mut figures = Figures::new(&servers);
     for layout in &options.layouts {
         let (title, per_stream) = match layout {

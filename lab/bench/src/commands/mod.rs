@@ -20,13 +20,17 @@ mod targets;
 mod watch;
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::connection::Access;
 use crate::error::BenchError;
 use crate::load::Operation;
 use crate::measure::Output;
 pub use options::Bench;
-use options::{BenchCommand, Consistency};
+use options::{BenchCommand, Consistency, Load};
+
+/// The time between the compactions of Kubernetes' API server, by default.
+const KUBERNETES_COMPACT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// What the commands need from the program that mounts them: its global options, and the clusters
 /// that it knows how to reach.
@@ -90,9 +94,10 @@ impl Bench {
                 requests::run(line, load, operation)
             }
             BenchCommand::KeepAlive(load) => requests::run(line, load, Operation::KeepAlive),
-            BenchCommand::Kubernetes { load, compact_interval } => {
-                let operation = Operation::Kubernetes { compact_interval: *compact_interval };
-                requests::run(line, load, operation)
+            BenchCommand::Kubernetes(load) => {
+                let compact_interval = load.compact_interval.or(Some(KUBERNETES_COMPACT_INTERVAL));
+                let load = Load { compact_interval, ..load.clone() };
+                requests::run(line, &load, Operation::Kubernetes)
             }
             BenchCommand::Failover(options) => failover::run(line, options),
             BenchCommand::Compare(options) => compare::run(line, options),

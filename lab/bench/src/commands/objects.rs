@@ -9,24 +9,20 @@ use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use jangada_etcd_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use jangada_tls::{Dialer, DialerSettings, Protocol, Trust};
 use serde_json::json;
-use tonic::{Code, Status};
 
 use super::CommandLine;
 use super::figures::{Figures, Metrics};
 use super::options::{ObjectScenario, Objects};
 use crate::cluster::{Cluster, Server, Setup, Workspace, own_program};
-use crate::connection::{self, Access};
+use crate::connection::Access;
 use crate::error::BenchError;
 use crate::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
 use crate::measure::Output;
 use crate::runtime::block_on;
 use crate::{output, process, status};
 
-/// Both servers' `--quota-backend-bytes`, set high so that the quota does not end a scenario.
-const QUOTA_BYTES: u64 = 64 << 30;
 /// The most keys that the scenarios with repeated writes choose from.
 const OVERWRITTEN_KEYS: u64 = 100_000;
 /// The most keys in one response of the scenario `list`.
@@ -36,15 +32,11 @@ const JOINED_KEYS: u64 = 200_000;
 /// Flags for the scenario `join`. Without the first, etcd 3.5 keeps its log for 100,000 entries.
 /// Without the second, the check of the members' health delays a new member by 5 s.
 const JOIN_FLAGS: [&str; 2] = ["--snapshot-count=10000", "--strict-reconfig-check=false"];
-/// The longest time between compactions in the scenario `overwrite`.
-const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
-/// The longest time between compactions in the scenario `kubernetes`: kube-apiserver's default.
-const KUBERNETES_COMPACT_INTERVAL: Duration = Duration::from_secs(300);
 /// The length of the load that precedes the scenario `paced`, and whose latency is not reported.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// How often the members' memory is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause before a refused compaction, or the check of a new member, is repeated.
+/// The pause before the check of a new member is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A load is given up if no request is answered for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -52,42 +44,27 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(super) fn run(line: &dyn CommandLine, options: &Objects) -> Result<(), BenchError> {
-    let servers = servers(options)?;
+    let servers = options.clusters.servers()?;
     let mut figures = Figures::new(&servers);
     for scenario in &options.scenarios {
         let title = format!("{scenario:?}").to_lowercase();
         let run = |place: usize| measure(*scenario, &servers[place], options);
         figures.measure(&title, options.runs, run)?;
     }
-    let budget = (!options.default_flags).then_some(options.memory_budget);
     if line.output() == Output::Json {
         return Ok(output::print_json(&json!({
             "keys": options.keys,
             "valueBytes": options.val_size,
-            "memoryBudget": budget,
+            "memoryBudget": options.clusters.memory_budget,
+            "quotaBackendBytes": options.clusters.quota_backend_bytes,
             "servers": figures.servers,
             "rows": figures.rows,
         }))?);
     }
     figures.print(Output::Table)?;
-    let flags = match budget {
-        Some(bytes) => format!("jangada with --memory-budget {bytes} ({} MiB)", bytes >> 20),
-        None => "default flags".to_owned(),
-    };
+    let flags = options.clusters.flags_text();
     let (runs, value_bytes) = (options.runs, options.val_size);
     Ok(writeln!(io::stdout().lock(), "runs: {runs}, {value_bytes} B values, {flags}")?)
-}
-
-fn servers(options: &Objects) -> Result<Vec<Server>, BenchError> {
-    if options.default_flags {
-        return options.clusters.servers(Vec::new());
-    }
-    let budget = format!("--memory-budget={}", options.memory_budget);
-    let mut servers = options.clusters.servers(vec![budget])?;
-    for server in &mut servers {
-        server.flags.push(format!("--quota-backend-bytes={QUOTA_BYTES}"));
-    }
-    Ok(servers)
 }
 
 fn measure(
@@ -114,9 +91,8 @@ fn measure(
 
 /// Measures kube-apiserver's mix of requests and watches.
 fn kubernetes(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
-    let compact_interval = KUBERNETES_COMPACT_INTERVAL.min(options.duration / 2);
-    let operation = Operation::Kubernetes { compact_interval };
-    let requests = load::Options { operation, clients: 64, ..puts(&cluster, options) };
+    let operation = Operation::Kubernetes;
+    let requests = load::Options { operation, clients: 64, ..compacting(&cluster, options) };
     let (report, memory) = with_memory(&cluster, || drive(&requests, &|_| {}));
     let report = report?;
     let events = report.watch_events.unwrap_or(0) as f64;
@@ -135,15 +111,9 @@ fn kubernetes(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError
 /// Overwrites keys as fast as possible, with periodic compactions. The memory of the two halves of
 /// the run shows whether it keeps growing.
 fn overwrite(cluster: Cluster, options: &Objects) -> Result<Metrics, BenchError> {
-    let interval = COMPACT_INTERVAL.min(options.duration / 3);
-    let compactor = || {
-        if let Err(problem) = block_on(compact(&cluster.endpoints[0])) {
-            tell!("a compaction failed: {problem}");
-        }
-    };
-    let writes = || drive(&puts(&cluster, options), &|_| {});
+    let writes = compacting(&cluster, options);
     let term_before = term(&cluster)?;
-    let (report, memory) = with_memory(&cluster, || periodically(interval, compactor, writes));
+    let (report, memory) = with_memory(&cluster, || drive(&writes, &|_| {}));
     let report = report?;
     let (first, second) = memory.split_at(memory.len() / 2);
     let metrics = vec![
@@ -302,6 +272,12 @@ fn puts(cluster: &Cluster, options: &Objects) -> load::Options {
     }
 }
 
+/// [`puts`] with compactions, of which even a short run has some.
+fn compacting(cluster: &Cluster, options: &Objects) -> load::Options {
+    let compact_interval = Some(load::COMPACT_INTERVAL.min(options.duration / 3));
+    load::Options { compact_interval, ..puts(cluster, options) }
+}
+
 fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     checked(load::run(options, progress)?)
 }
@@ -326,30 +302,6 @@ fn checked(report: Report) -> Result<Report, BenchError> {
 
 fn term(cluster: &Cluster) -> Result<u64, BenchError> {
     Ok(block_on(status::member_status(&cluster.endpoints[0], &cluster.setup.access))?.term)
-}
-
-/// Compacts the store up to its current revision, and repeats that while the server is too busy.
-async fn compact(endpoint: &str) -> Result<(), String> {
-    let (_, mut kv) = connection::connect(endpoint, &Access::default()).await?;
-    let is_busy = |status: &Status| {
-        status.message() == load::TOO_MANY_REQUESTS || status.code() == Code::DeadlineExceeded
-    };
-    let compacting = async {
-        let read = RangeRequest { key: "any".into(), serializable: true, ..Default::default() };
-        let revision = kv.range(read).await?.into_inner().header.map_or(0, |it| it.revision);
-        loop {
-            match kv.compact(CompactionRequest { revision, physical: false }).await {
-                Err(status) if is_busy(&status) => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                answer => break answer.map(drop),
-            }
-        }
-    };
-    match tokio::time::timeout(STALL_TIMEOUT, compacting).await {
-        Ok(compacted) => compacted.map_err(|status| status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {STALL_TIMEOUT:?}")),
-    }
 }
 
 fn save_snapshot(endpoint: &str, folder: &Path) -> Result<Duration, BenchError> {

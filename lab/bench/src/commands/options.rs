@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 
 /// The commands of `bench`.
@@ -103,14 +104,9 @@ It creates --key-space objects of 0.5 to 50 kB, whatever --val-size says. Then
 60 % of the requests update one on the condition of its revision, 5 % create an
 event with a lease, 0.1 % read a page of 500, and the others read one object.
 Each endpoint has a watch with previous values. 10,000 objects are listed once a
-minute. The command compacts the whole store, so use a cluster for tests.")]
-    Kubernetes {
-        #[command(flatten)]
-        load: Load,
-        /// Time between two compactions
-        #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
-        compact_interval: Duration,
-    },
+minute. The command compacts the whole store, by default every five minutes, so
+use a cluster for tests.")]
+    Kubernetes(Load),
     /// Kill the leader, and measure how long writes fail.
     #[command(after_help = "\
 Examples:
@@ -128,9 +124,11 @@ Examples:
   jangada bench compare --etcd /opt/etcd/etcd --clients 1,64 --duration 10s
   jangada bench compare --operations put,txn --runs 5 --output json
   jangada bench compare --etcd ./older-jangada     two builds of Jangada
+  jangada bench compare --operations put --clients 256 --val-size 4KiB
 
-Operations are put, get, serializable-get, txn, mixed, range and keep-alive. The
-command starts both clusters in a temporary folder in --dir. Without an etcd it
+Operations are put, get, serializable-get, txn, mixed, txn-or-get, range,
+keep-alive and kubernetes. Each run starts three members in a temporary folder
+in --dir, and first writes the keys that it reads. Without an etcd the command
 measures only Jangada. The main thread of a Jangada member is its event thread.")]
     Compare(Compare),
     /// Print the table of the performance page, as Markdown.
@@ -141,9 +139,9 @@ Examples:
   jangada bench table --runs 1 --scale 0.02    only to see that it works
 
 Each run starts three members with default flags in a temporary folder in --dir,
-which needs 5 GB. On two cores the command takes up to 20 minutes. Without an
-etcd it measures only Jangada. The exit status is 1 if a figure is not valid,
-because requests failed or a load did not end in time.")]
+which needs 10 GB. The command takes about half an hour. Without an etcd it
+measures only Jangada. The exit status is 1 if a figure is not valid, because
+requests failed.")]
     Table(Table),
     /// Measure the disk and the network of this machine.
     #[command(after_help = "\
@@ -212,7 +210,8 @@ etcd it measures only Jangada.")]
 Examples:
   jangada bench objects --etcd /opt/etcd/etcd
   jangada bench objects --scenarios bulk,list --keys 100000 --runs 3
-  jangada bench objects --scenarios list --default-flags --duration 75s
+  jangada bench objects --scenarios list --memory-budget 64MiB
+  jangada bench objects --keys 600000 --quota 8GiB
 
 Scenarios:
   kubernetes  3 members, TLS: 64 clients imitate Kubernetes with 100,000 objects
@@ -243,6 +242,12 @@ pub(super) struct Clusters {
     /// First port; etcd: 1000 higher
     #[arg(long, default_value_t = 5479)]
     pub(super) base_port: u16,
+    /// For Jangada [default: the server's]
+    #[arg(long, value_parser = size::<u64>, value_name = "SIZE")]
+    pub(super) memory_budget: Option<u64>,
+    /// --quota-backend-bytes of all members
+    #[arg(long = "quota", value_parser = size::<u64>, value_name = "SIZE")]
+    pub(super) quota_backend_bytes: Option<u64>,
 }
 
 /// Options of `bench table`.
@@ -279,21 +284,14 @@ pub(super) struct Objects {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     /// Number of keys for bulk
-    #[arg(long, default_value_t = 600_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) keys: u64,
     /// Number of members for bulk
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
     pub(super) members: u16,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 4096)]
+    /// Size of a value
+    #[arg(long, default_value = "4KiB", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// For each Jangada member
-    #[arg(long, default_value_t = 64 << 20, value_name = "BYTES",
-          value_parser = clap::value_parser!(u64).range(67_108_864..))]
-    pub(super) memory_budget: u64,
-    /// Set neither that budget nor a higher quota
-    #[arg(long, conflicts_with = "memory_budget")]
-    pub(super) default_flags: bool,
     #[command(flatten)]
     pub(super) clusters: Clusters,
 }
@@ -315,8 +313,8 @@ pub(super) struct Restart {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub(super) keys: u64,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -332,7 +330,7 @@ pub(super) struct Resume {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) watches: u64,
     /// Size of the history
-    #[arg(long, default_value_t = 40_000_000, value_name = "BYTES")]
+    #[arg(long, default_value = "40MB", value_parser = size::<u64>, value_name = "SIZE")]
     pub(super) history_bytes: u64,
     /// Time limit for catching up
     #[arg(long, default_value = "30s", value_parser = duration)]
@@ -384,8 +382,8 @@ pub(super) struct Snapshot {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub(super) keys: u64,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     /// Writing clients
     #[arg(long, default_value_t = 64)]
@@ -429,12 +427,12 @@ pub(super) struct Compare {
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     pub(super) key_space: u64,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// For each Jangada member [default: the server's]
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(67_108_864..))]
-    pub(super) memory_budget: Option<u64>,
+    /// Time between compactions [default: 5s]
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    pub(super) compact_interval: Option<Duration>,
     #[command(flatten)]
     pub(super) clusters: Clusters,
 }
@@ -469,9 +467,12 @@ pub(super) struct Load {
         default_value = "random"
     )]
     pub(super) key_order: Keys,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
+    /// Compact the whole store this often
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    pub(super) compact_interval: Option<Duration>,
     /// Connect only to the leader
     #[arg(long)]
     pub(super) target_leader: bool,
@@ -558,8 +559,8 @@ pub(super) struct Failover {
     /// Time limit for the new leader
     #[arg(long, default_value = "30s", value_parser = duration)]
     pub(super) patience: Duration,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
 
@@ -576,10 +577,14 @@ pub(super) enum Measurable {
     Txn,
     /// Nine linearizable reads for each write
     Mixed,
+    /// As many writes with a condition as linearizable reads
+    TxnOrGet,
     /// Linearizable reads of 100 keys that follow each other
     Range,
     /// Renewals of leases, of which there are as many as clients
     KeepAlive,
+    /// The requests of Kubernetes
+    Kubernetes,
 }
 
 /// Options of `bench baseline`.
@@ -644,8 +649,8 @@ pub(super) struct ConnectionsBench {
     /// Duration of each measurement
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub(super) duration: Duration,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
 
@@ -673,8 +678,8 @@ pub(super) struct HostileBench {
     /// Duration of each run
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub(super) duration: Duration,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
 
@@ -704,8 +709,8 @@ pub(super) struct LeasesBench {
     /// Duration of the writes before that
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub(super) before: Duration,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     /// Time limit for the deletion
     #[arg(long, default_value = "5m", value_parser = duration)]
@@ -745,8 +750,8 @@ pub(super) struct WatchBench {
     /// Number of keys
     #[arg(long, default_value_t = 1000)]
     pub(super) key_space: u64,
-    /// Size of a value in bytes
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value
+    #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     /// Seed of the keys
     #[arg(long, default_value_t = 1)]
@@ -758,6 +763,17 @@ fn duration(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "write a duration such as 300ms, 5s or 1m".to_owned())
 }
 
+/// Parses a size as the server's flags do. A number without a unit must be an integer.
+fn size<T: TryFrom<i64>>(text: &str) -> Result<T, String> {
+    let is_exact = text.parse::<u64>().is_ok() || text.ends_with(char::is_alphabetic);
+    let size = text.parse::<ByteSize>().ok().filter(|_| is_exact);
+    // `ByteSize` saturates at `u64::MAX`, so this also rejects sizes that overflow.
+    let bytes = size.and_then(|size| i64::try_from(size.as_u64()).ok());
+    bytes.and_then(|bytes| T::try_from(bytes).ok()).ok_or_else(|| {
+        "write a whole number of bytes, or a number with a unit, such as 4KiB".to_owned()
+    })
+}
+
 fn share(text: &str) -> Result<f64, String> {
     let share = text.parse::<f64>().ok().filter(|share| *share > 0.0 && *share <= 1.0);
     share.ok_or_else(|| "write a number above 0 and at most 1, such as 0.1".to_owned())
@@ -766,6 +782,16 @@ fn share(text: &str) -> Result<f64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_are_bytes_or_numbers_with_a_unit() {
+        for (text, bytes) in [("256", 256), ("4KiB", 4096), ("64Mi", 64 << 20), ("1.5kB", 1500)] {
+            assert_eq!(size::<u64>(text), Ok(bytes));
+        }
+        for text in ["", "0.5", "-1", "large", "99999999999TB"] {
+            assert!(size::<u64>(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn durations_need_a_unit_and_must_not_be_zero() {

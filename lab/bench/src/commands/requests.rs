@@ -105,6 +105,7 @@ fn measure(load: &Load, operation: Operation, target: &Target) -> Result<load::R
             },
             busy: load::Busy::Fails,
             value_bytes: load.val_size,
+            compact_interval: load.compact_interval,
             stall: load::STALL_TIMEOUT,
             pids: pids.clone(),
             disk: (!load.no_baseline && is_local(endpoints)).then(|| load.baseline_dir.clone()),
@@ -121,7 +122,7 @@ fn progress_bar(stop: Stop) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let length = match stop {
-        Stop::Total(total) | Stop::TotalWithin { total, .. } => total,
+        Stop::Total(total) => total,
         Stop::Duration(duration) => duration.as_millis().try_into().unwrap_or(u64::MAX),
     };
     let style = ProgressStyle::with_template("{bar:40} {percent:>3} %  {msg}")
@@ -132,7 +133,7 @@ fn progress_bar(stop: Stop) -> ProgressBar {
 fn advance(bar: &ProgressBar, stop: Stop, progress: Progress) {
     let seconds = progress.elapsed.as_secs_f64();
     bar.set_position(match stop {
-        Stop::Total(_) | Stop::TotalWithin { .. } => progress.done,
+        Stop::Total(_) => progress.done,
         Stop::Duration(_) => progress.elapsed.as_millis().try_into().unwrap_or(u64::MAX),
     });
     let rate = if seconds == 0.0 { 0.0 } else { progress.done as f64 / seconds };
@@ -195,6 +196,12 @@ fn print_load(report: &load::Report, baseline: Option<&Baseline>) -> io::Result<
     }
     if let Some(bytes) = report.disk_bytes_per_request {
         writeln!(out, "this machine, to the disk: {bytes:.0} B a request")?;
+    }
+    if let Some(bytes) = &report.disk_bytes_per_put {
+        writeln!(out, "for each put: {:.0} B", bytes.total)?;
+        for (part, bytes) in bytes.parts() {
+            writeln!(out, "  {part}: {bytes:.0} B")?;
+        }
     }
     for (kind, count) in &report.errors {
         writeln!(out, "errors: {count} x {kind}")?;

@@ -19,7 +19,7 @@ struct Measured {
 
 pub(super) fn run(line: &dyn CommandLine, options: &Restart) -> Result<(), BenchError> {
     let folder = Workspace::make(&options.clusters.dir)?;
-    let mut clusters = folder.start_all(&options.clusters.servers(Vec::new())?)?;
+    let mut clusters = folder.start_all(&options.clusters.servers()?)?;
     for cluster in &clusters {
         cluster.fill(options.keys, options.val_size)?;
     }

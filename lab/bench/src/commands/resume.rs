@@ -31,7 +31,7 @@ const VALUE_BYTES: usize = 2000;
 const FIRST_REVISION: u64 = 2;
 
 pub(super) fn run(line: &dyn CommandLine, options: &Resume) -> Result<(), BenchError> {
-    let servers = options.clusters.servers(Vec::new())?;
+    let servers = options.clusters.servers()?;
     let mut figures = Figures::new(&servers);
     let title = format!("{} watches", options.watches);
     figures.measure(&title, options.runs, |place| measure(&servers[place], options))?;

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use crate::baseline::Baseline;
-use crate::load::Report;
+use crate::load::{BytesPerPut, Report};
 use crate::measure::Spread;
 use crate::output::{self, time_text};
 
@@ -29,7 +29,7 @@ struct Metric {
 }
 
 const METRICS: &[Metric] = &[
-    Metric { name: "rate /s", of: |report| Some(report.rate), text: |rate| format!("{rate:.0}") },
+    Metric { name: "rate /s", of: |report| Some(report.rate), text: whole },
     Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
     Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
     Metric { name: "p99.9", of: |report| Some(report.latency.p999_us as f64), text: time },
@@ -48,18 +48,24 @@ const METRICS: &[Metric] = &[
         of: |report| report.main_thread_cpu_us_per_request.iter().copied().reduce(f64::max),
         text: |time| format!("{time:.1}"),
     },
-    Metric {
-        name: "disk B/op",
-        of: |report| report.disk_bytes_per_request,
-        text: |bytes| format!("{bytes:.0}"),
-    },
+    Metric { name: "disk B/op", of: |report| report.disk_bytes_per_request, text: whole },
     Metric { name: "memory", of: |report| Some(report.servers?.resident_bytes as f64), text: size },
     Metric {
         name: "peak RssAnon",
         of: |report| Some(report.servers?.anonymous_peak_bytes as f64),
         text: size,
     },
+    // The parts of this figure follow it in the table, so it comes last.
+    Metric {
+        name: "disk B/put",
+        of: |report| Some(report.disk_bytes_per_put.as_ref()?.total),
+        text: whole,
+    },
 ];
+
+fn whole(figure: f64) -> String {
+    format!("{figure:.0}")
+}
 
 fn time(microseconds: f64) -> String {
     time_text(microseconds as u64)
@@ -78,7 +84,8 @@ pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::
         if let [theirs, ours] = &servers[..] {
             heading.push(format!("{} / {}", ours.server, theirs.server));
         }
-        let rows: Vec<_> = METRICS.iter().filter_map(|metric| row(metric, servers)).collect();
+        let rows = METRICS.iter().filter_map(|it| row(it.name, it.of, it.text, servers));
+        let rows: Vec<_> = rows.chain(rows_by_file(servers)).collect();
         output::print_table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), &rows)?;
     }
     let mut out = io::stdout().lock();
@@ -110,16 +117,34 @@ fn name(runs: &Runs) -> String {
     }
 }
 
+/// The rows that divide the bytes of a put among the kinds of files that Jangada reports.
+fn rows_by_file(servers: &[Runs]) -> Vec<Vec<String>> {
+    let known = servers.last().and_then(|runs| runs.reports[0].disk_bytes_per_put.as_ref());
+    let rows = known.into_iter().flat_map(BytesPerPut::parts).filter_map(|(name, _)| {
+        let of = |report: &Report| {
+            let mut parts = report.disk_bytes_per_put.as_ref()?.parts();
+            parts.find(|(part, _)| *part == name).map(|(_, bytes)| bytes)
+        };
+        row(&format!("of it, {name}"), of, whole, servers)
+    });
+    rows.collect()
+}
+
 /// `None` if the metric is unknown for all servers.
-fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
-    let values = servers.iter().map(|runs| runs.reports.iter().map(metric.of).collect());
+fn row(
+    name: &str,
+    of: impl Fn(&Report) -> Option<f64>,
+    text: fn(f64) -> String,
+    servers: &[Runs],
+) -> Option<Vec<String>> {
+    let values = servers.iter().map(|runs| runs.reports.iter().map(&of).collect());
     let values: Vec<Option<Vec<f64>>> = values.collect();
     if values.iter().all(Option::is_none) {
         return None;
     }
-    let mut row = vec![metric.name.to_owned()];
+    let mut row = vec![name.to_owned()];
     for values in &values {
-        row.push(values.clone().map(median).map(metric.text).unwrap_or_default());
+        row.push(values.clone().map(median).map(text).unwrap_or_default());
     }
     if let [Some(theirs), Some(ours)] = &values[..] {
         row.push(ratios(ours, theirs));

@@ -3,9 +3,8 @@
 //! Every run starts a new cluster of three members with their default flags, so that no figure
 //! depends on what was measured before it. Only one cluster exists at a time.
 //!
-//! Loads that fill the store make a fixed number of requests. In a fixed time, the faster server
-//! would take more writes, so its memory could not be compared with the other's, and on a fast
-//! machine it would reach the default quota of 2 GiB.
+//! The loads that saturate a cluster with writes compact its store, as real clients do. So the data
+//! stays within the default quota of 2 GiB, and the figures include the cost of freeing space.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -34,18 +33,12 @@ const KEYS: u64 = 100_000;
 const SMALL_BYTES: usize = 256;
 /// The size of a large value in bytes, which is about that of a Kubernetes object.
 const LARGE_BYTES: usize = 4096;
-/// The puts of small values in one run. etcd takes half a minute for them on two cores.
-const SMALL_PUTS: u64 = 200_000;
-/// The puts of large values in one run. They take as long, and fill less than half of the quota.
-const LARGE_PUTS: u64 = 100_000;
+/// The keys of the mixed load. They are few, so that most values are read soon after their write.
+const MIXED_KEYS: u64 = 10_000;
 /// The objects that exist before the requests of Kubernetes begin.
 const KUBERNETES_OBJECTS: u64 = 20_000;
-/// The requests of Kubernetes in one run.
-const KUBERNETES_REQUESTS: u64 = 50_000;
-/// The clients that make those requests, as in `bench objects`.
+/// The clients that make the requests of Kubernetes, as in `bench objects`.
 const KUBERNETES_CLIENTS: usize = 64;
-/// The interval of kube-apiserver's compactions. It is longer than a run, so none takes place.
-const KUBERNETES_COMPACT_INTERVAL: Duration = Duration::from_secs(300);
 /// The puts per second of the light load, which both servers sustain easily.
 const LIGHT_RATE: f64 = 1000.0;
 /// The watchers, each of which receives every put.
@@ -54,11 +47,10 @@ const WATCHERS: usize = 1000;
 const KILLS: usize = 3;
 /// How long clients write before a leader is killed, and after the next one has taken over.
 const AROUND_KILL: Duration = Duration::from_secs(1);
-/// The length of the loads that do not fill the store.
+/// The length of the loads that do not compact.
 const TIMED: Duration = Duration::from_secs(5);
-/// A load with a fixed number of requests ends after this time at the latest, so that a whole run
-/// stays within a minute on a slow machine.
-const LOAD_TIME_MAX: Duration = Duration::from_secs(45);
+/// The length of the loads that compact. It spans a dozen compactions.
+const SUSTAINED: Duration = Duration::from_secs(60);
 /// `--scale` shortens no load below this time, in which even a busy machine answers some requests.
 const LOAD_TIME_MIN: Duration = Duration::from_millis(500);
 
@@ -66,9 +58,10 @@ const LOAD_TIME_MIN: Duration = Duration::from_millis(500);
 type Scenario = fn(&mut Run<'_>) -> Result<Vec<Metric>, BenchError>;
 
 /// The scenarios with their names in the progress messages, in the order of the table's rows.
-const SCENARIOS: [(&str, Scenario); 6] = [
+const SCENARIOS: [(&str, Scenario); 7] = [
     ("small values", small_values),
     ("large values", large_values),
+    ("mixed load", mixed_load),
     ("light loads", light_loads),
     ("kubernetes", kubernetes),
     ("watches", watches),
@@ -87,7 +80,7 @@ struct Row {
 
 pub(super) fn run(line: &dyn CommandLine, options: &Table) -> Result<(), BenchError> {
     let dir = &options.clusters.dir;
-    let servers = options.clusters.servers(Vec::new())?;
+    let servers = options.clusters.servers()?;
     let names: Vec<String> = servers.iter().map(|server| server.name.clone()).collect();
     let baseline = baseline::measure(dir)?;
     let begin = Instant::now();
@@ -155,10 +148,6 @@ impl Run<'_> {
         full.mul_f64(self.scale).max(LOAD_TIME_MIN)
     }
 
-    fn requests(&self, full: u64) -> Stop {
-        Stop::TotalWithin { total: self.count(full), time_max: LOAD_TIME_MAX }
-    }
-
     /// Options for a timed load of small puts. A request that is refused as busy is repeated, as
     /// real clients do, and its latency includes that.
     fn puts(&self, clients: usize) -> load::Options {
@@ -172,19 +161,20 @@ impl Run<'_> {
         }
     }
 
+    /// Options for a long load of small puts, with compactions.
+    fn sustained(&self, clients: usize) -> load::Options {
+        load::Options {
+            stop: Stop::Duration(self.time(SUSTAINED)),
+            compact_interval: Some(self.time(load::COMPACT_INTERVAL)),
+            ..self.puts(clients)
+        }
+    }
+
     /// Runs a load, and notes its problems.
     fn load(&mut self, options: &load::Options) -> Result<Report, BenchError> {
         let report = load::run(options, &|_| {})?;
         if report.error_count() > 0 {
             self.problems.push(format!("requests failed: {}", report.errors_text()));
-        } else if let Stop::TotalWithin { total, time_max } = options.stop
-            && report.latency.count < total
-        {
-            let done = report.latency.count;
-            self.problems.push(format!(
-                "only {done} of {total} requests were made within {time_max:?}, so memory cannot \
-                 be compared; lower --scale"
-            ));
         }
         Ok(report)
     }
@@ -192,7 +182,7 @@ impl Run<'_> {
 
 /// Saturates the cluster with small puts and then with gets, and restarts a follower with the data.
 fn small_values(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
-    let puts = run.load(&load::Options { stop: run.requests(SMALL_PUTS), ..run.puts(CLIENTS) })?;
+    let puts = run.load(&run.sustained(CLIENTS))?;
     let operation = Operation::GetLinearizable;
     let gets = run.load(&load::Options { operation, ..run.puts(CLIENTS) })?;
     let restart_ms = run.cluster.restart()?.as_secs_f64() * 1e3;
@@ -211,14 +201,31 @@ fn small_values(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
 }
 
 fn large_values(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
-    let stop = run.requests(LARGE_PUTS);
-    let puts = run.load(&load::Options { stop, value_bytes: LARGE_BYTES, ..run.puts(CLIENTS) })?;
+    let puts = run.load(&load::Options { value_bytes: LARGE_BYTES, ..run.sustained(CLIENTS) })?;
     let mut metrics = vec![
         rate("puts of 4 KiB: rate", &puts),
         p99("puts of 4 KiB: p99 latency", &puts),
         memory("puts of 4 KiB: memory", &puts)?,
     ];
     metrics.extend(disk("puts of 4 KiB: written to disk for each", &puts));
+    Ok(metrics)
+}
+
+/// Saturates the cluster with as many conditional puts as gets, of large values.
+fn mixed_load(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
+    let key_space = run.count(MIXED_KEYS);
+    run.cluster.fill(key_space, LARGE_BYTES)?;
+    let requests = run.load(&load::Options {
+        operation: Operation::TxnOrGet,
+        key_space,
+        value_bytes: LARGE_BYTES,
+        ..run.sustained(CLIENTS)
+    })?;
+    let mut metrics = vec![
+        rate("conditional puts and gets of 4 KiB: rate", &requests),
+        memory("conditional puts and gets of 4 KiB: memory", &requests)?,
+    ];
+    metrics.extend(disk("conditional puts and gets of 4 KiB: written for each put", &requests));
     Ok(metrics)
 }
 
@@ -234,10 +241,9 @@ fn light_loads(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
 
 fn kubernetes(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
     let requests = run.load(&load::Options {
-        operation: Operation::Kubernetes { compact_interval: KUBERNETES_COMPACT_INTERVAL },
+        operation: Operation::Kubernetes,
         key_space: run.count(KUBERNETES_OBJECTS),
-        stop: run.requests(KUBERNETES_REQUESTS),
-        ..run.puts(KUBERNETES_CLIENTS)
+        ..run.sustained(KUBERNETES_CLIENTS)
     })?;
     Ok(vec![
         rate("requests of Kubernetes: rate", &requests),
@@ -314,7 +320,7 @@ fn memory(name: &'static str, report: &Report) -> Result<Metric, BenchError> {
 
 /// `None` if the system does not count the writes to this file system, as for tmpfs or an overlay.
 fn disk(name: &'static str, report: &Report) -> Option<Metric> {
-    report.disk_bytes_per_request.map(|bytes| Metric::new(name, "B", bytes))
+    report.disk_bytes_per_put.as_ref().map(|bytes| Metric::new(name, "B", bytes.total))
 }
 
 /// The rows of one scenario, from the results of etcd, if there are any, and then of Jangada.
@@ -361,6 +367,7 @@ fn conditions(options: &Table, cores: usize, baseline: &Baseline) -> String {
     if options.scale < 1.0 {
         text += &format!(" The loads were shortened with `--scale {}`.", options.scale);
     }
+    text += &format!(" The members ran with {}.", options.clusters.flags_text());
     text
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use bytesize::ByteSize;
 use serde::Serialize;
 use serde_json::json;
 
@@ -41,13 +42,32 @@ impl Targets {
 }
 
 impl Clusters {
-    /// The servers to compare: etcd if that program runs, and then Jangada with these flags.
-    pub(super) fn servers(&self, jangada_flags: Vec<String>) -> Result<Vec<Server>, BenchError> {
-        let mut servers = Server::all(Some(&self.etcd), self.base_port, jangada_flags)?;
+    /// The servers to compare: etcd if that program runs, and then Jangada. Each has its default
+    /// flags, except for those that the options name.
+    pub(super) fn servers(&self) -> Result<Vec<Server>, BenchError> {
+        let mut servers = Server::all(Some(&self.etcd), self.base_port)?;
+        for server in &mut servers {
+            // etcd takes sizes only in bytes.
+            let quota = self.quota_backend_bytes.map(|it| format!("--quota-backend-bytes={it}"));
+            let budget = self.memory_budget.filter(|_| server.is_jangada);
+            server.flags.extend(quota);
+            server.flags.extend(budget.map(|bytes| format!("--memory-budget={bytes}")));
+        }
         if let (Some(program), Some(jangada)) = (&self.jangada, servers.last_mut()) {
             jangada.program.clone_from(program);
         }
         Ok(servers)
+    }
+
+    /// The members' flags, for the text below a table.
+    pub(super) fn flags_text(&self) -> String {
+        let flags = [
+            ("--memory-budget", self.memory_budget),
+            ("--quota-backend-bytes", self.quota_backend_bytes),
+        ];
+        let given = flags.map(|(flag, bytes)| Some(format!("{flag} {}", ByteSize(bytes?))));
+        let given: Vec<String> = given.into_iter().flatten().collect();
+        if given.is_empty() { "default flags".to_owned() } else { given.join(", ") }
     }
 }
 
