@@ -65,13 +65,14 @@ pub use engine::file::{
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use engine::value_log::{Folder, ValueLogOptions};
+pub use engine::written::FileKind;
 pub use engine::{EngineError, IoCause, Storage};
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
 pub use machine::list_part::ListPart;
 pub use machine::prefetch::{Prefetch, PrefetchPlan, Prefetched};
-pub use machine::read_handle::{ReadGuard, ReadHandle, ValueCacheMetrics};
+pub use machine::read_handle::{ReadGuard, ReadHandle};
 pub use machine::restoring::Restoration;
 pub use machine::runtime::{EngineThread, Reopen};
 pub use machine::scrub::{Scrub, Scrubbed};
@@ -83,8 +84,9 @@ pub use snapshot::chunk::ChunkError;
 pub use snapshot::restore::{RestoreError, RestoreState};
 pub use snapshot::stream::{CHUNK_BYTES, SnapshotStream};
 pub use store::hash::HashKv;
+pub use store::value_cache::ValueCacheMetrics;
 pub use watch::{
-    EVENT_LOG_BYTES_MAX, HistoryPart, HistoryRead, RangeWatch, WatchCreated, WatchError,
-    WatchMetrics, WatchOutput, WatchRefusal, WatchRequest, WatchResponse, WatchResponses,
-    WatchStep, WatchStream,
+    EVENT_LOG_BYTES_MAX, EventMemory, HistoryPart, HistoryRead, RangeWatch, WatchCreated,
+    WatchError, WatchMetrics, WatchOutput, WatchRefusal, WatchRequest, WatchResponse,
+    WatchResponses, WatchStep, WatchStream,
 };

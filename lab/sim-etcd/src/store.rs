@@ -43,8 +43,9 @@ const REPLACEMENT_FILE: &str = "engine.defrag";
 /// One process in this many keeps all values in memory.
 const CACHING_ALL: u64 = 4;
 
-/// The others keep less than this many bytes, down to none. A run has some dozen short values.
-const VALUE_CACHE_BYTES_MAX: u64 = 512;
+/// The others cache less than this many bytes, down to none. A run has some dozen short values,
+/// each of which takes about 200 bytes in the cache.
+const VALUE_CACHE_BYTES_MAX: u64 = 16 << 10;
 
 /// One process in this many defragments its file, some time after its start.
 const DEFRAGMENTING: u64 = 3;
@@ -174,7 +175,7 @@ fn draw_options(seed: u64) -> Options {
     let mut choices = Choices::of_seed(seed);
     let mut options = BASE_OPTIONS;
     if choices.below(CACHING_ALL) != 0 {
-        options.evicted_value_bytes_min = 1;
+        options.out_of_line_bytes_min = 1;
         options.value_cache_bytes = choices.below(VALUE_CACHE_BYTES_MAX) >> choices.below(10);
     }
     if choices.below(DEFRAGMENTING) == 0 {

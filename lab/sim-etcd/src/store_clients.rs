@@ -108,7 +108,7 @@ pub struct StoreClients {
     puts: u64,
     reads: u64,
     compactions: u64,
-    evictions: u64,
+    cache_misses: u64,
     defragmentations: u64,
     /// Up to which revision the store's past has been recorded.
     observed_to: i64,
@@ -250,7 +250,7 @@ impl StoreClients {
             puts: 0,
             reads: 0,
             compactions: 0,
-            evictions: 0,
+            cache_misses: 0,
             defragmentations: 0,
             observed_to: 1,
             summary: None,
@@ -277,10 +277,10 @@ impl StoreClients {
         self.compactions
     }
 
-    /// How many values the processes that ran at the end had evicted.
+    /// How many values the processes that ran at the end had read from their engines.
     #[must_use]
-    pub fn evictions(&self) -> u64 {
-        self.evictions
+    pub fn cache_misses(&self) -> u64 {
+        self.cache_misses
     }
 
     /// How many defragmentations they had ended.
@@ -633,7 +633,7 @@ impl Clients<StoreApplication> for StoreClients {
         for member in members {
             let machine = world.machine(member).expect("all have settled, so all live");
             let reader = machine.reader().clone();
-            self.evictions += reader.read().value_cache().evictions;
+            self.cache_misses += reader.read().value_cache().misses;
             self.defragmentations += reader.defragment_status().ended;
             let contents = match StoreClients::contents(&reader) {
                 // This may be the first read of a corrupted value.

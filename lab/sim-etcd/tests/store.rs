@@ -33,7 +33,7 @@ fn histories_are_linearizable_with_random_faults() {
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(80);
     let mut faults = FaultCounts::default();
     let (mut puts, mut reads, mut compactions) = (0, 0, 0);
-    let (mut evictions, mut defragmentations) = (0, 0);
+    let (mut cache_misses, mut defragmentations) = (0, 0);
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
@@ -49,15 +49,15 @@ fn histories_are_linearizable_with_random_faults() {
         puts += clients.puts();
         reads += clients.reads();
         compactions += clients.compactions();
-        evictions += clients.evictions();
+        cache_misses += clients.cache_misses();
         defragmentations += clients.defragmentations();
     }
     println!("{seeds} seeds, {puts} puts, {reads} reads, {compactions} compactions; {faults}");
-    println!("{evictions} evictions, {defragmentations} defragmentations");
+    println!("{cache_misses} cache misses, {defragmentations} defragmentations");
     if seeds < 80 {
         return;
     }
-    assert!(puts > 0 && reads > 0 && compactions > 0 && evictions > 0 && defragmentations > 0);
+    assert!(puts > 0 && reads > 0 && compactions > 0 && cache_misses > 0 && defragmentations > 0);
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
         // A fault that is still missing gets runs of its own, with the restarts that reveal it.
         for seed in 0..40 {

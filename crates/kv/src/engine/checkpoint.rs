@@ -15,6 +15,7 @@ use bytes::{Buf, Bytes};
 use redb::StorageBackend;
 
 use super::value_log::{BLOCK_BYTES, Folder, failed_sync};
+use super::written::FileKind;
 use super::{EngineError, io_error};
 
 /// The beginning of a checkpoint's file name. Its number follows in hexadecimal.
@@ -173,6 +174,7 @@ impl CheckpointFile {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
         if !bytes.is_empty() {
             self.handle.write(self.checkpoint.bytes, bytes).map_err(io_error)?;
+            FileKind::Checkpoint.count_write(bytes.len());
         }
         self.checkpoint.bytes += bytes.len() as u64;
         self.checkpoint.crc = crc32c::crc32c_append(self.checkpoint.crc, bytes);

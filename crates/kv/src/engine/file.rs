@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::closer::LastHandle;
 use super::redb_engine::RedbEngine;
 use super::value_log::{Folder, SUSPECT};
+use super::written::FileKind;
 use super::{EngineError, Storage};
 
 /// The value log's folder, next to the engine's file.
@@ -252,7 +253,7 @@ fn open_backend(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = Arc::new(options.open(path)?);
     let backend = FileBackend::new(file.try_clone()?).map_err(std::io::Error::other)?;
-    Ok(Box::new(InPieces::of_file(backend, file)))
+    Ok(Box::new(InPieces { kind: Some(FileKind::Table), ..InPieces::of_file(backend, file) }))
 }
 
 /// The target time for the bytes of one sync. The log's syncs queue behind it, so a longer one
@@ -301,6 +302,8 @@ struct InPieces<B> {
     piece_bytes_max: u64,
     /// A moving average of the time that small syncs take, in microseconds.
     latency_us: AtomicU64,
+    /// What the written bytes count as; `None` if the caller counts them.
+    kind: Option<FileKind>,
     /// Declared last, because it must be dropped after `backend`.
     _file: LastHandle,
 }
@@ -313,6 +316,7 @@ impl<B> InPieces<B> {
             piece_bytes: PIECE_BYTES_MIN.into(),
             piece_bytes_max,
             latency_us: 0.into(),
+            kind: None,
             _file: LastHandle::default(),
         }
     }
@@ -353,6 +357,9 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.backend.write(offset, data)?;
+        if let Some(kind) = self.kind {
+            kind.count_write(data.len());
+        }
         let bytes = data.len() as u64;
         let unsynced = self.unsynced.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if unsynced < self.piece_bytes.load(Ordering::Relaxed) {

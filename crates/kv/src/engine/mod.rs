@@ -17,6 +17,7 @@ pub(crate) mod redb_engine;
 pub(crate) mod table_stats;
 pub(crate) mod usage;
 pub(crate) mod value_log;
+pub(crate) mod written;
 
 use std::io;
 use std::sync::Arc;
@@ -264,6 +265,21 @@ pub enum EngineError {
     /// The metadata contradict the rows.
     #[error("the store's metadata contradict its rows ({0}); {REMEDY}")]
     Meta(String),
+    /// The index of keys does not fit into [its memory](crate::Options::index_bytes_max).
+    #[error(
+        "not enough memory: the index of keys needs about {needed} MiB, but this member has only \
+         {available} MiB for it; give the member {more} MiB more, which leaves room to grow, and \
+         raise --memory-limit if it is set",
+        needed = .needed_bytes.div_ceil(1 << 20),
+        available = .available_bytes >> 20,
+        more = .needed_bytes.saturating_mul(3).saturating_sub(*.available_bytes) >> 20
+    )]
+    OutOfMemory {
+        /// The memory that the index needs. With a snapshot, this covers the old and the new index.
+        needed_bytes: u64,
+        /// The memory that it may take.
+        available_bytes: u64,
+    },
     /// The file's format is unknown.
     #[error(
         "the store's file has format {0}, this build knows {known}; run a build that knows it",
@@ -293,6 +309,7 @@ impl EngineError {
             EngineError::NoSpace(_)
             | EngineError::Io(_)
             | EngineError::Unavailable
+            | EngineError::OutOfMemory { .. }
             | EngineError::Format(_) => false,
         }
     }

@@ -25,6 +25,7 @@ use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
 use super::usage::Usage;
 use super::value_log::{Appender, ReadAhead, Segments, StoredRow, ValueLog};
+use super::written::FileKind;
 use super::{
     Engine, EngineError, FoundRow, Meta, Next, Removed, Snapshot, Table, Transaction, Visit,
     io_error,
@@ -174,6 +175,21 @@ impl RedbEngine {
         log: Arc<ValueLog>,
     ) -> Result<RedbEngine, EngineError> {
         RedbEngine::open_if(file, log, |_, _| Ok(()))
+    }
+
+    /// Like [`Engine::begin`], but what the transaction adds to the value log counts as `kind`.
+    pub(crate) fn begin_as(&self, kind: FileKind) -> Result<Box<dyn Transaction>, EngineError> {
+        guarded(|| match self.access {
+            Access::Write => {
+                let transaction = Guarded::new(begin_write(&self.database)?);
+                let (values, committed) = (Arc::clone(&self.values), self.values.lock());
+                let appender = Appender::new(Arc::clone(&values.log), committed.head, kind);
+                let usage = committed.usage.clone();
+                let transaction = RedbTransaction { transaction, values, appender, usage };
+                Ok(Box::new(transaction) as Box<dyn Transaction>)
+            }
+            Access::Read => Err(EngineError::Unavailable),
+        })
     }
 
     /// Writes an empty store.
@@ -347,17 +363,7 @@ impl Engine for RedbEngine {
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError> {
-        guarded(|| match self.access {
-            Access::Write => {
-                let transaction = Guarded::new(begin_write(&self.database)?);
-                let (values, committed) = (Arc::clone(&self.values), self.values.lock());
-                let appender = Appender::new(Arc::clone(&values.log), committed.head);
-                let usage = committed.usage.clone();
-                let transaction = RedbTransaction { transaction, values, appender, usage };
-                Ok(Box::new(transaction) as Box<dyn Transaction>)
-            }
-            Access::Read => Err(EngineError::Unavailable),
-        })
+        self.begin_as(FileKind::ValueLog)
     }
 
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError> {

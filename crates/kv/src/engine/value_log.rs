@@ -20,6 +20,7 @@ use redb::StorageBackend;
 
 use super::checkpoint::CheckpointFiles;
 use super::pointer::{Location, Pointer};
+use super::written::FileKind;
 use super::{EngineError, io_error};
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowError, RowKey, RowView, checksum, unseal};
 use crate::index::key_index::Content;
@@ -426,15 +427,17 @@ pub(crate) struct Appender {
     buffer: Vec<u8>,
     /// Whether rows were appended since the last sync.
     is_dirty: bool,
+    /// What the written bytes count as.
+    kind: FileKind,
 }
 
 impl Appender {
     /// Continues the segment `head`, if it still exists.
-    pub(crate) fn new(log: Arc<ValueLog>, head: Option<u64>) -> Appender {
+    pub(crate) fn new(log: Arc<ValueLog>, head: Option<u64>, kind: FileKind) -> Appender {
         let head = head.and_then(|number| Some((number, Arc::clone(log.lock().get(&number)?))));
         let end = head.as_ref().map_or(0, |(_, segment)| segment.bytes());
         let offset = end.next_multiple_of(BLOCK_BYTES);
-        Appender { log, head, offset, buffer: Vec::new(), is_dirty: false }
+        Appender { log, head, offset, buffer: Vec::new(), is_dirty: false, kind }
     }
 
     pub(crate) fn head(&self) -> Option<u64> {
@@ -474,6 +477,7 @@ impl Appender {
     fn write(&mut self, bytes: usize) -> Result<(), EngineError> {
         let (segment, end) = (self.segment(), self.offset + bytes as u64);
         segment.file.write(self.offset, &self.buffer[..bytes]).map_err(io_error)?;
+        self.kind.count_write(bytes);
         let grown = end - segment.bytes.swap(end, Ordering::Relaxed);
         self.log.bytes.fetch_add(grown, Ordering::Relaxed);
         self.buffer.drain(..bytes);

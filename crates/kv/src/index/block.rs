@@ -26,6 +26,8 @@ pub(crate) struct Summary {
     pub(crate) leased: u64,
     /// The newest revision of any of the keys.
     pub(crate) changed: i64,
+    /// About how much memory the keys take once they are decoded, in bytes.
+    pub(crate) footprint: u64,
 }
 
 /// A block that has been split off a checkpoint. Its keys are still encoded.
@@ -33,8 +35,8 @@ pub(crate) struct Block {
     pub(crate) summary: Summary,
     pub(crate) first_key: Bytes,
     records: Bytes,
-    /// Values from this length on are decoded as evicted.
-    evicted_bytes_min: usize,
+    /// Values from this length on are decoded as out of line.
+    out_of_line_bytes_min: usize,
 }
 
 impl Block {
@@ -44,7 +46,7 @@ impl Block {
     pub(crate) fn encode<'a>(
         records: impl Iterator<Item = &'a KeyIndex>,
         revision: i64,
-        evicted_bytes_min: usize,
+        out_of_line_bytes_min: usize,
         out: &mut BytesMut,
     ) -> Option<&'a [u8]> {
         let (mut body, mut summary) = (BytesMut::with_capacity(BLOCK_BYTES), Summary::default());
@@ -65,19 +67,22 @@ impl Block {
             signed(&mut body, fields.version());
             signed(&mut body, fields.lease());
             unsigned(&mut body, fields.value_bytes() as u64);
-            let value = fields.value().filter(|value| value.len() < evicted_bytes_min);
+            let value = fields.value().filter(|value| value.len() < out_of_line_bytes_min);
             field(&mut body, value.unwrap_or_default());
             summary.keys += 1;
             summary.live += u64::from(!newest.tombstone);
             summary.leased += u64::from(fields.lease() != 0);
             summary.changed = summary.changed.max(newest.revision.main);
+            summary.footprint += record.footprint();
             if body.len() >= BLOCK_BYTES {
                 break;
             }
         }
         if let Some(first) = first {
-            let Summary { keys, live, leased, changed } = summary;
-            [keys, live, leased, changed as u64].into_iter().for_each(|it| unsigned(out, it));
+            let Summary { keys, live, leased, changed, footprint } = summary;
+            for number in [keys, live, leased, changed as u64, footprint] {
+                unsigned(out, number);
+            }
             field(out, first);
             field(out, &body);
         }
@@ -85,18 +90,22 @@ impl Block {
     }
 
     /// Takes the first block of `bytes`.
-    pub(crate) fn split(bytes: &mut Bytes, evicted_bytes_min: usize) -> Result<Block, DecodeError> {
+    pub(crate) fn split(
+        bytes: &mut Bytes,
+        out_of_line_bytes_min: usize,
+    ) -> Result<Block, DecodeError> {
         let mut reader = Reader::new(bytes, COMMAND_VERSION, |field| bytes.slice_ref(field))?;
         let summary = Summary {
             keys: reader.unsigned()?,
             live: reader.unsigned()?,
             leased: reader.unsigned()?,
             changed: reader.unsigned()? as i64,
+            footprint: reader.unsigned()?,
         };
         let (first_key, records) = (reader.field()?, reader.field()?);
         let taken = bytes.len() - reader.remaining();
         bytes.advance(taken);
-        Ok(Block { summary, first_key, records, evicted_bytes_min })
+        Ok(Block { summary, first_key, records, out_of_line_bytes_min })
     }
 
     /// Appends the block's keys to `records`.
@@ -117,7 +126,7 @@ impl Block {
             let (lease, value_bytes) = (reader.signed()?, reader.unsigned()? as usize);
             let row = RowView { key: &key, create, main, version, value: reader.slice()?, lease };
             let newest = versions.pop().ok_or(DecodeError::Short)?;
-            let record = KeyIndex::uncached(newest, &row, value_bytes, self.evicted_bytes_min);
+            let record = KeyIndex::sized(newest, &row, value_bytes, self.out_of_line_bytes_min);
             records.push(record.after(versions.drain(..)));
         }
         reader.finish()

@@ -12,11 +12,11 @@ use crate::data::row::RowView;
 
 /// Rows are collected up to at least this many bytes before a merge. That keeps the number of
 /// merges low, and is little memory for a store with so many rows.
-const MERGE_BYTES_MIN: usize = 32 << 20;
+const MERGE_BYTES_MIN: u64 = 16 << 20;
 
-/// Rows are merged once they amount to the merged bytes divided by this number. Each merge moves
+/// Rows are merged once they amount to the index's memory divided by this number. Each merge moves
 /// all keys, so the size of merges must grow with the index.
-const MERGE_PART: usize = 4;
+const MERGE_PART: u64 = 4;
 
 /// Runs of up to this many rows are sorted by their whole keys.
 const SHORT_RUN: usize = 16;
@@ -27,37 +27,42 @@ pub(crate) struct Bulk {
     /// One record per row, in revision order.
     rows: Vec<KeyIndex>,
     /// The memory that `rows` take.
-    bytes: usize,
-    /// The sum of `bytes` over all earlier merges.
-    merged_bytes: usize,
+    bytes: u64,
+    /// The memory of the index after the last merge.
+    merged_bytes: u64,
+    /// The memory for the index and the rows together. Merges get smaller as the index nears it.
+    pub(crate) bytes_max: Option<u64>,
 }
 
 impl Bulk {
     pub(crate) fn add(&mut self, version_id: VersionId, row: &RowView<'_>) {
         let deletion = RowView { key: row.key, ..RowView::default() };
-        self.bytes += size_of::<KeyIndex>() + row.key.len() + row.value.len();
-        self.rows
-            .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
+        self.push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
     /// Adds a put without its value, which has `value_bytes` bytes.
-    pub(crate) fn add_evicted(
+    pub(crate) fn add_out_of_line(
         &mut self,
         version_id: VersionId,
         row: &RowView<'_>,
         value_bytes: usize,
     ) {
-        self.bytes += size_of::<KeyIndex>() + row.key.len();
-        self.rows.push(KeyIndex::evicted(version_id, row, value_bytes));
+        self.push(KeyIndex::out_of_line(version_id, row, value_bytes));
+    }
+
+    fn push(&mut self, record: KeyIndex) {
+        self.bytes += record.footprint();
+        self.rows.push(record);
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes >= MERGE_BYTES_MIN.max(self.merged_bytes / MERGE_PART)
+        // A merge holds a second copy of the rows' records.
+        let fitting = self.bytes_max.unwrap_or(u64::MAX).saturating_sub(self.merged_bytes) / 2;
+        self.bytes >= MERGE_BYTES_MIN.max(fitting.min(self.merged_bytes / MERGE_PART))
     }
 
     /// Moves the collected rows into the index. They must be newer than all versions in it.
     pub(crate) fn merge<const MAX: usize>(&mut self, keys: &mut MvccIndex<MAX>) {
-        self.merged_bytes += std::mem::take(&mut self.bytes);
         let order = order(&self.rows);
         let mut records: Vec<KeyIndex> = Vec::new();
         for at in order {
@@ -69,6 +74,7 @@ impl Bulk {
         }
         self.rows.clear();
         keys.merge(records);
+        (self.bytes, self.merged_bytes) = (0, keys.footprint());
     }
 }
 

@@ -13,6 +13,7 @@
 //! Invariants:
 //! 1. There are no words, or they are laid out as above.
 
+use super::footprint::allocation;
 use super::key_index::{VersionId, pack_sub, unpack};
 use crate::data::row::Revision;
 
@@ -53,6 +54,11 @@ impl ColdFields {
             self.resize(0);
         }
         (self.words[0], self.words[1]) = halves(lease);
+    }
+
+    /// The memory of the allocation.
+    pub(crate) fn footprint(&self) -> u64 {
+        allocation(size_of_val(&*self.words))
     }
 
     /// The older versions, the oldest first.

@@ -1,15 +1,17 @@
 //! One key and its versions in memory.
 //!
-//! The newest value shares one allocation with the key. Older versions keep only their ID.
+//! A short newest value is *inline*: it shares one allocation with the key. Of a longer one, which
+//! is *out of line*, the record keeps only the length. Older versions keep only their ID.
 //!
 //! Invariants:
 //! 1. Revisions ascend from the oldest to the newest.
 //! 2. A tombstone has neither value nor version, create revision or lease.
-//! 3. An evicted value is never taken from here.
+//! 3. An out-of-line value is never taken from here.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
 use super::cold_fields::ColdFields;
+use super::footprint::{LEASE_SLOT_BYTES, SHARING_BYTES, SLOT_BYTES, allocation};
 use crate::data::api::KeyValue;
 use crate::data::row::{Revision, RowView, SUB_END};
 
@@ -39,45 +41,32 @@ pub(crate) struct KeyIndex {
     create: i64,
     version: i64,
     pair: Pair,
-    /// The length of the newest value, even if it is evicted.
+    /// The length of the newest value, even if it is out of line.
     value_bytes: u32,
     /// The sub-revision and the tombstone bit.
     sub: u32,
     cold: ColdFields,
 }
 
-/// The key followed by the newest value, in one allocation.
 #[derive(Debug)]
 enum Pair {
-    Resident(Bytes),
-    /// From its first eviction on, the key stays where it is. Keys that were allocated again and
-    /// again would scatter over the heap, and pin the free space between values.
-    Evictable {
-        key: Box<[u8]>,
-        loaded: Option<Box<Bytes>>,
-    },
+    /// The key followed by the newest value, in one allocation.
+    Inline(Bytes),
+    /// The key of an out-of-line value.
+    Key(Box<[u8]>),
 }
 
 impl Default for Pair {
     fn default() -> Pair {
-        Pair::Resident(Bytes::new())
+        Pair::Inline(Bytes::new())
     }
 }
 
 impl Pair {
     fn loaded(&self) -> Option<&Bytes> {
         match self {
-            Pair::Resident(pair) => Some(pair),
-            Pair::Evictable { loaded, .. } => loaded.as_deref(),
-        }
-    }
-
-    /// The buffer for key and value. It is empty if the value was evicted, and the caller must fill
-    /// it.
-    fn slot(&mut self) -> &mut Bytes {
-        match self {
-            Pair::Resident(pair) => pair,
-            Pair::Evictable { loaded, .. } => loaded.get_or_insert_default(),
+            Pair::Inline(pair) => Some(pair),
+            Pair::Key(_) => None,
         }
     }
 }
@@ -85,10 +74,10 @@ impl Pair {
 /// The version that a key had at some revision.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Found<'a> {
-    /// The newest version, whose value is in memory.
+    /// The newest version, whose value is inline.
     Newest(&'a KeyIndex),
     /// The newest version, whose value must be looked up.
-    Evicted(&'a KeyIndex),
+    OutOfLine(&'a KeyIndex),
     /// An older version, whose whole content must be looked up.
     Older(Revision),
 }
@@ -112,34 +101,33 @@ impl KeyIndex {
 
     pub(crate) fn key(&self) -> &[u8] {
         match &self.pair {
-            Pair::Resident(pair) => &pair[..pair.len() - self.value_bytes()],
-            Pair::Evictable { key, .. } => key,
+            Pair::Inline(pair) => &pair[..pair.len() - self.value_bytes()],
+            Pair::Key(key) => key,
         }
     }
 
-    /// A record whose value, of `value_bytes` bytes, is not loaded.
-    pub(crate) fn evicted(
+    /// A record whose value, of `value_bytes` bytes, is out of line.
+    pub(crate) fn out_of_line(
         version_id: VersionId,
         row: &RowView<'_>,
         value_bytes: usize,
     ) -> KeyIndex {
-        let pair = Pair::Evictable { key: row.key.into(), loaded: None };
-        let mut record = KeyIndex { pair, ..KeyIndex::default() };
+        let mut record = KeyIndex { pair: Pair::Key(row.key.into()), ..KeyIndex::default() };
         record.set_fields(version_id, row, value_bytes);
         record
     }
 
-    /// A record that adds nothing to the value cache. It keeps the value only if `row` has it, and
-    /// it is too short to count there.
-    pub(crate) fn uncached(
+    /// A record for a value of `value_bytes` bytes. The value is inline if `row` has it, and it is
+    /// shorter than `out_of_line_bytes_min`.
+    pub(crate) fn sized(
         version_id: VersionId,
         row: &RowView<'_>,
         value_bytes: usize,
-        evicted_bytes_min: usize,
+        out_of_line_bytes_min: usize,
     ) -> KeyIndex {
-        match row.value.len() == value_bytes && value_bytes < evicted_bytes_min {
+        match row.value.len() == value_bytes && value_bytes < out_of_line_bytes_min {
             true => KeyIndex::new(version_id, row),
-            false => KeyIndex::evicted(version_id, row, value_bytes),
+            false => KeyIndex::out_of_line(version_id, row, value_bytes),
         }
     }
 
@@ -149,24 +137,21 @@ impl KeyIndex {
         self
     }
 
-    pub(crate) fn is_evicted(&self) -> bool {
+    pub(crate) fn is_out_of_line(&self) -> bool {
         self.pair.loaded().is_none()
     }
 
-    /// Frees the newest value.
-    pub(crate) fn evict(&mut self) {
-        match &mut self.pair {
-            Pair::Evictable { loaded, .. } => *loaded = None,
-            Pair::Resident(_) => {
-                self.pair = Pair::Evictable { key: self.key().into(), loaded: None }
-            }
-        }
-    }
-
-    /// Puts the evicted value back.
-    pub(crate) fn load(&mut self, value: &[u8]) {
-        assert!(self.is_evicted() && self.value_bytes() == value.len(), "record: another value");
-        *self.pair.slot() = [self.key(), value].concat().into();
+    /// The memory that this key takes, in bytes. It includes the copy that its lease holds.
+    pub(crate) fn footprint(&self) -> u64 {
+        let pair = match &self.pair {
+            Pair::Inline(pair) => allocation(pair.len()) + SHARING_BYTES,
+            Pair::Key(key) => allocation(key.len()),
+        };
+        let in_lease = match self.lease() {
+            0 => 0,
+            _ => LEASE_SLOT_BYTES + allocation(self.key().len()),
+        };
+        SLOT_BYTES + pair + self.cold.footprint() + in_lease
     }
 
     pub(crate) fn value_bytes(&self) -> usize {
@@ -190,12 +175,12 @@ impl KeyIndex {
         self.version
     }
 
-    /// The newest value; `None` if it is evicted.
+    /// The newest value; `None` if it is out of line.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         self.pair.loaded().map(|pair| &pair[pair.len() - self.value_bytes()..])
     }
 
-    /// Whether the newest version has the row's content. An evicted value has only a length.
+    /// Whether the newest version has the row's content. An out-of-line value has only a length.
     pub(crate) fn matches(&self, row: &RowView<'_>) -> bool {
         (self.create, self.version, self.lease()) == (row.create, row.version, row.lease)
             && self.value_bytes() == row.value.len()
@@ -220,28 +205,36 @@ impl KeyIndex {
         }
     }
 
-    /// Adds a version. Returns the content of the superseded one, without its value if that is
-    /// evicted.
-    pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
-        let (create, version, lease) = (self.create, self.version, self.lease());
-        let mut value = std::mem::take(self.pair.slot());
-        value.advance(value.len().saturating_sub(self.value_bytes()));
-        self.overwrite(version_id, row);
-        Content { create, version, value, lease }
+    /// The content that the next version will supersede, without its value if that is out of line.
+    pub(crate) fn superseded(&self) -> Content {
+        if !self.is_out_of_line() {
+            return self.content();
+        }
+        let KeyIndex { create, version, .. } = *self;
+        Content { create, version, value: Bytes::new(), lease: self.lease() }
     }
 
-    /// Like [`KeyIndex::push`], but discards the superseded content, so that its buffer can be
-    /// reused.
+    /// Adds a version with an inline value.
     pub(crate) fn overwrite(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.supersede(version_id);
         self.replace(version_id, row);
     }
 
     /// Like [`KeyIndex::overwrite`], but keeps only the value's length.
-    pub(crate) fn overwrite_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
+    pub(crate) fn overwrite_out_of_line(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.supersede(version_id);
-        self.evict();
+        if !self.is_out_of_line() {
+            self.pair = Pair::Key(row.key.into());
+        }
         self.set_fields(version_id, row, row.value.len());
+    }
+
+    /// Like [`KeyIndex::overwrite`], and returns the superseded content.
+    #[cfg(test)]
+    pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
+        let before = self.superseded();
+        self.overwrite(version_id, row);
+        before
     }
 
     fn supersede(&mut self, by: VersionId) {
@@ -250,12 +243,13 @@ impl KeyIndex {
         self.cold.push(newest);
     }
 
-    /// Adds a tombstone. Returns the same as [`KeyIndex::push`].
+    /// Adds a tombstone. Returns the [superseded](KeyIndex::superseded) content.
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
-        let before = self.push(version_id, &RowView { key: &key, ..RowView::default() });
-        // A tombstone is never evicted, so one copy of its key is enough.
-        self.pair = Pair::Resident(key);
+        let before = self.superseded();
+        self.supersede(version_id);
+        self.set_fields(version_id, &RowView::default(), 0);
+        self.pair = Pair::Inline(key);
         before
     }
 
@@ -275,14 +269,17 @@ impl KeyIndex {
     /// Sets the newest version. Reuses the buffer if its length fits and no reader shares it.
     fn replace(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.set_fields(version_id, row, row.value.len());
-        let pair = self.pair.slot();
-        *pair = match std::mem::take(pair).try_into_mut() {
-            Ok(mut unshared) if unshared.len() == row.key.len() + row.value.len() => {
+        let old = match std::mem::take(&mut self.pair) {
+            Pair::Inline(pair) => pair.try_into_mut().ok(),
+            Pair::Key(_) => None,
+        };
+        self.pair = Pair::Inline(match old {
+            Some(mut unshared) if unshared.len() == row.key.len() + row.value.len() => {
                 unshared[row.key.len()..].copy_from_slice(row.value);
                 unshared.freeze()
             }
             _ => [row.key, row.value].concat().into(),
-        };
+        });
     }
 
     fn set_fields(&mut self, version_id: VersionId, row: &RowView<'_>, value_bytes: usize) {
@@ -299,7 +296,8 @@ impl KeyIndex {
     /// The key's version after the change `revision`; `None` if the key did not exist then.
     pub(crate) fn find(&self, revision: Revision) -> Option<Found<'_>> {
         if self.newest().revision <= revision {
-            let found = if self.is_evicted() { Found::Evicted(self) } else { Found::Newest(self) };
+            let found =
+                if self.is_out_of_line() { Found::OutOfLine(self) } else { Found::Newest(self) };
             return self.is_live().then_some(found);
         }
         let version_id = self.cold.at(revision)?;
@@ -438,18 +436,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_stays_in_place_while_its_values_come_and_go() {
+    fn a_value_may_change_between_inline_and_out_of_line() {
         assert_eq!(size_of::<Pair>(), size_of::<Bytes>(), "the second form costs no memory");
         let row = |value| RowView { key: b"key", value, version: 1, ..RowView::default() };
         let mut record = KeyIndex::new(unpack(2, 0), &row(b"first"));
-        record.evict();
-        let address = record.key().as_ptr();
-        record.load(b"first");
-        assert_eq!(record.push(unpack(3, 0), &row(b"second")).value, "first");
-        assert_eq!((record.key().as_ptr(), record.value()), (address, Some(&b"second"[..])));
-        record.overwrite_evicted(unpack(4, 0), &row(b"the third"));
-        assert_eq!((record.key().as_ptr(), record.value_bytes()), (address, 9));
-        assert_eq!(record.delete(unpack(5, SUB_END)).value, "");
-        assert_eq!((record.key(), record.value()), (&b"key"[..], Some(&[][..])));
+        record.overwrite_out_of_line(unpack(3, 0), &row(b"second"));
+        assert_eq!((record.key(), record.value(), record.value_bytes()), (&b"key"[..], None, 6));
+        let place = record.key().as_ptr();
+        record.overwrite_out_of_line(unpack(4, 0), &row(b"the third"));
+        assert_eq!((record.key().as_ptr(), record.value_bytes()), (place, 9));
+        record.overwrite(unpack(5, 0), &row(b"last"));
+        assert_eq!((record.key(), record.value()), (&b"key"[..], Some(&b"last"[..])));
     }
 }

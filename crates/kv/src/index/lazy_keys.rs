@@ -4,7 +4,8 @@
 //! number. The engine's writer decodes the unused chunks in the background.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::block::Block;
 use super::hints::Hints;
@@ -35,6 +36,9 @@ struct Encoded {
     block: Block,
     /// The rows after the checkpoint, in revision order.
     tail: Vec<KeyIndex>,
+    /// The index has counted the footprints of the block and of the rows. Decoding adds here how
+    /// much more the records really take.
+    correction: Arc<AtomicI64>,
 }
 
 impl LazyKeys {
@@ -42,9 +46,9 @@ impl LazyKeys {
         LazyKeys { decoded: Keys::of(records).into(), encoded: Mutex::new(None), encoded_len: 0 }
     }
 
-    pub(super) fn encoded(block: Block) -> LazyKeys {
+    pub(super) fn encoded(block: Block, correction: Arc<AtomicI64>) -> LazyKeys {
         let encoded_len = block.summary.keys as usize;
-        let encoded = Mutex::new(Some(Box::new(Encoded { block, tail: Vec::new() })));
+        let encoded = Mutex::new(Some(Box::new(Encoded { block, tail: Vec::new(), correction })));
         LazyKeys { decoded: OnceLock::new(), encoded, encoded_len }
     }
 
@@ -73,7 +77,9 @@ impl LazyKeys {
     #[cold]
     fn decode(&self) -> Keys {
         let encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Encoded { block, tail } = *encoded.expect("keys: they are encoded or decoded");
+        let Encoded { block, tail, correction } =
+            *encoded.expect("keys: they are encoded or decoded");
+        let counted = block.summary.footprint + tail.iter().map(KeyIndex::footprint).sum::<u64>();
         let mut records = Vec::with_capacity(self.encoded_len);
         block.decode(&mut records).expect("keys: a block with a valid checksum decodes");
         for row in tail {
@@ -82,6 +88,8 @@ impl LazyKeys {
                 Err(at) => records.insert(at, row),
             }
         }
+        let footprint: u64 = records.iter().map(KeyIndex::footprint).sum();
+        correction.fetch_add(footprint as i64 - counted as i64, Ordering::Relaxed);
         Keys::of(records)
     }
 }

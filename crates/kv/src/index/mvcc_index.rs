@@ -9,10 +9,12 @@
 //! 3. The hints of a chunk match its keys, and the separators' hints match the separators.
 //! 4. `live` is the number of the chunk's keys that exist. No key of a chunk has changed after the
 //!    revision `changed`.
-//! 5. A chunk whose `evicted_at` equals `changed` has no value to evict.
-//! 6. A chunk that is still encoded has no value to evict, and no key with a lease.
+//! 5. A chunk that is still encoded has no key with a lease.
+//! 7. Once all chunks are decoded, the index's footprint is the sum of its records' footprints.
 
 use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 
@@ -39,6 +41,35 @@ pub(crate) struct MvccIndex<const MAX: usize = CHUNK_KEYS> {
     separators: Vec<Box<[u8]>>,
     /// Hints for all separators but the first, which may be out of order.
     separator_hints: Hints,
+    footprint: Footprint,
+}
+
+/// The running sum of the records' memory, in bytes (invariant 7).
+#[derive(Default)]
+struct Footprint {
+    /// An encoded chunk counts with an estimate of what it will take, so that a start knows at once
+    /// whether the index fits.
+    counted: i64,
+    /// The error of those estimates. It is shared, because readers decode chunks too.
+    correction: Arc<AtomicI64>,
+}
+
+impl Footprint {
+    fn add(&mut self, record: &KeyIndex) {
+        self.counted += record.footprint() as i64;
+    }
+
+    fn remove(&mut self, record: &KeyIndex) {
+        self.counted -= record.footprint() as i64;
+    }
+
+    /// Changes a record, and counts by how much it grows or shrinks.
+    fn track<T>(&mut self, record: &mut KeyIndex, change: impl FnOnce(&mut KeyIndex) -> T) -> T {
+        self.remove(record);
+        let result = change(record);
+        self.add(record);
+        result
+    }
 }
 
 struct Chunk {
@@ -47,9 +78,6 @@ struct Chunk {
     live: u64,
     /// No key has changed after this revision.
     changed: i64,
-    /// The value of `changed` when the chunk last had no value to evict. It lets eviction skip the
-    /// chunk (invariant 5).
-    evicted_at: Option<i64>,
 }
 
 /// A position in the index: at, or just before, this record of this chunk.
@@ -61,19 +89,26 @@ pub(crate) struct Cursor {
 
 impl<const MAX: usize> MvccIndex<MAX> {
     pub(crate) fn new() -> MvccIndex<MAX> {
-        MvccIndex { chunks: Vec::new(), separators: Vec::new(), separator_hints: Hints::default() }
+        MvccIndex::of_blocks(Vec::new())
     }
 
     /// An index of a checkpoint's blocks, which must ascend.
     pub(crate) fn of_blocks(blocks: Vec<Block>) -> MvccIndex<MAX> {
         let separators: Vec<Box<[u8]>> = blocks.iter().map(|it| it.first_key[..].into()).collect();
         let separator_hints = Hints::of(separators.iter().skip(1).map(|separator| &**separator));
-        let chunks = blocks.into_iter().map(Chunk::encoded).collect();
-        MvccIndex { chunks, separators, separator_hints }
+        let counted = blocks.iter().map(|block| block.summary.footprint as i64).sum();
+        let footprint = Footprint { counted, correction: Arc::default() };
+        let chunks = blocks.into_iter().map(|block| Chunk::encoded(block, &footprint)).collect();
+        MvccIndex { chunks, separators, separator_hints, footprint }
     }
 
-    /// Adds the next row after a checkpoint, if possible without decoding its chunk. Its value must
-    /// not count towards the value cache.
+    /// About how much memory the index takes once all its chunks are decoded, in bytes.
+    pub(crate) fn footprint(&self) -> u64 {
+        let Footprint { counted, correction } = &self.footprint;
+        u64::try_from(counted + correction.load(Ordering::Relaxed)).expect("keys invariant 7")
+    }
+
+    /// Adds the next row after a checkpoint, if possible without decoding its chunk.
     pub(crate) fn replay(&mut self, row: KeyIndex) {
         let at = self.chunk_of(row.key());
         if let Some(chunk) = self.chunks.get_mut(at)
@@ -82,7 +117,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             && row.lease() == 0
         {
             chunk.record_change(row.version() != 1, row.is_live(), row.newest().revision.main);
-            chunk.evicted_at = Some(chunk.changed);
+            self.footprint.add(&row);
             return chunk.keys.defer(row);
         }
         match self.find(row.key()) {
@@ -96,8 +131,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.chunks.get(chunk).map(|chunk| chunk.keys.force()).is_some()
     }
 
-    /// The records of all decoded chunks. They include every key with a lease or a cached value
-    /// (invariant 6).
+    /// The records of all decoded chunks. They include every key with a lease (invariant 5).
     pub(crate) fn decoded(&self) -> impl Iterator<Item = &KeyIndex> {
         self.chunks.iter().filter_map(|chunk| chunk.keys.if_decoded()).flat_map(|it| &it.records)
     }
@@ -116,46 +150,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let chunk = &mut self.chunks[cursor.chunk];
         let record = &mut chunk.keys.records[cursor.record];
         let was_live = record.is_live();
-        let result = change(record);
+        let result = self.footprint.track(record, change);
         let (is_live, main) = (record.is_live(), record.newest().revision.main);
         chunk.record_change(was_live, is_live, main);
         result
-    }
-
-    /// Gives a key its evicted value back.
-    pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) {
-        let cursor = self.find(key).expect("keys: a key with an evicted value is in the index");
-        let chunk = &mut self.chunks[cursor.chunk];
-        chunk.keys.records[cursor.record].load(value);
-        chunk.evicted_at = None;
-    }
-
-    /// Calls `evict` on keys from `hand` on, wrapping around, until it returns true or has seen
-    /// them all. The hand may date from before a change of the keys, since its exact position does
-    /// not matter.
-    pub(crate) fn evict(
-        &mut self,
-        hand: &mut Cursor,
-        mut evict: impl FnMut(&mut KeyIndex) -> bool,
-    ) {
-        let chunks = self.chunks.len();
-        // The hand's own chunk comes first and last.
-        for _ in 0..=chunks {
-            hand.chunk %= chunks.max(1);
-            let Some(chunk) = self.chunks.get_mut(hand.chunk) else { return };
-            if chunk.evicted_at != Some(chunk.changed) {
-                if let Some(at) =
-                    chunk.keys.records.iter_mut().skip(hand.record).position(&mut evict)
-                {
-                    hand.record += at + 1;
-                    return;
-                }
-                if hand.record == 0 {
-                    chunk.evicted_at = Some(chunk.changed);
-                }
-            }
-            *hand = Cursor { chunk: hand.chunk + 1, record: 0 };
-        }
     }
 
     /// Inserts a record at the position where [`MvccIndex::find`] did not find its key.
@@ -170,6 +168,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             chunk.keys.records.reserve_exact((MAX / GROWTH).max(1));
         }
         chunk.record_change(false, record.is_live(), record.newest().revision.main);
+        self.footprint.add(&record);
         let hinted = chunk.keys.hints.insert(cursor.record, record.key());
         chunk.keys.records.insert(cursor.record, record);
         if !hinted {
@@ -206,9 +205,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
                 let done = length - here.len();
                 merged.extend(here.by_ref().take(at - done));
                 if place.is_err() {
+                    self.footprint.add(&record);
                     merged.push(record);
                 } else if let Some(mut older) = here.next() {
-                    older.append(record);
+                    self.footprint.track(&mut older, |older| older.append(record));
                     merged.push(older);
                 }
             }
@@ -255,6 +255,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
             }
         }
         assert_eq!(self.separators.len(), self.chunks.len());
+        let recounted: u64 = self.iter().map(KeyIndex::footprint).sum();
+        assert_eq!(self.footprint(), recounted, "keys invariant 7");
     }
 
     pub(crate) fn range(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &KeyIndex> {
@@ -316,7 +318,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let (from, to) = bounds_in_chunk(records.len(), at + start.chunk, start, end);
             for record in &mut records[from..to] {
                 let was_live = record.is_live();
-                change(record);
+                self.footprint.track(record, &mut change);
                 *live = *live + u64::from(record.is_live()) - u64::from(was_live);
                 *changed = (*changed).max(record.newest().revision.main);
             }
@@ -338,11 +340,15 @@ impl<const MAX: usize> MvccIndex<MAX> {
             seen += chunk.keys.records.len();
             end += 1;
             chunk.keys.records.retain_mut(|record| {
-                let remainder = keep(record);
+                let remainder = self.footprint.track(record, &mut keep);
+                if remainder == Remainder::Nothing {
+                    self.footprint.remove(record);
+                }
                 again |= remainder == Remainder::More;
                 remainder != Remainder::Nothing
             });
             if chunk.keys.records.len() < chunk.keys.hints.len() {
+                chunk.keys.records.shrink_to_fit();
                 chunk.rebuild_hints();
             }
             chunk.live = chunk.keys.records.iter().filter(|record| record.is_live()).count() as u64;
@@ -375,10 +381,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
             }
             if length > 0 {
                 let into = &mut self.chunks[at - 1];
+                into.keys.records.reserve_exact(length);
                 into.keys.records.append(&mut chunk.keys.records);
                 into.rebuild_hints();
                 into.live += chunk.live;
-                into.evicted_at = None;
                 into.changed = into.changed.max(chunk.changed);
             }
         }
@@ -413,7 +419,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let hinted = self.separators[1..].iter();
             self.separator_hints = Hints::of(hinted.map(|separator| &**separator));
         }
-        let chunk = Chunk { keys: LazyKeys::of(records), live: 0, changed: 0, evicted_at: None };
+        let chunk = Chunk { keys: LazyKeys::of(records), live: 0, changed: 0 };
         self.chunks.insert(at, chunk);
     }
 
@@ -460,20 +466,20 @@ impl<const MAX: usize> MvccIndex<MAX> {
 }
 
 impl Chunk {
-    fn encoded(block: Block) -> Chunk {
-        let (Summary { live, leased, changed, .. }, keys) =
-            (block.summary, LazyKeys::encoded(block));
+    fn encoded(block: Block, footprint: &Footprint) -> Chunk {
+        let Summary { live, leased, changed, .. } = block.summary;
+        let keys = LazyKeys::encoded(block, Arc::clone(&footprint.correction));
         // Invariant 6.
         if leased > 0 {
             keys.force();
         }
-        Chunk { keys, live, changed, evicted_at: Some(changed) }
+        Chunk { keys, live, changed }
     }
 
     fn of(records: Vec<KeyIndex>) -> Chunk {
         let live = records.iter().filter(|record| record.is_live()).count() as u64;
         let changed = records.iter().map(|record| record.newest().revision.main).max();
-        Chunk { keys: LazyKeys::of(records), live, changed: changed.unwrap_or(0), evicted_at: None }
+        Chunk { keys: LazyKeys::of(records), live, changed: changed.unwrap_or(0) }
     }
 
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
@@ -552,6 +558,61 @@ mod tests {
             Ok(cursor) => drop(keys.change(cursor, |record| record.push(version_id, &row))),
             Err(cursor) => keys.insert(cursor, KeyIndex::new(version_id, &row)),
         }
+    }
+
+    fn record(number: u32, main: i64, version: i64) -> KeyIndex {
+        let key = format!("key {number:08}");
+        let row = RowView { key: key.as_bytes(), create: 1, main, version, value: b"v", lease: 0 };
+        KeyIndex::new(VersionId { revision: Revision { main, sub: 0 }, tombstone: false }, &row)
+    }
+
+    fn index_of(numbers: impl Iterator<Item = u32>) -> MvccIndex {
+        let mut keys: MvccIndex = MvccIndex::new();
+        (1..).zip(numbers).for_each(|(main, number)| keys.replay(record(number, main, 1)));
+        keys
+    }
+
+    #[test]
+    fn the_share_of_a_record_in_its_chunk_is_close_to_what_chunks_allocate() {
+        let assert_close = |keys: &MvccIndex| {
+            let of_chunk = |chunk: &Chunk| {
+                let slots = chunk.keys.records.capacity() * size_of::<KeyIndex>();
+                (size_of::<Chunk>() + slots + chunk.keys.hints.len() * size_of::<u64>()) as u64
+            };
+            let allocated: u64 = keys.chunks.iter().map(of_chunk).sum();
+            let counted = keys.len() * crate::index::footprint::SLOT_BYTES;
+            assert!(counted.abs_diff(allocated) < allocated / 5, "{counted}, {allocated}");
+        };
+        assert_close(&index_of(0..20_000));
+        let mut scattered = index_of((0..20_000).map(|number| number * 7919 % 20_011));
+        assert_close(&scattered);
+        let is_kept = |record: &KeyIndex| record.key().ends_with(b"0");
+        scattered.sweep(None, usize::MAX, |record| match is_kept(record) {
+            true => Remainder::Some,
+            false => Remainder::Nothing,
+        });
+        assert_close(&scattered);
+    }
+
+    #[test]
+    fn encoded_chunks_count_with_what_they_will_take() {
+        let keys = index_of(0..1000);
+        let (mut file, mut after) = (bytes::BytesMut::new(), Bound::Unbounded);
+        while let Some(last) =
+            Block::encode(keys.range((after, Bound::Unbounded)), 1000, 128, &mut file)
+        {
+            after = Bound::Excluded(last);
+        }
+        let (mut file, mut blocks) = (file.freeze(), Vec::new());
+        while !file.is_empty() {
+            blocks.push(Block::split(&mut file, 128).expect("it was just encoded"));
+        }
+        let mut loaded: MvccIndex = MvccIndex::of_blocks(blocks);
+        assert_eq!(loaded.footprint(), keys.footprint());
+        loaded.replay(record(7, 1001, 2));
+        loaded.replay(record(5000, 1002, 1));
+        assert_eq!(loaded.decoded().count(), 0);
+        loaded.assert_invariants();
     }
 
     proptest! {

@@ -172,7 +172,7 @@ impl EngineWriter {
             let guard = self.reader.read();
             let (store, revision) = (guard.store(), file.checkpoint.revision);
             let records = store.keys().range((after.as_ref().map(Vec::as_slice), Bound::Unbounded));
-            let last = Block::encode(records, revision, store.cache.value_bytes_min, buffer);
+            let last = Block::encode(records, revision, store.out_of_line_bytes_min, buffer);
             let Some(last) = last else {
                 *ended_at = Some(store.revision());
                 drop(guard);

@@ -125,8 +125,7 @@ impl ReadHandle {
     pub fn txn_in_memory(&self, txn: &TxnRequest) -> Option<Reply> {
         let guard = self.read();
         let store = guard.store();
-        let needs_disk = store.cache.has_evicted()
-            && txn.compare.iter().any(|compare| store.compares_evicted(compare));
+        let needs_disk = txn.compare.iter().any(|compare| store.compares_cold_rows(compare));
         (!needs_disk).then(|| guard.txn(txn))
     }
 }

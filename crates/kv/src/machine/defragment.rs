@@ -32,6 +32,7 @@ use crate::engine::pointer::Stored;
 use crate::engine::redb_engine::RedbEngine;
 use crate::engine::table_stats::TableStats;
 use crate::engine::value_log::{ReadAhead, StoredRow, ValueLog};
+use crate::engine::written::FileKind;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table, Transaction, io_error};
 use crate::snapshot::stream::checked;
 use crate::store::effects::Batch;
@@ -580,7 +581,7 @@ impl Copying {
     fn transaction(&mut self) -> Result<&mut dyn Transaction, EngineError> {
         let transaction = match self.transaction.take() {
             Some(transaction) => transaction,
-            None => self.engine.begin()?,
+            None => self.engine.begin_as(FileKind::ValueLogCopy)?,
         };
         Ok(self.transaction.insert(transaction).as_mut())
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError};
-use crate::data::row::{RowView, decode_message, put_varint, varint_bytes};
+use crate::data::row::{RowView, put_varint, varint_bytes};
 use crate::engine::value_log::StoredRow;
 use crate::store::range::{ListedRow, SLICE_BYTES};
 
@@ -30,8 +30,6 @@ pub struct ListPart {
     stored_bytes: usize,
     /// The bytes of the values that it shares with the value cache.
     shared_bytes: usize,
-    /// The cache generation, if the stored values should be cached.
-    caches_in: Option<u64>,
 }
 
 impl std::fmt::Debug for ListPart {
@@ -51,10 +49,10 @@ impl From<Vec<KeyValue>> for ListPart {
 impl ListPart {
     /// Appends the rows of a slice to `parts`. A slice does not know the lengths of older versions,
     /// so it may need several parts.
-    pub(crate) fn split(rows: Vec<ListedRow>, caches_in: Option<u64>, parts: &mut Vec<ListPart>) {
+    pub(crate) fn split(rows: Vec<ListedRow>, parts: &mut Vec<ListPart>) {
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
-            let mut part = ListPart { caches_in, ..ListPart::default() };
+            let mut part = ListPart::default();
             while let Some(row) = rows.next_if(|_| part.encoded_bytes < 2 * SLICE_BYTES) {
                 part.push(row);
             }
@@ -75,8 +73,8 @@ impl ListPart {
                 view(kv).encoded_bytes()
             }
             ListedRow::Stored(stored) => {
-                self.stored_bytes += stored.message_bytes();
-                stored.message_bytes()
+                self.stored_bytes += stored.row.message_bytes();
+                stored.row.message_bytes()
             }
         };
         self.encoded_bytes += 1 + varint_bytes(bytes as u64) + bytes;
@@ -119,8 +117,7 @@ impl ListPart {
         assert!(field <= FIELD_MAX, "list part invariant 1");
         // A stored row's checksum briefly follows its message.
         let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
-        let has_room = |_: &u64| reader.read().store().cache.has_room_for(self.stored_bytes as u64);
-        let (caches_in, mut read) = (self.caches_in.filter(has_room), Vec::new());
+        let (mut read, mut values) = (Vec::new(), Vec::new());
         for row in &self.rows {
             buffer.push(field << 3 | LENGTH_DELIMITED);
             match row {
@@ -130,22 +127,23 @@ impl ListPart {
                     row.encode(&mut buffer);
                 }
                 ListedRow::Stored(stored) => {
-                    put_varint(&mut buffer, stored.message_bytes() as u64);
-                    read.push((stored, buffer.len()));
-                    buffer.resize(buffer.len() + stored.message_bytes(), 0);
+                    put_varint(&mut buffer, stored.row.message_bytes() as u64);
+                    read.push((&stored.row, buffer.len()));
+                    values.push((stored, buffer.len()));
+                    buffer.resize(buffer.len() + stored.row.message_bytes(), 0);
                 }
             }
         }
         StoredRow::read_messages(&mut read, &mut buffer).map_err(|error| reader.fail(error))?;
         assert!(buffer.len() == self.encoded_bytes, "list part invariant 1");
-        let messages = read.iter().map(|(row, offset)| &buffer[*offset..][..row.message_bytes()]);
-        let rows = messages.filter_map(|message| decode_message(message).ok());
-        reader.cache(caches_in, rows);
+        for (stored, offset) in values {
+            stored.offer(&buffer[offset..][..stored.row.message_bytes()]);
+        }
         Ok(buffer.into())
     }
 }
 
-pub(crate) fn view(kv: &KeyValue) -> RowView<'_> {
+fn view(kv: &KeyValue) -> RowView<'_> {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     let (create, main) = (*create_revision, *mod_revision);
     RowView { key, create, main, version: *version, value, lease: *lease }

@@ -76,11 +76,11 @@ pub struct Options {
     /// memory twice: in batches and in the engine's pages. Large rows count a quarter, if
     /// `engine_lag_bytes_max` leaves room.
     pub commit_bytes: usize,
-    /// A commit is due once a change has waited this many milliseconds. This limits how much a
-    /// restart replays, and how far the purge of the log lags.
+    /// A commit is due once a change has waited this many milliseconds. The log has made the change
+    /// durable already, so this only limits how far the purge of the log lags.
     pub commit_after_ms: u64,
     /// Above this many waiting bytes, a leader should hold new commands back. It is the memory that
-    /// a slow disk may cost.
+    /// a slow disk may cost. More would only put off the moment at which writers have to wait.
     pub engine_lag_bytes_max: u64,
     /// Write a checkpoint of the index after at least this many changed rows. A start reads only
     /// the later ones. A store with fewer rows has no checkpoint.
@@ -93,14 +93,19 @@ pub struct Options {
     pub defragment_after_ms: u64,
     /// The store's quota, or `u64::MAX`. It only paces defragmentation, and refuses no write.
     pub quota_bytes: u64,
-    /// The memory for the keys' newest values, in bytes. The others are read from the engine.
+    /// The memory for the values that are read repeatedly, in bytes. The index displaces up to
+    /// seven eighths of it.
     pub value_cache_bytes: u64,
-    /// Shorter values always stay in memory and do not count, because evicting one would save
-    /// little beside what its key takes in the index.
-    pub evicted_value_bytes_min: usize,
-    /// The memory for evicted values that are read ahead for a batch of commands. A command that
+    /// Values from this length on are left to the engine and the value cache. Shorter ones are part
+    /// of the index, because they take little beside their keys.
+    pub out_of_line_bytes_min: usize,
+    /// The memory for values that are read ahead for a batch of commands. A command that
     /// compares or keeps more of them reads the rest one by one, mostly from the page cache.
     pub prefetch_bytes_max: usize,
+    /// The most memory for the index, in bytes, or `u64::MAX`. A start or a snapshot that needs
+    /// more fails with [`EngineError::OutOfMemory`]. Applying ignores it, so the caller must watch
+    /// [`ReadHandle::index_bytes`].
+    pub index_bytes_max: u64,
     /// Which values go to the value log.
     pub value_log: ValueLogOptions,
 }
@@ -109,20 +114,21 @@ impl Options {
     /// The defaults.
     pub const DEFAULT: Options = Options {
         commit_bytes: 2 << 20,
-        commit_after_ms: 2_000,
-        engine_lag_bytes_max: 256 << 20,
+        commit_after_ms: 10_000,
+        engine_lag_bytes_max: 32 << 20,
         checkpoint_rows: 200_000,
         defragment_bytes_min: 8 << 20,
         defragment_after_ms: 30_000,
         quota_bytes: u64::MAX,
         value_cache_bytes: 512 << 20,
-        evicted_value_bytes_min: 128,
+        out_of_line_bytes_min: 128,
         // Two values of the largest size.
         prefetch_bytes_max: 4 << 20,
+        index_bytes_max: u64::MAX,
         value_log: ValueLogOptions::DEFAULT,
     };
 
-    /// The defaults, scaled to `budget` bytes of memory. The key index is not included. The budget
+    /// The defaults, scaled to `budget` bytes of memory. The index may grow beyond it. The budget
     /// is raised to [`MEMORY_BUDGET_MIN`].
     #[must_use]
     pub fn within(budget: u64) -> Options {
@@ -317,16 +323,13 @@ impl WriteHandle {
         let mut outcomes = Vec::with_capacity(entries.size_hint().0);
         let mut store = self.reader.write();
         store.set_interest(self.reader.watch_registry().interest());
-        let (cached_before, written_before) = (store.cache.bytes, store.bytes());
         for entry in entries {
             assert!(self.applied < entry.index, "machine invariant 1");
             let outcome = store.apply(&entry);
             outcomes.push(outcome.map_err(|error| ApplyError { index: entry.index, error })?);
             self.applied = entry.index;
         }
-        let held = store.held_value_bytes(outcomes.iter().map(|outcome| &outcome.reply));
-        let taken =
-            held.saturating_sub(cached_before + store.bytes().saturating_sub(written_before));
+        let taken = store.taken_value_bytes(outcomes.iter().map(|outcome| &outcome.reply));
         if taken > 0 {
             self.reader.gauges().apply_bytes_peak.fetch_max(taken, Ordering::Relaxed);
         }
@@ -366,7 +369,6 @@ impl WriteHandle {
             HistoryStorage::Engine => {
                 let added = store.close_batch(applied, record);
                 self.prefetch_rounds = prefetch::Rounds::default();
-                store.evict();
                 let last_closed = store.last_closed();
                 drop(store);
                 self.reader.watch_registry().batch_closed(self.reader.store_lock(), last_closed);

@@ -1,13 +1,14 @@
 //! Reads the rows that a batch of commands needs before it is applied, without the store's lock.
 //!
-//! A command that compares or keeps an evicted value would otherwise wait for the disk under the
-//! write lock, one row at a time, and every reader would wait with it.
+//! A command that compares or keeps a value that only the engine has would otherwise wait for the
+//! disk under the write lock, one row at a time, and every reader would wait with it.
 //!
 //! Invariants:
 //! 1. No result depends on a prefetch: a row never changes, unless a snapshot replaces the store.
 //! 2. After at most [`ROUNDS_MAX`] prefetches, at least one command is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::WriteHandle;
 use super::read_handle::ReadHandle;
@@ -15,10 +16,11 @@ use crate::data::api::{Compare, CompareTarget};
 use crate::data::command::{Command, CommittedCommand, view_put};
 use crate::data::row::Revision;
 use crate::engine::{EngineError, Snapshot};
-use crate::index::key_index::Content;
+use crate::index::key_index::{Content, VersionId};
 use crate::store::Store;
 use crate::store::prefetch::PREDICTED_ROWS_MAX;
 use crate::store::range::fetch_all;
+use crate::store::value_cache::ValueCache;
 
 /// Once a prefetch has read this many bytes, it starts no more reads for later commands.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
@@ -65,9 +67,10 @@ pub struct Prefetch {
     bytes: usize,
     /// Rows beyond this many bytes are only brought into the system's cache.
     held_bytes_max: usize,
-    /// The value cache's generation. The rows are dropped if a snapshot replaces the store
+    /// The store's generation. The rows are dropped if a snapshot replaces the store
     /// meanwhile.
     generation: u64,
+    cache: Arc<ValueCache>,
 }
 
 impl std::fmt::Debug for Prefetch {
@@ -85,8 +88,9 @@ pub struct Prefetched {
 }
 
 impl WriteHandle {
-    /// Finds the commands that need no read of the disk. Readers then evict no value until the
-    /// batch ends.
+    /// Finds the commands that need no read of the disk. A value may still leave the memory
+    /// before its command is applied. That is rare, because this call counts as a use of it, and
+    /// the command then reads it itself.
     #[must_use]
     pub fn plan_prefetch<'a>(
         &self,
@@ -97,7 +101,6 @@ impl WriteHandle {
         let Some(first) = commands.next().filter(|_| self.has_engine()) else {
             return PrefetchPlan::Ready;
         };
-        store.cache.set_pinned(true);
         let held_bytes_max = self.options.prefetch_bytes_max;
         // Invariant 2.
         if *count < ROUNDS_MAX
@@ -121,7 +124,7 @@ impl WriteHandle {
     pub fn set_prefetched(&mut self, mut prefetched: Prefetched) {
         let mut store = self.reader.write();
         // Invariant 1.
-        if prefetched.generation == store.cache.generation {
+        if prefetched.generation == store.generation {
             store.prefetched.append(&mut prefetched.rows);
             self.prefetch_rounds.count += 1;
             self.prefetch_rounds.bytes = prefetched.bytes;
@@ -137,8 +140,7 @@ fn cold_rows(
     &CommittedCommand { payload, version, .. }: &CommittedCommand<'_>,
     is_first: bool,
 ) -> Option<BTreeSet<Revision>> {
-    let may_read = store.cache.has_evicted()
-        && view_put(payload, version).ok()?.is_none_or(|put| put.ignore_value);
+    let may_read = view_put(payload, version).ok()?.is_none_or(|put| put.ignore_value);
     if !may_read {
         return Some(BTreeSet::new());
     }
@@ -162,10 +164,19 @@ impl Prefetch {
         if rows.is_empty() {
             return None;
         }
-        let (snapshot, generation) = (store.history().snapshot().ok()?, store.cache.generation);
+        let (snapshot, generation) = (store.history().snapshot().ok()?, store.generation);
         let (required, rows) = (rows.len(), rows.into_iter().collect());
-        let reader = reader.clone();
-        Some(Prefetch { snapshot, reader, rows, required, bytes: 0, held_bytes_max: 0, generation })
+        let (reader, cache) = (reader.clone(), Arc::clone(&store.cache));
+        Some(Prefetch {
+            snapshot,
+            reader,
+            rows,
+            required,
+            bytes: 0,
+            held_bytes_max: 0,
+            generation,
+            cache,
+        })
     }
 
     /// Reads the rows. It stops at an error, which becomes the store's [fault](ReadHandle::fault).
@@ -193,6 +204,8 @@ impl Prefetch {
             for (revision, content) in revisions.iter().zip(fetch_all(&*self.snapshot, revisions)?)
             {
                 let content = content?;
+                let version_id = VersionId { revision: *revision, tombstone: false };
+                self.cache.offer(*revision, &content.row(&[], version_id));
                 *bytes += size_of::<Content>() + content.value.len();
                 if *bytes <= self.held_bytes_max {
                     rows.insert(*revision, content);

@@ -23,7 +23,7 @@ use crate::store::effects::Batch;
 use crate::store::history::History;
 use crate::store::lock::StoreLock;
 use crate::store::range::{ReadError, is_plain};
-use crate::store::value_cache::ValueCache;
+use crate::store::value_cache::ValueCacheMetrics;
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
 /// The size in use of an empty store: one page for each of four tables. etcd reports a similar
@@ -39,7 +39,7 @@ const LEASES_AT_ONCE: usize = 1024;
 
 /// A shared handle for readers on any thread.
 ///
-/// It reads the disk without the store's lock, except to compare an evicted value.
+/// It reads the disk without the store's lock, except to compare a value.
 #[derive(Clone)]
 pub struct ReadHandle {
     inner: Arc<Inner>,
@@ -82,17 +82,6 @@ pub(crate) struct Gauges {
     pub(crate) awaits_exports: AtomicBool,
 }
 
-/// Metrics of the value cache.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ValueCacheMetrics {
-    /// The bytes that count towards the limit.
-    pub bytes: u64,
-    /// [`Options::value_cache_bytes`](crate::Options).
-    pub bytes_max: u64,
-    /// Values evicted, or never loaded.
-    pub evictions: u64,
-}
-
 /// A consistent view of the state. It blocks commands, so keep it briefly.
 pub struct ReadGuard<'a> {
     store: RwLockReadGuard<'a, Store>,
@@ -126,8 +115,8 @@ impl ReadHandle {
         ReadGuard { store: self.store_lock().read(), reader: self }
     }
 
-    /// Loads evicted values, so that commands need not read the disk under the lock. They may be
-    /// evicted again at once.
+    /// Brings values into the system's page cache, so that the commands that need them, and all
+    /// commands after those, need not wait for the disk.
     pub fn prefetch(&self, keys: Vec<Bytes>) {
         for key in keys {
             // The read that needs the value reports any error.
@@ -149,12 +138,28 @@ impl ReadHandle {
             return None;
         }
         let record = guard.store.keys().get(&range.key).filter(|record| record.is_live());
-        if record.is_some_and(KeyIndex::is_evicted) {
-            return None;
-        }
-        let row = record.map(KeyIndex::row);
-        let is_small = row.is_none_or(|row| row.value.len() <= LENT_BYTES_MAX);
-        is_small.then(|| answer(guard.revision(), row))
+        let store = &*guard.store;
+        let cached;
+        let row = match record {
+            Some(record) if record.value_bytes() > LENT_BYTES_MAX => return None,
+            Some(record) if record.is_out_of_line() => {
+                let newest = record.newest();
+                cached = store.cache.get(newest.revision);
+                Some(match &cached {
+                    Some(entry) => entry.content.row(record.key(), newest),
+                    None => store.history().waiting_row(newest.revision)?,
+                })
+            }
+            record => record.map(KeyIndex::row),
+        };
+        Some(answer(guard.revision(), row))
+    }
+
+    /// Drops the cached values that nobody has read since the last call. Call it at intervals, on a
+    /// thread that may take some milliseconds.
+    pub fn expire_values(&self) {
+        let cache = Arc::clone(&self.read().store.cache);
+        cache.expire();
     }
 
     /// The last index that the engine has persisted.
@@ -175,11 +180,18 @@ impl ReadHandle {
     }
 
     /// The most memory that a run of commands has taken for stored values, in bytes: those that
-    /// were prefetched, brought into the cache or put into responses, less the rows written. It
+    /// were prefetched or put into responses, less those that have left the cache. It
     /// never exceeds [`Options::prefetch_bytes_max`](crate::Options), which the simulator checks.
     #[must_use]
     pub fn apply_bytes_peak(&self) -> u64 {
         self.inner.gauges.apply_bytes_peak.load(Ordering::Relaxed)
+    }
+
+    /// About how much memory the index of keys and the leases take, in bytes. It locks the state
+    /// for a moment.
+    #[must_use]
+    pub fn index_bytes(&self) -> u64 {
+        self.read().store.index_bytes()
     }
 
     /// Whether the engine waits for disk space.
@@ -293,27 +305,13 @@ impl ReadHandle {
     /// Installs another store, and returns the old one. The caller must wake the watch streams
     /// after unlocking.
     pub(crate) fn replace(&self, present: &mut Store, mut store: Store) -> Store {
-        store.cache.succeed(&present.cache);
+        store.generation = present.generation + 1;
         self.watch_registry().replaced(store.last_closed());
         std::mem::replace(present, store)
     }
 
     pub(crate) fn fail(&self, error: EngineError) -> KvError {
         self.store_lock().fail(error)
-    }
-
-    /// Offers rows that a read has fetched to the value cache, if `generation` is set.
-    pub(crate) fn cache<'a>(
-        &self,
-        generation: Option<u64>,
-        rows: impl Iterator<Item = RowView<'a>>,
-    ) {
-        // Caching is optional, and the caller may hold the lock.
-        if let Some(generation) = generation
-            && let Some(mut store) = self.store_lock().try_write()
-        {
-            store.cache_values(generation, rows);
-        }
     }
 }
 
@@ -431,24 +429,21 @@ impl ReadGuard<'_> {
     /// Metrics of the value cache.
     #[must_use]
     pub fn value_cache(&self) -> ValueCacheMetrics {
-        let ValueCache { bytes, bytes_max, evictions, .. } = self.store.cache;
-        ValueCacheMetrics { bytes, bytes_max, evictions }
+        self.store.cache.metrics()
     }
 
-    /// Whether the key's newest value is evicted.
+    /// Whether only the engine has the key's newest value.
     #[must_use]
-    pub fn is_evicted(&self, key: &[u8]) -> bool {
-        self.store.cache.has_evicted()
-            && self.store.keys().get(key).is_some_and(KeyIndex::is_evicted)
+    pub fn is_cold(&self, key: &[u8]) -> bool {
+        self.store.cold_rows_in(key, &[]).next().is_some()
     }
 
-    /// The evicted keys whose values a transaction would compare or keep, at most one per interval.
+    /// The keys whose values a transaction would read from the engine to compare or keep them, at
+    /// most one per interval.
     #[must_use]
-    pub fn evicted_keys(&self, txn: &TxnRequest) -> Vec<Bytes> {
+    pub fn cold_keys(&self, txn: &TxnRequest) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        if self.store.cache.has_evicted() {
-            self.store.evicted_keys(txn, &mut keys);
-        }
+        self.store.cold_keys(txn, &mut keys);
         keys
     }
 

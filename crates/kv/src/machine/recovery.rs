@@ -16,7 +16,6 @@ use crate::engine::{Engine, EngineError, Meta, Next, Table};
 use crate::store::Store;
 use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
-use crate::store::value_cache::ValueCache;
 
 pub(super) struct Recovered {
     pub(super) store: Store,
@@ -28,7 +27,8 @@ pub(super) struct Recovered {
 }
 
 /// Opens the engine, and builds the store. Any doubt about the checkpoint leads to the slow way,
-/// which verifies every page and row.
+/// which verifies every page and row. So does a checkpoint that does not fit into memory beside its
+/// index.
 pub(super) fn recover(
     file: &Arc<dyn StorageBackend>,
     log: &Arc<ValueLog>,
@@ -38,21 +38,29 @@ pub(super) fn recover(
         let engine: Arc<dyn Engine> =
             Arc::new(RedbEngine::open(Arc::clone(file), Arc::clone(log), verify)?);
         let history = History::in_engine(Arc::clone(&engine));
-        let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
-        Ok((engine, Rebuild::new(history).with_cache(cache)))
+        let Options { out_of_line_bytes_min, value_cache_bytes, .. } = options;
+        Ok((engine, Rebuild::new(history).with_cache(out_of_line_bytes_min, value_cache_bytes)))
     };
+    let (bytes_max, mut is_checkpoint_too_large) = (options.index_bytes_max, false);
     if log.checkpoints.bytes() > 0 && !log.is_suspect() {
         let (engine, rebuild) = open(Verify::OnFirstRead)?;
-        match guarded(|| from_checkpoint(rebuild, engine.as_ref(), log)) {
+        match guarded(|| from_checkpoint(rebuild, engine.as_ref(), log, bytes_max)) {
             Ok(Some(recovered)) => return Ok((engine, recovered)),
+            Err(EngineError::OutOfMemory { .. }) => {
+                is_checkpoint_too_large = true;
+                engine.discard();
+            }
             Err(error) if !error.is_corruption() => return Err(error),
             Ok(None) | Err(_) => engine.discard(),
         }
     }
     let (engine, rebuild) = open(Verify::AtOnce)?;
     // Corruption can leave valid rows that break the store's invariants.
-    let recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log))
+    let mut recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log, bytes_max))
         .inspect_err(|_| engine.discard())?;
+    if is_checkpoint_too_large {
+        recovered.lost_checkpoint = None;
+    }
     Ok((engine, recovered))
 }
 
@@ -61,11 +69,14 @@ fn from_checkpoint(
     mut rebuild: Rebuild,
     engine: &dyn Engine,
     log: &ValueLog,
+    index_bytes_max: u64,
 ) -> Result<Option<Recovered>, EngineError> {
     let snapshot = engine.snapshot()?;
     let Some(meta @ Meta { checkpoint: Some(checkpoint), .. }) = snapshot.meta()? else {
         return Ok(None);
     };
+    rebuild.limit_index(&meta, index_bytes_max, checkpoint.bytes);
+    rebuild.check_memory()?;
     let Some(file) = log.checkpoints.read(checkpoint) else { return Ok(None) };
     rebuild.load_checkpoint(file, checkpoint.revision, meta.row_bytes)?;
     let last = RowKey::new(Revision { main: checkpoint.revision, sub: SUB_END - 1 }, true);
@@ -80,11 +91,15 @@ fn from_all_rows(
     mut rebuild: Rebuild,
     engine: &dyn Engine,
     log: &ValueLog,
+    index_bytes_max: u64,
 ) -> Result<Recovered, EngineError> {
     let snapshot = engine.snapshot()?;
     let meta = snapshot.meta()?;
     let checkpoint = meta.as_ref().and_then(|meta| meta.checkpoint);
     let lost_checkpoint = checkpoint.map(Checkpoint::file_name);
+    if let Some(meta) = &meta {
+        rebuild.limit_index(meta, index_bytes_max, 0);
+    }
     if log.is_suspect() {
         snapshot.rows_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
         log.clear_suspicion();

@@ -66,7 +66,7 @@ impl Round {
         row: &RowView<'_>,
     ) -> Result<(), EngineError> {
         let agrees = match store.keys().get(row.key) {
-            _ if store.cache.generation != self.generation => true,
+            _ if store.generation != self.generation => true,
             Some(record) if record.newest().revision == at => {
                 !record.is_live() || record.matches(row)
             }
@@ -112,7 +112,7 @@ impl Scrub {
     fn walk(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
         let guard = self.reader.read();
         let snapshot = guard.store().history().engine().map(|it| it.snapshot());
-        let generation = guard.store().cache.generation;
+        let generation = guard.store().generation;
         drop(guard);
         let Some(snapshot) = snapshot.transpose()? else { return Ok(Scrubbed::Nothing) };
         let round = match &mut self.round {

@@ -11,14 +11,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::list_part::{ListPart, view};
+use super::list_part::ListPart;
 use super::ranking::Ranking;
 use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use crate::data::deferred::{DeferredRead, Pin};
-use crate::data::row::{Revision, RowView};
+use crate::data::row::Revision;
 use crate::store::range::{
-    Direction, ListedRow, SLICE_BYTES, Slice, SliceRows, direction, has_filter, needs_sort,
+    Direction, SLICE_BYTES, Slice, SliceRows, direction, has_filter, needs_sort,
 };
 
 /// The slices that [`RangeSlices::next_parts`] takes at once: a few milliseconds of work.
@@ -148,10 +148,8 @@ impl RangeSlices {
                 continue;
             }
             self.next_with(reader, |slices, reader, slice| {
-                let caches_in = slice.caches_in;
                 let listed = slice.list(&slices.range).map_err(|error| reader.fail(error))?;
-                reader.cache(caches_in, listed.rows.iter().filter_map(loaded));
-                ListPart::split(slices.advance(listed), caches_in, &mut parts);
+                ListPart::split(slices.advance(listed), &mut parts);
                 Ok(())
             })?;
         }
@@ -254,9 +252,7 @@ impl RangeSlices {
     }
 
     fn load(&mut self, reader: &ReadHandle, slice: Slice) -> Result<Vec<KeyValue>, KvError> {
-        let caches_in = slice.caches_in;
         let loaded = slice.load(&self.range).map_err(|error| reader.fail(error))?;
-        reader.cache(caches_in, loaded.rows.iter().map(view));
         if let Pass::Rank { .. } = self.pass {
             self.rank(loaded);
             return Ok(Vec::new());
@@ -312,13 +308,6 @@ impl RangeSlices {
             Direction::Backward => self.range.range_end = [&next[..], b"\0"].concat().into(),
         }
         (rows, false)
-    }
-}
-
-fn loaded(row: &ListedRow) -> Option<RowView<'_>> {
-    match row {
-        ListedRow::Loaded(kv) => Some(view(kv)),
-        ListedRow::Stored(_) => None,
     }
 }
 

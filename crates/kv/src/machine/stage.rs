@@ -139,7 +139,11 @@ impl EngineWriter {
                 let engine = Arc::clone(&self.engine);
                 let snapshot = engine.snapshot()?;
                 let rebuild = Rebuild::new(History::in_engine(engine));
-                let rebuild = rebuild.with_cache(self.reader.read().store().cache.remainder());
+                let mut rebuild = rebuild
+                    .with_cache(self.options.out_of_line_bytes_min, self.options.value_cache_bytes);
+                // The present index serves reads until the new one replaces it.
+                let present_bytes = self.reader.index_bytes();
+                rebuild.limit_index(&arrived.meta, self.options.index_bytes_max, present_bytes);
                 let (after, arrived) = (None, *arrived);
                 self.stage = Stage::ReadingBack(Box::new(ReadingBack {
                     number,
@@ -164,17 +168,11 @@ impl EngineWriter {
         self.stage = Stage::Lost { number: reading.number };
         let mut left = SLICE_ROWS;
         let ReadingBack { snapshot, after, rebuild, .. } = &mut reading;
-        let (mut last, mut sealed) = (None, Vec::new());
+        let mut last = None;
         guarded(|| {
             snapshot.stored_after(Table::Staged, after.as_ref(), &mut |row_key, stored| {
-                // The other values are left to the scrub, as after a start.
-                match Stored::decode(row_key, stored)? {
-                    Stored::Pointer(pointer) if rebuild.caches(&pointer) => {
-                        snapshot.follow(row_key, &pointer, &mut sealed)?;
-                        rebuild.stored(row_key, Stored::Row(&sealed))?;
-                    }
-                    stored => rebuild.stored(row_key, stored)?,
-                }
+                // The value log is left to the scrub, as after a start.
+                rebuild.stored(row_key, Stored::decode(row_key, stored)?)?;
                 last = RowKey::decode(row_key).ok();
                 left -= 1;
                 Ok(if left == 0 { Next::Stop } else { Next::Go })

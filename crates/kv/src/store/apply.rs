@@ -214,12 +214,12 @@ impl Store {
         DeleteRangeResponse { deleted, prev_kvs }
     }
 
-    /// The previous value of one key that is about to be replaced. If it is in memory, the response
+    /// The previous value of one key that is about to be replaced. If it is cached, the response
     /// takes it over, since a deferred read would need the disk. Otherwise it is deferred.
     fn previous(&self, changes: &Changes, reads: &mut Reads, key: &[u8]) -> Option<KeyValue> {
         let record = self.keys().get(key).filter(|record| record.is_live())?;
-        if !record.is_evicted() {
-            return Some(record.key_value());
+        if let Some(previous) = self.cached_key_value(record) {
+            return Some(previous);
         }
         let range = RangeRequest { key: Bytes::copy_from_slice(key), ..RangeRequest::default() };
         reads.defer(range, self.last_change(changes));

@@ -40,7 +40,7 @@ fn holds_for(
         CompareTarget::Value(operand) => match record {
             Some(record) => match record.value() {
                 Some(value) => value.cmp(operand),
-                None => values.evicted(record)?.cmp(operand),
+                None => values.out_of_line(record)?.cmp(operand),
             },
             None => return Ok(false),
         },

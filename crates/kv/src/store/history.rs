@@ -1,4 +1,4 @@
-//! Finds superseded versions and evicted values.
+//! Finds superseded versions and out-of-line values.
 //!
 //! The index keeps only the IDs of these, so that memory does not grow with the history's values.
 //!

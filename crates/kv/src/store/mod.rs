@@ -42,6 +42,7 @@ use crate::data::standby::SourceReport;
 use crate::engine::Meta;
 use crate::engine::pointer::Pointer;
 use crate::index::bulk::Bulk;
+use crate::index::footprint;
 use crate::index::key_index::{Content, KeyIndex, VersionId};
 use crate::index::mvcc_index::MvccIndex;
 use crate::lease::Leases;
@@ -60,7 +61,13 @@ const NEVER_COMPACTED: i64 = -1;
 /// A member's whole key-value state in memory.
 pub(crate) struct Store {
     keys: MvccIndex,
-    pub(crate) cache: ValueCache,
+    /// Values from this length on are not kept in the index. A store without an engine keeps all.
+    pub(crate) out_of_line_bytes_min: usize,
+    pub(crate) cache: Arc<ValueCache>,
+    /// The values that commands have taken out of the cache, for [`Store::taken_value_bytes`].
+    uncached_bytes: u64,
+    /// Counts installed snapshots, which may have other values at the same revision.
+    pub(crate) generation: u64,
     /// Rows of the engine that were read for the open batch.
     pub(crate) prefetched: BTreeMap<Revision, Content>,
     /// The newest revision.
@@ -76,7 +83,7 @@ pub(crate) struct Store {
     members: BTreeMap<u64, MemberAttributes>,
     leases: Leases,
     auth: Auth,
-    /// Where superseded versions and evicted values are.
+    /// Where superseded versions and out-of-line values are.
     history: History,
     /// The changes since the last batch was closed.
     open: Batch,
@@ -140,7 +147,10 @@ impl Store {
     pub(crate) fn new(history: History) -> Store {
         Store {
             keys: MvccIndex::new(),
-            cache: ValueCache::unlimited(),
+            out_of_line_bytes_min: usize::MAX,
+            cache: Arc::new(ValueCache::new(0)),
+            uncached_bytes: 0,
+            generation: 0,
             prefetched: BTreeMap::new(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
@@ -214,6 +224,12 @@ impl Store {
         self.bytes
     }
 
+    /// About how much memory the index and the leases take, in bytes. Unlike caches and buffers,
+    /// they grow with the data. The superseded values of a store without an engine do not count.
+    pub(crate) fn index_bytes(&self) -> u64 {
+        self.keys.footprint() + self.leases.len() as u64 * footprint::LEASE_BYTES
+    }
+
     pub(crate) fn alarms(&self) -> &BTreeSet<Alarm> {
         &self.alarms
     }
@@ -263,12 +279,29 @@ impl Store {
         if let Some(content) = self.prefetched.get(&revision) {
             return Lookup::Here(content.clone());
         }
+        if let Some(entry) = self.cache.get(revision) {
+            return Lookup::Here(entry.content.clone());
+        }
         match self.open.whole_row(revision) {
             Some(row) if matches!(self.history, History::Engine { .. }) => {
                 Lookup::Here(Content::of(&row))
             }
             _ => self.history.lookup(revision),
         }
+    }
+
+    /// Whether only the engine has the version at `revision`. Unlike [`Store::lookup`], it copies
+    /// no value.
+    pub(crate) fn is_cold(&self, revision: Revision) -> bool {
+        self.history.engine().is_some()
+            && !self.prefetched.contains_key(&revision)
+            && self.cache.get(revision).is_none()
+            && !self.is_waiting(revision)
+    }
+
+    /// Whether a batch holds the row at `revision` with its value.
+    fn is_waiting(&self, revision: Revision) -> bool {
+        self.open.whole_row(revision).or_else(|| self.history.waiting_row(revision)).is_some()
     }
 
     /// Starts a command.
@@ -318,9 +351,9 @@ impl Store {
     fn source_of_copy(&self, key: &[u8]) -> Option<Revision> {
         let record = self.keys.get(key)?;
         let source = record.newest().revision;
-        let is_waiting = self.open.whole_row(source).or(self.history.waiting_row(source)).is_some();
-        let is_cheap = !record.is_evicted() && self.open.bytes() < REPEATED_BYTES_MAX;
-        (!is_waiting && !is_cheap).then_some(source)
+        let is_cached = !record.is_out_of_line() || self.cache.get(source).is_some();
+        let is_cheap = is_cached && self.open.bytes() < REPEATED_BYTES_MAX;
+        (!self.is_waiting(source) && !is_cheap).then_some(source)
     }
 
     /// Writes a key's row, with its value, to the open batch. Updates the index, the value cache
@@ -331,7 +364,9 @@ impl Store {
         let Write { key, value, lease } = write;
         let kept = value.is_none().then(|| self.newest_value(key));
         let value = kept.as_deref().or(value).unwrap_or_default();
-        let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
+        let out_of_line_bytes_min = self.out_of_line_bytes_min;
+        let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
+            self;
         let mut add_row = |row: &RowView<'_>| {
             let (crc, added) = open.push(version_id, row);
             changes.mix_row(version_id, crc);
@@ -343,16 +378,15 @@ impl Store {
                 let lease = lease.unwrap_or_default();
                 let row = RowView { key, create: main, main, version: 1, value, lease };
                 add_row(&row);
-                cache.bytes += cache.weight(value.len());
                 leases.move_key(key, 0, lease);
-                keys.insert(cursor, KeyIndex::new(version_id, &row));
+                let record = KeyIndex::sized(version_id, &row, value.len(), out_of_line_bytes_min);
+                keys.insert(cursor, record);
                 return;
             }
         };
         let is_before_wanted = interest.prev_kv || history.engine().is_none();
-        let (was, loaded_bytes, before) = keys.change(cursor, |record| {
+        let (was, before) = keys.change(cursor, |record| {
             let (was, held) = (record.newest(), record.lease());
-            let loaded_bytes = record.value().map(<[u8]>::len);
             let (create, version) =
                 if was.tombstone { (main, 1) } else { (record.create(), record.version() + 1) };
             let lease = lease.unwrap_or(held);
@@ -361,60 +395,56 @@ impl Store {
             if held != lease {
                 leases.move_key(key, held, lease);
             }
-            let weight = cache.weight(value.len());
-            // A value that is only written must not displace those that are read. Watchers of
-            // previous values will read it, but a small command can rewrite very many kept values.
-            let may_displace = is_before_wanted && kept.is_none();
-            if !may_displace && record.is_evicted() && weight > 0 && !cache.has_room_for(weight) {
-                record.overwrite_evicted(version_id, &row);
-                cache.evictions += 1;
-                return (was, loaded_bytes, None);
+            let before = match record.is_out_of_line() {
+                true => uncache(cache, was.revision, uncached_bytes),
+                // Otherwise the new value can reuse the buffer.
+                false => (is_before_wanted && !was.tombstone).then(|| record.content()),
+            };
+            match value.len() < out_of_line_bytes_min {
+                true => record.overwrite(version_id, &row),
+                false => record.overwrite_out_of_line(version_id, &row),
             }
-            cache.bytes += weight;
-            if is_before_wanted {
-                return (was, loaded_bytes, Some(record.push(version_id, &row)));
-            }
-            record.overwrite(version_id, &row);
-            (was, loaded_bytes, None)
+            (was, before)
         });
-        if was.tombstone {
-            return;
-        }
-        cache.bytes -= cache.weight(loaded_bytes.unwrap_or(0));
+        // Watchers read a value that was not in memory themselves, on another thread.
         let Some(before) = before else { return };
         history.keep(was.revision, &before);
-        // Watchers read an evicted value themselves, on another thread.
-        if interest.prev_kv && was.revision.main < main && loaded_bytes.is_some() {
+        if interest.prev_kv && was.revision.main < main {
             open.keep_replaced(was.revision.main, before);
         }
     }
 
-    /// Deletes the keys of an interval, and returns their number. It reads no evicted value.
+    /// Deletes the keys of an interval, and returns their number. It reads no value.
     pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
         let mut deleted = 0;
-        let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
+        let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
+            self;
         keys.for_each(bounds, |record| {
             if !record.is_live() {
                 return;
             }
             let was = record.newest();
             let version_id = VersionId { revision: changes.next(), tombstone: true };
-            let was_evicted = record.is_evicted();
+            let (was_out_of_line, lease) = (record.is_out_of_line(), record.lease());
             let before = record.delete(version_id);
-            cache.bytes -= cache.weight(before.value.len());
+            let before = match was_out_of_line {
+                true => uncache(cache, was.revision, uncached_bytes),
+                false => Some(before),
+            };
             let (crc, added) = open.push(version_id, &record.row());
             changes.mix_row(version_id, crc);
             *bytes += added;
-            if before.lease != 0 {
-                leases.detach(record.key(), before.lease);
-            }
-            history.keep(was.revision, &before);
-            // A version from the same revision is not a previous value.
-            if interest.prev_kv && was.revision.main < version_id.revision.main && !was_evicted {
-                open.keep_replaced(was.revision.main, before);
+            if lease != 0 {
+                leases.detach(record.key(), lease);
             }
             deleted += 1;
+            let Some(before) = before else { return };
+            history.keep(was.revision, &before);
+            // A version from the same revision is not a previous value.
+            if interest.prev_kv && was.revision.main < version_id.revision.main {
+                open.keep_replaced(was.revision.main, before);
+            }
         });
         deleted
     }
@@ -469,11 +499,11 @@ impl Store {
 
     /// Queues the open batch for the engine, and returns the bytes that this adds to the queue.
     pub(crate) fn close_batch(&mut self, applied: u64, record: Bytes) -> u64 {
+        self.cache.make_room_for_index(self.index_bytes());
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
         };
         self.prefetched.clear();
-        self.cache.set_pinned(false);
         self.open.applied = applied;
         self.open.record = record;
         self.open.revision = self.revision;
@@ -576,13 +606,9 @@ impl Store {
         {
             contents.insert(version_id.revision, Content::of(row));
         }
-        let weight = if version_id.tombstone { 0 } else { self.cache.weight(row.value.len()) };
-        if self.cache.has_room_for(weight) {
-            self.cache.bytes += weight;
-            bulk.add(version_id, row);
-        } else {
-            self.cache.evictions += 1;
-            bulk.add_evicted(version_id, row, row.value.len());
+        match row.value.len() < self.out_of_line_bytes_min {
+            true => bulk.add(version_id, row),
+            false => bulk.add_out_of_line(version_id, row, row.value.len()),
         }
         self.merge_if_full(bulk);
     }
@@ -596,16 +622,14 @@ impl Store {
     ) {
         self.bytes += (ROW_KEY_BYTES + pointer.location.bytes as usize - ROW_CRC_BYTES) as u64;
         self.revision = self.revision.max(revision.main);
-        self.cache.evictions += 1;
         let version_id = VersionId { revision, tombstone: false };
-        bulk.add_evicted(version_id, &pointer.row, pointer.value_bytes as usize);
+        bulk.add_out_of_line(version_id, &pointer.row, pointer.value_bytes as usize);
         self.merge_if_full(bulk);
     }
 
     fn merge_if_full(&mut self, bulk: &mut Bulk) {
         if bulk.is_full() {
             bulk.merge(&mut self.keys);
-            self.count_values();
         }
     }
 
@@ -615,7 +639,6 @@ impl Store {
     /// The ID of a key's missing lease.
     pub(crate) fn restore_rest(&mut self, mut bulk: Bulk, meta: &Meta) -> Result<(), i64> {
         bulk.merge(&mut self.keys);
-        self.count_values();
         if let History::Memory(contents) = &mut self.history {
             for record in self.keys.iter() {
                 contents.remove(&record.newest().revision);
@@ -640,6 +663,13 @@ impl Store {
         self.auth = meta.auth.clone();
         Ok(())
     }
+}
+
+/// Takes a superseded version out of the cache, and adds its value's length to `uncached_bytes`.
+fn uncache(cache: &ValueCache, revision: Revision, uncached_bytes: &mut u64) -> Option<Content> {
+    let content = cache.remove(revision)?.content.clone();
+    *uncached_bytes += content.value.len() as u64;
+    Some(content)
 }
 
 /// The bytes that a row counts towards the quota: those of its key and its message.

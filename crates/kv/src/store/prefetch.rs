@@ -16,12 +16,10 @@ use bytes::Bytes;
 
 use super::Store;
 use super::apply::Branch;
-use super::history::Lookup;
 use crate::data::api::{Compare, CompareTarget, PutRequest, RequestOp, TxnRequest};
 use crate::data::command::Command;
 use crate::data::interval::Interval;
 use crate::data::row::Revision;
-use crate::index::key_index::KeyIndex;
 
 /// The most rows that are predicted for one command, so that their list takes about 2 MB. The
 /// command reads any further ones itself.
@@ -86,12 +84,12 @@ impl ValueReads {
 }
 
 impl Store {
-    /// Adds the keys whose evicted values a transaction would read if it ran now. It neither scans
-    /// intervals nor waits for the disk.
-    pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
-        let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_evicted(it);
+    /// Adds the keys whose values a transaction would read from the engine if it ran now. It
+    /// neither scans intervals nor waits for the disk.
+    pub(crate) fn cold_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
+        let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_cold_rows(it);
         self.visit_value_reads(txn, &is_open, &mut |ValueRead { key, .. }| {
-            if self.keys.get(key).is_some_and(KeyIndex::is_evicted) {
+            if self.cold_rows_in(key, &[]).next().is_some() {
                 keys.push(key.clone());
             }
         });
@@ -130,11 +128,6 @@ impl Store {
         Some(rows)
     }
 
-    fn compares_cold_rows(&self, compare: &Compare) -> bool {
-        ValueRead::of_compare(compare).is_some()
-            && self.cold_rows_in(&compare.key, &compare.range_end).next().is_some()
-    }
-
     /// The newest rows of an interval that only the engine has.
     pub(crate) fn cold_rows_in<'a>(
         &'a self,
@@ -142,9 +135,9 @@ impl Store {
         end: &'a [u8],
     ) -> impl Iterator<Item = Revision> {
         let records = Interval::new(key, end).bounds().map(|bounds| self.keys.range(bounds));
-        let evicted = records.into_iter().flatten().filter(|record| record.is_evicted());
-        let revisions = evicted.map(|record| record.newest().revision);
-        revisions.filter(|revision| matches!(self.lookup(*revision), Lookup::Engine))
+        let out_of_line = records.into_iter().flatten().filter(|record| record.is_out_of_line());
+        let revisions = out_of_line.map(|record| record.newest().revision);
+        revisions.filter(|revision| self.is_cold(*revision))
     }
 
     /// Visits the reads of a transaction's conditions, and of the branch that they choose.

@@ -4,17 +4,20 @@
 //! the keys under the lock, and takes the values that are in memory. Step two gets the others from
 //! a snapshot of the engine. `machine/slices.rs` joins the slices to a whole range.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::Store;
 use super::history::Lookup;
+use super::value_cache::ValueCache;
 use crate::data::api::{KeyValue, KvError, RangeRequest, SortOrder, SortTarget};
 use crate::data::deferred::Pin;
 use crate::data::interval::Interval;
 use crate::data::row::{Revision, decode_message};
 use crate::engine::value_log::StoredRow;
 use crate::engine::{EngineError, FoundRow, Snapshot};
-use crate::index::key_index::{Content, Found, KeyIndex};
+use crate::index::key_index::{Content, Found, KeyIndex, VersionId};
 
 /// The most keys in a slice. Small, so that a slice does not delay heartbeats.
 const SLICE_KEYS: usize = 512;
@@ -30,12 +33,39 @@ pub(crate) const SLICE_BYTES: usize = 512 << 10;
 pub(crate) struct Slice {
     kvs: Vec<KeyValue>,
     /// Positions in `kvs` to fill from the engine.
-    pending: Vec<(usize, Revision)>,
+    pending: Vec<Pending>,
     snapshot: Option<Box<dyn Snapshot>>,
-    /// The cache generation, if fetched values should be cached.
-    pub(crate) caches_in: Option<u64>,
+    /// The cache of the store that the snapshot belongs to.
+    cache: Option<Arc<ValueCache>>,
     /// The first key after the slice; `None` at the end of the range.
     next: Option<Bytes>,
+}
+
+/// A version that step two must read.
+#[derive(Clone, Copy)]
+struct Pending {
+    position: usize,
+    revision: Revision,
+    /// Only a key's newest version is offered to the cache.
+    is_newest: bool,
+}
+
+/// A value that is still in the value log.
+pub(crate) struct StoredValue {
+    pub(crate) row: StoredRow,
+    /// The cache to which it is offered once it is read.
+    cache: Option<Arc<ValueCache>>,
+}
+
+impl StoredValue {
+    /// Offers the row's message, which was read from the value log, to the cache.
+    pub(crate) fn offer(&self, message: &[u8]) {
+        if let Some(cache) = &self.cache
+            && let Ok(row) = decode_message(message)
+        {
+            cache.offer(self.row.revision(), &row);
+        }
+    }
 }
 
 /// A slice after step two.
@@ -51,7 +81,7 @@ pub(crate) struct SliceRows<R> {
 /// A key of a list, whose value may still be in the value log.
 pub(crate) enum ListedRow {
     Loaded(KeyValue),
-    Stored(StoredRow),
+    Stored(StoredValue),
 }
 
 #[derive(Clone, Copy)]
@@ -125,33 +155,30 @@ struct Walk<'a> {
     /// The keys and values in `slice`.
     loaded_bytes: usize,
     /// The newest values that step two will read. The sizes of older ones are not known yet.
-    evicted_bytes: usize,
+    cold_bytes: usize,
 }
 
 impl<'a> Walk<'a> {
     fn new(store: &'a Store, range: &'a RangeRequest, at: Revision, keys_max: usize) -> Walk<'a> {
         let (keys_max, slice) = (keys_max.min(SLICE_KEYS), Slice::default());
-        Walk { store, range, at, keys_max, slice, loaded_bytes: 0, evicted_bytes: 0 }
+        Walk { store, range, at, keys_max, slice, loaded_bytes: 0, cold_bytes: 0 }
     }
 
     /// Visits records until the slice is full, and takes a snapshot if step two needs the engine.
     fn over(mut self, records: impl Iterator<Item = &'a KeyIndex>) -> Result<Slice, EngineError> {
         for (seen, record) in records.enumerate() {
             let is_full = self.slice.kvs.len() == self.keys_max
-                || self.loaded_bytes + self.evicted_bytes >= SLICE_BYTES;
+                || self.loaded_bytes + self.cold_bytes >= SLICE_BYTES;
             if is_full || seen == SLICE_RECORDS {
                 self.slice.next = Some(Bytes::copy_from_slice(record.key()));
                 break;
             }
             self.visit(record);
         }
-        let Walk { store, range, mut slice, evicted_bytes, .. } = self;
+        let Walk { store, mut slice, .. } = self;
         if !slice.pending.is_empty() {
             slice.snapshot = Some(store.history().snapshot()?);
-            // A scan takes only free room, so that it does not displace the values in use.
-            let fits = range.range_end.is_empty() || store.cache.has_room_for(evicted_bytes as u64);
-            let caches = evicted_bytes > 0 && !range.keys_only && fits;
-            slice.caches_in = caches.then_some(store.cache.generation);
+            slice.cache = Some(Arc::clone(&store.cache));
         }
         Ok(slice)
     }
@@ -160,9 +187,9 @@ impl<'a> Walk<'a> {
         let mut kv = match record.find(self.at) {
             None => return,
             Some(Found::Newest(record)) => record.key_value(),
-            Some(Found::Evicted(record)) => self.evicted(record),
+            Some(Found::OutOfLine(record)) => self.out_of_line(record),
             Some(Found::Older(revision)) => {
-                let content = self.look_up(revision).unwrap_or_default();
+                let content = self.look_up(revision, false).unwrap_or_default();
                 content.key_value(record.shared_key(), revision.main)
             }
         };
@@ -173,25 +200,25 @@ impl<'a> Walk<'a> {
         self.slice.kvs.push(kv);
     }
 
-    /// The key of an evicted value. The value is left for step two, unless a batch still has it.
-    #[cold]
-    fn evicted(&mut self, record: &KeyIndex) -> KeyValue {
+    /// The key of an out-of-line value. The value is left for step two, unless it is in memory.
+    fn out_of_line(&mut self, record: &KeyIndex) -> KeyValue {
         let mut kv = record.key_without_value();
         if needs_values(self.range) && passes(self.range, &kv) {
-            match self.look_up(record.newest().revision) {
+            match self.look_up(record.newest().revision, true) {
                 Some(content) => kv.value = content.value,
-                None => self.evicted_bytes += record.value_bytes(),
+                None => self.cold_bytes += record.value_bytes(),
             }
         }
         kv
     }
 
     /// The content for the next key of the slice; `None` if it is left for step two.
-    fn look_up(&mut self, revision: Revision) -> Option<Content> {
+    fn look_up(&mut self, revision: Revision, is_newest: bool) -> Option<Content> {
         match self.store.lookup(revision) {
             Lookup::Here(content) => Some(content),
             Lookup::Engine => {
-                self.slice.pending.push((self.slice.kvs.len(), revision));
+                let position = self.slice.kvs.len();
+                self.slice.pending.push(Pending { position, revision, is_newest });
                 None
             }
         }
@@ -214,7 +241,9 @@ impl Slice {
                 self.kvs.truncate(position);
                 break;
             }
-            let value = content(stored.message()?, stored.revision())?.value;
+            let message = stored.row.message()?;
+            stored.offer(&message);
+            let value = content(message, stored.row.revision())?.value;
             bytes += value.len();
             self.kvs[position].value = value;
         }
@@ -245,22 +274,28 @@ impl Slice {
     fn find_pending(
         &mut self,
         range: &RangeRequest,
-    ) -> Result<Vec<(usize, StoredRow)>, EngineError> {
+    ) -> Result<Vec<(usize, StoredValue)>, EngineError> {
         let Some(snapshot) = self.snapshot.take() else { return Ok(Vec::new()) };
-        let found = snapshot.find(&mut self.pending.iter().map(|(_, revision)| *revision))?;
+        let found = snapshot.find(&mut self.pending.iter().map(|pending| pending.revision))?;
         let mut in_log = Vec::new();
-        for (&(position, revision), found) in self.pending.iter().zip(found) {
+        for (&Pending { position, revision, is_newest }, found) in self.pending.iter().zip(found) {
+            let cache = self.cache.as_ref().filter(|_| is_newest);
             let (mut content, stored) = match found {
                 FoundRow::Message(message) => (content(message, revision)?, None),
                 FoundRow::Stored(stored) => (stored.content_without_value(), Some(stored)),
             };
+            if let Some(cache) = cache.filter(|_| stored.is_none()) {
+                cache.offer(revision, &content.row(&[], VersionId { revision, tombstone: false }));
+            }
             if !needs_values(range) {
                 content.value = Bytes::new();
             }
             let kv = &mut self.kvs[position];
             *kv = content.key_value(std::mem::take(&mut kv.key), revision.main);
             if needs_values(range) && passes(range, kv) {
-                in_log.extend(stored.map(|stored| (position, stored)));
+                in_log.extend(
+                    stored.map(|row| (position, StoredValue { row, cache: cache.cloned() })),
+                );
             }
         }
         Ok(in_log)

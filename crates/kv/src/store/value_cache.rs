@@ -1,91 +1,275 @@
-//! Limits the newest values in memory (`docs/adr/017-values-on-disk.md`).
+//! Keeps the values that clients read again and again (`docs/adr/017-values-on-disk.md`).
 //!
-//! Without a limit, the store could be no larger than the memory. An evicted value is found like a
-//! superseded one: by its revision, in a batch or in the engine.
+//! The index holds only short values. The others are *out of line*: like a superseded value, each
+//! is found by its revision, in a batch or in the engine. The engine's files are mostly in the
+//! system's page cache, so a copy in the member's own memory only saves a change of threads and a
+//! lookup. That is worth its memory only for a value that is in use:
 //!
-//! Eviction visits the keys in a circle, so reads record nothing. Even a hot value is evicted once
-//! per round.
+//! - A write adds nothing, and removes the version that it replaces.
+//! - A value enters when it is read from the engine for the second time. So a backup or a single
+//!   list leaves nothing behind.
+//! - A value leaves when nobody has read it between two calls of [`ValueCache::expire`].
+//! - At the limit, the crate `quick_cache` chooses what to evict. Its policy is a relative of
+//!   S3-FIFO (Yang et al., SOSP '23), under which repeated scans do not displace the values in use.
 //!
 //! Invariants:
-//! 1. No result and no digest depends on which values are in memory.
-//! 2. `bytes` is the sum of the values in the index that have at least `value_bytes_min` bytes.
-//! 3. A store without an engine evicts nothing.
+//! 1. No result and no digest depends on which values are in the cache.
+//! 2. A cache serves one store. A row never changes, so no entry becomes wrong, and readers need no
+//!    lock of the store to add one. A store from a snapshot has a cache of its own.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, UnitWeighter, Weighter};
 
 use super::Store;
 use super::history::Lookup;
 use super::range::fetch;
 use crate::data::api::{Compare, CompareTarget, KeyValue, ResponseOp, TxnResponse};
-use crate::data::interval::Interval;
 use crate::data::reply::{CommandResponse, Reply};
-use crate::data::row::RowView;
+use crate::data::row::{Revision, RowView};
 use crate::engine::{EngineError, Snapshot};
-use crate::index::key_index::KeyIndex;
-use crate::index::mvcc_index::Cursor;
+use crate::index::key_index::{Content, KeyIndex};
 
-/// How far readers may exceed the limit while values are pinned, because they cannot evict then.
-/// The end of the batch evicts the excess.
-const PINNED_EXCESS_BYTES: u64 = 256 << 10;
+/// About what an entry takes beside its value: the library's tables, and three allocations.
+const ENTRY_BYTES: u64 = 192;
 
-/// The limit and the accounts of the memory for values. The values themselves are in the index.
-#[derive(Debug)]
+/// How many first reads are remembered. They take up to 4 MB. If more values are in use, they enter
+/// the cache over several rounds.
+const FIRST_READS_MAX: usize = 1 << 16;
+
+/// The least bytes for each of the cache's locks, so that each has room for the largest values.
+const SHARD_BYTES_MIN: u64 = 8 << 20;
+
+/// The most locks. An expiry holds one while it visits its entries, and a command may wait for it.
+const SHARDS_MAX: u64 = 64;
+
+/// The library sizes its memory of evicted entries by their expected number.
+const TYPICAL_VALUE_BYTES: u64 = 4 << 10;
+
+/// However large the index grows, the cache may use its limit divided by this number. Otherwise
+/// every read of a large store would change threads.
+const GUARANTEED_PART: u64 = 8;
+
+/// The limit follows the index in steps of this size, because changing it takes every lock.
+const DISPLACEMENT_STEP_BYTES: u64 = 1 << 20;
+
+type Table<V, W> = Cache<Revision, V, W, BuildHasherDefault<RevisionHasher>>;
+
+/// Out-of-line values by revision. All methods may be called from any thread.
 pub(crate) struct ValueCache {
-    pub(crate) bytes_max: u64,
-    /// Shorter values stay in memory and do not count.
-    pub(crate) value_bytes_min: usize,
-    /// The size of the values in memory that count (invariant 2).
-    pub(crate) bytes: u64,
-    /// How often a value was evicted, or not loaded with its key.
-    pub(crate) evictions: u64,
-    /// Where the next eviction starts.
-    hand: Cursor,
-    /// Whether readers must not evict, because a planned batch relies on the values that are in
-    /// memory.
-    is_pinned: AtomicBool,
-    /// Counts installed snapshots, which may have other values at the same revision.
-    pub(crate) generation: u64,
+    entries: Table<Arc<Entry>, EntryWeight>,
+    /// The values that were read from the engine once, and not cached.
+    first_reads: Table<(), UnitWeighter>,
+    /// The memory that the cache shares with the index.
+    budget_bytes: u64,
+    /// What the index has taken from that memory.
+    displaced_bytes: AtomicU64,
+    /// See [`ValueCacheMetrics::misses`].
+    misses: AtomicU64,
+}
+
+/// A cached version of a key.
+pub(crate) struct Entry {
+    pub(crate) content: Content,
+    /// Whether it was read since the last expiry.
+    is_used: AtomicBool,
+}
+
+/// Metrics of the value cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ValueCacheMetrics {
+    /// The memory of the cached values, in bytes.
+    pub bytes: u64,
+    /// The present limit: [`Options::value_cache_bytes`](crate::Options), less what the index has
+    /// displaced.
+    pub bytes_max: u64,
+    /// How many newest values clients and commands have read from the engine, since the start or
+    /// the last installed snapshot.
+    pub misses: u64,
 }
 
 impl ValueCache {
-    pub(crate) fn new(bytes_max: u64, value_bytes_min: usize) -> ValueCache {
+    pub(crate) fn new(budget_bytes: u64) -> ValueCache {
+        let shards = (budget_bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX);
+        // The library would round up, to smaller shards.
+        let shards = 1 << shards.ilog2();
+        let expected = (budget_bytes / TYPICAL_VALUE_BYTES).clamp(1, 1 << 20);
         ValueCache {
-            bytes_max,
-            value_bytes_min: value_bytes_min.max(1),
-            bytes: 0,
-            evictions: 0,
-            hand: Cursor::default(),
-            is_pinned: false.into(),
-            generation: 0,
+            entries: table(shards, expected as usize, budget_bytes, EntryWeight),
+            first_reads: table(shards, FIRST_READS_MAX, FIRST_READS_MAX as u64, UnitWeighter),
+            budget_bytes,
+            displaced_bytes: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
         }
     }
 
-    /// The cache of a store without an engine, which evicts nothing (invariant 3).
-    pub(crate) fn unlimited() -> ValueCache {
-        ValueCache::new(u64::MAX, usize::MAX)
+    /// The cached version at `revision`, which then counts as used.
+    pub(crate) fn get(&self, revision: Revision) -> Option<Arc<Entry>> {
+        let entry = self.entries.get(&revision)?;
+        // Readers of a hot value on many cores should not all write to it.
+        if !entry.is_used.load(Ordering::Relaxed) {
+            entry.is_used.store(true, Ordering::Relaxed);
+        }
+        Some(entry)
     }
 
-    /// An empty cache for a second store, within the room that this one leaves.
-    pub(crate) fn remainder(&self) -> ValueCache {
-        ValueCache::new(self.bytes_max.saturating_sub(self.bytes), self.value_bytes_min)
+    /// Reports that a key's newest version was read from the engine, and caches it if that has
+    /// happened before.
+    pub(crate) fn offer(&self, revision: Revision, row: &RowView<'_>) {
+        self.misses.fetch_add(1, Ordering::Relaxed);
+        if self.first_reads.remove(&revision).is_none() {
+            return self.first_reads.insert(revision, ());
+        }
+        let entry = Entry { content: Content::of(row), is_used: AtomicBool::new(true) };
+        self.entries.insert(revision, Arc::new(entry));
     }
 
-    /// Takes over the limit from the cache of a replaced store.
-    pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
-        self.bytes_max = replaced.bytes_max;
-        self.evictions += replaced.evictions;
-        self.generation = replaced.generation + 1;
+    /// Takes out a version that was replaced or deleted.
+    pub(crate) fn remove(&self, revision: Revision) -> Option<Arc<Entry>> {
+        self.entries.remove(&revision).map(|(_, entry)| entry)
     }
 
-    pub(crate) fn set_pinned(&self, is_pinned: bool) {
-        self.is_pinned.store(is_pinned, Ordering::Relaxed);
+    /// Removes the values that nobody has read since the last call, and forgets the first reads.
+    pub(crate) fn expire(&self) {
+        self.entries.retain(|_, entry| entry.is_used.swap(false, Ordering::Relaxed));
+        self.first_reads.clear();
     }
 
-    /// The bytes that a value of this length counts towards the limit.
-    pub(crate) fn weight(&self, value_bytes: usize) -> u64 {
-        if value_bytes < self.value_bytes_min { 0 } else { value_bytes as u64 }
+    /// Lowers the limit by the size of the index, or raises it again as the index shrinks. Only one
+    /// thread may call this.
+    pub(crate) fn make_room_for_index(&self, index_bytes: u64) {
+        let displaceable = self.budget_bytes - self.budget_bytes / GUARANTEED_PART;
+        let displaced = (index_bytes - index_bytes % DISPLACEMENT_STEP_BYTES).min(displaceable);
+        if self.displaced_bytes.swap(displaced, Ordering::Relaxed) != displaced {
+            self.entries.set_capacity(self.budget_bytes - displaced);
+        }
+    }
+
+    pub(crate) fn metrics(&self) -> ValueCacheMetrics {
+        ValueCacheMetrics {
+            bytes: self.entries.weight(),
+            bytes_max: self.budget_bytes - self.displaced_bytes.load(Ordering::Relaxed),
+            misses: self.misses.load(Ordering::Relaxed),
+        }
+    }
+}
+
+fn table<V: Clone, W: Weighter<Revision, V> + Clone>(
+    shards: usize,
+    expected_entries: usize,
+    weight_max: u64,
+    weighter: W,
+) -> Table<V, W> {
+    let options = OptionsBuilder::new()
+        .shards(shards)
+        .estimated_items_capacity(expected_entries)
+        .weight_capacity(weight_max)
+        .build()
+        .expect("value cache: both capacities are set");
+    let (hasher, lifecycle) = (BuildHasherDefault::default(), DefaultLifecycle::default());
+    Cache::with_options(options, weighter, hasher, lifecycle)
+}
+
+#[derive(Clone)]
+struct EntryWeight;
+
+impl Weighter<Revision, Arc<Entry>> for EntryWeight {
+    fn weight(&self, _: &Revision, entry: &Arc<Entry>) -> u64 {
+        ENTRY_BYTES + entry.content.value.len() as u64
+    }
+}
+
+/// Hashes the two numbers of a revision by multiplication. It has no random seed, so that a
+/// simulation evicts the same values each time.
+#[derive(Default)]
+struct RevisionHasher(u64);
+
+impl Hasher for RevisionHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+    }
+
+    fn write_u32(&mut self, number: u32) {
+        self.write_u64(u64::from(number));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        let product = u128::from(self.0 ^ number) * 0x9e37_79b9_7f4a_7c15;
+        self.0 = product as u64 ^ (product >> 64) as u64;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+/// Reads out-of-line values, and reuses one snapshot of the engine for all of them.
+pub(crate) struct ValueReader<'a> {
+    store: &'a Store,
+    snapshot: Option<Box<dyn Snapshot>>,
+}
+
+impl ValueReader<'_> {
+    pub(crate) fn new(store: &Store) -> ValueReader<'_> {
+        ValueReader { store, snapshot: None }
+    }
+
+    /// The newest value of a key, if it is out of line. It may wait for the disk.
+    pub(crate) fn out_of_line(&mut self, record: &KeyIndex) -> Result<Bytes, EngineError> {
+        let revision = record.newest().revision;
+        if let Lookup::Here(content) = self.store.lookup(revision) {
+            return Ok(content.value);
+        }
+        let snapshot = match self.snapshot.take() {
+            Some(snapshot) => snapshot,
+            None => self.store.history().snapshot()?,
+        };
+        Ok(fetch(&**self.snapshot.insert(snapshot), revision)?.value)
+    }
+}
+
+impl Store {
+    /// The newest value of a live key. If it is read from the engine, it is not cached.
+    #[cold]
+    pub(super) fn newest_value(&mut self, key: &[u8]) -> Bytes {
+        self.read_for_command(|store| match store.keys.get(key) {
+            Some(record) if record.is_out_of_line() => ValueReader::new(store).out_of_line(record),
+            record => Ok(record.map(|record| record.content().value).unwrap_or_default()),
+        })
+    }
+
+    /// The newest version of a live key, if the index or the cache holds its value. The result
+    /// shares that value.
+    pub(crate) fn cached_key_value(&self, record: &KeyIndex) -> Option<KeyValue> {
+        if !record.is_out_of_line() {
+            return Some(record.key_value());
+        }
+        let revision = record.newest().revision;
+        let content = self.cache.get(revision)?.content.clone();
+        Some(content.key_value(record.shared_key(), revision.main))
+    }
+
+    /// Whether a condition compares a value that only the engine has.
+    pub(crate) fn compares_cold_rows(&self, compare: &Compare) -> bool {
+        matches!(compare.target, CompareTarget::Value(_))
+            && self.cold_rows_in(&compare.key, &compare.range_end).next().is_some()
+    }
+
+    /// The memory that the commands since the last call have taken for stored values, in bytes:
+    /// those that were prefetched or put into their replies, less those that have left the cache.
+    pub(crate) fn taken_value_bytes<'a>(
+        &mut self,
+        replies: impl Iterator<Item = &'a Reply>,
+    ) -> u64 {
+        let prefetched = self.prefetched.values().map(|content| content.value.len() as u64);
+        let responses = replies.filter_map(|reply| reply.result.as_ref().ok());
+        let returned = responses.map(|response| self.weight_of_response(response));
+        let held = prefetched.sum::<u64>() + returned.sum::<u64>();
+        held.saturating_sub(std::mem::take(&mut self.uncached_bytes))
     }
 
     fn weight_of_response(&self, response: &CommandResponse) -> u64 {
@@ -108,123 +292,9 @@ impl ValueCache {
         weights.sum()
     }
 
+    /// The bytes of the values that are not the index's own.
     fn weight_of_keys(&self, kvs: &[KeyValue]) -> u64 {
-        kvs.iter().map(|kv| self.weight(kv.value.len())).sum()
-    }
-
-    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
-        self.bytes + bytes <= self.bytes_max
-    }
-
-    /// False if all values are certain to be in memory.
-    pub(crate) fn has_evicted(&self) -> bool {
-        self.evictions != 0
-    }
-}
-
-/// Reads evicted values, and reuses one snapshot of the engine for all of them.
-pub(crate) struct ValueReader<'a> {
-    store: &'a Store,
-    snapshot: Option<Box<dyn Snapshot>>,
-}
-
-impl ValueReader<'_> {
-    pub(crate) fn new(store: &Store) -> ValueReader<'_> {
-        ValueReader { store, snapshot: None }
-    }
-
-    /// The newest value of a key whose value is evicted. It may wait for the disk.
-    #[cold]
-    pub(crate) fn evicted(&mut self, record: &KeyIndex) -> Result<Bytes, EngineError> {
-        let revision = record.newest().revision;
-        if let Lookup::Here(content) = self.store.lookup(revision) {
-            return Ok(content.value);
-        }
-        let snapshot = match self.snapshot.take() {
-            Some(snapshot) => snapshot,
-            None => self.store.history().snapshot()?,
-        };
-        Ok(fetch(&**self.snapshot.insert(snapshot), revision)?.value)
-    }
-}
-
-impl Store {
-    /// Evicts values until the others fit.
-    pub(crate) fn evict(&mut self) {
-        let Store { keys, cache, .. } = self;
-        let bytes_max = cache.bytes_max;
-        if cache.bytes <= bytes_max {
-            return;
-        }
-        let mut hand = cache.hand;
-        keys.evict(&mut hand, |record| {
-            let weight = record.value().map_or(0, |value| cache.weight(value.len()));
-            if weight > 0 {
-                record.evict();
-                cache.bytes -= weight;
-                cache.evictions += 1;
-            }
-            cache.bytes <= bytes_max
-        });
-        cache.hand = hand;
-        assert!(cache.bytes <= bytes_max, "value cache invariant 2");
-    }
-
-    /// Keeps values that a read has fetched, unless their keys have changed or a snapshot has
-    /// replaced the store since.
-    pub(crate) fn cache_values<'a>(
-        &mut self,
-        generation: u64,
-        rows: impl Iterator<Item = RowView<'a>>,
-    ) {
-        if generation != self.cache.generation {
-            return;
-        }
-        let is_pinned = *self.cache.is_pinned.get_mut();
-        for row in rows {
-            if is_pinned && self.cache.bytes > self.cache.bytes_max + PINNED_EXCESS_BYTES {
-                break;
-            }
-            let is_current = |record: &KeyIndex| record.newest().revision.main == row.main;
-            if self.keys.get(row.key).is_some_and(|it| it.is_evicted() && is_current(it)) {
-                self.keys.load(row.key, row.value);
-                self.cache.bytes += self.cache.weight(row.value.len());
-            }
-        }
-        if !is_pinned {
-            self.evict();
-        }
-    }
-
-    /// The newest value of a live key. An evicted value is read, but not cached.
-    #[cold]
-    pub(super) fn newest_value(&mut self, key: &[u8]) -> Bytes {
-        self.read_for_command(|store| match store.keys.get(key) {
-            Some(record) if record.is_evicted() => ValueReader::new(store).evicted(record),
-            record => Ok(record.map(|record| record.content().value).unwrap_or_default()),
-        })
-    }
-
-    /// The stored values that the cache, the prefetch and these replies hold, in bytes.
-    pub(crate) fn held_value_bytes<'a>(&self, replies: impl Iterator<Item = &'a Reply>) -> u64 {
-        let prefetched = self.prefetched.values().map(|content| content.value.len() as u64);
-        let responses = replies.filter_map(|reply| reply.result.as_ref().ok());
-        let returned = responses.map(|response| self.cache.weight_of_response(response));
-        self.cache.bytes + prefetched.sum::<u64>() + returned.sum::<u64>()
-    }
-
-    /// Establishes invariant 2 after rows were merged into the index.
-    pub(super) fn count_values(&mut self) {
-        let values = self.keys.decoded().filter_map(KeyIndex::value);
-        self.cache.bytes = values.map(|value| self.cache.weight(value.len())).sum();
-    }
-
-    /// Whether a condition compares a value that is evicted.
-    pub(crate) fn compares_evicted(&self, compare: &Compare) -> bool {
-        let Compare { key, range_end, target: CompareTarget::Value(_), .. } = compare else {
-            return false;
-        };
-        let bounds = Interval::new(key, range_end).bounds();
-        bounds.is_some_and(|bounds| self.keys.range(bounds).any(KeyIndex::is_evicted))
+        let lengths = kvs.iter().map(|kv| kv.value.len());
+        lengths.filter(|bytes| *bytes >= self.out_of_line_bytes_min).sum::<usize>() as u64
     }
 }

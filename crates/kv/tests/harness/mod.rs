@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::{Auth, AuthCommand, PasswordHash, Permission, PermissionKind};
 use jangada_kv::{
     Alarm, COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, HashKv, Lease,
-    LeaseCommand, MemberAttributes, Options, PutRequest, Reply, Restoration, RestoreError,
-    RestoreState, StepResult, ValueLogOptions, WriteHandle,
+    LeaseCommand, MemberAttributes, Options, PutRequest, RangeRequest, Reply, Restoration,
+    RestoreError, RestoreState, StepResult, ValueLogOptions, WriteHandle,
 };
 
 use disk::Disk;
@@ -23,7 +23,7 @@ pub(crate) const OPTIONS: Options = Options {
     commit_after_ms: 1_000,
     engine_lag_bytes_max: 1 << 20,
     value_cache_bytes: 500,
-    evicted_value_bytes_min: 1,
+    out_of_line_bytes_min: 1,
     value_log: ValueLogOptions { value_bytes_min: 60, segment_bytes_min: 20_000 },
     ..Options::DEFAULT
 };
@@ -220,6 +220,12 @@ impl Subject {
     pub(crate) fn turn_without_log(&mut self) -> StepResult {
         self.now_ms += 100;
         self.machine.engine_step(self.now_ms).expect("the disk is well")
+    }
+
+    /// Reads all keys twice, so that their values enter the cache.
+    pub(crate) fn fill_cache(&self) {
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        (0..2).for_each(|_| drop(self.machine.reader().range(&all)));
     }
 
     pub(crate) fn settle(&mut self) {

@@ -140,7 +140,7 @@ fn encode(command: &Command) -> Bytes {
 }
 
 fn run(steps: Vec<Step>, value_cache_bytes: u64) {
-    let options = Options { value_cache_bytes, evicted_value_bytes_min: 1, ..OPTIONS };
+    let options = Options { value_cache_bytes, out_of_line_bytes_min: 1, ..OPTIONS };
     let mut model = Model::new();
     let mut subjects =
         [Subject::new(None, options), Subject::new(Some(Directory::default()), options)];
@@ -406,7 +406,7 @@ fn read_txn() -> impl Strategy<Value = TxnRequest> {
 }
 
 fn value_cache_bytes() -> impl Strategy<Value = u64> {
-    prop_oneof![2 => Just(0), 2 => 1u64..30, 1 => Just(1 << 20)]
+    prop_oneof![2 => Just(0), 2 => 200u64..1_500, 1 => Just(1 << 20)]
 }
 
 fn step() -> impl Strategy<Value = Step> {

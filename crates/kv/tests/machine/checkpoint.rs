@@ -15,7 +15,7 @@ const KEYS: u64 = 5_000;
 const PAGE_BYTES: usize = 4096;
 
 const CHECKPOINTING: Options =
-    Options { checkpoint_rows: 500, commit_bytes: 1 << 20, evicted_value_bytes_min: 20, ..OPTIONS };
+    Options { checkpoint_rows: 500, commit_bytes: 1 << 20, out_of_line_bytes_min: 20, ..OPTIONS };
 
 /// Values are in the checkpoint, in the table, or in the value log.
 fn put(subject: &mut Subject, at: u64) {
@@ -74,8 +74,16 @@ fn a_start_reads_only_the_rows_after_the_checkpoint() {
     let [before, after] = [&subject, &restarted].map(|it| it.machine.reader());
     assert_eq!(after.read().size_in_use(), before.read().size_in_use());
     assert_eq!(before.read().size(), directory.file().size());
-    assert!(!after.read().is_evicted(b"key 19"), "short values stay in memory");
+    assert!(!after.read().is_cold(b"key 19"), "short values stay in memory");
     assert_eq!(checkpoints(&directory.file()).len(), 1);
+}
+
+/// Other tests add to the same count, so it has only a lower bound.
+#[test]
+fn the_bytes_of_a_checkpoint_are_counted() {
+    let before = jangada_kv::FileKind::Checkpoint.written_bytes();
+    drop(filled(KEYS));
+    assert!(jangada_kv::FileKind::Checkpoint.written_bytes() >= before + KEYS);
 }
 
 #[test]

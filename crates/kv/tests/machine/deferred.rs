@@ -97,6 +97,7 @@ fn peak_bytes(work: impl FnOnce()) -> u64 {
 fn applying_holds_only_a_few_values_and_the_digest_does_not_depend_on_the_cache() {
     let mut uncached = filled(UNCACHED);
     let mut cached = filled(Options { value_cache_bytes: 1 << 30, ..UNCACHED });
+    cached.fill_cache();
     for command in greedy_commands() {
         let mut digest = 0;
         let peak = peak_bytes(|| digest = prefetch_and_apply(&mut uncached, &command));
@@ -118,6 +119,7 @@ fn keep_values(keys: usize) -> Command {
 fn puts_with_ignore_value_hold_only_a_few_values_until_they_are_committed() {
     for value_cache_bytes in [UNCACHED.value_cache_bytes, 1 << 30] {
         let mut subject = filled(Options { value_cache_bytes, ..UNCACHED });
+        subject.fill_cache();
         let peak = peak_bytes(|| {
             for _ in 0..3 {
                 prefetch_and_apply(&mut subject, &keep_values(KEYS));

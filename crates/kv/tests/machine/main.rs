@@ -17,6 +17,7 @@ mod checkpoint;
 mod defragment;
 mod engine;
 mod hashes;
+mod index_memory;
 mod snapshot;
 mod value_cache;
 mod value_log;

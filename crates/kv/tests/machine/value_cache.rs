@@ -1,11 +1,11 @@
-//! Eviction of values.
+//! Which values are in memory, and how the others are read.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare, CompareResult,
     CompareTarget, EngineError, KvError, Options, Prefetch, PrefetchPlan, PutRequest, RangeRequest,
-    RangeSlices, ReadHandle, RequestOp, SortTarget, TxnRequest,
+    RangeSlices, ReadHandle, RequestOp, RowView, SortTarget, TxnRequest,
 };
 
 use crate::harness::disk::Disk;
@@ -18,7 +18,7 @@ const VALUE_BYTES: usize = 9_000;
 const SMALL: Options = Options {
     commit_bytes: 4 << 20,
     value_cache_bytes: 100 * VALUE_BYTES as u64,
-    evicted_value_bytes_min: 128,
+    out_of_line_bytes_min: 128,
     ..OPTIONS
 };
 
@@ -47,12 +47,20 @@ fn filled(disk: &Disk) -> (Subject, ReadHandle) {
     (subject, reader)
 }
 
-fn evicted(reader: &ReadHandle) -> Vec<usize> {
-    (0..KEYS).filter(|at| reader.read().is_evicted(key(*at).as_bytes())).collect()
+fn cold(reader: &ReadHandle) -> Vec<usize> {
+    (0..KEYS).filter(|at| reader.read().is_cold(key(*at).as_bytes())).collect()
+}
+
+fn cached(reader: &ReadHandle) -> Vec<usize> {
+    (0..KEYS).filter(|at| !reader.read().is_cold(key(*at).as_bytes())).collect()
+}
+
+fn read_twice(reader: &ReadHandle, at: usize) {
+    (0..2).for_each(|_| assert!(reader.range(&get(at)).1.is_ok()));
 }
 
 #[test]
-fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
+fn only_reads_fill_the_cache_and_its_limit_holds_after_a_restart_and_a_snapshot() {
     let (disk, inline) = (Disk::default(), Disk::default());
     let (subject, _) = filled(&disk);
     let [restored, _] = [(&Disk::default(), OPTIONS), (&inline, INLINE)].map(|(disk, options)| {
@@ -61,41 +69,93 @@ fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
         restored.restore(&subject.chunks(&[]));
         restored
     });
-    let [restarted, cold] = [inline, disk].map(|it| Subject::open_with(Some(&it.crashed()), SMALL));
-    // A start loads nothing from the value log.
-    assert_eq!(cold.machine.reader().read().value_cache().bytes, 0);
-    let keys = (0..KEYS).map(|at| key(at).into()).chain(["a short one".into()]);
-    cold.machine.reader().prefetch(keys.collect());
-    for subject in [subject, restarted, restored, cold] {
+    let [inline, restarted] =
+        [inline, disk].map(|it| Subject::open_with(Some(&it.crashed()), SMALL));
+    for subject in [subject, restarted, restored, inline] {
         let reader = subject.machine.reader();
+        assert_eq!(reader.read().value_cache().bytes, 0);
+        assert!(!reader.read().is_cold(b"a short one"));
+        subject.fill_cache();
         let cache = reader.read().value_cache();
-        assert_eq!([cache.bytes, cache.bytes_max], [SMALL.value_cache_bytes; 2]);
-        assert_eq!(evicted(&reader).len(), KEYS - 100);
-        assert!(!reader.read().is_evicted(b"a short one"));
+        assert!(cache.bytes <= cache.bytes_max && cache.bytes_max == SMALL.value_cache_bytes);
+        assert!((90..=100).contains(&cached(&reader).len()));
         let kvs = reader.range(&all()).1.expect("the disk is well").kvs;
         assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(value)));
     }
 }
 
 #[test]
-fn a_read_of_one_key_brings_its_value_back_and_a_scan_displaces_none() {
+fn a_value_enters_the_cache_with_its_second_read() {
     let (_subject, reader) = filled(&Disk::default());
-    let before = evicted(&reader);
+    let read = get(7);
+    let lent = |row: Option<RowView<'_>>| {
+        let mut message = Vec::new();
+        row.expect("the key exists").encode(&mut message);
+        message.ends_with(&value(7))
+    };
+    for _ in 0..2 {
+        assert_eq!(reader.range_in_memory(&read), None);
+        assert_eq!(reader.with_latest(&read, |_, row| lent(row)), None);
+        reader.range(&read).1.expect("the disk is well");
+    }
+    assert_eq!(reader.range_in_memory(&read), Some(reader.range(&read)));
+    assert_eq!(reader.with_latest(&read, |_, row| lent(row)), Some(true));
+    assert_eq!((cached(&reader), reader.read().value_cache().misses), (vec![7], 2));
+}
+
+#[test]
+fn scans_do_not_displace_the_values_in_use() {
+    let (subject, reader) = filled(&Disk::default());
+    let hot = 1_000..1_020;
+    hot.clone().for_each(|at| read_twice(&reader, at));
     reader.range(&all()).1.expect("the disk is well");
-    assert_eq!(evicted(&reader), before);
-    let read = get(before[0]);
-    assert_eq!(reader.range_in_memory(&read), None);
-    assert_eq!(reader.with_latest(&read, |_, _| ()), None);
-    let from_disk = reader.range(&read);
-    assert_eq!(reader.range_in_memory(&read), Some(from_disk));
-    assert_eq!(evicted(&reader).len(), before.len(), "another value has made room");
+    assert!(cached(&reader).into_iter().eq(hot.clone()), "one scan leaves nothing behind");
+    (0..3).for_each(|_| subject.fill_cache());
+    let cached = cached(&reader);
+    assert!(hot.into_iter().all(|at| cached.contains(&at)), "{cached:?}");
+}
+
+#[test]
+fn a_value_expires_unless_it_is_read() {
+    let (_subject, reader) = filled(&Disk::default());
+    [1, 2].into_iter().for_each(|at| read_twice(&reader, at));
+    reader.range(&get(3)).1.expect("the disk is well");
+    reader.expire_values();
+    // For the third key, this counts as a first read again.
+    [2, 3].into_iter().for_each(|at| drop(reader.range(&get(at))));
+    reader.expire_values();
+    assert_eq!(cached(&reader), [2]);
+    (0..2).for_each(|_| reader.expire_values());
+    assert_eq!(reader.read().value_cache().bytes, 0);
+}
+
+#[test]
+fn the_index_displaces_most_of_the_cache_and_gives_it_back() {
+    let options = Options { value_cache_bytes: 4 << 20, ..SMALL };
+    let mut subject = Subject::open_with(Some(&Disk::default()), options);
+    (0..400).for_each(|at| subject.put(&key(at), &value(at)));
+    subject.settle();
+    subject.fill_cache();
+    let reader = subject.machine.reader();
+    assert_eq!(reader.read().value_cache().bytes / VALUE_BYTES as u64, 408);
+    let long_key = |at: usize| format!("long {at}").repeat(10_000);
+    (0..80).for_each(|at| subject.put(&long_key(at), b""));
+    let cache = reader.read().value_cache();
+    assert!(cache.bytes <= cache.bytes_max && cache.bytes_max == 512 << 10, "{cache:?}");
+    (0..80).for_each(|at| subject.delete(&long_key(at)));
+    subject.put("a", b"");
+    let revision = reader.read().revision();
+    subject.compact(revision);
+    subject.settle();
+    subject.put("a", b"");
+    assert_eq!(reader.read().value_cache().bytes_max, 4 << 20);
 }
 
 #[test]
 fn requests_that_need_no_value_do_not_read_the_disk() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
-    let (at, reads) = (evicted(&reader)[0], disk.reads());
+    let (at, reads) = (cold(&reader)[0], disk.reads());
     for range in [
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { count_only: true, ..all() },
@@ -126,40 +186,31 @@ fn requests_that_need_no_value_do_not_read_the_disk() {
 }
 
 #[test]
-fn a_slice_of_evicted_values_has_a_limited_size() {
+fn a_slice_of_cold_values_has_a_limited_size() {
     let (_subject, reader) = filled(&Disk::default());
     let first = RangeSlices::new(all()).next(&reader).expect("the disk is well");
     assert!((1..100).contains(&first.len()), "{} values", first.len());
 }
 
 #[test]
-fn a_slow_read_does_not_cache_a_value_that_was_replaced_meanwhile() {
-    let options = Options { value_cache_bytes: 300, evicted_value_bytes_min: 1, ..OPTIONS };
+fn slow_reads_do_not_bring_back_a_value_that_was_replaced_meanwhile() {
     let with = |value: u8| {
-        let mut subject = Subject::open_with(Some(&Disk::default()), options);
-        subject.put("other", &[0; 300]);
+        let mut subject = Subject::open_with(Some(&Disk::default()), SMALL);
         subject.put(&key(0), &[value; 200]);
-        subject.put("other", &[0; 300]);
-        subject.delete("other");
         subject.settle();
-        assert!(subject.machine.reader().read().is_evicted(key(0).as_bytes()));
         subject
     };
-    let replacements: [&dyn Fn(&mut Subject); 2] = [
-        &|subject| {
-            subject.put("other", &[0; 300]);
-            subject.put(&key(0), &[2; 200]);
-            subject.delete("other");
-        },
-        &|subject| subject.restore(&with(2).chunks(&[])),
-    ];
+    // The snapshot has another value at the same revision.
+    let replacements: [&dyn Fn(&mut Subject); 2] =
+        [&|subject| subject.put(&key(0), &[2; 200]), &|it| it.restore(&with(2).chunks(&[]))];
     for replace in replacements {
         let mut subject = with(1);
-        let (reader, mut slow) = (subject.machine.reader(), RangeSlices::new(all()));
-        assert_eq!(slow.next_in_memory(&reader), None);
+        let (reader, mut slow) = (subject.machine.reader(), [all(), all()].map(RangeSlices::new));
+        slow.iter_mut().for_each(|slow| assert_eq!(slow.next_in_memory(&reader), None));
         replace(&mut subject);
-        assert!(reader.read().is_evicted(key(0).as_bytes()));
-        assert_eq!(slow.next(&reader).expect("the disk is well")[0].value, [1; 200][..]);
+        for mut slow in slow {
+            assert_eq!(slow.next(&reader).expect("the disk is well")[0].value, [1; 200][..]);
+        }
         assert_eq!(reader.range(&get(0)).1.expect("the disk is well").kvs[0].value, [2; 200][..]);
     }
 }
@@ -170,7 +221,7 @@ fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
     let (_subject, reader) = filled(&disk);
     // The scan leaves only the last rows in the engine's cache.
     reader.range(&all()).1.expect("the disk is well");
-    disk.corruption(&value(evicted(&reader)[0]));
+    disk.corruption(&value(cold(&reader)[0]));
     let mut tolerant = reader.export().expect("the metadata are intact");
     tolerant.tolerate_corruption();
     tolerant.rows::<EngineError>(&mut |_, _| Ok(())).expect_err("a row is corrupt");
@@ -185,14 +236,14 @@ fn a_corrupted_value_is_not_served() {
     let disk = Disk::default();
     let (_subject, reader) = filled(&disk);
     reader.range(&all()).1.expect("the disk is well");
-    let at = evicted(&reader)[0];
+    let at = cold(&reader)[0];
     disk.corruption(&value(at));
     assert_eq!(reader.range(&get(at)).1, Err(KvError::Corrupt));
     assert!(reader.fault().as_ref().is_some_and(EngineError::is_corruption));
 }
 
 #[test]
-fn commands_read_evicted_values_while_the_disk_is_full() {
+fn commands_read_cold_values_while_the_disk_is_full() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
     let mut writer = subject.machine.take_writer().expect("the machine has an engine");
@@ -204,7 +255,7 @@ fn commands_read_evicted_values_while_the_disk_is_full() {
     let error = (0..10_000).find_map(|step| writer.step(step * 500).err());
     assert!(matches!(error, Some(EngineError::NoSpace(_))), "{error:?}");
     // First the engine has failed and is not closed yet, then it is closed.
-    for at in evicted(&reader).into_iter().step_by(300).take(2) {
+    for at in cold(&reader).into_iter().step_by(300).take(2) {
         subject.apply(&keep_value(at));
         assert_eq!(reader.range(&get(at)).1.expect("it is in a batch").kvs[0].value, value(at));
         writer.close();
@@ -291,18 +342,15 @@ fn after_a_prefetch_commands_do_not_read_the_disk() {
 }
 
 #[test]
-fn readers_evict_no_value_between_a_plan_and_its_batch() {
-    let disk = Disk::default();
-    let (mut subject, reader) = filled(&disk);
-    let (cold, command) = (evicted(&reader), keep_value(KEYS - 1));
-    assert!(plan(&subject, &command).is_none());
-    cold.iter().for_each(|at| drop(reader.range(&get(*at))));
-    assert!(reader.read().value_cache().bytes < 3 * SMALL.value_cache_bytes / 2);
-    let reads = disk.reads();
-    subject.apply(&command);
-    assert_eq!(disk.reads(), reads);
-    cold.iter().for_each(|at| drop(reader.range(&get(*at))));
-    assert_eq!(reader.read().value_cache().bytes, SMALL.value_cache_bytes);
+fn a_command_reads_a_value_that_has_left_the_cache_since_its_plan() {
+    let (mut subject, reader) = filled(&Disk::default());
+    read_twice(&reader, 5);
+    assert!(plan(&subject, &keep_value(5)).is_none());
+    (0..2).for_each(|_| reader.expire_values());
+    assert!(reader.read().is_cold(key(5).as_bytes()));
+    subject.apply(&keep_value(5));
+    let kv = reader.range(&get(5)).1.expect("the disk is well").kvs.remove(0);
+    assert_eq!((kv.version, kv.value), (2, value(5)));
 }
 
 #[test]
@@ -313,7 +361,7 @@ fn a_prefetch_from_before_a_snapshot_is_dropped() {
         subject.settle();
         subject
     });
-    let prefetched = plan(&subject, &keep_value(0)).expect("the value is evicted").run();
+    let prefetched = plan(&subject, &keep_value(0)).expect("the value is cold").run();
     subject.restore(&sender.chunks(&[]));
     subject.machine.set_prefetched(prefetched);
     let read = subject.machine.reader().range(&get(0)).1.expect("the disk is well");
@@ -349,7 +397,7 @@ fn a_command_whose_reads_depend_on_an_earlier_one_begins_a_batch() {
 fn a_batch_holds_about_a_megabyte_of_prefetched_values() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
-    let commands: Vec<_> = evicted(&reader).into_iter().map(keep_value).collect();
+    let commands: Vec<_> = cold(&reader).into_iter().map(keep_value).collect();
     let bytes = prefetch(&mut subject, &disk, &commands) * VALUE_BYTES;
     assert!((1_000_000..1_200_000).contains(&bytes), "{bytes} bytes");
 }
@@ -378,16 +426,14 @@ fn a_command_without_permission_prefetches_nothing() {
 }
 
 #[test]
-fn overwrites_of_evicted_values_displace_none() {
+fn a_write_or_a_deletion_takes_the_old_value_out_of_the_cache() {
     let (mut subject, reader) = filled(&Disk::default());
-    let before = evicted(&reader);
-    before.iter().for_each(|at| subject.put(&key(*at), &value(at + 1)[6..]));
-    assert_eq!(evicted(&reader), before);
-    for at in &before[..2] {
-        assert_eq!(
-            reader.range(&get(*at)).1.expect("the disk is well").kvs[0].value,
-            value(at + 1)[6..]
-        );
+    (0..3).for_each(|at| read_twice(&reader, at));
+    subject.put(&key(0), &value(9));
+    subject.delete(&key(1));
+    assert_eq!(reader.read().value_cache().bytes / VALUE_BYTES as u64, 1);
+    for _ in ["from its batch", "from the engine"] {
+        assert_eq!(reader.range(&get(0)).1.expect("the disk is well").kvs[0].value, value(9));
         subject.settle();
     }
 }

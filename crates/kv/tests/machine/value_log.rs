@@ -136,11 +136,13 @@ fn a_list_joins_reads_of_keys_that_were_written_in_another_order() {
 }
 
 #[test]
-fn a_list_fills_a_cache_that_has_room() {
+fn a_repeated_list_fills_the_cache() {
     let (disk, _) = filled();
     let options = Options { value_cache_bytes: 1 << 20, ..LARGE };
     let subject = Subject::open_with(Some(&disk.crashed()), options);
     let first = encoded(&subject, parts(&subject, &all()).0);
+    assert_eq!(subject.machine.reader().read().value_cache().bytes, 0);
+    assert!(encoded(&subject, parts(&subject, &all()).0) == first);
     let (again, ..) = parts(&subject, &all());
     assert!(!again.iter().any(ListPart::needs_disk) && encoded(&subject, again) == first);
 }
@@ -321,12 +323,12 @@ fn a_new_file_sets_the_values_of_a_lost_one_aside() {
 }
 
 #[test]
-fn an_installation_reads_back_only_the_values_that_the_cache_takes() {
+fn an_installation_does_not_read_back_the_value_log() {
     let disk = Disk::default();
     let options = Options { value_cache_bytes: 10 * VALUE_BYTES as u64, ..LARGE };
     let mut subject = Subject::open_with(Some(&disk), options);
     subject.restore(&filled().1.chunks(&[]));
-    assert_eq!(disk.values.lock().read_bytes / VALUE_BYTES, 10);
+    assert_eq!(disk.values.lock().read_bytes / VALUE_BYTES, 0);
     (0..100).for_each(|at| assert_eq!(get(&subject, at), Ok(vec![at; VALUE_BYTES].into())));
 }
 

@@ -61,6 +61,7 @@ fn catch_up(streams: &mut [WatchStream]) -> Vec<Vec<Event>> {
             match streams[at].step().expect("the disk is well") {
                 WatchStep::Idle => break,
                 WatchStep::More => {}
+                WatchStep::NoRoom(_) => panic!("the stream has no limit"),
                 WatchStep::Read(read) => break queue.push_back((at, Some(read))),
                 WatchStep::Send(WatchOutput::Events(mut events)) => {
                     let response =
@@ -141,6 +142,7 @@ fn count_reads(stream: &mut WatchStream) -> usize {
                 stream.resume(read.run().expect("the disk is well"));
             }
             WatchStep::More | WatchStep::Send(_) => {}
+            WatchStep::NoRoom(_) => panic!("the stream has no limit"),
         }
     }
 }
@@ -185,6 +187,7 @@ fn a_watcher_of_previous_values_adds_little_to_the_lag_of_a_large_deletion() {
     let mut subject = Subject::open_with(Some(&Disk::default()), options);
     busy(200, 200).for_each(|key| subject.put(&key, &vec![7; 100_000]));
     subject.settle();
+    subject.fill_cache();
     let mut stream = watch(&subject, prefix("busy", 0));
     let WatchRequest { key, range_end, .. } = prefix("busy", 0);
     subject.apply(&Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));

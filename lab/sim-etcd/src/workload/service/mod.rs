@@ -577,6 +577,7 @@ impl Service {
                 store,
                 metrics: Arc::default(),
                 quota_bytes: 0,
+                index_limits: None,
                 lease_ttl_min: LEASE_TTL_MIN,
             });
             let api = KvMember::new(served, store, self.timer.clone());
