@@ -28,6 +28,7 @@ mod images;
 mod install;
 mod leases;
 mod members;
+mod memory_limit;
 mod metrics;
 mod migration;
 mod mirror;

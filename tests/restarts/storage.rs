@@ -103,6 +103,32 @@ fn defragment_shrinks_the_file_and_keeps_concurrent_writes() {
     });
 }
 
+#[test]
+fn written_bytes_are_counted_by_file() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let written = async |file: &str| {
+            let name = format!("jangada_disk_written_bytes_total{{file=\"{file}\"}}");
+            metric(&cluster, 0, &name).await
+        };
+        let mut client = cluster.client(0);
+        fragment(&mut client).await;
+        client.defragment().await.expect("the disk has room");
+
+        // The values have 24 MB, of which the two that are left have 800 KB.
+        for file in ["log", "value_log"] {
+            let bytes = written(file).await;
+            assert!((24_000_000..26_000_000).contains(&bytes), "{file}: {bytes}");
+        }
+        let copied = written("value_log_copy").await;
+        assert!((400_000..1_000_000).contains(&copied), "{copied}");
+        // The first segment is always written with zeros.
+        assert!(written("log_zeros").await >= 1 << 20);
+        assert!(written("table").await > 0);
+        assert_eq!(written("checkpoint").await, 0, "so few rows need none");
+    });
+}
+
 async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
     let address = cluster.members[member].client_url.trim_start_matches("http://");
     let text = get_http(address, "/metrics").await.expect("it serves");
@@ -111,18 +137,25 @@ async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
 }
 
 #[test]
-fn a_restarted_member_loads_its_values_without_a_read() {
+fn a_member_caches_only_the_values_that_are_read_again() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         fill(&mut cluster.client(0), 10).await;
+        assert_eq!(metric(&cluster, 0, "jangada_value_cache_bytes").await, 0);
+        // The stop commits the values, so that no batch holds them.
         cluster.terminate(0).await;
         cluster.start_all().await;
-        let cached = async || metric(&cluster, 0, "jangada_value_cache_bytes").await;
-        until(async || (cached().await == 4_000_000).then_some(())).await;
+        let mut client = cluster.client(0);
+        for at in [0, 1, 2, 2, 2, 2] {
+            assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
+        }
+        let cached = metric(&cluster, 0, "jangada_value_cache_bytes").await;
+        assert_eq!(cached / value(2).len() as u64, 1);
+        assert_eq!(metric(&cluster, 0, "jangada_value_cache_misses_total").await, 4);
     });
 }
 
-/// The smallest budget leaves 16 MiB for values, and the keys have 32 MB.
+/// The smallest budget leaves 13 MiB for values, and the keys have 32 MB.
 #[test]
 fn values_beyond_the_memory_budget_are_served_from_the_file() {
     const KEYS: usize = 80;
@@ -133,12 +166,12 @@ fn values_beyond_the_memory_budget_are_served_from_the_file() {
         fill(&mut cluster.client(0), KEYS).await;
         for _ in ["as written", "after a crash"] {
             let mut client = cluster.client(0);
-            assert!(metric(&cluster, 0, "jangada_value_cache_evictions_total").await > 25);
             let all =
                 pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
             let kvs = client.range(all).await.expect("it serves").kvs;
             assert!(kvs.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
-            // Each read evicts another value, so most of these miss.
+            assert!(metric(&cluster, 0, "jangada_value_cache_misses_total").await > 25);
+            // These are second reads, which fill the cache.
             for at in 0..KEYS {
                 let (key, value) = (key(at), value(at));
                 if at % 2 == 0 {

@@ -1,5 +1,7 @@
 //! What the operation of a member needs to know about its replicated state.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use jangada::StateMachine;
 
@@ -21,6 +23,13 @@ pub trait Application: Send + Sync + 'static {
 
     /// Whether the disk that holds the state is full.
     fn is_short_of_space(&self) -> bool;
+
+    /// Returns by how many bytes the state's memory may still grow. At 0, the member is treated
+    /// like one with a full disk. The smaller the result, the sooner the next call follows.
+    ///
+    /// The application logs its own warnings here, and stops the process if its state cannot fit.
+    /// `now` is the time of a monotonic clock.
+    fn check_memory(&self, now: Duration) -> u64;
 
     /// Whether writes are refused because the state has exceeded its quota.
     fn is_over_quota(&self) -> bool;

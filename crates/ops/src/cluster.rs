@@ -95,12 +95,17 @@ pub trait Cluster {
         false
     }
 
+    /// Whether this member's disk is full, or its state has reached the limit of its memory.
+    fn lacks_space(&self) -> bool {
+        self.is_disk_full()
+    }
+
     /// Whether this member's data was deleted or moved.
     fn are_files_missing(&self) -> bool {
         false
     }
 
-    /// The members with a full disk, according to the leader.
+    /// The members that [lack space](Cluster::lacks_space), according to the leader.
     fn full_disks(&self) -> impl Future<Output = Vec<u64>> + Send {
         async { Vec::new() }
     }

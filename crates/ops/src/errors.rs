@@ -40,8 +40,8 @@ pub enum RequestError {
     /// Some members do not support the command's version; nothing was proposed.
     #[error("some members do not support the request; upgrade them")]
     NotCapable,
-    /// The leader's disk is nearly full; nothing was proposed.
-    #[error("the leader's disk is nearly full")]
+    /// The leader or a quorum is short of disk space or memory; nothing was proposed.
+    #[error("the cluster is short of disk space or memory")]
     NoSpace,
     /// This member's disk is full; nothing was proposed.
     #[error("this member's disk is full; use another member")]

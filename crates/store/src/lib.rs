@@ -23,6 +23,6 @@ pub use lessor_driver::LessorDriver;
 pub use local_store::{KvMember, LocalStore, LocalStoreOptions};
 pub use machine::{BeforeChange, KvMachine, Reporting, STORE_FILE};
 pub use member_api::{ExportError, Exported, MemberApi, Sizes, Store};
-pub use memory::default_memory_budget;
+pub use memory::{IndexLimits, MEMORY_LIMIT_MIN, default_memory_budget};
 pub use metrics::{LeaseMetrics, Metrics};
 pub use monitors::{Space, SpaceObservation, spawn_monitors};

@@ -1,7 +1,7 @@
 //! Implements [`Store`] over the member that runs in this process.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -14,12 +14,14 @@ use jangada_ops::membership::{self, Connection};
 use jangada_ops::prometheus::{Exposition, Kind};
 use jangada_ops::{
     Application, Cluster, LocalMember, Published, RequestError, Runtime, TokioRuntime, Usage,
+    broken,
 };
 use tokio::sync::Semaphore;
 
 use crate::lease::{LeaseInternalRequest, LeaseInternalResponse, Malformed};
 use crate::machine::KvMachine;
 use crate::member_api::{ExportError, Exported, Sizes, Store};
+use crate::memory::{IndexLimits, IndexMonitor};
 use crate::metrics::Metrics;
 
 /// Concurrent scans of the whole store. Each takes a processor and keeps the storage engine from
@@ -45,6 +47,8 @@ pub struct LocalStoreOptions {
     pub metrics: Arc<Metrics>,
     /// The storage quota in bytes; 0 for none.
     pub quota_bytes: u64,
+    /// The limits on the memory of the index; `None` if the member's memory is unknown.
+    pub index_limits: Option<IndexLimits>,
     /// The minimum TTL of a lease, in seconds.
     pub lease_ttl_min: i64,
 }
@@ -63,6 +67,7 @@ pub struct LocalStore {
     lease_ids: AtomicU64,
     /// Limits concurrent long reads to [`OFFLOADED_MAX`].
     offloaded: Arc<Semaphore>,
+    index_monitor: Option<Mutex<IndexMonitor>>,
 }
 
 impl LocalStore {
@@ -70,7 +75,8 @@ impl LocalStore {
     #[must_use]
     pub fn new(options: LocalStoreOptions) -> LocalStore {
         let offloaded = Arc::new(Semaphore::new(OFFLOADED_MAX));
-        LocalStore { options, lease_ids: AtomicU64::new(0), offloaded }
+        let index_monitor = options.index_limits.map(IndexMonitor::new).map(Mutex::new);
+        LocalStore { options, lease_ids: AtomicU64::new(0), offloaded, index_monitor }
     }
 
     pub(crate) fn metrics(&self) -> &Metrics {
@@ -102,6 +108,13 @@ impl Application for LocalStore {
         self.options.store.is_short_of_space()
     }
 
+    fn check_memory(&self, now: Duration) -> u64 {
+        let Some(monitor) = &self.index_monitor else { return u64::MAX };
+        let index_bytes = self.options.store.index_bytes();
+        let mut monitor = monitor.lock().expect("the monitor does not panic");
+        monitor.check(now, index_bytes).unwrap_or_else(|error| broken(&error))
+    }
+
     fn is_over_quota(&self) -> bool {
         self.options.store.read().is_raised(AlarmKind::NoSpace)
     }
@@ -129,6 +142,7 @@ impl Application for LocalStore {
     }
 
     fn expose(&self, exposition: &mut Exposition) {
+        expose_written_bytes(exposition);
         let store = &self.options.store;
         exposition
             .family(
@@ -137,28 +151,54 @@ impl Application for LocalStore {
                 "Bytes of applied changes that the storage engine has not persisted yet.",
             )
             .sample(&[], store.engine_lag_bytes());
-        let cache = store.read().value_cache();
+        exposition
+            .family("jangada_index_bytes", Kind::Gauge, "Memory of the index of keys and leases.")
+            .sample(&[], store.index_bytes());
         exposition
             .family(
-                "jangada_value_cache_bytes",
+                "jangada_index_limit_bytes",
                 Kind::Gauge,
-                "Bytes of evictable values in memory.",
+                "The size of the index at which this member counts as full; 0 for no limit.",
             )
+            .sample(&[], self.options.index_limits.map_or(0, |limits| limits.growth_bytes_max));
+        let cache = store.read().value_cache();
+        exposition
+            .family("jangada_value_cache_bytes", Kind::Gauge, "The memory of the cached values.")
             .sample(&[], cache.bytes);
         exposition
             .family(
                 "jangada_value_cache_limit_bytes",
                 Kind::Gauge,
-                "The part of the memory budget for values.",
+                "The part of the memory budget that the buffers and the index leave for values.",
             )
             .sample(&[], cache.bytes_max);
         exposition
             .family(
-                "jangada_value_cache_evictions_total",
+                "jangada_value_cache_misses_total",
                 Kind::Counter,
-                "Values that did not fit into memory and were left to the storage engine.",
+                "Newest values that were read from the storage engine.",
             )
-            .sample(&[], cache.evictions);
+            .sample(&[], cache.misses);
+    }
+}
+
+fn expose_written_bytes(exposition: &mut Exposition) {
+    use jangada_kv::FileKind;
+    let log = jangada::wal::written_bytes();
+    let mut family = exposition.family(
+        "jangada_disk_written_bytes_total",
+        Kind::Counter,
+        "Bytes written to each kind of file.",
+    );
+    for (file, bytes) in [
+        ("log", log.batches),
+        ("log_zeros", log.zeros),
+        ("value_log", FileKind::ValueLog.written_bytes()),
+        ("value_log_copy", FileKind::ValueLogCopy.written_bytes()),
+        ("table", FileKind::Table.written_bytes()),
+        ("checkpoint", FileKind::Checkpoint.written_bytes()),
+    ] {
+        family.sample(&[("file", file)], bytes);
     }
 }
 

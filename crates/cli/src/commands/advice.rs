@@ -46,8 +46,8 @@ fn advice(error: ApiError) -> Option<&'static str> {
              --cluster' shows whether the member is down, lags, or has a full disk (NOSPACE)"
         }
         ApiError::NoSpace => {
-            "the quota is reached, or most members have a full disk; 'jangada status -o json' shows \
-             dbSizeInUse and dbSizeQuota, and the members without space"
+            "the quota is reached, or most members lack disk space or memory; 'jangada status -o \
+             json' shows dbSizeInUse and dbSizeQuota, and the members without space"
         }
         ApiError::InvalidAuthManagement => {
             "while authentication is enabled, the user root must exist and keep the role root; \

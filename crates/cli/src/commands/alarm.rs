@@ -69,7 +69,7 @@ async fn disarm(client: &Client, listed: AlarmResponse) -> Result<Answer, Failur
         });
         let answer = answer.await?;
         if answer.alarms.is_empty() && alarm == pb::AlarmType::Nospace as i32 {
-            tell!("NOSPACE of member {member_id:x} stays while its disk is full; free some space");
+            tell!("NOSPACE of member {member_id:x} stays while it lacks disk space or memory");
         }
         header = answer.header;
         ended.extend(answer.alarms);

@@ -158,8 +158,8 @@ fn bytes_of_txn(response: &TxnResponse) -> usize {
     bytes.sum()
 }
 
-/// Reads evicted values now, so that the event thread need not wait for the disk when it applies
-/// the command. A caller without `access` is refused later.
+/// Reads stored values now, so that later commands need not wait for the disk when the member
+/// applies the command. A caller without `access` is refused later.
 async fn prefetch<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -228,7 +228,7 @@ pub(crate) fn put<B: MemberApi>(
             + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
         // Before the prefetch and the copy, which take memory that nothing else counts.
         let room = admit_write(context, bytes + kept as usize, 0).await?;
-        if put.ignore_value && context.api.store().read().is_evicted(&put.key) {
+        if put.ignore_value && context.api.store().read().is_cold(&put.key) {
             let access = Access::Read(&put.key, &[]);
             Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
         }
@@ -324,15 +324,15 @@ pub(crate) async fn txn<B: MemberApi>(
     respond(context, revision, answer, examined).await
 }
 
-/// Prefetches the evicted values that the transaction compares or keeps. Returns how many keys it
+/// Prefetches the stored values that the transaction compares or keeps. Returns how many keys it
 /// examines.
 async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result<u64, ApiError> {
-    let (examined, evicted) = {
+    let (examined, cold) = {
         let guard = context.api.store().read();
-        (guard.keys_examined(txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(txn))
+        (guard.keys_examined(txn).ok_or(ApiError::TooManyOps)?, guard.cold_keys(txn))
     };
-    if !evicted.is_empty() {
-        context.read_from_disk(move |store| store.prefetch(evicted)).await;
+    if !cold.is_empty() {
+        context.read_from_disk(move |store| store.prefetch(cold)).await;
     }
     Ok(examined)
 }

@@ -30,7 +30,7 @@ pub(crate) async fn status<B: MemberApi>(
         let guard = context.api.store().read();
         (guard.revision(), guard.alarms())
     };
-    if context.api.is_disk_full() {
+    if context.api.lacks_space() {
         add_full_disks(&mut alarms, [status.member_id]);
     }
     let mut errors = Vec::new();
@@ -141,8 +141,8 @@ async fn authorize_read<B: MemberApi>(
     context.guard.authorize(&context.api, credentials, access).await.map(|_| ())
 }
 
-/// Lists full disks as `NOSPACE` alarms, which etcd's clients know. They are not raised in the
-/// store, where they would make every member reject writes.
+/// Lists full disks and full memory as `NOSPACE` alarms, which etcd's clients know. They are not
+/// raised in the store, where they would make every member reject writes.
 fn add_full_disks(alarms: &mut Vec<Alarm>, members: impl IntoIterator<Item = u64>) {
     alarms.extend(members.into_iter().map(|member| Alarm { kind: AlarmKind::NoSpace, member }));
     alarms.sort_unstable();

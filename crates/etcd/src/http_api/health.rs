@@ -75,8 +75,8 @@ async fn check_health<B: MemberApi>(
         check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
     }
     let raised = context.api.store().read().alarms().into_iter().map(|alarm| alarm.kind);
-    // A full disk is no reason to restart the other members.
-    let disk = context.api.is_disk_full().then_some(AlarmKind::NoSpace);
+    // A lack of disk space or memory is no reason to restart the other members.
+    let disk = context.api.lacks_space().then_some(AlarmKind::NoSpace);
     for kind in raised.chain(disk) {
         let name = alarm_name(kind);
         if !query.values("exclude").any(|excluded| excluded == name) {

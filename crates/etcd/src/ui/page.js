@@ -608,6 +608,10 @@ function problemsOfMember({ name, report, lags, isLate, behind }, alarms, add) {
     add("bad", `The disk of ${name} is full.`,
       "Free some space. The member then catches up by itself; do not restart it before.");
   }
+  if (report.is_memory_full) {
+    add("bad", `The index of ${name} has reached its memory limit.`,
+      "Delete keys and compact, or give the member more memory.");
+  }
   if (report.is_quarantined) {
     add("bad", `${name} is quarantined: its state differs from the majority's.`,
       "It repairs itself from a snapshot. Check its memory and its disk.");

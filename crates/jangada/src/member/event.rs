@@ -157,7 +157,7 @@ pub enum Event {
 /// What the application knows about disk space. The member observes the log's disk itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct SpaceReport {
-    /// The state machine's disk is full, so this member avoids leading.
+    /// The state machine lacks disk space or memory, so this member avoids leading.
     pub machine_is_full: bool,
     /// No quorum has space, so the leader accepts only
     /// [essential](crate::StateMachine::is_essential) commands. The remaining space then serves

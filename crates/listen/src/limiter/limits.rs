@@ -53,6 +53,20 @@ impl Limits {
     /// direction.
     pub const MEMORY_BYTES_MIN: usize = 32 << 20;
 
+    /// The default limits for a process with `memory` bytes, if that is known.
+    #[must_use]
+    pub fn within(memory: Option<u64>) -> Limits {
+        let memory = memory.unwrap_or(MEMORY_BYTES_ASSUMED);
+        let files = crate::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
+        let memory_bytes = usize::try_from(memory / MEMORY_DIVISOR).unwrap_or(usize::MAX);
+        Limits {
+            memory_bytes: memory_bytes.max(Limits::MEMORY_BYTES_MIN),
+            threads: std::thread::available_parallelism().map_or(1, usize::from),
+            connections: connections_within(files, memory),
+            rates: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn total(&self, resource: Resource) -> usize {
         match resource {
             // The memory is divided, because watchers stay for days and would otherwise leave none
@@ -71,15 +85,7 @@ impl Limits {
 impl Default for Limits {
     /// The limits for this machine, its cgroup and the present limit on open files.
     fn default() -> Limits {
-        let memory = crate::memory_limit().unwrap_or(MEMORY_BYTES_ASSUMED);
-        let files = crate::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
-        let memory_bytes = usize::try_from(memory / MEMORY_DIVISOR).unwrap_or(usize::MAX);
-        Limits {
-            memory_bytes: memory_bytes.max(Limits::MEMORY_BYTES_MIN),
-            threads: std::thread::available_parallelism().map_or(1, usize::from),
-            connections: connections_within(files, memory),
-            rates: BTreeMap::new(),
-        }
+        Limits::within(crate::memory_limit())
     }
 }
 

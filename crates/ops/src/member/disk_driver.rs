@@ -1,4 +1,4 @@
-//! Drives [`Disks`]: measures this member's disks, and sends and answers the reports about them.
+//! Drives [`Disks`]: measures this member's disks and memory, and sends and answers the reports.
 
 use std::future::ready;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use jangada::raft::RoleKind;
 use jangada::{LeaderCaller, NodeId};
 
-use super::disks::{DiskObservation, DiskReport, DiskResponse, Disks, TAG_DISK};
+use super::disks::{DiskObservation, DiskReport, DiskResponse, Disks, Shortage, TAG_DISK};
 use super::{LocalMember, lock};
 use crate::application::Application;
 use crate::cluster::Cluster;
@@ -18,6 +18,14 @@ use crate::runtime::Runtime;
 /// How often the disks are checked. That is soon enough, because the log still has a reserve when
 /// it first reports a full disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The fastest growth of the application's memory that the checks are timed for: one thread that
+/// applies entries does not reach it.
+const GROWTH_BYTES_PER_MS: u64 = 1 << 20;
+
+/// The shortest time between two checks. The state may exceed the limit of its memory by what
+/// arrives in this time.
+const MEMORY_INTERVAL_MIN: Duration = Duration::from_millis(25);
 
 pub(super) struct DiskDriver<A: Application, R> {
     pub(super) member: LocalMember<A, R>,
@@ -36,7 +44,7 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
         });
         Box::pin(async move {
             loop {
-                driver.clock.pause(DISK_INTERVAL).await;
+                driver.clock.pause(driver.next_interval()).await;
                 driver.check_disks();
             }
         })
@@ -46,13 +54,31 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
         lock(&self.member.inner.disks)
     }
 
-    /// Measures this member's disks, and carries out what [`Disks`] decides.
+    /// The time until the next check, which comes before any load can use up the memory.
+    fn next_interval(&self) -> Duration {
+        // `Disks::responded` gives a member with a full disk one interval to catch up.
+        if self.member.is_disk_full() {
+            return DISK_INTERVAL;
+        }
+        let until_full = Duration::from_millis(self.room_bytes() / GROWTH_BYTES_PER_MS);
+        until_full.clamp(MEMORY_INTERVAL_MIN, DISK_INTERVAL)
+    }
+
+    fn room_bytes(&self) -> u64 {
+        self.member.application().check_memory(self.clock.now())
+    }
+
+    /// Measures this member's disks and memory, and carries out what [`Disks`] decides.
     fn check_disks(self: &Rc<Self>) {
         let are_files_missing = self.disks().are_files_missing();
         let is_engine_full = are_files_missing || self.member.application().is_short_of_space();
         let is_log_full = self.member.handle().with_status(|status| status.log_full);
-        let is_full = is_engine_full || is_log_full;
-        if !is_full && self.disks().is_idle() {
+        let is_memory_full = self.room_bytes() == 0;
+        let shortage = match is_engine_full || is_log_full {
+            true => Some(Shortage::Disk),
+            false => is_memory_full.then_some(Shortage::Memory),
+        };
+        if shortage.is_none() && self.disks().is_idle() {
             return;
         }
         let peers = self.member.node_metrics().peers();
@@ -64,7 +90,7 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
         let observed = DiskObservation {
             own: self.member.status().member_id,
             leads,
-            is_full,
+            shortage,
             is_engine_full,
             configuration: &configuration,
             disconnected: &disconnected,
@@ -83,9 +109,13 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
         }
         if let Some(space) = actions.space {
             if space.quorum_is_full && leads {
+                let [disk_full, memory_full] = [Shortage::Disk, Shortage::Memory]
+                    .map(|shortage| self.disks().short_of(shortage));
                 tracing::error!(
-                    full = %self.names(&self.disks().full()),
-                    "no quorum has space on its disk; writes are refused until one has"
+                    disk_full = %self.names(&disk_full),
+                    memory_full = %self.names(&memory_full),
+                    "no quorum has space on its disk and in its memory, so writes that add data \
+                     are refused; delete keys and compact, or enlarge these members"
                 );
             }
             self.member.handle().report_space(space);
@@ -94,7 +124,7 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
             (self.spawn)(Box::pin(Rc::clone(self).report_disk(report)));
         }
         if let Some(to) = actions.transfer_to {
-            tracing::warn!(to = %self.names(&[to]), "transferring leadership: the disk is full");
+            tracing::warn!(to = %self.names(&[to]), "transferring leadership: short of space");
             let transferred = self.member.handle().transfer_leadership(Some(NodeId(to)));
             (self.spawn)(Box::pin(async move {
                 let _ = transferred.await;
@@ -112,20 +142,32 @@ impl<A: Application, R: Runtime> DiskDriver<A, R> {
         }
     }
 
-    fn disk_reported(&self, from: LeaderCaller, report: DiskReport) -> DiskResponse {
+    fn disk_reported(self: &Rc<Self>, from: LeaderCaller, report: DiskReport) -> DiskResponse {
         let applied =
             self.member.handle().with_status(|status| status.applied_state.applied.index.0);
-        let mut disks = self.disks();
-        if let LeaderCaller::Peer { peer, .. } = from
-            && disks.reported(self.clock.now(), peer.0, report)
-        {
-            let member = self.names(&[peer.0]);
-            match report.is_full {
-                true => tracing::warn!(%member, "no space left on the disk of a member"),
-                false => tracing::info!(%member, "the disk of a member has space again"),
+        if let LeaderCaller::Peer { peer, .. } = from {
+            let is_news = self.disks().reported(self.clock.now(), peer.0, report);
+            if is_news {
+                self.react_to_report(peer.0, report);
             }
         }
-        DiskResponse { applied, full: disks.full() }
+        DiskResponse { applied, full: self.disks().full() }
+    }
+
+    /// Logs that a member's report has changed.
+    fn react_to_report(self: &Rc<Self>, member: u64, report: DiskReport) {
+        let member = self.names(&[member]);
+        match report.shortage {
+            Some(Shortage::Disk) => {
+                tracing::warn!(%member, "no space left on the disk of a member");
+            }
+            Some(Shortage::Memory) => {
+                tracing::warn!(%member, "the index of a member has reached its memory limit");
+                // Memory has no reserve that would last until the next check.
+                self.check_disks();
+            }
+            None => tracing::info!(%member, "a member has space again"),
+        }
     }
 
     fn names(&self, members: &[u64]) -> String {

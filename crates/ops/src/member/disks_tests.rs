@@ -1,7 +1,8 @@
 use super::*;
 
-const FULL: DiskReport = DiskReport { is_full: true };
-const HAS_SPACE: DiskReport = DiskReport { is_full: false };
+const FULL: DiskReport = DiskReport { shortage: Some(Shortage::Disk) };
+const MEMORY_FULL: DiskReport = DiskReport { shortage: Some(Shortage::Memory) };
+const HAS_SPACE: DiskReport = DiskReport { shortage: None };
 
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -13,7 +14,8 @@ fn voters(count: u64) -> Configuration {
 
 fn observed(configuration: &Configuration, leads: bool, is_full: bool) -> DiskObservation<'_> {
     let (is_engine_full, disconnected) = (false, &[]);
-    DiskObservation { own: 1, leads, is_full, is_engine_full, configuration, disconnected }
+    let shortage = is_full.then_some(Shortage::Disk);
+    DiskObservation { own: 1, leads, shortage, is_engine_full, configuration, disconnected }
 }
 
 fn refuses(disks: &Disks) -> bool {
@@ -114,13 +116,51 @@ fn a_full_follower_reports_until_the_leader_knows_that_it_has_space() {
     assert!(follower.is_idle());
 }
 
+fn short_of_memory(configuration: &Configuration, leads: bool) -> DiskObservation<'_> {
+    DiskObservation { shortage: Some(Shortage::Memory), ..observed(configuration, leads, false) }
+}
+
+#[test]
+fn a_leader_that_is_short_of_memory_hears_the_others_before_it_transfers_leadership() {
+    let three = voters(3);
+    let mut leader = Disks::default();
+    assert_eq!(leader.step(seconds(0), &short_of_memory(&three, true)).transfer_to, None);
+    leader.reported(seconds(0), 2, MEMORY_FULL);
+    assert_eq!(leader.step(seconds(1), &short_of_memory(&three, true)).transfer_to, Some(3));
+}
+
+#[test]
+fn a_full_disk_and_full_memory_together_leave_no_quorum() {
+    let three = voters(3);
+    let mut leader = Disks::default();
+    leader.reported(seconds(0), 2, MEMORY_FULL);
+    leader.step(seconds(0), &observed(&three, true, false));
+    assert!(!refuses(&leader));
+    leader.reported(seconds(0), 3, FULL);
+    leader.step(seconds(0), &observed(&three, true, false));
+    assert!(refuses(&leader));
+    assert_eq!(leader.short_of(Shortage::Memory), [2]);
+}
+
+#[test]
+fn a_follower_that_is_short_of_memory_keeps_serving_while_it_lags() {
+    let three = voters(3);
+    let mut follower = Disks::default();
+    let actions = follower.step(seconds(0), &short_of_memory(&three, false));
+    assert_eq!((actions.report, actions.changed), (Some(MEMORY_FULL), None));
+    for applied in [10, 20] {
+        follower.responded(MEMORY_FULL, &DiskResponse { applied, full: vec![1] }, 5);
+    }
+    assert!(!follower.is_cut_off.load(Ordering::Relaxed));
+}
+
 #[test]
 fn disk_reports_and_responses_round_trip() {
-    for report in [FULL, HAS_SPACE] {
+    for report in [FULL, MEMORY_FULL, HAS_SPACE] {
         assert_eq!(DiskReport::decode(&report.encode()), Some(report));
     }
     assert_eq!(DiskReport::decode(&[TAG_DISK]), None);
-    assert_eq!(DiskReport::decode(&[TAG_DISK, 2]), None);
+    assert_eq!(DiskReport::decode(&[TAG_DISK, 3]), None);
     let response = DiskResponse { applied: 7, full: vec![1, u64::MAX] };
     assert_eq!(DiskResponse::decode(&response.encode()), Some(response));
     assert_eq!(DiskResponse::decode(&[]), None);

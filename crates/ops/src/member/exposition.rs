@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
+use super::disks::Shortage;
 use super::{LocalMember, lock, transfers};
 use crate::application::Application;
-use crate::cluster::Cluster;
 use crate::prometheus::{Exposition, Kind};
 use crate::runtime::Runtime;
 
@@ -36,16 +36,26 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
     }
 
     pub(super) fn expose_full_disks(&self, exposition: &mut Exposition) {
-        let mut family = exposition.family(
-            "jangada_disk_full",
-            Kind::Gauge,
-            "1 while the disk of a member is full. The leader reports all members.",
-        );
-        let (own, mut full) = (&self.inner.member.member_id, lock(&self.inner.disks).full());
-        family.sample(&[("server_id", &format!("{own:x}"))], u8::from(self.is_disk_full()));
-        full.retain(|id| id != own);
-        for id in full {
-            family.sample(&[("server_id", &format!("{id:x}"))], 1);
+        let own = self.inner.member.member_id;
+        let disks = lock(&self.inner.disks);
+        for (shortage, name, help) in [
+            (
+                Shortage::Disk,
+                "jangada_disk_full",
+                "1 while the disk of a member is full. The leader reports all members.",
+            ),
+            (
+                Shortage::Memory,
+                "jangada_memory_full",
+                "1 while the index of a member is at its limit. The leader reports all members.",
+            ),
+        ] {
+            let mut family = exposition.family(name, Kind::Gauge, help);
+            let is_short = disks.shortage() == Some(shortage);
+            family.sample(&[("server_id", &format!("{own:x}"))], u8::from(is_short));
+            for id in disks.short_of(shortage).into_iter().filter(|id| *id != own) {
+                family.sample(&[("server_id", &format!("{id:x}"))], 1);
+            }
         }
     }
 

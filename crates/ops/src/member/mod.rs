@@ -28,7 +28,7 @@ use crate::metrics::Metrics;
 use crate::prometheus::Exposition;
 use crate::runtime::{Runtime, TokioRuntime};
 use clock::{ClusterClock, EntryTime};
-use disks::{DiskReport, DiskResponse, Disks};
+use disks::{DiskReport, DiskResponse, Disks, Shortage};
 pub use tasks::cluster_tasks;
 
 /// The reply to a command of the application `A`.
@@ -483,7 +483,11 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
     }
 
     fn is_disk_full(&self) -> bool {
-        lock(&self.inner.disks).is_full()
+        lock(&self.inner.disks).shortage() == Some(Shortage::Disk)
+    }
+
+    fn lacks_space(&self) -> bool {
+        lock(&self.inner.disks).shortage().is_some()
     }
 
     fn are_files_missing(&self) -> bool {
@@ -492,12 +496,12 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
 
     async fn full_disks(&self) -> Vec<u64> {
         let Inner { member, runtime, disks, .. } = &*self.inner;
-        let is_full = lock(disks).is_full();
-        let response = member.handle.call_leader(DiskReport { is_full }.encode());
+        let shortage = lock(disks).shortage();
+        let response = member.handle.call_leader(DiskReport { shortage }.encode());
         let answered = runtime.within(member.election_timeout, response).await;
         let response = answered.and_then(Result::ok).and_then(|bytes| DiskResponse::decode(&bytes));
         let mut full = response.map_or_else(Vec::new, |response| response.full);
-        if is_full && !full.contains(&member.member_id) {
+        if shortage.is_some() && !full.contains(&member.member_id) {
             full.push(member.member_id);
         }
         full
@@ -514,7 +518,7 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
         // Writes would pause for an election timeout, and the member would not lead for long.
         if lock(disks).full().contains(&to) {
             let to = NodeId(to);
-            tracing::warn!(%to, "refused to transfer leadership to a member with a full disk");
+            tracing::warn!(%to, "refused to transfer leadership to a member that lacks space");
             return Err(MembershipError::BadTransferee);
         }
         let transferred = member.handle.transfer_leadership(Some(NodeId(to)));

@@ -106,6 +106,7 @@ fn report(api: &LocalMember<impl Application>, metrics: &Metrics, load: Load) ->
         is_quarantined: status.quarantine.is_some(),
         needs_snapshot: status.needs_snapshot,
         is_disk_full: api.is_disk_full(),
+        is_memory_full: api.lacks_space() && !api.is_disk_full(),
         log_stalled_ms: status.log_stalled_us / 1000,
         log_bytes: api.node_metrics().log_bytes.load(Ordering::Relaxed),
         store_file_bytes: usage.file_bytes,

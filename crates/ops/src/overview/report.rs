@@ -20,6 +20,7 @@ pub struct Report {
     pub(crate) is_quarantined: bool,
     pub(crate) needs_snapshot: bool,
     pub(crate) is_disk_full: bool,
+    pub(crate) is_memory_full: bool,
     /// How long the current write to the log has lasted.
     pub(crate) log_stalled_ms: u64,
     pub(crate) log_bytes: u64,

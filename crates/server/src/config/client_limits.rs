@@ -7,6 +7,7 @@ use jangada_listen::Limits;
 
 use super::error::ConfigError;
 use super::settings::Settings;
+use super::value::size_text;
 
 /// The totals that all clients share. `None` leaves a total to follow from the machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,18 +36,24 @@ impl ClientLimits {
         };
         let memory_bytes = total("client-memory");
         if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < Limits::MEMORY_BYTES_MIN) {
-            let expected = format!("0, or at least {} bytes", Limits::MEMORY_BYTES_MIN);
-            return Err(invalid("client-memory", bytes.to_string(), expected));
+            let expected = format!("0, or at least {}", size_text(Limits::MEMORY_BYTES_MIN as u64));
+            return Err(invalid("client-memory", size_text(bytes as u64), expected));
         }
-        let rates = settings.list("client-rates").iter().map(|item| {
+        let mut rates = BTreeMap::new();
+        for item in settings.list("client-rates") {
+            let invalid = |expected: String| invalid("client-rates", item.clone(), expected);
             let expected = "a name, = and a whole number above 0, such as ada=100";
-            rate(item).ok_or_else(|| invalid("client-rates", item.clone(), expected.to_owned()))
-        });
+            let (name, rate) = rate(item).ok_or_else(|| invalid(expected.to_owned()))?;
+            if rates.contains_key(&name) {
+                return Err(invalid(format!("one rate for each name, and {name} has two")));
+            }
+            rates.insert(name, rate);
+        }
         Ok(ClientLimits {
             memory_bytes,
             threads: total("client-threads"),
             connections: total("client-connections"),
-            rates: rates.collect::<Result<_, _>>()?,
+            rates,
         })
     }
 }

@@ -267,7 +267,40 @@ fn settings_are_checked_against_one_another() {
     refused("--initial-advertise-peer-urls http://localhost", "URLs with a port");
     refused("--reported-version 3.6.0-rc.1", "three numbers divided by dots");
     refused("--max-txn-ops 0", "a whole number from 1");
-    refused("--memory-budget 64MiB", "without a unit");
+    refused("--election-timeout 5s", "without a unit");
+}
+
+#[test]
+fn sizes_take_units_in_flags_variables_and_the_file() {
+    let line = "--memory-budget 256MiB --client-memory 64Mi --quota-backend-bytes 1.5GB";
+    let variables = [("ETCD_MAX_REQUEST_BYTES", "2MiB"), ("ETCD_MEMORY_BUDGET", "268435456")];
+    let given = config_with(line, &variables).expect("a good line");
+    assert_eq!(given.memory_budget, Some(256 << 20));
+    assert_eq!(given.client_limits.memory_bytes, Some(64 << 20));
+    assert_eq!(given.limits.quota_backend_bytes, Some(1_500_000_000));
+    assert_eq!(given.limits.request_bytes_max, 2 << 20);
+
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let path = folder.path().join("etcd.yml");
+    std::fs::write(&path, "snapshot-catchup-bytes: 1.5GiB\n").expect("a writable file");
+    let read = config(&format!("--config-file {}", path.display())).expect("a good file");
+    assert_eq!(read.snapshot_catchup_bytes, 3 << 29);
+}
+
+#[test]
+fn an_invalid_size_gets_an_error_that_says_what_to_write() {
+    refused("--memory-budget lots", "a number with a unit, such as 256MiB");
+    refused("--max-request-bytes 2GiB", "a size from 1B to 1GiB");
+    refused("--memory-limit 1MiB", "0, or at least 64MiB");
+    refused("--client-memory 1MiB", "0, or at least 32MiB");
+    refused("--client-memory 268435456MiB", "a size from 0B to 16TiB");
+}
+
+#[test]
+fn a_name_with_two_rates_is_an_error() {
+    let rates = config("--client-rates ada=1,bob=2").expect("a good line").client_limits.rates;
+    assert_eq!(rates.len(), 2);
+    refused("--client-rates ada=1,bob=2,ada=3", "one rate for each name, and ada has two");
 }
 
 #[test]
@@ -276,7 +309,7 @@ fn a_memory_budget_below_the_minimum_is_an_error() {
     assert_eq!(budget("--memory-budget 0").expect("a good line"), None);
     assert_eq!(budget("--memory-budget 67108864").expect("a good line"), Some(64 << 20));
     let error = budget("--memory-budget 512").expect_err("it is no number of megabytes");
-    assert!(error.to_string().contains("at least 67108864 bytes"), "{error}");
+    assert!(error.to_string().contains("at least 64MiB"), "{error}");
     assert!(invoke("--memory-budget 512 --print-config", &[]).is_err());
 }
 

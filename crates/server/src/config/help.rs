@@ -37,7 +37,8 @@ pub(super) fn help() -> String {
          --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380\n  \
          jangada server --config-file etcd.yml --print-config\n\n\
          Variables work, too: ETCD_LISTEN_CLIENT_URLS for --listen-client-urls. If both\n\
-         are set, they must agree. --config-file replaces flags and variables.\n",
+         are set, they must agree. --config-file replaces flags and variables.\n\
+         Sizes are bytes, or have a unit: 256MiB, 64Mi, 1.5GB.\n",
     );
     for group in GROUPS {
         let used: Vec<&Setting> =

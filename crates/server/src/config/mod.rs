@@ -42,6 +42,8 @@ use std::time::Duration;
 
 use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
+use jangada_kv::MEMORY_BUDGET_MIN;
+use jangada_store::MEMORY_LIMIT_MIN;
 
 pub use client_limits::ClientLimits;
 pub use cluster::{InitialCluster, Member};
@@ -60,6 +62,7 @@ use settings::Settings;
 pub use source::Source;
 pub use tls::{Tls, TlsSide};
 pub use value::Value;
+use value::size_text;
 pub use warning::Warning;
 
 use crate::config::discovery::Discovery;
@@ -102,7 +105,8 @@ impl Invocation {
             Some("version") => Invocation::Print(help::version(settings.text("reported-version"))),
             Some(_) => {
                 // The table checks the range of all other numbers.
-                memory_budget(&settings)?;
+                memory_size(&settings, "memory-limit", MEMORY_LIMIT_MIN)?;
+                memory_size(&settings, "memory-budget", MEMORY_BUDGET_MIN)?;
                 ClientLimits::from_settings(&settings)?;
                 Invocation::Print(help::print_config(&settings))
             }
@@ -211,6 +215,8 @@ pub struct Config {
     pub auto_compaction: Option<AutoCompaction>,
     /// How much of the log to keep for lagging members.
     pub snapshot_catchup_bytes: u64,
+    /// The member's memory in bytes, by default that of the machine or cgroup; `None` if unknown.
+    pub memory_limit: Option<u64>,
     /// The store's memory for values and buffers, in bytes; `None` derives it from the host.
     pub memory_budget: Option<u64>,
     /// The configured totals of the limiter for clients.
@@ -285,7 +291,9 @@ impl Config {
             cors: settings.list("cors").to_vec(),
             host_whitelist: settings.list("host-whitelist").to_vec(),
             auth: auth(settings)?,
-            memory_budget: memory_budget(settings)?,
+            memory_limit: memory_size(settings, "memory-limit", MEMORY_LIMIT_MIN)?
+                .or_else(jangada_listen::memory_limit),
+            memory_budget: memory_size(settings, "memory-budget", MEMORY_BUDGET_MIN)?,
             client_limits: ClientLimits::from_settings(settings)?,
             snapshot_catchup_bytes: settings.integer("snapshot-catchup-bytes").unsigned_abs(),
             tls,
@@ -497,16 +505,20 @@ fn auth(settings: &Settings) -> Result<AuthSettings, ConfigError> {
     })
 }
 
-fn memory_budget(settings: &Settings) -> Result<Option<u64>, ConfigError> {
-    let name = "memory-budget";
+/// An amount of memory of at least `bytes_min`; `None` for 0, which selects the default.
+fn memory_size(
+    settings: &Settings,
+    name: &'static str,
+    bytes_min: u64,
+) -> Result<Option<u64>, ConfigError> {
     match settings.integer(name).unsigned_abs() {
         0 => Ok(None),
-        bytes if bytes >= jangada_kv::MEMORY_BUDGET_MIN => Ok(Some(bytes)),
+        bytes if bytes >= bytes_min => Ok(Some(bytes)),
         bytes => Err(ConfigError::InvalidValue {
             name,
             source: settings.source(name),
-            value: bytes.to_string(),
-            expected: format!("0, or at least {} bytes", jangada_kv::MEMORY_BUDGET_MIN),
+            value: size_text(bytes),
+            expected: format!("0, or at least {}", size_text(bytes_min)),
         }),
     }
 }

@@ -12,6 +12,14 @@ pub enum Kind {
         /// The maximum.
         max: i64,
     },
+    /// A size within inclusive bounds: an integer of bytes as in etcd, or a number with a unit,
+    /// such as `256MiB`, `64Mi` or `1.5GB`.
+    Size {
+        /// The minimum, in bytes.
+        min: i64,
+        /// The maximum, in bytes.
+        max: i64,
+    },
     /// A Go duration (`300ms`); in the configuration file also integer nanoseconds.
     Duration,
     /// Any text.

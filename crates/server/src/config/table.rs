@@ -2,11 +2,16 @@
 //!
 //! Invariants (tested below): 1. names are unique; 2. each default is a valid value of its setting.
 
-use super::setting::Kind::{Bool, Choice, Duration, Integer, List, Path, Secret, Text, Urls};
+use super::setting::Kind::{Bool, Choice, Duration, Integer, List, Path, Secret, Size, Text, Urls};
 use super::setting::{Group, Kind, Setting, State};
 
 /// The type of a number that cannot be negative.
 const COUNT: Kind = Integer { min: 0, max: i64::MAX };
+/// The type of a size that cannot be negative.
+const SIZE: Kind = Size { min: 0, max: i64::MAX };
+/// The type of `--client-memory`. Its maximum is more than any machine has to spare, so a larger
+/// value is a mistake, such as a number of bytes with a unit after it.
+const CLIENT_MEMORY: Kind = Size { min: 0, max: 16 << 40 };
 /// The type of the Raft timers: from a millisecond to ten minutes.
 const MILLISECONDS: Kind = Integer { min: 1, max: 600_000 };
 
@@ -91,9 +96,9 @@ const MEMBER: &[Setting] = &[
     ),
     Setting::supported(
         "snapshot-catchup-bytes",
-        COUNT,
-        "67108864",
-        "bytes of log kept for members that lag; others get a snapshot",
+        SIZE,
+        "64MiB",
+        "size of the log kept for members that lag; others get a snapshot",
     ),
     Setting::ignored("snapshot-count", COUNT, "10000", NO_SNAPSHOT),
     Setting::ignored("snapshot-catchup-entries", COUNT, "5000", NO_SNAPSHOT),
@@ -242,21 +247,27 @@ const CLUSTERING: &[Setting] = &[
 const LIMITS: &[Setting] = &[
     Setting::supported(
         "quota-backend-bytes",
-        Integer { min: i64::MIN, max: i64::MAX },
+        Size { min: i64::MIN, max: i64::MAX },
         "0",
-        "bytes of data above which writes are refused (0: 2 GiB; -1: no limit)",
+        "size of the data above which writes are refused (0: 2GiB; -1: no limit)",
+    ),
+    Setting::supported(
+        "memory-limit",
+        SIZE,
+        "0",
+        "RAM of this member, 64MiB or more (0: that of the machine or cgroup)",
     ),
     Setting::supported(
         "memory-budget",
-        COUNT,
+        SIZE,
         "0",
-        "bytes for values and buffers, 64 MiB or more (0: RAM / 4, up to 1 GiB)",
+        "memory for values and buffers, 64MiB or more (0: RAM / 4, up to 1GiB)",
     ),
     Setting::supported(
         "client-memory",
-        COUNT,
+        CLIENT_MEMORY,
         "0",
-        "bytes for all clients' calls and watchers, 32 MiB or more (0: RAM / 4)",
+        "memory for all clients' calls and watchers, 32MiB or more (0: RAM / 4)",
     ),
     Setting::supported(
         "client-threads",
@@ -284,9 +295,9 @@ const LIMITS: &[Setting] = &[
     ),
     Setting::supported(
         "max-request-bytes",
-        Integer { min: 1, max: 1 << 30 },
-        "1572864",
-        "maximum size of a request in bytes",
+        Size { min: 1, max: 1 << 30 },
+        "1.5MiB",
+        "maximum size of a request",
     ),
     Setting::supported(
         "max-concurrent-streams",

@@ -1,7 +1,8 @@
-//! Parses values of settings as Go does.
+//! Parses values of settings as Go does. Sizes may also have a unit, which etcd does not accept.
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use jangada_etcd::parse_duration;
 use jangada_ops::{Url, UrlError};
 
@@ -12,7 +13,7 @@ use super::setting::Kind;
 pub enum Value {
     /// Of [`Kind::Bool`].
     Bool(bool),
-    /// Of [`Kind::Integer`].
+    /// Of [`Kind::Integer`], and of [`Kind::Size`] in bytes.
     Integer(i64),
     /// Of [`Kind::Duration`].
     Duration(Duration),
@@ -39,6 +40,10 @@ impl Value {
                 .filter(|number| (min..=max).contains(number))
                 .map(Value::Integer)
                 .ok_or_else(|| integer_range(min, max) + unit_hint(text)),
+            Kind::Size { min, max } => parse_size(text)
+                .filter(|bytes| (min..=max).contains(bytes))
+                .map(Value::Integer)
+                .ok_or_else(|| size_range(min, max)),
             Kind::Duration => parse_duration(text)
                 .map(Value::Duration)
                 .ok_or_else(|| "a duration such as 300ms, 5s or 1h30m".to_owned()),
@@ -65,6 +70,21 @@ fn integer_range(min: i64, max: i64) -> String {
         (min, i64::MAX) => format!("a whole number of at least {min}"),
         (min, max) => format!("a whole number from {min} to {max}"),
     }
+}
+
+fn size_range(min: i64, max: i64) -> String {
+    let text = |bytes: i64| size_text(bytes.max(0).unsigned_abs());
+    let range = match max {
+        i64::MAX if min <= 0 => String::new(),
+        i64::MAX => format!(" of at least {}", text(min)),
+        _ => format!(" from {} to {}", text(min), text(max)),
+    };
+    format!("a size{range}: a whole number of bytes, or a number with a unit, such as 256MiB")
+}
+
+/// A size for a message, rounded and in a form that a flag accepts: `64MiB` or `1.5GiB`.
+pub(super) fn size_text(bytes: u64) -> String {
+    ByteSize(bytes).display().iec().to_string().replace(".0 ", "").replace(' ', "")
 }
 
 /// An addition to the error's text if the number was written with a unit, such as `2GB`.
@@ -104,6 +124,18 @@ fn parse_integer(text: &str) -> Option<i64> {
     .ok()
     .filter(|magnitude| *magnitude >= 0)?;
     i64::try_from(if negative { -magnitude } else { magnitude }).ok()
+}
+
+/// A size in bytes. A number without a unit must be an integer, because `0.5` would otherwise be
+/// rounded to 0, which selects the default.
+fn parse_size(text: &str) -> Option<i64> {
+    let with_unit = || {
+        let has_unit = text.ends_with(char::is_alphabetic);
+        let size = text.parse::<ByteSize>().ok().filter(|_| has_unit)?;
+        // `ByteSize` saturates at `u64::MAX`, so this also rejects sizes that overflow.
+        i64::try_from(size.as_u64()).ok()
+    };
+    parse_integer(text).or_else(with_unit)
 }
 
 fn parse_urls(text: &str) -> Result<Vec<Url>, UrlError> {
@@ -151,6 +183,33 @@ mod tests {
         assert_eq!(parse_integer("9223372036854775808"), None);
         assert_eq!(parse_integer("--1"), None);
         assert_eq!(parse_integer("1k"), None);
+    }
+
+    #[test]
+    fn sizes_are_bytes_or_numbers_with_a_unit() {
+        for (text, bytes) in [
+            ("1572864", 1_572_864),
+            ("-1", -1),
+            ("0x1b", 27),
+            ("0B", 0),
+            ("256MiB", 256 << 20),
+            ("64Mi", 64 << 20),
+            ("2 gib", 2 << 30),
+            ("1.5MiB", 3 << 19),
+            ("1.5GB", 1_500_000_000),
+            ("2G", 2_000_000_000),
+        ] {
+            assert_eq!(parse_size(text), Some(bytes), "{text}");
+        }
+        for text in ["", "MiB", "0.5", "1,5GB", "-1GiB", "2GiBs", "50%", "8EiB", "99999999999TB"] {
+            assert_eq!(parse_size(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn messages_show_sizes_with_a_unit() {
+        let texts = [0, 512, 3 << 19, 64 << 20, 16 << 40].map(size_text);
+        assert_eq!(texts, ["0B", "512B", "1.5MiB", "64MiB", "16TiB"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use super::source::Source;
+use super::value::size_text;
 
 /// A warning to log at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,11 +128,15 @@ impl fmt::Display for Warning {
             ),
             Warning::LargeQuota { bytes, suggested } => write!(
                 f,
-                "--quota-backend-bytes={bytes} exceeds the recommended maximum of {suggested} bytes"
+                "--quota-backend-bytes={} exceeds the recommended maximum of {}",
+                size_text(*bytes),
+                size_text(*suggested)
             ),
             Warning::LargeRequests { bytes, suggested } => write!(
                 f,
-                "--max-request-bytes={bytes} exceeds the recommended maximum of {suggested} bytes"
+                "--max-request-bytes={} exceeds the recommended maximum of {}",
+                size_text(*bytes as u64),
+                size_text(*suggested as u64)
             ),
         }
     }

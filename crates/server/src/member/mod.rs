@@ -38,7 +38,9 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
-use jangada_store::{BeforeChange, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting};
+use jangada_store::{
+    BeforeChange, IndexLimits, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting,
+};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -93,7 +95,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let has_folders = config.member_dir().exists() || config.wal_dir.exists();
     let existing = has_folders.then(|| config.open_directories()).transpose()?;
     config.check_restored()?;
-    let engine_options = engine_options(&config);
+    let (engine_options, index_limits) = engine_options(&config);
     if let Some(directories) = &existing {
         rollback::resolve(&config, &directories.log, engine_options)?;
     }
@@ -148,7 +150,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let startup = clean_shutdown.startup(applied, has_log)?;
     warn_of_crash(startup);
     let member = member_options(&config, &opened, Arc::clone(&metrics), ids, startup);
-    let store = LocalStore::new(store_options(&config, store, Arc::clone(&store_metrics)));
+    let store =
+        LocalStore::new(store_options(&config, store, index_limits, Arc::clone(&store_metrics)));
     let api = KvMember::new(member, store, TokioRuntime);
     let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
     let service = ApiService::new(api.clone(), settings(&config), metrics);
@@ -196,21 +199,35 @@ fn find_start(
     }
 }
 
-fn engine_options(config: &Config) -> jangada_kv::Options {
-    let memory_budget = config.memory_budget.unwrap_or_else(jangada_store::default_memory_budget);
+/// The store's options and the limits on its index, which follow from the member's memory.
+fn engine_options(config: &Config) -> (jangada_kv::Options, Option<IndexLimits>) {
+    let memory_limit = config.memory_limit;
+    let memory_budget =
+        config.memory_budget.unwrap_or_else(|| jangada_store::default_memory_budget(memory_limit));
     let quota_bytes = config.limits.quota_backend_bytes.unwrap_or(u64::MAX);
     let options = jangada_kv::Options { quota_bytes, ..jangada_kv::Options::within(memory_budget) };
-    let value_cache_bytes = options.value_cache_bytes;
-    tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
-    if let Some(memory_limit) = jangada_listen::memory_limit().filter(|it| *it <= memory_budget) {
+    let buffer_bytes = memory_budget - options.value_cache_bytes;
+    let index_limits = memory_limit.map(|bytes| IndexLimits::within(bytes, buffer_bytes));
+    let index_limit_bytes = index_limits.map(|limits| limits.growth_bytes_max);
+    let cache_bytes_max = index_limits.map_or(u64::MAX, IndexLimits::cache_bytes_max);
+    let value_cache_bytes = options.value_cache_bytes.min(cache_bytes_max);
+    tracing::info!(
+        memory_limit,
+        memory_budget,
+        value_cache_bytes,
+        index_limit_bytes,
+        "limited the store's memory"
+    );
+    if let Some(memory_limit) = memory_limit.filter(|it| *it < memory_budget) {
         tracing::warn!(
             memory_budget,
             memory_limit,
-            "the memory budget exceeds the memory of the host or cgroup, so the system may kill \
-             this member; lower --memory-budget"
+            "the memory budget exceeds the memory of this member, so the system may kill it; \
+             lower --memory-budget"
         );
     }
-    options
+    let index_bytes_max = index_limits.map_or(u64::MAX, |limits| limits.bytes_max);
+    (jangada_kv::Options { index_bytes_max, value_cache_bytes, ..options }, index_limits)
 }
 
 fn etcd_metrics(
@@ -259,12 +276,14 @@ fn member_options(
 fn store_options(
     config: &Config,
     store: ReadHandle,
+    index_limits: Option<IndexLimits>,
     metrics: Arc<jangada_store::Metrics>,
 ) -> LocalStoreOptions {
     LocalStoreOptions {
         store,
         metrics,
         quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
+        index_limits,
         lease_ttl_min: jangada_store::lease_ttl_min(
             config.heartbeat_interval,
             config.election_timeout,
@@ -342,7 +361,8 @@ fn node_config(
 
 /// The totals for clients: those that are configured, and otherwise those for this machine.
 fn client_limits(config: &Config) -> jangada_listen::Limits {
-    let (configured, machine) = (&config.client_limits, jangada_listen::Limits::default());
+    let (configured, machine) =
+        (&config.client_limits, jangada_listen::Limits::within(config.memory_limit));
     let memory_bytes = configured.memory_bytes.unwrap_or(machine.memory_bytes);
     let threads = configured.threads.unwrap_or(machine.threads);
     let connections = configured.connections.unwrap_or(machine.connections);

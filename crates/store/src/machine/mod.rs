@@ -55,7 +55,7 @@ impl KvMachine {
         KvMachine { machine, reader, prefetcher, before_change: None, reporting: None }
     }
 
-    /// Reads the evicted values that commands need on a thread of its own.
+    /// Reads the stored values that commands need on a thread of its own.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -139,7 +139,7 @@ impl StateMachine for KvMachine {
     }
 
     /// Returns how many entries can be applied without waiting for the disk. If the first of them
-    /// need evicted values, it starts reading those.
+    /// need values from the engine, it starts reading those.
     fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<usize> {
         if let Some(prefetched) = ready!(self.prefetcher.poll()) {
             self.machine.set_prefetched(prefetched);
@@ -157,8 +157,8 @@ impl StateMachine for KvMachine {
         }
     }
 
-    /// Whether the command is accepted while disk space is low. All are, except those that add
-    /// data: puts, lease grants and a standby's replays.
+    /// Whether the command is accepted while disk space or memory is low. All are, except those
+    /// that add data: puts, lease grants and a standby's replays.
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
         let command = match Command::decode(&Bytes::copy_from_slice(command), version) {
             Ok(Command::Authenticated(_, command)) => *command,

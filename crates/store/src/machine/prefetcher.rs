@@ -1,4 +1,4 @@
-//! Reads evicted values ahead of the commands that need them, one prefetch at a time.
+//! Reads stored values ahead of the commands that need them, one prefetch at a time.
 //!
 //! Commands are applied on the event thread, where a wait for the disk would also hold up
 //! heartbeats and all clients.

@@ -225,7 +225,7 @@ fn expose_alarms(exposition: &mut Exposition, api: &impl MemberApi, mut alarms: 
         "1 for each alarm, with the member that it is about.",
     );
     let full_disk = Alarm { kind: AlarmKind::NoSpace, member: api.status().member_id };
-    if api.is_disk_full() && !alarms.contains(&full_disk) {
+    if api.lacks_space() && !alarms.contains(&full_disk) {
         alarms.push(full_disk);
     }
     for alarm in alarms {

@@ -4,6 +4,7 @@ mod checks;
 mod directories;
 mod scrub;
 mod space;
+mod value_cache;
 
 use jangada::wal::FileDisk;
 use tokio::task::{JoinHandle, spawn_local};
@@ -19,5 +20,6 @@ pub fn spawn_monitors(member: &KvMember, data: FileDisk, log: FileDisk) -> Vec<J
         spawn_local(directories::watch(data, log, member.clone())),
         spawn_local(scrub::run(member.clone())),
         spawn_local(checks::run(member.clone())),
+        spawn_local(value_cache::run(member.clone())),
     ]
 }

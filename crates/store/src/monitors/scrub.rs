@@ -1,10 +1,10 @@
-//! Reads the store in the background: to fill the value cache, and to find corruption early.
+//! Reads the store in the background, to find corruption early.
 //!
 //! Rows that no client reads could otherwise be corrupt for months, until no intact copy is left.
 
 use std::time::{Duration, Instant};
 
-use jangada_kv::{EngineError, RangeRequest, RangeSlices, Scrubbed};
+use jangada_kv::{EngineError, Scrubbed};
 use jangada_ops::broken;
 
 use crate::local_store::KvMember;
@@ -24,10 +24,9 @@ const ROUND_PAUSE: Duration = Duration::from_secs(6 * 3600);
 /// How often that pause checks for an installed snapshot, which starts the next round at once.
 const INSTALL_POLL: Duration = Duration::from_secs(1);
 
-/// Fills the cache, then scrubs the store for ever. Corruption stops the member only if a restart
+/// Scrubs the store for ever. Corruption stops the member only if a restart
 /// can repair it from a peer.
 pub(super) async fn run(api: KvMember) {
-    warm_up(&api).await;
     tokio::time::sleep(FIRST_PAUSE).await;
     loop {
         let (began, installed) = (Instant::now(), api.snapshots_installed());
@@ -42,23 +41,6 @@ pub(super) async fn run(api: KvMember) {
         let next = Instant::now() + ROUND_PAUSE;
         while Instant::now() < next && api.snapshots_installed() == installed {
             tokio::time::sleep(INSTALL_POLL).await;
-        }
-    }
-}
-
-/// Loads values into the cache while it has room, because a start leaves all large values evicted.
-async fn warm_up(api: &KvMember) {
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let mut slices = RangeSlices::new(all);
-    loop {
-        let cache = api.store().read().value_cache();
-        let is_full = cache.bytes + STEP_BYTES as u64 > cache.bytes_max;
-        if is_full || cache.evictions == 0 || slices.is_done() {
-            return;
-        }
-        match api.offload(move |store| slices.next(store).map(|_| slices)).await {
-            Ok(rest) => slices = rest,
-            Err(_) => return,
         }
     }
 }

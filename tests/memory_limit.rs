@@ -1,0 +1,168 @@
+//! Members whose index reaches the limit of their memory.
+
+use std::time::Duration;
+
+use jangada_etcd::proto::etcdserverpb as pb;
+use tonic::{Code, Status};
+
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::{run, until};
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Leaves between 16 and 32 MiB for the index, depending on the store's buffers.
+const SMALL: &[&str] = &["--memory-limit=64MiB"];
+
+const KEYS_PER_TXN: usize = 128;
+
+/// Long keys fill the index with few requests.
+const KEY_BYTES: usize = 1000;
+
+/// More transactions than the index of a small member can hold.
+const TXNS_MAX: usize = 400;
+
+fn key(txn: usize, number: usize) -> String {
+    format!("keys/{txn:04}/{number:03}/{}", "k".repeat(KEY_BYTES))
+}
+
+/// Adds the keys of the transaction number `txn`.
+async fn grow(client: &mut Client, txn: usize) -> Result<(), Status> {
+    let put = |number| {
+        let (key, value) = (key(txn, number).into(), "v".into());
+        let put = pb::PutRequest { key, value, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    };
+    let success = (0..KEYS_PER_TXN).map(put).collect();
+    client.txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
+}
+
+fn is_refusal(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted && status.message().contains("space exceeded")
+}
+
+/// Adds keys until the cluster refuses more. Other errors, as during an election, are retried.
+///
+/// The first `members` members take turns. Each answers once it has applied the write, so none of
+/// them can lag, and report its shortage late.
+async fn fill(cluster: &Cluster, members: usize) {
+    let client = |member: usize| Client::with_limit(&cluster.members[member].client_url, LIMIT);
+    let mut clients: Vec<Client> = (0..members).map(client).collect();
+    for txn in 0..TXNS_MAX {
+        let client = &mut clients[txn % members];
+        let answered = async || match grow(client, txn).await {
+            Ok(()) => Some(false),
+            Err(status) => is_refusal(&status).then_some(true),
+        };
+        if until(answered).await {
+            return;
+        }
+    }
+    panic!("growth was never refused");
+}
+
+/// Deletes all keys, and compacts their history.
+async fn empty(client: &mut Client) {
+    let mut revision = 0;
+    // A compaction keeps the tombstones of its own revision, so a last key is deleted on its own.
+    for (start, end) in [(key(0, 1), "keys0"), (key(0, 0), "")] {
+        let (key, range_end) = (start.into(), end.into());
+        let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+        let response = client.delete_range(delete).await.expect("deletions go on");
+        revision = response.header.expect("every answer has a header").revision;
+    }
+    let compaction = pb::CompactionRequest { revision, physical: true };
+    client.compact(compaction).await.expect("compactions go on");
+}
+
+async fn alarms(cluster: &Cluster, member: usize) -> Vec<String> {
+    until(async || cluster.client(member).status().await.ok()).await.errors
+}
+
+#[test]
+fn a_member_at_its_memory_limit_refuses_growth_until_keys_are_deleted_and_compacted() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).prepare();
+        cluster.start_with(0, SMALL);
+        cluster.ready(0).await;
+        let client = &mut Client::with_limit(&cluster.members[0].client_url, LIMIT);
+        fill(&cluster, 1).await;
+        cluster.process(0).logged("has reached its memory limit").await;
+        let limit = cluster.metric(0, "jangada_index_limit_bytes").await.unwrap();
+        assert!(cluster.metric(0, "jangada_index_bytes").await.unwrap() >= limit);
+        assert!(alarms(&cluster, 0).await.iter().any(|alarm| alarm.contains("NOSPACE")));
+        assert_eq!(client.get_key(&key(0, 0)).await.unwrap().as_deref(), Some("v"));
+
+        // A full member restarts within its limit, and is still full.
+        cluster.kill(0).await;
+        cluster.start_with(0, SMALL);
+        until(async || client.get_key(&key(0, 0)).await.ok().flatten()).await;
+        until(async || client.put_key("more", "").await.err().filter(is_refusal)).await;
+
+        empty(client).await;
+        until(async || client.put_key("before the restart", "v").await.ok()).await;
+        assert!(cluster.terminate(0).await.success());
+        cluster.start_with(0, SMALL);
+        cluster.ready(0).await;
+        until(async || grow(client, 1).await.ok()).await;
+        assert!(cluster.metric(0, "jangada_index_bytes").await.unwrap() < limit / 10);
+        assert_eq!(client.get_key("before the restart").await.unwrap().as_deref(), Some("v"));
+    });
+}
+
+#[test]
+fn a_small_member_freezes_nobody_and_stops_with_what_it_needs() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 3).prepare();
+        cluster.start_with(0, SMALL);
+        (1..3).for_each(|member| cluster.start(member));
+        for member in 0..3 {
+            cluster.ready(member).await;
+        }
+        let client = &mut Client::with_limit(&cluster.members[1].client_url, LIMIT);
+        for txn in 0..TXNS_MAX {
+            let accepted = async || {
+                let result = grow(client, txn).await;
+                assert!(!result.as_ref().is_err_and(is_refusal), "a quorum has room");
+                result.ok()
+            };
+            until(accepted).await;
+            if !cluster.is_running(0) {
+                break;
+            }
+        }
+        let sentence = "not enough memory: the index of keys needs about";
+        cluster.process(0).logged(sentence).await;
+        assert!(!cluster.process(0).ended().await.success());
+        until(async || client.put_key("afterwards", "v").await.ok()).await;
+
+        // It stops again, be it while it loads its store or while it catches up.
+        cluster.start_with(0, SMALL);
+        assert!(!cluster.process(0).ended().await.success());
+        assert!(cluster.process(0).tail().contains(sentence));
+
+        cluster.start_with(0, &["--memory-limit=512MiB"]);
+        cluster.ready(0).await;
+        assert_eq!(cluster.client(0).get_key("afterwards").await.unwrap().as_deref(), Some("v"));
+    });
+}
+
+#[test]
+fn two_small_members_of_three_stop_the_growth() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 3).prepare();
+        (0..2).for_each(|member| cluster.start_with(member, SMALL));
+        cluster.start(2);
+        for member in 0..3 {
+            cluster.ready(member).await;
+        }
+        fill(&cluster, 2).await;
+        until(async || (cluster.leader().await == 2).then_some(())).await;
+        assert_eq!(alarms(&cluster, 2).await, Vec::<String>::new());
+        let client = &mut Client::with_limit(&cluster.members[2].client_url, LIMIT);
+        until(async || client.put_key("more", "").await.err().filter(is_refusal)).await;
+        empty(client).await;
+        until(async || client.put_key("more", "").await.ok()).await;
+        assert!((0..3).all(|member| cluster.is_running(member)));
+    });
+}
