@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::event_log::{Absent, DiskAccess, Loaded, Need};
+use super::event_log::{Absent, DiskAccess, Loaded, Need, WatchError};
 use super::group::{Group, Watcher, Watchers};
 use super::interval_tree::Slot;
-use super::memory::{HeldRun, Memory};
+use super::memory::{Claim, HeldRun, Memory};
 use super::part::Part;
 use super::responses::{Gathered, WatchResponses};
 use super::run::{Form, Run, Wanted};
@@ -53,6 +53,10 @@ const READ_EVENTS_MAX: usize = 4096;
 /// The least that an event counts towards a read's bytes, so that a small read has a short list.
 const EVENT_BYTES_MIN: usize = 64;
 
+/// About what a watcher takes in the B-trees of a delivery, without its positions.
+const MATCHED_BYTES: usize = 80;
+const UNMATCHED_BYTES: usize = 16;
+
 /// Positions in a part, as ascending ranges that are not empty.
 type Positions = VecDeque<Range<usize>>;
 
@@ -66,6 +70,12 @@ pub(super) struct Delivery {
     /// The watchers that have not searched the part yet.
     unmatched: BTreeSet<Slot>,
     gathered: Gathered,
+    /// Set once the part counts.
+    claim: Option<Claim>,
+    /// The memory that `matched` took after the last matching.
+    matched_bytes: usize,
+    /// The memory of the list of events that is being read.
+    wanted_bytes: usize,
 }
 
 /// The result of a step.
@@ -81,15 +91,55 @@ pub(super) enum Delivered {
 impl Delivery {
     /// Begins to deliver the revisions `from..=through` to the group that waits for `from`. It may
     /// take [fewer](Delivery::through) of them.
-    pub(super) fn new(part: Arc<Part>, watchers: &Watchers, from: i64, through: i64) -> Delivery {
+    pub(super) fn new(
+        part: Arc<Part>,
+        claim: Option<Claim>,
+        watchers: &Watchers,
+        from: i64,
+        through: i64,
+    ) -> Delivery {
         let group = watchers.group(from).expect("delivery: the group exists");
-        let (matched, unmatched, gathered) = Default::default();
-        let mut delivery = Delivery { part, from, through, matched, unmatched, gathered };
+        let (matched, unmatched, gathered, matched_bytes, wanted_bytes) = Default::default();
+        let mut delivery = Delivery {
+            part,
+            from,
+            through,
+            matched,
+            unmatched,
+            gathered,
+            claim,
+            matched_bytes,
+            wanted_bytes,
+        };
         if delivery.is_quiet(watchers, group) || !delivery.look_up_changes(watchers, group) {
             delivery.matched.clear();
             delivery.unmatched = watchers.members(group).collect();
         }
+        delivery.measure_matched();
         delivery
+    }
+
+    /// Counts the part, because the stream keeps it beyond a step.
+    pub(super) fn claim_part(&mut self, memory: &Memory) -> Result<(), WatchError> {
+        if self.claim.is_none() {
+            self.claim = Some(memory.claim(&self.part)?);
+        }
+        Ok(())
+    }
+
+    /// The memory of the lists that say which watcher gets which event.
+    pub(super) fn list_bytes(&self) -> usize {
+        self.matched_bytes + self.unmatched.len() * UNMATCHED_BYTES + self.wanted_bytes
+    }
+
+    /// The size of the runs that the gathered events keep in memory.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.gathered.held_bytes()
+    }
+
+    fn measure_matched(&mut self) {
+        let bytes = |all: &Positions| MATCHED_BYTES + all.capacity() * size_of::<Range<usize>>();
+        self.matched_bytes = self.matched.values().map(bytes).sum();
     }
 
     /// The first revision that is delivered.
@@ -129,8 +179,10 @@ impl Delivery {
         memory: &Memory,
         mut loaded: Loaded,
     ) -> Delivered {
+        self.wanted_bytes = 0;
         if self.matched.is_empty() {
             self.search(watchers);
+            self.measure_matched();
         }
         let Some(mut entry) = self.matched.first_entry() else { return Delivered::More };
         let (slot, positions) = (*entry.key(), entry.get_mut());
@@ -207,7 +259,7 @@ impl Delivery {
     }
 
     /// What to read for the watcher that is gathering, and for those after it.
-    pub(super) fn need(&self, watchers: &Watchers, memory: &Memory, bytes_max: usize) -> Need {
+    pub(super) fn need(&mut self, watchers: &Watchers, memory: &Memory, bytes_max: usize) -> Need {
         let (part, mut distinct, mut bytes) = (&self.part, BTreeSet::new(), 0);
         let mut wanted = Vec::new();
         let all = self.matched.iter();
@@ -220,6 +272,7 @@ impl Delivery {
                 break;
             }
         }
+        self.wanted_bytes = wanted.capacity() * size_of::<Wanted>();
         let (memory, held_bytes) = (memory.clone(), self.gathered.held_bytes());
         Need::Events { part: Arc::clone(part), wanted, bytes_max, memory, held_bytes }
     }

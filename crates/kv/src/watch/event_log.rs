@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::cache::{CACHE_BYTES_MAX, Cache};
-use super::memory::{HeldRun, Memory};
+use super::memory::{Claim, HeldRun, Memory};
 use super::part::Part;
 use super::run::{Form, ROUND_EVENTS, Run, Wanted};
 use super::watchable::WatchableStore;
@@ -37,6 +37,9 @@ pub enum WatchError {
     /// The state was replaced by one with a lower revision. The client must start again.
     #[error("the watched state was replaced; watch again")]
     Replaced,
+    /// The stream's [`EventMemory`](super::EventMemory) has no room for a list of changed keys.
+    #[error("there is no memory for the watch; watch again")]
+    NoMemory,
 }
 
 /// Why a piece of the history is not at hand.
@@ -77,8 +80,8 @@ pub struct HistoryRead {
 
 /// What a stream lacks.
 pub(super) enum Need {
-    /// The part with the revision at which it waits.
-    Part,
+    /// The part with the revision at which it waits. It counts in this memory at once.
+    Part(Memory),
     /// The first of these events. The others are read ahead, up to `bytes_max` in all. The client
     /// may stall before the stream takes the result, so that counts in `memory` at once, beside the
     /// `held_bytes` that the stream has gathered.
@@ -102,7 +105,11 @@ pub(super) enum Loaded {
     #[default]
     Nothing,
     /// For the group that waits for this revision.
-    Part(i64, Arc<Part>),
+    Part {
+        from: i64,
+        part: Arc<Part>,
+        claim: Claim,
+    },
     Run(HeldRun),
     /// The stream had no room for a run of this many bytes, so only the cache has it.
     NoRoom(usize),
@@ -117,11 +124,17 @@ impl HistoryRead {
     /// Reads the history. Pass the result to [`WatchStream::resume`](super::WatchStream::resume).
     ///
     /// # Errors
-    /// [`WatchError::Store`].
+    /// [`WatchError::Store`] or [`WatchError::NoMemory`].
     pub fn run(self) -> Result<HistoryPart, WatchError> {
         let mut loaded = Loaded::Nothing;
         let result = match &self.need {
-            Need::Part => self.read_part().map(|part| loaded = Loaded::Part(self.from, part)),
+            Need::Part(memory) => match self.read_part() {
+                Ok(part) => {
+                    loaded = Loaded::Part { from: self.from, claim: memory.claim(&part)?, part };
+                    Ok(())
+                }
+                Err(absent) => Err(absent),
+            },
             Need::Events { part, wanted, bytes_max, memory, held_bytes } => {
                 let mut first = None;
                 let result = self.read_events(part, wanted, *bytes_max, &mut first);

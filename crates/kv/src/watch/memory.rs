@@ -7,13 +7,25 @@
 //! The size of a response is not known in advance. If streams waited with a part of their events,
 //! they could wait for each other for ever. So a stream that finds no room gives back what it has
 //! gathered, waits for twice as much, and gathers it again.
+//!
+//! A stream also keeps the part that it is working through, even while it waits. So parts count
+//! apart from runs, and nobody waits for their memory. A stream without room for its part ends.
 
+use std::any::Any;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::event_log::WatchError;
+use super::part::Part;
 use super::run::Run;
+
+/// Smaller parts do not count. Streams that keep up have such parts, and so take no lock for them.
+const COUNTED_PART_BYTES: usize = 4 << 10;
+
+/// Keeps something counted until it is dropped.
+pub(super) type Claim = Box<dyn Any + Send + Sync>;
 
 /// Counts the buffers of encoded events that one stream keeps in memory.
 pub trait EventMemory: Send + Sync {
@@ -23,6 +35,14 @@ pub trait EventMemory: Send + Sync {
     /// `held_bytes` is the size of the buffers that the stream holds for the same response. They
     /// must not be the reason for a refusal, or a huge revision could never be sent.
     fn hold(&self, buffer: &Bytes, held_bytes: usize) -> Option<Bytes>;
+
+    /// Counts a list of changed keys, of `bytes` bytes, until the result is dropped. Other streams
+    /// may keep the same list. `None` ends the stream with [`WatchError::NoMemory`].
+    fn claim(
+        &self,
+        list: Arc<dyn Any + Send + Sync>,
+        bytes: usize,
+    ) -> Option<Box<dyn Any + Send + Sync>>;
 }
 
 /// A stream's [`EventMemory`], if it has one.
@@ -30,6 +50,16 @@ pub trait EventMemory: Send + Sync {
 pub(super) struct Memory(pub(super) Option<Arc<dyn EventMemory>>);
 
 impl Memory {
+    /// As [`EventMemory::claim`].
+    pub(super) fn claim(&self, part: &Arc<Part>) -> Result<Claim, WatchError> {
+        match &self.0 {
+            Some(memory) if part.memory_bytes() >= COUNTED_PART_BYTES => memory
+                .claim(Arc::<Part>::clone(part), part.memory_bytes())
+                .ok_or(WatchError::NoMemory),
+            _ => Ok(Box::new(())),
+        }
+    }
+
     /// As [`EventMemory::hold`].
     pub(super) fn hold(&self, run: &Arc<Run>, held_bytes: usize) -> Option<HeldRun> {
         let buffer = match &self.0 {

@@ -243,6 +243,20 @@ impl WatchStream {
             + reports
     }
 
+    /// The memory of the stream's own lists of the events that it will send next, in bytes. The
+    /// caller must limit it, because a stalled stream keeps them.
+    #[must_use]
+    pub fn list_bytes(&self) -> usize {
+        self.delivery.as_ref().map_or(0, |delivery| delivery.list_bytes())
+    }
+
+    /// About the size of the events that the stream holds for its next response.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        let gathered = self.delivery.as_ref().map_or(0, |delivery| delivery.held_bytes());
+        gathered + self.put_back.as_ref().map_or(0, |events| events.bytes())
+    }
+
     /// Adds a watcher. Confirm it to the client before the next step.
     ///
     /// # Errors
@@ -456,17 +470,24 @@ impl WatchStream {
     /// Advances one group that is behind by one part of the history, at most up to the next group,
     /// which it then joins.
     fn advance(&mut self) -> Result<WatchStep, WatchError> {
-        let (from, found) = match std::mem::take(&mut self.loaded) {
-            Loaded::Part(from, part) if self.watchers.group(from).is_some() => (from, Ok(part)),
+        let (from, found, claim) = match std::mem::take(&mut self.loaded) {
+            Loaded::Part { from, part, claim } if self.watchers.group(from).is_some() => {
+                (from, Ok(part), Some(claim))
+            }
             _ => {
                 let from = self.choose_group();
-                (from, self.watchable.events.part(&self.watchable, from, DiskAccess::Forbidden))
+                (
+                    from,
+                    self.watchable.events.part(&self.watchable, from, DiskAccess::Forbidden),
+                    None,
+                )
             }
         };
         let part = match found {
             Ok(part) => part,
             Err(Absent::NeedsRead) => {
-                return Ok(WatchStep::Read(HistoryRead::new(&self.watchable, from, Need::Part)));
+                let need = Need::Part(self.memory.clone());
+                return Ok(WatchStep::Read(HistoryRead::new(&self.watchable, from, need)));
             }
             Err(Absent::Compacted(compact_revision)) => {
                 let group = self.watchers.group(from).expect("watch: the group was chosen");
@@ -481,7 +502,7 @@ impl WatchStream {
         let next_group = self.watchers.groups(from + 1..).next().map_or(i64::MAX, |(next, _)| next);
         // Another stream may have listed revisions after `seen` (invariant 2).
         let through = part.last().min(next_group - 1).min(self.seen);
-        let delivery = Delivery::new(part, &self.watchers, from, through);
+        let delivery = Delivery::new(part, claim, &self.watchers, from, through);
         self.watchers.advance(from, delivery.through() + 1);
         self.delivery = Some(Box::new(delivery));
         self.deliver()
@@ -536,6 +557,9 @@ impl WatchStream {
             Delivered::Absent(_, _, Absent::Error(error)) => return Err(WatchError::Store(error)),
         };
         self.delivery.take_if(|delivery| delivery.watchers() == 0);
+        if let Some(delivery) = &mut self.delivery {
+            delivery.claim_part(&self.memory)?;
+        }
         Ok(step)
     }
 

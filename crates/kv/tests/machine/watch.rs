@@ -1,5 +1,6 @@
 //! Watchers.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Wake, Waker};
@@ -8,8 +9,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, EVENT_LOG_BYTES_MAX,
-    EventMemory, PutRequest, RangeWatch, RequestOp, TxnRequest, WatchOutput, WatchRefusal,
-    WatchRequest, WatchStep, WatchStream,
+    EventMemory, PutRequest, RangeWatch, RequestOp, TxnRequest, WatchError, WatchOutput,
+    WatchRefusal, WatchRequest, WatchStep, WatchStream,
 };
 
 use crate::auth::auth;
@@ -655,6 +656,10 @@ fn memory_bytes_covers_what_streams_and_watchers_allocate() {
 struct Room(AtomicUsize);
 
 impl EventMemory for Room {
+    fn claim(&self, _: Arc<dyn Any + Send + Sync>, _: usize) -> Option<Box<dyn Any + Send + Sync>> {
+        Some(Box::new(()))
+    }
+
     fn hold(&self, buffer: &Bytes, held_bytes: usize) -> Option<Bytes> {
         (held_bytes + buffer.len() <= self.0.load(Ordering::Relaxed)).then(|| buffer.clone())
     }
@@ -719,4 +724,54 @@ fn a_small_event_does_not_wait_for_the_memory_of_its_large_neighbour() {
     let small = WatchRequest { key: "small".into(), start_revision: 2, ..WatchRequest::default() };
     second.create(small).expect("it is new");
     assert_eq!(events(&sent(&mut second)), both[1..]);
+}
+
+/// Has room for any events, and for lists of this size. Each claim holds a clone of `claims`.
+struct ListRoom {
+    bytes: usize,
+    claims: Arc<()>,
+}
+
+impl EventMemory for ListRoom {
+    fn hold(&self, buffer: &Bytes, _: usize) -> Option<Bytes> {
+        Some(buffer.clone())
+    }
+
+    fn claim(
+        &self,
+        _: Arc<dyn Any + Send + Sync>,
+        bytes: usize,
+    ) -> Option<Box<dyn Any + Send + Sync>> {
+        if bytes <= self.bytes { Some(Box::new(Arc::clone(&self.claims))) } else { None }
+    }
+}
+
+#[test]
+fn a_stalled_stream_counts_its_list_of_changed_keys_or_ends() {
+    let mut subject = Subject::open(None);
+    let reader = subject.machine.reader();
+    for key in 0..20 {
+        subject.put(&format!("k{key:01000}"), b"1");
+    }
+    for bytes in [usize::MAX, 0] {
+        let room = Arc::new(ListRoom { bytes, claims: Arc::default() });
+        let mut stream = WatchStream::new(&reader).counted_in(room.clone());
+        // After the events of one watcher, the stream keeps the list for the others.
+        for _ in 0..100 {
+            stream.create(all(2)).expect("it is new");
+        }
+        let mut ended = None;
+        while ended.is_none() && Arc::strong_count(&room.claims) == 1 {
+            match stream.step() {
+                Ok(WatchStep::Idle) => panic!("the list has never counted"),
+                Ok(WatchStep::Read(read)) => ended = read.run().map(|it| stream.resume(it)).err(),
+                step => ended = step.err(),
+            }
+        }
+        assert_eq!(ended, (bytes == 0).then_some(WatchError::NoMemory));
+        if ended.is_none() {
+            sent(&mut stream);
+            assert_eq!((Arc::strong_count(&room.claims), stream.list_bytes()), (1, 0));
+        }
+    }
 }

@@ -9,8 +9,10 @@
 //! 1. A buffer is listed by its address only while a holder keeps it alive.
 //! 2. The lock of the list is taken before that of a pool.
 
+use std::any::Any;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -33,6 +35,7 @@ struct Buffer {
     holders: BTreeMap<u64, Share>,
     /// The holder for which `memory` counts.
     payer: u64,
+    resource: Resource,
     memory: Grant,
 }
 
@@ -43,50 +46,93 @@ impl Share {
     #[must_use]
     pub fn try_hold(&self, buffer: &Bytes, own: usize) -> Option<Bytes> {
         let Some(limiter) = self.limiter() else { return Some(buffer.clone()) };
-        let reserve = |own, amount| self.try_reserve_beside(Resource::Responses, own, amount);
+        let resource = Resource::Responses;
+        let listed = self.list(limiter, buffer.as_ptr().addr(), resource, |is_new| {
+            let (own, bytes) = match is_new {
+                true => (own, buffer.len()),
+                false => (own.saturating_add(buffer.len()), 0),
+            };
+            self.try_reserve_beside(resource, own, bytes + HOLDER_BYTES)
+        })?;
+        Some(Bytes::from_owner(Holder { _listed: listed, value: buffer.clone() }))
+    }
+
+    /// Counts a value of `bytes` bytes that other calls may share towards the memory for streams,
+    /// until the result is dropped. Only its first holder can fail, as in [`Grant::claim`].
+    #[must_use]
+    pub fn claim_shared(
+        &self,
+        value: Arc<dyn Any + Send + Sync>,
+        bytes: usize,
+    ) -> Option<Box<dyn Any + Send + Sync>> {
+        let Some(limiter) = self.limiter() else { return Some(Box::new(())) };
+        let resource = Resource::Streams;
+        let listed = self.list(limiter, Arc::as_ptr(&value).addr(), resource, |is_new| {
+            if !is_new {
+                return Some(self.charge(resource, HOLDER_BYTES));
+            }
+            let mut memory = self.nothing_of(resource);
+            memory.claim(bytes + HOLDER_BYTES).then_some(memory)
+        })?;
+        Some(Box::new(Holder { _listed: listed, value }))
+    }
+
+    /// Adds a holder of the buffer at `address`. `grant` is told whether the buffer is new. It
+    /// provides [`HOLDER_BYTES`], and for a new buffer also its size.
+    fn list(
+        &self,
+        limiter: &Limiter,
+        address: usize,
+        resource: Resource,
+        grant: impl FnOnce(bool) -> Option<Grant>,
+    ) -> Option<Listed> {
         let mut buffers = lock(&limiter.0.buffers);
         buffers.holder_last += 1;
         let number = buffers.holder_last;
-        let (held, memory) = match buffers.held.entry(buffer.as_ptr().addr()) {
-            Entry::Occupied(held) => {
-                (held.into_mut(), reserve(own.saturating_add(buffer.len()), HOLDER_BYTES)?)
-            }
+        let (held, memory) = match buffers.held.entry(address) {
+            Entry::Occupied(held) => (held.into_mut(), grant(false)?),
             Entry::Vacant(place) => {
-                let mut memory = reserve(own, buffer.len() + HOLDER_BYTES)?;
+                let mut memory = grant(true)?;
                 let of_holder = memory.split_off(HOLDER_BYTES);
-                let held = Buffer { holders: BTreeMap::new(), payer: number, memory };
+                let held = Buffer { holders: BTreeMap::new(), payer: number, resource, memory };
                 (place.insert(held), of_holder)
             }
         };
         held.holders.insert(number, self.clone());
-        let (buffer, limiter) = (buffer.clone(), limiter.clone());
-        Some(Bytes::from_owner(Holder { buffer, limiter, number, _memory: memory }))
+        Some(Listed { limiter: limiter.clone(), address, number, _memory: memory })
     }
 }
 
-struct Holder {
-    buffer: Bytes,
+struct Holder<T> {
+    /// Dropped before the value (invariant 1).
+    _listed: Listed,
+    value: T,
+}
+
+impl AsRef<[u8]> for Holder<Bytes> {
+    fn as_ref(&self) -> &[u8] {
+        &self.value
+    }
+}
+
+/// A holder's place in the list.
+struct Listed {
     limiter: Limiter,
+    address: usize,
     number: u64,
     _memory: Grant,
 }
 
-impl AsRef<[u8]> for Holder {
-    fn as_ref(&self) -> &[u8] {
-        &self.buffer
-    }
-}
-
-impl Drop for Holder {
+impl Drop for Listed {
     fn drop(&mut self) {
-        let (mut buffers, address) = (lock(&self.limiter.0.buffers), self.buffer.as_ptr().addr());
-        let held = buffers.held.get_mut(&address).expect("buffers invariant 1");
+        let mut buffers = lock(&self.limiter.0.buffers);
+        let held = buffers.held.get_mut(&self.address).expect("buffers invariant 1");
         held.holders.remove(&self.number);
         match held.holders.last_key_value() {
-            None => drop(buffers.held.remove(&address)),
+            None => drop(buffers.held.remove(&self.address)),
             // The newest holder is likely to stay the longest, so the buffer rarely passes on.
             Some((&newest, share)) if held.payer == self.number => {
-                held.memory = share.charge(Resource::Responses, self.buffer.len());
+                held.memory = share.charge(held.resource, held.memory.amount());
                 held.payer = newest;
             }
             Some(_) => {}

@@ -134,6 +134,19 @@ async fn a_shared_buffer_counts_once_until_its_last_slice_is_dropped() {
     assert_eq!(usage(&limiter, Resource::Responses).used, 0);
 }
 
+#[tokio::test]
+async fn a_shared_value_counts_once_and_only_its_first_holder_is_refused() {
+    let limiter = limiter();
+    let slot = connect(&limiter, 1);
+    let Usage { used, total, .. } = usage(&limiter, Resource::Streams);
+    let [value, other] = [1, 2].map(std::sync::Arc::new);
+    let held = [(); 2].map(|()| slot.share().claim_shared(value.clone(), total).unwrap());
+    assert_eq!(usage(&limiter, Resource::Streams).used, used + total + 2 * buffers::HOLDER_BYTES);
+    assert!(slot.share().claim_shared(other, MIB).is_none());
+    drop(held);
+    assert_eq!(usage(&limiter, Resource::Streams).used, used);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_shared_buffer_counts_for_the_connection_that_keeps_it() {
     let limiter = limiter();

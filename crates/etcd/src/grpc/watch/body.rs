@@ -3,6 +3,7 @@
 //! The connection polls the body only when it has room to send. So a client that does not read
 //! costs one chunk and its watchers' positions, however many events it misses. A
 //! large response counts towards the memory for responses (`memory.rs`), and may wait for it.
+//! Whatever else the stream keeps between two polls counts towards the memory for streams.
 //!
 //! Commands are applied on another thread meanwhile. So the body looks for new revisions and new
 //! permissions once more after it has asked to be woken.
@@ -22,7 +23,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 use jangada_kv::auth::Access;
 use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, WatchStream};
-use jangada_listen::{Ended, Grant, Resource};
+use jangada_listen::{Ended, Grant, Resource, SMALL_BYTES};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -42,8 +43,13 @@ use crate::methods::Method;
 use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 
-/// How much is collected for the connection at a time: a few HTTP/2 frames.
-const CHUNK_BYTES: usize = 64 << 10;
+/// How much is collected for the connection at a time: some small responses. A stalled stream
+/// keeps them.
+const CHUNK_BYTES: usize = 8 << 10;
+
+/// What a stream keeps between polls counts in whole steps of this size, so that a stream with a
+/// few small events takes no lock.
+const KEPT_STEP_BYTES: usize = 4 << 10;
 
 /// How many steps through the history, or pieces of data, a stream takes before it yields to other
 /// tasks on the thread.
@@ -80,6 +86,8 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     stream: WatchStream,
     /// Charges the watchers' memory to the client.
     memory: Grant,
+    /// Charges what the stream keeps between polls, apart from large events and shared lists.
+    kept: Grant,
     /// Charges the events that have not been sent.
     event_memory: Arc<ResponseMemory>,
     /// Set while the next events wait for memory.
@@ -118,6 +126,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             stream: WatchStream::new(context.api.store()).counted_in(event_memory.clone()),
             event_memory,
             reserving: None,
+            kept: context.share.nothing_of(Resource::Streams),
             memory: context.share.nothing_of(Resource::Streams),
             context: context.clone(),
             user: OpenCall::new(context.api.store(), credentials),
@@ -341,6 +350,31 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(self.stream.has_news() || !self.user.is_current(self.context.api.store()))
     }
 
+    /// Counts what the stream keeps, because the client may stall after any poll.
+    ///
+    /// Lists can be large, so a stream without room for them ends. Small responses only overdraw
+    /// the total, because an honest client's burst may fill it, and the connection then pauses.
+    fn count_kept(&mut self) {
+        let in_steps = |bytes: usize| bytes - bytes % KEPT_STEP_BYTES;
+        if !self.kept.claim(in_steps(self.stream.list_bytes())) {
+            self.fail(status_of(WatchError::NoMemory));
+        }
+        // Events beyond these sizes count towards the memory for responses.
+        let unsent = self.outgoing.bytes().min(CHUNK_BYTES + SMALL_BYTES);
+        let held = if self.reading.is_some() { SMALL_BYTES } else { self.stream.held_bytes() };
+        self.kept.resize(in_steps(self.stream.list_bytes() + unsent + held.min(SMALL_BYTES)));
+    }
+
+    /// Ends the stream after the queued responses. The client may never read them, so everything
+    /// else is freed now.
+    fn fail(&mut self, status: Status) {
+        self.ended = Some(status);
+        (self.reading, self.reserving) = (None, None);
+        self.stream = WatchStream::new(self.context.api.store());
+        self.event_memory.release();
+        self.memory.resize(0);
+    }
+
     fn end(&mut self, status: &Status) -> HeaderMap {
         self.done = true;
         self.call.end(status.code());
@@ -366,7 +400,12 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
         // After a number of pieces, the stream yields to other tasks on the thread.
         let must_yield = body.pieces >= STEPS_MAX;
         if body.outgoing.bytes() == 0 && body.ended.is_none() && !must_yield {
-            match body.advance(task) {
+            let advanced = body.advance(task);
+            if body.outgoing.bytes() == 0 {
+                body.count_kept();
+            }
+            match advanced {
+                Ok(_) if body.ended.is_some() => {}
                 Ok(false) if body.outgoing.bytes() == 0 => {
                     body.outgoing.release_buffers();
                     body.pieces = 0;
@@ -377,7 +416,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
                     return Poll::Pending;
                 }
                 Ok(_) => {}
-                Err(status) => body.ended = Some(status),
+                Err(status) => body.fail(status),
             }
         }
         if must_yield {
@@ -391,6 +430,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
                 body.pieces += 1;
                 body.stream.report();
             }
+            body.count_kept();
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
         let status = body.ended.take().unwrap_or_else(|| ApiError::WatchCanceled.into());

@@ -1,5 +1,9 @@
 //! Counts the events that a watch stream has not sent yet towards the memory for responses.
+//!
+//! A stream waits for that memory, so what it keeps meanwhile must count elsewhere, or streams
+//! could wait for each other. Its lists of changed keys count towards the memory for streams.
 
+use std::any::Any;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -47,6 +51,14 @@ impl ResponseMemory {
 }
 
 impl EventMemory for ResponseMemory {
+    fn claim(
+        &self,
+        list: Arc<dyn Any + Send + Sync>,
+        bytes: usize,
+    ) -> Option<Box<dyn Any + Send + Sync>> {
+        self.share.claim_shared(list, bytes)
+    }
+
     fn hold(&self, buffer: &Bytes, held_bytes: usize) -> Option<Bytes> {
         let bytes = held_bytes + buffer.len();
         if bytes < SMALL_BYTES {
