@@ -63,14 +63,10 @@ async fn fill(cluster: &Cluster, members: usize) {
 
 /// Deletes all keys, and compacts their history.
 async fn empty(client: &mut Client) {
-    let mut revision = 0;
-    // A compaction keeps the tombstones of its own revision, so a last key is deleted on its own.
-    for (start, end) in [(key(0, 1), "keys0"), (key(0, 0), "")] {
-        let (key, range_end) = (start.into(), end.into());
-        let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
-        let response = client.delete_range(delete).await.expect("deletions go on");
-        revision = response.header.expect("every answer has a header").revision;
-    }
+    let (key, range_end) = ("keys/".into(), "keys0".into());
+    let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+    let response = client.delete_range(delete).await.expect("deletions go on");
+    let revision = response.header.expect("every answer has a header").revision;
     let compaction = pb::CompactionRequest { revision, physical: true };
     client.compact(compaction).await.expect("compactions go on");
 }

@@ -114,7 +114,7 @@ impl Options {
     /// The defaults.
     pub const DEFAULT: Options = Options {
         commit_bytes: 2 << 20,
-        commit_after_ms: 10_000,
+        commit_after_ms: 5_000,
         engine_lag_bytes_max: 32 << 20,
         checkpoint_rows: 200_000,
         defragment_bytes_min: 8 << 20,

@@ -140,7 +140,8 @@ fn cold_rows(
     &CommittedCommand { payload, version, .. }: &CommittedCommand<'_>,
     is_first: bool,
 ) -> Option<BTreeSet<Revision>> {
-    let may_read = view_put(payload, version).ok()?.is_none_or(|put| put.ignore_value);
+    let may_read = store.has_out_of_line
+        && view_put(payload, version).ok()?.is_none_or(|put| put.ignore_value);
     if !may_read {
         return Some(BTreeSet::new());
     }

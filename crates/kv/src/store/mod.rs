@@ -63,6 +63,8 @@ pub(crate) struct Store {
     keys: MvccIndex,
     /// Values from this length on are not kept in the index. A store without an engine keeps all.
     pub(crate) out_of_line_bytes_min: usize,
+    /// False if all values are certain to be inline, so that no command needs the engine.
+    pub(crate) has_out_of_line: bool,
     pub(crate) cache: Arc<ValueCache>,
     /// The values that commands have taken out of the cache, for [`Store::taken_value_bytes`].
     uncached_bytes: u64,
@@ -148,6 +150,7 @@ impl Store {
         Store {
             keys: MvccIndex::new(),
             out_of_line_bytes_min: usize::MAX,
+            has_out_of_line: false,
             cache: Arc::new(ValueCache::new(0)),
             uncached_bytes: 0,
             generation: 0,
@@ -365,6 +368,7 @@ impl Store {
         let kept = value.is_none().then(|| self.newest_value(key));
         let value = kept.as_deref().or(value).unwrap_or_default();
         let out_of_line_bytes_min = self.out_of_line_bytes_min;
+        self.has_out_of_line |= value.len() >= out_of_line_bytes_min;
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
         let mut add_row = |row: &RowView<'_>| {
@@ -606,7 +610,9 @@ impl Store {
         {
             contents.insert(version_id.revision, Content::of(row));
         }
-        match row.value.len() < self.out_of_line_bytes_min {
+        let is_inline = row.value.len() < self.out_of_line_bytes_min;
+        self.has_out_of_line |= !is_inline;
+        match is_inline {
             true => bulk.add(version_id, row),
             false => bulk.add_out_of_line(version_id, row, row.value.len()),
         }
@@ -623,6 +629,7 @@ impl Store {
         self.bytes += (ROW_KEY_BYTES + pointer.location.bytes as usize - ROW_CRC_BYTES) as u64;
         self.revision = self.revision.max(revision.main);
         let version_id = VersionId { revision, tombstone: false };
+        self.has_out_of_line = true;
         bulk.add_out_of_line(version_id, &pointer.row, pointer.value_bytes as usize);
         self.merge_if_full(bulk);
     }

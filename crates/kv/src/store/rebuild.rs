@@ -106,6 +106,8 @@ impl Rebuild {
         self.memory.check(blocks.iter().map(|block| block.summary.footprint).sum())?;
         store.keys = MvccIndex::of_blocks(blocks);
         (store.revision, store.bytes) = (revision, row_bytes);
+        // The blocks are not decoded yet.
+        store.has_out_of_line = true;
         self.has_checkpoint = true;
         Ok(())
     }

@@ -121,7 +121,8 @@ impl ValueCache {
     /// happened before.
     pub(crate) fn offer(&self, revision: Revision, row: &RowView<'_>) {
         self.misses.fetch_add(1, Ordering::Relaxed);
-        if self.first_reads.remove(&revision).is_none() {
+        // Unlike `remove`, this leaves the library its memory of an evicted first read.
+        if self.first_reads.remove_if(&revision, |()| true).is_none() {
             return self.first_reads.insert(revision, ());
         }
         let entry = Entry { content: Content::of(row), is_used: AtomicBool::new(true) };

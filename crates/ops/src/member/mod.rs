@@ -213,7 +213,8 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
     }
 
     /// Whether this member leads, and refuses writes because no quorum has space.
-    pub(crate) fn is_quorum_full(&self) -> bool {
+    #[must_use]
+    pub fn is_quorum_full(&self) -> bool {
         lock(&self.inner.disks).is_quorum_full()
     }
 

@@ -37,6 +37,7 @@ pub(super) async fn run(api: KvMember) {
     let mut space = Space::default();
     let mut corrupt_reported: Option<Instant> = None;
     let mut time_asked = begin;
+    let mut bumped_to = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
         if store.is_auth_enabled() && time_asked.elapsed() >= TIME_INTERVAL {
@@ -60,6 +61,7 @@ pub(super) async fn run(api: KvMember) {
             let api = api.clone();
             spawn_local(async move { api.propose(command).await });
         }
+        pass_last_deletion(&api, &mut bumped_to);
         let recently_reported = corrupt_reported.is_some_and(|at| at.elapsed() < REPORT_INTERVAL);
         if let Some(index) = api.handle().with_status(|status| status.hashes_differ)
             && !recently_reported
@@ -75,6 +77,25 @@ pub(super) async fn run(api: KvMember) {
             let (api, command) = (api.clone(), Command::Alarm { action, member, kind });
             spawn_local(async move { api.propose(command).await });
         }
+    }
+}
+
+/// Moves a full cluster past a deletion that a client has compacted.
+///
+/// A compaction keeps the tombstones of its own revision, for watchers that start there. They take
+/// as much memory as the keys did, and a full cluster accepts no put that would make a later
+/// revision. So the leader makes an empty one, and compacts up to it. It does so once for each
+/// compaction of a client: `bumped_to` is the revision that it has made last.
+fn pass_last_deletion(api: &KvMember, bumped_to: &mut i64) {
+    let (revision, compacted) = {
+        let guard = api.store().read();
+        (guard.revision(), guard.compact_revision())
+    };
+    if api.is_quorum_full() && revision == compacted && revision > *bumped_to {
+        *bumped_to = revision + 1;
+        tracing::info!(revision, "compacting one revision further, to remove its tombstones");
+        let api = api.clone();
+        spawn_local(async move { api.propose(Command::BumpRevision(1)).await });
     }
 }
 
