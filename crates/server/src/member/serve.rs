@@ -59,6 +59,8 @@ pub(super) async fn serve(
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
     let ServeResources { listeners, acceptor, security, clients, clean_shutdown } = resources;
+    // Whoever has had a response may stop the member, and expects an orderly shutdown.
+    let mut signals = Signals::open()?;
     wake_watches_on(&api, clients.clone());
     let clients = accept_clients(&service, listeners, &acceptor, clients)?;
     let ids = api.status();
@@ -70,7 +72,6 @@ pub(super) async fn serve(
     let mut background = spawn_cluster_tasks(&api);
     let mut member = spawn_local(opened.run());
     background.extend(spawn_tasks(config, &api, service.settings().has_page(), security, record)?);
-    let mut signals = Signals::open()?;
     let ended = tokio::select! {
         () = signals.stop() => None,
         ended = &mut member => Some(ended),
