@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use http::Response;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
+use jangada_listen::Grant;
 use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::body::Body;
+use super::deferred::bytes_of;
 use super::header::header;
 use super::lock_queue::{self, Changes, LockWaiter, QueuePosition};
 use super::streams::{Cancellation, Outbound, Streaming};
@@ -14,6 +16,7 @@ use super::{Call, Received, framing, kv};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::convert;
+use crate::errors::ApiError;
 use crate::proto::v3electionpb as pb;
 
 /// etcd's error for a candidate that is not the leader.
@@ -85,10 +88,10 @@ pub(crate) async fn leader<B: MemberApi>(
     kv::barrier(context).await?;
     let prefix = lock_queue::prefix_of(&request.message.name);
     let mut user = lock_queue::begin(context, credentials, &prefix).await?;
-    let (revision, first) = lock_queue::holder(context, &prefix).await?;
+    let ((revision, first), _room) = holder_with_room(context, &prefix, None).await?;
     lock_queue::check(context, &mut user, &prefix)?;
     let leader = first.ok_or_else(|| Status::unknown(NO_LEADER))?;
-    leader_response(context, revision, leader).await
+    leader_response(context, revision, leader)
 }
 
 /// Streams the current leader, then each new leader and each new value. Skips changes that a later
@@ -119,27 +122,43 @@ async fn send_leaders<B: MemberApi>(
     let changes = Changes::under(&context, &prefix);
     let mut last = None;
     loop {
-        let (revision, first) = lock_queue::holder(&context, &prefix).await?;
+        let ((revision, first), room) = holder_with_room(&context, &prefix, last.as_ref()).await?;
         lock_queue::check(&context, &mut user, &prefix)?;
         if let Some(leader) = first {
-            let place = (leader.key.clone(), leader.mod_revision);
-            if last.as_ref() != Some(&place) {
-                let response = leader_response(&context, revision, leader).await?;
-                outbound.send_encoded(context.share.count_response(response)).await?;
-                last = Some(place);
-            }
+            last = Some((leader.key.clone(), leader.mod_revision));
+            let response = leader_response(&context, revision, leader)?;
+            let response = context.share.count_response(response);
+            drop(room);
+            outbound.send_encoded(response).await?;
+        } else {
+            drop(room);
         }
         changes.after(revision, &user).await?;
     }
 }
 
-/// Encodes the response that names a leader, once there is memory for it.
-async fn leader_response<B: MemberApi>(
+/// Reads the leader's key, with the memory to send it. Leaves the key out if it is `known`, by its
+/// name and mod revision.
+async fn holder_with_room<B: MemberApi>(
+    context: &Context<B>,
+    prefix: &Bytes,
+    known: Option<&(Bytes, i64)>,
+) -> Result<((i64, Option<KeyValue>), Grant), ApiError> {
+    let is_new = |kv: &KeyValue| known != Some(&(kv.key.clone(), kv.mod_revision));
+    let read = || async {
+        let (revision, first) = lock_queue::holder(context, prefix).await?;
+        Ok((revision, first.filter(is_new)))
+    };
+    let bytes = |(_, first): &(i64, Option<KeyValue>)| bytes_of(first.as_slice());
+    context.share.read_with_room(read, bytes).await
+}
+
+/// Encodes the response that names a leader.
+fn leader_response<B: MemberApi>(
     context: &Context<B>,
     revision: i64,
     leader: KeyValue,
 ) -> Result<Bytes, Status> {
-    let _room = context.share.room_for_response(leader.key.len() + leader.value.len()).await;
     let header = Some(header(&context.api, revision));
     framing::encode(&pb::LeaderResponse { header, kv: Some(convert::key_value(leader)) })
 }
@@ -161,7 +180,7 @@ async fn put_if_held<B: MemberApi>(
 ) -> Result<i64, Status> {
     let (key, lease) = (waiter.key.clone(), waiter.lease);
     let put = PutRequest { key, value, lease, ..PutRequest::default() };
-    jangada_kv::check_put(&put).map_err(crate::errors::ApiError::from)?;
+    jangada_kv::check_put(&put).map_err(ApiError::from)?;
     let transaction = TxnRequest {
         compare: vec![lock_queue::created_at(&waiter.key, waiter.created)],
         success: vec![RequestOp::Put(put)],

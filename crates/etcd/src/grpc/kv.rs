@@ -112,25 +112,22 @@ async fn respond<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let header = header(&context.api, revision);
     let failed = |error: BuildError| error.of_write(revision);
-    let response = match response {
-        CommandResponse::Deferred(deferred) => {
-            let is_short = examined <= LONG_KEYS;
-            match is_short.then(|| deferred.read_in_memory(context.api.store())).flatten() {
-                Some(read) => read.map_err(|error| failed(BuildError::Read(error)))?,
-                None => {
-                    let bytes_max = txn_bytes_max(context);
-                    let build = deferred::deferred_response(context, &deferred, header, bytes_max);
-                    return Box::pin(build).await.map_err(failed);
-                }
-            }
-        }
-        complete => complete,
+    let CommandResponse::Deferred(deferred) = response else {
+        return encode_when_room(context, response, header).await;
     };
-    encode_when_room(context, response, header).await
+    let is_short = examined <= LONG_KEYS;
+    if let Some(read) = is_short.then(|| deferred.read_in_memory(context.api.store())).flatten() {
+        let response = read.map_err(|error| failed(BuildError::Read(error)))?;
+        // The values may be copies, which must not be kept during a wait for memory.
+        if let Some(_room) = context.share.try_room_for_response(bytes_of_response(&response)) {
+            return deferred::encode_complete(response, header).map(EncodedResponse::Whole);
+        }
+    }
+    let build = deferred::deferred_response(context, &deferred, header, txn_bytes_max(context));
+    Box::pin(build).await.map_err(failed)
 }
 
-/// Waits for memory before a large result is copied into its response. Until then the result shares
-/// its keys and values with the store.
+/// Waits for memory before the complete result of a command is copied into its response.
 async fn encode_when_room<B: MemberApi>(
     context: &Context<B>,
     response: CommandResponse,
@@ -142,6 +139,7 @@ async fn encode_when_room<B: MemberApi>(
 
 fn bytes_of_response(response: &CommandResponse) -> usize {
     match response {
+        CommandResponse::Put(put) => bytes_of(put.prev_kv.as_slice()),
         CommandResponse::DeleteRange(delete) => bytes_of(&delete.prev_kvs),
         CommandResponse::Txn(txn) => bytes_of_txn(txn),
         _ => 0,
@@ -242,13 +240,20 @@ pub(crate) fn put<B: MemberApi>(
         drop(put);
         let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
         drop(room);
-        let (revision, mut answer) = answer(reply)?;
-        if let CommandResponse::Deferred(_) = answer {
-            answer = Box::pin(deferred::complete(context, revision, answer)).await?;
-        }
+        let (revision, answer) = answer(reply)?;
+        let (answer, _room) = match answer {
+            CommandResponse::Deferred(_) => {
+                let read = || deferred::complete(context, revision, answer.clone());
+                let read = Box::pin(context.share.read_with_room(read, bytes_of_response));
+                read.await.map(|(answer, room)| (answer, Some(room)))?
+            }
+            complete => {
+                let room = context.share.room_for_response(bytes_of_response(&complete)).await;
+                (complete, room)
+            }
+        };
         let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
         context.metrics.store.puts.increment();
-        let _room = context.share.room_for_response(bytes_of(response.prev_kv.as_slice())).await;
         framing::encode(&convert::put_response(response, header(&context.api, revision)))
     })
 }
@@ -347,12 +352,18 @@ async fn read_txn<B: MemberApi>(
     let authorized = context.guard.authorize(&context.api, credentials, Access::Txn(&txn)).await?;
     let examined = prepare(context, &txn).await?;
     let store = context.api.store();
-    let response = match (examined <= LONG_KEYS).then(|| txn_in_memory(store, &txn)).flatten() {
+    let short = match (examined <= LONG_KEYS).then(|| txn_in_memory(store, &txn)).flatten() {
         Some(Reply { revision, result }) => {
             let response = result.map_err(ApiError::from)?;
-            count_txn(&context.metrics, &response);
-            encode_when_room(context, response, header(&context.api, revision)).await?
+            context.share.try_room_for_response(bytes_of_response(&response)).map(|_room| {
+                count_txn(&context.metrics, &response);
+                deferred::encode_complete(response, header(&context.api, revision))
+            })
         }
+        None => None,
+    };
+    let response = match short {
+        Some(encoded) => EncodedResponse::Whole(encoded?),
         None => Box::pin(read_long_txn(context, txn)).await?,
     };
     after_local_read(context).await?;

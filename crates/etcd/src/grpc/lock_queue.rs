@@ -196,7 +196,7 @@ pub(super) async fn wait<B: MemberApi>(
         let (revision, older) = find(context, &older).await?;
         // Commands are applied between the reads, so the client's key is read last. Otherwise a
         // client whose lease expires together with the holder's could be told that it has the lock.
-        let own = RangeRequest { key: waiter.key.clone(), ..RangeRequest::default() };
+        let own = RangeRequest { key: waiter.key.clone(), keys_only: true, ..Default::default() };
         let (_, own) = kv::read_few(context, &own).await?;
         check(context, &mut user, &waiter.prefix)?;
         // Applied state is committed, so a missing key was deleted.

@@ -66,7 +66,7 @@ pub(crate) struct Batch {
     /// The small rows, sealed, one after the other.
     rows: Vec<u8>,
     /// The large rows, each with its position in the batch. They take no bytes of `rows`.
-    large_rows: Vec<(usize, Vec<u8>)>,
+    large_rows: Vec<(usize, Bytes)>,
     /// The rows without a value of their own, by revision. They take no bytes of `rows`, either.
     copies: Vec<Arc<CopiedRow>>,
     /// The length of the large rows and of the copies, as the engine will store them.
@@ -166,7 +166,7 @@ impl Batch {
             let mut sealed = Vec::with_capacity(row.encoded_bytes() + ROW_CRC_BYTES);
             let crc = row.encode_sealed(&row_key, &mut sealed);
             self.large_bytes += sealed.len();
-            self.large_rows.push((self.entries.len(), sealed));
+            self.large_rows.push((self.entries.len(), sealed.into()));
             crc
         };
         self.entries.push(Entry { version_id, end: self.rows.len() });
@@ -277,6 +277,19 @@ impl Batch {
             Row::Sealed(sealed) => Some(decode_sealed(sealed)),
             Row::Copy(_) => None,
         }
+    }
+
+    /// Like [`Batch::whole_row`]. A large value is shared with the batch instead of being copied.
+    pub(crate) fn content(&self, revision: Revision) -> Option<Content> {
+        let row = self.whole_row(revision)?;
+        let of_row = |(at, _): &(usize, Bytes)| self.version_id(*at).revision;
+        Some(match self.large_rows.binary_search_by_key(&revision, of_row) {
+            Ok(large) => {
+                let value = self.large_rows[large].1.slice_ref(row.value);
+                Content { create: row.create, version: row.version, value, lease: row.lease }
+            }
+            Err(_) => Content::of(&row),
+        })
     }
 
     pub(crate) fn has_room_for(&self, next: &Batch) -> bool {

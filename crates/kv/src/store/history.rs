@@ -47,17 +47,22 @@ impl History {
                 let content = contents.get(&revision);
                 Lookup::Here(content.expect("history invariant 1").clone())
             }
-            History::Engine { .. } => match self.waiting_row(revision) {
-                Some(row) => Lookup::Here(Content::of(&row)),
-                None => Lookup::Engine,
-            },
+            History::Engine { .. } => {
+                let content = self.waiting_batch(revision).and_then(|it| it.content(revision));
+                content.map_or(Lookup::Engine, Lookup::Here)
+            }
         }
     }
 
     /// The row at `revision`, if it waits for the engine with its value.
     pub(crate) fn waiting_row(&self, revision: Revision) -> Option<RowView<'_>> {
+        self.waiting_batch(revision)?.whole_row(revision)
+    }
+
+    /// The only waiting batch that may have the row at `revision`.
+    fn waiting_batch(&self, revision: Revision) -> Option<&Arc<Batch>> {
         let History::Engine { queue, .. } = self else { return None };
-        queue.get(queue.partition_point(|batch| batch.end() < revision))?.whole_row(revision)
+        queue.get(queue.partition_point(|batch| batch.end() < revision))
     }
 
     /// Keeps the content of a superseded version, unless a batch or the engine has it.

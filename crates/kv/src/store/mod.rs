@@ -285,10 +285,8 @@ impl Store {
         if let Some(entry) = self.cache.get(revision) {
             return Lookup::Here(entry.content.clone());
         }
-        match self.open.whole_row(revision) {
-            Some(row) if matches!(self.history, History::Engine { .. }) => {
-                Lookup::Here(Content::of(&row))
-            }
+        match self.open.content(revision) {
+            Some(content) if self.history.engine().is_some() => Lookup::Here(content),
             _ => self.history.lookup(revision),
         }
     }

@@ -40,7 +40,7 @@ fn all() -> RangeRequest {
 
 fn filled(disk: &Disk) -> (Subject, ReadHandle) {
     let mut subject = Subject::open_with(Some(disk), SMALL);
-    subject.put("a short one", &[1; 127]);
+    subject.put("a short one", &[1; 50]);
     (0..KEYS).for_each(|at| subject.put(&key(at), &value(at)));
     subject.settle();
     let reader = subject.machine.reader();
@@ -105,14 +105,19 @@ fn a_value_enters_the_cache_with_its_second_read() {
 
 #[test]
 fn scans_do_not_displace_the_values_in_use() {
-    let (subject, reader) = filled(&Disk::default());
+    let (_subject, reader) = filled(&Disk::default());
     let hot = 1_000..1_020;
     hot.clone().for_each(|at| read_twice(&reader, at));
     reader.range(&all()).1.expect("the disk is well");
     assert!(cached(&reader).into_iter().eq(hot.clone()), "one scan leaves nothing behind");
-    (0..3).for_each(|_| subject.fill_cache());
-    let cached = cached(&reader);
-    assert!(hot.into_iter().all(|at| cached.contains(&at)), "{cached:?}");
+    // Each scan is twelve times the cache, and the hot keys are read only between the scans.
+    for _ in 0..4 {
+        reader.range(&all()).1.expect("the disk is well");
+        for at in hot.clone().chain(hot.clone()) {
+            assert!(reader.range_in_memory(&get(at)).is_some(), "{at} has left the cache");
+        }
+    }
+    assert!(cached(&reader).len() > 80, "repeated scans take the rest of the cache");
 }
 
 #[test]

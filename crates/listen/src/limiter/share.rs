@@ -188,6 +188,40 @@ impl Share {
         }
     }
 
+    /// Like [`Share::room_for_response`], but `None` instead of a wait.
+    #[must_use]
+    pub fn try_room_for_response(&self, bytes: usize) -> Option<Grant> {
+        let mut room = self.nothing_of(Resource::Responses);
+        (bytes < SMALL_BYTES || room.try_grow(bytes)).then_some(room)
+    }
+
+    /// Runs `read`, and returns its result with the memory for it, which `bytes_of` tells.
+    ///
+    /// A result that waited for that memory would itself be uncounted, and any number of calls can
+    /// wait. So if there is no room, the result is dropped, and read again after the wait.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub async fn read_with_room<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        read: impl Fn() -> F,
+        bytes_of: impl Fn(&T) -> usize,
+    ) -> Result<(T, Grant), E> {
+        let mut room = self.nothing_of(Resource::Responses);
+        loop {
+            let bytes = {
+                let result = read().await?;
+                let bytes = bytes_of(&result);
+                if bytes < SMALL_BYTES || room.try_grow(bytes) {
+                    return Ok((result, room));
+                }
+                bytes
+            };
+            room.resize(0);
+            room = self.reserve(Resource::Responses, bytes).await;
+        }
+    }
+
     /// Counts a response until its memory is freed, unless it is small.
     #[must_use]
     pub fn count_response(&self, response: Bytes) -> Bytes {
