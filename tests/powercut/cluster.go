@@ -257,6 +257,11 @@ func (m *member) metric(ending string) (value float64) {
 	return value
 }
 
+// written returns the bytes that the server has written to this kind of file since its start.
+func (m *member) written(file string) float64 {
+	return m.metric(`disk_written_bytes_total\{file="` + file + `"\}`)
+}
+
 // leaderFirst returns the leader, and then the others in any order.
 func (c *cluster) leaderFirst() []*member {
 	members := c.shuffled()

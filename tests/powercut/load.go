@@ -176,6 +176,8 @@ func (c *cluster) step(m *member) (err error) {
 		kind = 99
 	}
 	switch {
+	case *heavy && kind < 40:
+		_, err = c.txn(m, *timeout, nil, largePuts(5)...)
 	case kind < 25:
 		_, err = c.txn(m, *timeout, nil, put(smallKey(), small(), 0))
 	case kind < 50:
@@ -267,12 +269,16 @@ func (c *cluster) compact(m *member, back int64) {
 // bulk writes large values.
 func (c *cluster) bulk(m *member, megabytes int) {
 	for range megabytes * 2 {
-		var puts []*pb.RequestOp
-		for i, first := 0, rand.Intn(980); i < 20; i++ {
-			puts = append(puts, put(fmt.Sprintf("l/%04d", first+i), large(), 0))
-		}
-		c.txn(m, 10*time.Second, nil, puts...)
+		c.txn(m, 10*time.Second, nil, largePuts(20)...)
 	}
+}
+
+// largePuts makes puts of large values to at most 20 consecutive keys.
+func largePuts(count int) (puts []*pb.RequestOp) {
+	for i, first := 0, rand.Intn(980); i < count; i++ {
+		puts = append(puts, put(fmt.Sprintf("l/%04d", first+i), large(), 0))
+	}
+	return puts
 }
 
 // preload writes enough keys for index checkpoints, and more values than the cache holds.

@@ -30,6 +30,7 @@ var (
 	keys     = flag.Int("keys", 210000, "small keys at first; index checkpoints need 200,000")
 	diskSize = flag.Int("disk", 1500, "MiB of each disk; the part in use is held in memory")
 	pause    = flag.Duration("pause", 5*time.Millisecond, "a client's mean pause")
+	heavy    = flag.Bool("heavy", false, "large batches, for which the log only allocates its files")
 	timeout  = flag.Duration("timeout", 2*time.Second, "a client's time limit")
 	patience = flag.Duration("patience", 90*time.Second, "time limit of a start or a check")
 	limit    = flag.Duration("limit", time.Hour, "time for each cluster's rounds after its first")
@@ -125,6 +126,9 @@ func test(fs string, size int) (violations int) {
 	}
 	deadline := time.Now().Add(*limit)
 	for round := 0; ok && round < *rounds && (round == 0 || time.Now().Before(deadline)); round++ {
+		if m := c.members[0]; m.written("log") > 2*m.written("log_zeros") {
+			count("rounds on allocated segments", 1)
+		}
 		switch *mode {
 		case "power":
 			ok = c.powerRound()
