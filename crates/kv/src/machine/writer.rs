@@ -42,9 +42,14 @@ const SLICE_BYTES: usize = 64 << 10;
 /// small slices, and not all just before the commit.
 const SLICE_WAIT_MS: u64 = 100;
 
-/// For each slice of rows that is committed, a compaction gets this many slices before the next
-/// batch. It hashes, finds and removes each row once, so it ends under any load.
-const SWEEP_PACE: usize = 4;
+/// For each slice of rows that is committed, a compaction gets at least this many slices before the
+/// next batch, so it ends under any load.
+const SWEEP_PACE_MIN: usize = 4;
+
+/// A compaction hashes all rows and visits all keys, however few it removes. If compactions come
+/// faster than they end, the history would grow until the quota stops the writes. So the pace
+/// doubles whenever one overtakes another, up to this number, and halves whenever one ends.
+const SWEEP_PACE_MAX: usize = 64;
 
 /// Rows count as large from this mean size on. They put little into the engine's pages, so a commit
 /// takes more of them.
@@ -89,6 +94,8 @@ pub struct EngineWriter {
     pub(crate) sweep: Option<Sweep>,
     /// The slices of compaction that come before the next batch.
     sweep_slices_owed: usize,
+    /// From [`SWEEP_PACE_MIN`] to [`SWEEP_PACE_MAX`].
+    sweep_pace: usize,
     /// Since when a compaction has waited for deferred responses.
     pinned_since_ms: Option<u64>,
     /// The hash that is being computed before a compaction removes rows.
@@ -155,6 +162,7 @@ impl EngineWriter {
             next: Meta::default(),
             sweep: None,
             sweep_slices_owed: 0,
+            sweep_pace: SWEEP_PACE_MIN,
             pinned_since_ms: None,
             hashing: None,
             durable: Meta::default(),
@@ -472,6 +480,9 @@ impl EngineWriter {
                 MetadataChange::Lease(_) | MetadataChange::LeaseGone(_) => {}
                 MetadataChange::Auth(row) => self.open()?.live()?.set_auth(row)?,
                 MetadataChange::Compacted(revision) => {
+                    if self.is_sweeping() {
+                        self.sweep_pace = SWEEP_PACE_MAX.min(2 * self.sweep_pace);
+                    }
                     self.next.compact_scheduled = Some(*revision);
                     self.sweep.get_or_insert_with(|| Sweep::new(*revision)).raise(*revision);
                 }
@@ -514,6 +525,7 @@ impl EngineWriter {
             self.open()?;
             self.sweep = None;
             self.next.compact_finished = Some(revision);
+            self.sweep_pace = SWEEP_PACE_MIN.max(self.sweep_pace / 2);
             return Ok(true);
         }
         let rows = sweep.rows();
@@ -608,7 +620,8 @@ impl EngineWriter {
         self.durable = self.next.clone();
         self.since_ms = None;
         let rows: usize = batches.iter().map(|batch| batch.len()).sum();
-        self.sweep_slices_owed = self.sweep_slices_owed.max(SWEEP_PACE * rows.div_ceil(SLICE_ROWS));
+        self.sweep_slices_owed =
+            self.sweep_slices_owed.max(self.sweep_pace * rows.div_ceil(SLICE_ROWS));
         let gone = self.reader.write().release(batches.len(), removed_bytes);
         let bytes: usize = gone.iter().map(|batch| batch.bytes()).sum();
         let gauges = self.reader.gauges();

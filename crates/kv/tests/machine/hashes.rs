@@ -1,9 +1,9 @@
-//! HashKV at revisions that are compacted.
+//! The hashes of compactions: HashKV at revisions that are compacted, and what they cost.
 
-use jangada_kv::StepResult;
+use jangada_kv::{Options, StepResult};
 
-use crate::harness::Subject;
 use crate::harness::disk::Disk;
+use crate::harness::{OPTIONS, Subject};
 
 /// Found by the simulator (store world, seed 28).
 #[test]
@@ -49,4 +49,28 @@ fn hash_kv_at_a_compacted_revision_returns_the_remembered_hash() {
         subject.settle();
         assert_eq!([first, second].map(|at| hash(&subject, at)), expected);
     }
+}
+
+#[test]
+fn frequent_compactions_keep_up_with_a_writer_that_is_never_idle() {
+    const KEYS: usize = 8_000;
+    const PUTS_PER_COMPACTION: usize = 1_000;
+    let options = Options { commit_bytes: 64 << 10, ..OPTIONS };
+    let mut subject = Subject::open_with(Some(&Disk::default()), options);
+    let reader = subject.machine.reader();
+    (0..KEYS).for_each(|at| subject.put(&format!("key {at}"), b"value"));
+    subject.settle();
+    let live_bytes = reader.read().size_in_use();
+    for at in 0..8 * KEYS {
+        subject.put(&format!("key {}", at % KEYS), b"value");
+        if at % PUTS_PER_COMPACTION == 0 {
+            let revision = reader.read().revision();
+            subject.compact(revision);
+        }
+        while reader.engine_lag_bytes() > 4 * options.commit_bytes as u64 {
+            subject.step();
+        }
+    }
+    let in_use = reader.read().size_in_use();
+    assert!(in_use < 3 * live_bytes, "{in_use} bytes for {live_bytes}");
 }
