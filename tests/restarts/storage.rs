@@ -54,11 +54,12 @@ async fn fragment(client: &mut Client) {
 #[ignore = "long"]
 fn the_files_shrink_without_a_request() {
     run(LIMIT, async {
-        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         let mut client = cluster.client(0);
         fragment(&mut client).await;
-        assert!(file_bytes(&cluster) > 10_000_000, "nothing is left to defragment");
-        until(async || (file_bytes(&cluster) < 10_000_000).then_some(())).await;
+        // The first key keeps a segment of at least 8 MiB, until a defragmentation moves it.
+        cluster.process(0).logged("finished defragmenting directory").await;
+        until(async || (file_bytes(&cluster) < 8 << 20).then_some(())).await;
         for at in [0, KEYS - 1] {
             assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
         }

@@ -10,7 +10,7 @@
 //!   list leaves nothing behind.
 //! - A value leaves when nobody has read it between two calls of [`ValueCache::expire`].
 //! - At the limit, the crate `quick_cache` chooses what to evict. Its policy is a relative of
-//!   S3-FIFO (Yang et al., SOSP '23), under which repeated scans do not displace the values in use.
+//!   S3-FIFO (Yang et al., SOSP '23), under which repeated scans displace few values in use.
 //!
 //! Invariants:
 //! 1. No result and no digest depends on which values are in the cache.
