@@ -268,11 +268,11 @@ pub enum EngineError {
     /// The index of keys does not fit into [its memory](crate::Options::index_bytes_max).
     #[error(
         "not enough memory: the index of keys needs about {needed} MiB, but this member has only \
-         {available} MiB for it; give the member {more} MiB more, which leaves room to grow, and \
-         raise --memory-limit if it is set",
+         {available} MiB for it; give the member {total} MiB in all, which leaves room to grow, \
+         and raise --memory-limit if it is set",
         needed = .needed_bytes.div_ceil(1 << 20),
         available = .available_bytes >> 20,
-        more = .needed_bytes.saturating_mul(3).saturating_sub(*.available_bytes) >> 20
+        total = 3 * .needed_bytes.div_ceil(1 << 20) + BESIDE_INDEX_MIB
     )]
     OutOfMemory {
         /// The memory that the index needs. With a snapshot, this covers the old and the new index.
@@ -314,6 +314,9 @@ impl EngineError {
         }
     }
 }
+
+/// The most that a member keeps for its process and its buffers, whatever the size of its index.
+const BESIDE_INDEX_MIB: u64 = 128;
 
 pub(crate) fn io_error(error: io::Error) -> EngineError {
     match error.kind() {

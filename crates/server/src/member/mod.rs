@@ -226,6 +226,16 @@ fn engine_options(config: &Config) -> (jangada_kv::Options, Option<IndexLimits>)
              lower --memory-budget"
         );
     }
+    if let Some((memory_limit, available)) = memory_limit.zip(jangada_listen::memory_limit())
+        && memory_limit > available
+    {
+        tracing::warn!(
+            memory_limit,
+            available,
+            "--memory-limit exceeds the memory of this machine or cgroup, so the system may kill \
+             the member before it refuses growth; lower the flag, or leave it out"
+        );
+    }
     let index_bytes_max = index_limits.map_or(u64::MAX, |limits| limits.bytes_max);
     (jangada_kv::Options { index_bytes_max, value_cache_bytes, ..options }, index_limits)
 }
