@@ -1,4 +1,4 @@
-//! Members whose index reaches the limit of their memory.
+//! Members whose index reaches the limit of their memory, or shrinks again.
 
 use std::time::Duration;
 
@@ -103,6 +103,36 @@ fn a_member_at_its_memory_limit_refuses_growth_until_keys_are_deleted_and_compac
         until(async || grow(client, 1).await.ok()).await;
         assert!(cluster.metric(0, "jangada_index_bytes").await.unwrap() < limit / 10);
         assert_eq!(client.get_key("before the restart").await.unwrap().as_deref(), Some("v"));
+    });
+}
+
+/// The anonymous memory of the first member, in bytes.
+#[cfg(target_os = "linux")]
+fn anonymous_bytes(cluster: &mut Cluster) -> u64 {
+    let pid = cluster.process(0).pid().as_raw_nonzero();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.split_whitespace().next().unwrap().parse::<u64>().unwrap() << 10
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_memory_of_a_burst_goes_back_to_the_system() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let client = &mut Client::with_limit(&cluster.members[0].client_url, LIMIT);
+        let before = anonymous_bytes(&mut cluster);
+        for txn in 0..2 * TXNS_MAX {
+            until(async || grow(client, txn).await.ok()).await;
+        }
+        // These stay, and lie behind the burst in the heap.
+        for number in 0..1000 {
+            until(async || client.put_key(&format!("later/{number}"), "v").await.ok()).await;
+        }
+        let burst = anonymous_bytes(&mut cluster) - before;
+        assert!(burst > 100 << 20, "the keys took only {burst} bytes");
+        empty(client).await;
+        until(async || (anonymous_bytes(&mut cluster) < before + burst / 3).then_some(())).await;
     });
 }
 

@@ -9,6 +9,7 @@
 
 #[macro_use]
 mod output;
+mod allocator;
 mod arguments;
 mod client;
 mod commands;

@@ -7,8 +7,8 @@ use jangada_server::RunError;
 use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
 use rustix::process::{Pid, Signal};
 
-use crate::discovery_service;
 use crate::failure::Failure;
+use crate::{allocator, discovery_service};
 
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
@@ -23,6 +23,7 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
         Invocation::Serve(config) => config,
     };
     let _log = install_log(&config.log)?;
+    allocator::start_returning_memory()?;
     serve(*config).inspect_err(|error| {
         tracing::error!(target: FATAL_TARGET, error = %error, "the member cannot run");
     })

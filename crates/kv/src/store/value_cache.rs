@@ -17,11 +17,11 @@
 //! 2. A cache serves one store. A row never changes, so no entry becomes wrong, and readers need no
 //!    lock of the store to add one. A store from a snapshot has a cache of its own.
 
-use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use foldhash::fast::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, UnitWeighter, Weighter};
 
@@ -57,7 +57,8 @@ const GUARANTEED_PART: u64 = 8;
 /// The limit follows the index in steps of this size, because changing it takes every lock.
 const DISPLACEMENT_STEP_BYTES: u64 = 1 << 20;
 
-type Table<V, W> = Cache<Revision, V, W, BuildHasherDefault<RevisionHasher>>;
+/// The hasher has no random seed, so that a simulation evicts the same values each time.
+type Table<V, W> = Cache<Revision, V, W, FixedState>;
 
 /// Out-of-line values by revision. All methods may be called from any thread.
 pub(crate) struct ValueCache {
@@ -171,7 +172,7 @@ fn table<V: Clone, W: Weighter<Revision, V> + Clone>(
         .weight_capacity(weight_max)
         .build()
         .expect("value cache: both capacities are set");
-    let (hasher, lifecycle) = (BuildHasherDefault::default(), DefaultLifecycle::default());
+    let (hasher, lifecycle) = (FixedState::default(), DefaultLifecycle::default());
     Cache::with_options(options, weighter, hasher, lifecycle)
 }
 
@@ -181,30 +182,6 @@ struct EntryWeight;
 impl Weighter<Revision, Arc<Entry>> for EntryWeight {
     fn weight(&self, _: &Revision, entry: &Arc<Entry>) -> u64 {
         ENTRY_BYTES + entry.content.value.len() as u64
-    }
-}
-
-/// Hashes the two numbers of a revision by multiplication. It has no random seed, so that a
-/// simulation evicts the same values each time.
-#[derive(Default)]
-struct RevisionHasher(u64);
-
-impl Hasher for RevisionHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
-    }
-
-    fn write_u32(&mut self, number: u32) {
-        self.write_u64(u64::from(number));
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        let product = u128::from(self.0 ^ number) * 0x9e37_79b9_7f4a_7c15;
-        self.0 = product as u64 ^ (product >> 64) as u64;
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
     }
 }
 
