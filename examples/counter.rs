@@ -1,6 +1,7 @@
 //! A counter that three processes replicate. `counter.md` explains it.
 
-use jangada::{ApplyResult, Config, Entry, Node, NodeError, NodeId, StateMachine};
+use jangada::raw::{ApplyResult, Config, Entry, Node, StateMachine};
+use jangada::{NodeError, NodeId};
 
 struct Counter(u64);
 

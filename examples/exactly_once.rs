@@ -2,7 +2,7 @@
 //!
 //! `cargo run -p jangada --example exactly_once`
 
-use jangada::{ApplyResult, Entry, LocalCluster, Options, Session, Sessions, StateMachine};
+use jangada::raw::{ApplyResult, Entry, LocalCluster, Options, Session, Sessions, StateMachine};
 
 #[derive(Default)]
 struct Counter(u64);

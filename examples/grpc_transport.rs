@@ -11,9 +11,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use jangada::NodeId;
 use jangada::net::custom::MESSAGE_BYTES_MAX;
-use jangada::{
-    ApplyResult, Bytes, Config, ConnectionClass, Entry, Inbox, Node, NodeId, Peer, PeerTransport,
+use jangada::raw::{
+    ApplyResult, Bytes, Config, ConnectionClass, Entry, Inbox, Node, Peer, PeerTransport,
     QueueFull, Session, Sessions, StateMachine,
 };
 use tokio::net::TcpListener;

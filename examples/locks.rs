@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jangada::{
-    ApplyResult, Entry, Handle, LocalCluster, Options, ProposeError, SnapshotError,
-    SnapshotSupport, StateMachine,
+use jangada::ProposeError;
+use jangada::raw::{
+    ApplyResult, Entry, Handle, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine,
 };
 use serde::{Deserialize, Serialize};
 

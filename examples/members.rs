@@ -6,8 +6,9 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use jangada::NodeId;
 use jangada::net::fetch_member_list;
-use jangada::{ApplyResult, Config, Entry, MemberChange, Node, NodeId, StateMachine};
+use jangada::raw::{ApplyResult, Config, Entry, MemberChange, Node, StateMachine};
 
 #[derive(Default)]
 struct Counter(u64);

@@ -6,9 +6,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use jangada::{
-    ApplyResult, Bytes, Config, Entry, LogStore, LogWrite, Node, NodeId, Session, Sessions,
-    StateMachine,
+use jangada::NodeId;
+use jangada::raw::{
+    ApplyResult, Bytes, Config, Entry, LogStore, LogWrite, Node, Session, Sessions, StateMachine,
 };
 
 /// Clones share their contents, so that a log outlives its member as one on a disk would.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use jangada::{
+use jangada::raw::{
     ApplyResult, Entry, LocalCluster, Options, Session, Sessions, SnapshotError, SnapshotSupport,
     StateMachine, StoredReply,
 };

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use jangada::{ApplyResult, Entry, StateMachine};
+use jangada::raw::{ApplyResult, Entry, StateMachine};
 use jangada_sim::{Simulation, SweepOptions, explore};
 
 /// Counts deposits. A retried deposit has the same number, and must count only once.

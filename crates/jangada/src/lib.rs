@@ -109,47 +109,25 @@ mod host;
 mod log;
 mod machine;
 mod member;
+pub mod raw;
 
-pub use driver::local::{LocalCluster, LocalMembers};
-pub use driver::network::{
-    LogWrites, Metrics, Node, NodeError, NodeMetrics, Opened, RestoreError, open, restore,
-};
-pub use driver::pending_requests::PendingRequests;
-pub use handle::admin::{MembershipWatch, ResponseFuture};
+pub use driver::network::{Metrics, NodeError, RestoreError};
+pub use handle::ReadError;
+pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
-pub use handle::leader_calls::LeaderCallStream;
-pub use handle::leadership::{Leadership, LeadershipWatch};
-pub use handle::queries::{Read, ReadContext, ReadLevel};
-pub use handle::readers::{ReaderKind, Readers};
-pub use handle::session::{Session, SessionAnswer, SessionError};
-pub use handle::{Handle, Proposed, ReadBarrier, ReadError};
-pub use host::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
-pub use host::forced::ForceError;
-pub use host::record::OwnStateError;
-pub use log::store::{LogStore, LogWrite};
-pub use log::{Log, MemoryLog, last_time_ms};
-pub use machine::applied_state::{
-    AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX,
-};
-pub use machine::durable::{Durable, DurableStateMachine, StorageError};
-pub use machine::saved::{SavedError, SavedState, StateSaved, UnsavedState};
-pub use machine::sessions::{
-    SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionReply, Sessions,
-    SessionsError, StoredReply,
-};
-pub use machine::snapshot::{
-    CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateView, StepResult, WholeState,
-};
-pub use machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
-pub use machine::{ApplyResult, Placement, StateMachine};
-pub use member::metadata::{MemberMetadata, Quarantine};
-pub use member::{
-    Bound, ChangeError, Effect, Event, LeaderCall, LeaderCallError, LeaderCaller, LogBatch,
-    LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now, Options,
-    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RecoveryReport,
-    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
-    Status, StopReason, TransferError, ViewRequest,
+pub use handle::leadership::Leadership;
+pub use handle::queries::{ReadContext, ReadLevel};
+pub use handle::readers::ReaderKind;
+pub use handle::session::SessionError;
+pub use jangada_raft::{Index, NodeId, Term};
+pub use machine::durable::StorageError;
+pub use machine::sessions::{SessionId, SessionLimits};
+pub use member::{ChangeError, ProposeError, StopReason, TransferError};
+
+use driver::{MachineWork, Member, PendingRequests};
+use raw::{
+    Handle, LeaderCallStream, LeadershipWatch, LocalCluster, LocalMembers, MembershipWatch, Node,
+    Opened, Proposed, Read, ReadBarrier, Readers, Session, StateMachine, StoredReply,
 };
 
 macro_rules! debug_by_name {
@@ -181,25 +159,6 @@ debug_by_name! {
     Session<M: StateMachine<Reply: StoredReply>>,
     PendingRequests<M: StateMachine>,
 }
-
-/// The parts of the networked runtime that the simulator runs, too.
-#[doc(hidden)]
-pub mod runtime {
-    pub use crate::driver::network::own_list_entry;
-    pub use crate::host::addresses::{Move, Moves, OwnAddresses};
-    pub use crate::host::boots::Boots;
-    pub use crate::host::forced::{Force, force_single_member};
-    pub use crate::host::keys::create_identity;
-    pub use crate::host::own_state::OwnState;
-    pub use crate::host::peers::{Contacts, Directory};
-    pub use crate::host::record::{LogStatus, OWN_STATE_FILES, StateRecord, is_disk_full};
-}
-
-pub use bytes::Bytes;
-pub use jangada_entry::Entry;
-pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
-pub use jangada_net::{ConnectionClass, Peer};
-pub use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId, Term};
 
 /// The crates that a member consists of.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};

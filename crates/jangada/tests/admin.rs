@@ -1,11 +1,11 @@
 //! Operators' requests to a single member.
 
 use crate::operators;
+use jangada::driver::{Event, MemoryLog, PeerRejection, RequestId};
 use jangada::net::{ConfigurationTag, PeerMessage};
 use jangada::raft::{Message, NodeId};
-use jangada::{
-    ChangeError, Event, MemoryLog, Options, PeerRejection, RequestId, StopReason, TransferError,
-};
+use jangada::raw::Options;
+use jangada::{ChangeError, StopReason, TransferError};
 
 use crate::operators::{change, put_to, transfer, wanted};
 use crate::single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat, matched};
@@ -98,7 +98,7 @@ fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
 fn the_cluster_version_rises_after_a_transfer_has_failed() {
     let mut harness = Harness::leader();
     harness.step([transfer(1, TWO)]);
-    let level = jangada::FEATURE_LEVEL;
+    let level = jangada::raw::FEATURE_LEVEL;
     harness.step([TWO, THREE].map(|peer| Event::HandshakeCompleted {
         peer,
         incarnation: peer.0,

@@ -2,9 +2,10 @@
 
 use crate::single_member;
 use crate::single_member::{Harness, Observed, THREE, TWO, builder, matched, propose};
+use jangada::driver::{Event, LogRead, LogReader, ReadBatch};
 use jangada::net::PeerMessage;
 use jangada::raft::{HeartbeatResponse, Message, NodeId, ReadRound, RoleKind, Term};
-use jangada::{Event, LogRead, LogReader, Options, ReadBatch};
+use jangada::raw::Options;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -2,7 +2,7 @@
 
 use crate::single_member::{Harness, TWO, matched, propose};
 use bytes::Bytes;
-use jangada::Event;
+use jangada::driver::Event;
 use jangada::entry::{EntryType, ProposalId};
 use jangada::net::{PeerMessage, Proposal};
 

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
-use jangada::{Node, NodeError, NodeId, StopReason};
+use jangada::raw::Node;
+use jangada::{NodeError, NodeId, StopReason};
 
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::single_member::{
     Disk, Harness, Observed, SELF, THREE, TWO, append, at, builder, matched, propose,
 };
+use jangada::ProposeError;
+use jangada::driver::Event;
 use jangada::net::{ForwardRefusal, PeerMessage, Proposal};
 use jangada::raft::{Message, RoleKind, Term, TimeoutNow};
-use jangada::{Event, Options, ProposeError, SpaceReport};
+use jangada::raw::{Options, SpaceReport};
 
 fn options() -> Options {
     Options::default()

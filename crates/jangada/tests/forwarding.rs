@@ -2,8 +2,9 @@
 
 use crate::single_member;
 use crate::single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
+use jangada::driver::Event;
 use jangada::net::{ForwardRefusal, PeerMessage};
-use jangada::{Event, NodeId, ProposeError};
+use jangada::{NodeId, ProposeError};
 
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
     let holds = |message: &&PeerMessage| match message {

@@ -2,12 +2,13 @@
 
 use crate::single_member;
 use crate::single_member::{Harness, Observed, SELF, THREE, TWO, append, at, matched, propose};
+use jangada::driver::{Event, ReadBatch};
 use jangada::net::PeerMessage;
 use jangada::raft::{Message, PreVoteRequest, RoleKind, Term, TimeoutNow, VoteRequest};
-use jangada::{
-    ApplyResult, Entry, Event, Index, LocalCluster, NodeId, Options, ProposeError, ReadBatch,
-    ReadError, SnapshotError, SnapshotSupport, StateMachine,
+use jangada::raw::{
+    ApplyResult, Entry, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine,
 };
+use jangada::{Index, NodeId, ProposeError, ReadError};
 
 /// The indexes whose hashes the leader has requested from a peer, the oldest first.
 fn questions(harness: &Harness, peer: NodeId) -> Vec<Index> {

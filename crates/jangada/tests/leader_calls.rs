@@ -1,12 +1,12 @@
 //! Leader calls, and proposals for a single term.
 
 use bytes::Bytes;
+use jangada::ProposeError;
+use jangada::driver::{Event, RequestId};
 use jangada::net::wire::LEADER_CALL_BYTES_MAX;
 use jangada::net::{LeaderCallRejection, PeerMessage};
 use jangada::raft::Term;
-use jangada::{
-    Event, LeaderCallError, LeaderCaller, LocalCluster, Options, ProposeError, RequestId,
-};
+use jangada::raw::{LeaderCallError, LeaderCaller, LocalCluster, Options};
 
 use crate::single_member::{Harness, Journal, Observed, PROCESS, THREE, TWO, builder, heartbeat};
 

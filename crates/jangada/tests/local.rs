@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::task::{Context, Waker};
 
 use bytes::Bytes;
-use jangada::{
-    ApplyResult, Chunk, Entry, Index, LocalCluster, LocalMembers, MemberChange, NodeId, Options,
-    Placement, ProposeError, ReadError, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StartError, StateMachine, StepResult, StopReason,
+use jangada::raw::{
+    ApplyResult, Chunk, Entry, LocalCluster, LocalMembers, MemberChange, Options, Placement,
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StartError, StateMachine,
+    StepResult,
 };
+use jangada::{Index, NodeId, ProposeError, ReadError, StopReason};
 
 #[derive(Default)]
 struct Sum(u64);
@@ -321,7 +322,7 @@ fn a_panic_of_the_state_machine_fails_all_waiting_calls() {
 
 /// Whether a proposal has its result when it is first polled. Waits for it if not, so that the
 /// client stays alone.
-fn is_answered_at_once<M: StateMachine>(handle: &jangada::Handle<M>) -> bool {
+fn is_answered_at_once<M: StateMachine>(handle: &jangada::raw::Handle<M>) -> bool {
     let mut proposed = handle.propose(b"a");
     let mut context = Context::from_waker(Waker::noop());
     let is_answered = Pin::new(&mut proposed).poll(&mut context).is_ready();

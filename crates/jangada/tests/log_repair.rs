@@ -2,7 +2,7 @@
 
 use crate::cluster::machines::Whole;
 use crate::cluster::{Cluster, options};
-use jangada::Options;
+use jangada::raw::Options;
 use jangada::wal::{Disk, File, MemoryDisk};
 
 /// Three members whose state machines persist nothing, so that all is in their logs.

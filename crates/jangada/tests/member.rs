@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jangada::driver::{
+    AppliedState, Event, Log, LogBatch, Member, MemberMetadata, MemberStart, MemoryLog, Now,
+    PeerRejection, ReadBatch, RecoveryReport,
+};
 use jangada::entry::Entry;
 use jangada::net::{ForwardRefusal, PeerMessage};
 use jangada::raft::{
     AppendOutcome, AppendResponse, HardState, HeartbeatResponse, Index, LogId, LogIdRange, Message,
     NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
-use jangada::{
-    AppliedState, Configuration, Event, FEATURE_LEVEL, Log, LogBatch, Member, MemberMetadata,
-    MemberStart, MemoryLog, Now, Options, PeerRejection, ProposeError, ReadBatch, RecoveryReport,
-    StartError, StartupWarning, StopReason,
-};
+use jangada::raw::{Configuration, FEATURE_LEVEL, Options, StartError, StartupWarning};
+use jangada::{ProposeError, StopReason};
 
 use crate::single_member::{
     Disk, Harness, Journal, Observed, PROCESS, SELF, THREE, TWO, append, at, builder, heartbeat,

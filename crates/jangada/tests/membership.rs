@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
 use jangada::net::{MemberList, fetch_member_list};
-use jangada::{
-    ChangeError, Config, FEATURE_LEVEL, MemberChange, Node, NodeError, NodeId, ProposeError,
-    StopReason, TransferError,
-};
+use jangada::raw::{Config, FEATURE_LEVEL, MemberChange, Node};
+use jangada::{ChangeError, NodeError, NodeId, ProposeError, StopReason, TransferError};
 
 /// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::journals::{Journal, journal, places, propose, start, start_all};
+use jangada::NodeId;
 use jangada::net::ConfigurationTag;
-use jangada::{CatchUp, Configuration, MemberChange, Node, NodeId};
+use jangada::raw::{CatchUp, Configuration, MemberChange, Node};
 
 type Places = Vec<(NodeId, String)>;
 

@@ -6,7 +6,8 @@ mod parts;
 use std::error::Error;
 use std::net::TcpListener;
 
-use jangada::{Config, Index, MemberAddress, Node, NodeError, NodeId};
+use jangada::raw::{Config, MemberAddress, Node};
+use jangada::{Index, NodeError, NodeId};
 use journals::{Journal, journal, places, propose, start, start_all};
 
 #[test]
@@ -96,7 +97,7 @@ fn a_configuration_beyond_a_limit_is_refused_before_the_log_is_created() {
         Config::new(NodeId(1), (1..=members).map(|id| (NodeId(id), "127.0.0.1:0".into())), &log)
     };
     let is_refused = |config: Config, expected: &str| {
-        let error = jangada::open(config, Journal::default()).expect_err(expected);
+        let error = jangada::raw::open(config, Journal::default()).expect_err(expected);
         assert!(matches!(&error, NodeError::Config(text) if text.contains(expected)), "{error}");
         assert!(!log.exists());
     };
@@ -116,14 +117,15 @@ fn a_configuration_beyond_a_limit_is_refused_before_the_log_is_created() {
     let longest = vec!["a".repeat(512); 16];
     let mut largest = Config { advertised: longest.clone(), ..config(256) };
     largest.members[1].addresses = longest;
-    jangada::open(largest, Journal::default()).expect("the limits themselves are allowed");
+    jangada::raw::open(largest, Journal::default()).expect("the limits themselves are allowed");
 }
 
 #[test]
 fn the_sources_of_an_error_lead_to_the_operating_system() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let config = Config::new(NodeId(1), places(1), file.path().join("log"));
-    let error = jangada::open(config, Journal::default()).expect_err("a file holds no directory");
+    let error =
+        jangada::raw::open(config, Journal::default()).expect_err("a file holds no directory");
     let mut sources = std::iter::successors(error.source(), |&error| error.source());
     assert!(sources.any(|source| source.is::<std::io::Error>()), "{error:?}");
 }

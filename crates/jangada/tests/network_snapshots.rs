@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use jangada::{
-    ApplyResult, Entry, Node, NodeId, Options, SnapshotError, SnapshotSupport, StateMachine,
-    StateView,
+use jangada::NodeId;
+use jangada::raw::{
+    ApplyResult, Entry, Node, Options, SnapshotError, SnapshotSupport, StateMachine, StateView,
 };
 
 use crate::journals::{config, places, propose};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::journals::{Journal, config, journal, places, propose, start_all};
+use jangada::driver::runtime::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
 use jangada::net::handshake::{Advertised, PeerKey};
 use jangada::net::transport::Proof;
 use jangada::net::{
@@ -15,9 +16,9 @@ use jangada::net::{
     fetch_member_list,
 };
 use jangada::raft::{Message, Term, VoteResponse};
-use jangada::runtime::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
+use jangada::raw::{Config, FEATURE_LEVEL, Node, OwnStateError};
 use jangada::wal::FileDisk;
-use jangada::{Config, FEATURE_LEVEL, Node, NodeError, NodeId, OwnStateError};
+use jangada::{NodeError, NodeId};
 use tokio::sync::Notify;
 
 /// Only ends a step that hangs.

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::raft::{LogId, Term};
-use jangada::{
-    ApplyResult, Chunk, Index, LocalCluster, Options, Session, SessionCommand, SessionError,
-    SessionId, SessionLimits, SessionRefusal, SessionReply, Sessions, SessionsError, SnapshotError,
-    SnapshotReader, SnapshotStage, SnapshotSupport, StateMachine, StepResult,
+use jangada::raw::{
+    ApplyResult, Chunk, LocalCluster, Options, Session, SessionCommand, SessionRefusal,
+    SessionReply, Sessions, SessionsError, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateMachine, StepResult,
 };
+use jangada::{Index, SessionError, SessionId, SessionLimits};
 
 /// Counts its commands. What was last stored with it outlives it.
 #[derive(Debug, Default)]

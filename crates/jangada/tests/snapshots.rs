@@ -3,8 +3,8 @@
 use crate::cluster::machines::{Streamed, Whole};
 use crate::cluster::{Cluster, options};
 use crate::transfers::{catches_up, crash_points, without_purged_entries};
-use jangada::Options;
 use jangada::raft::Index;
+use jangada::raw::Options;
 
 #[test]
 fn a_follower_that_needs_purged_entries_catches_up_by_snapshot() {
@@ -202,6 +202,7 @@ fn a_member_with_a_slower_disk_than_the_quorum_saves_its_state_under_load() {
     let follower = cluster.leader().unwrap() % 3 + 1;
     cluster.slow_disk = Some(follower);
     cluster.propose(1000);
-    let saved = jangada::SavedState::load(&cluster.disks[&follower].states).expect("in memory");
+    let saved =
+        jangada::driver::SavedState::load(&cluster.disks[&follower].states).expect("in memory");
     assert!(saved.is_some(), "its log can be purged");
 }

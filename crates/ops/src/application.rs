@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use jangada::StateMachine;
+use jangada::raw::StateMachine;
 
 use crate::prometheus::Exposition;
 

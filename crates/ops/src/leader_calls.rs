@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use jangada::{Handle, LeaderCall, LeaderCaller, StateMachine};
+use jangada::raw::{Handle, LeaderCall, LeaderCaller, StateMachine};
 
 /// A future that runs on the member's event thread.
 pub type BackgroundTask = Pin<Box<dyn Future<Output = ()>>>;

@@ -4,7 +4,7 @@
 //! A queue that grows without bound breaks no safety property, so no other check would notice it in
 //! a run of a few seconds.
 
-use jangada::{Bound, Event, Overshoot};
+use jangada::driver::{Bound, Event, Overshoot};
 use jangada_entry::HEADER_BYTES;
 use jangada_net::PeerMessage;
 

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use jangada::{ForceError, OwnStateError};
+use jangada::raw::{ForceError, OwnStateError};
 use jangada_raft::NodeId;
 use jangada_wal::{OpenError, WalError};
 

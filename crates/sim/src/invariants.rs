@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::LogBatch;
+use jangada::driver::LogBatch;
 use jangada_entry::ProposalId;
 use jangada_raft::{
     AppendOutcome, Configuration, HardState, Index, LogId, LogIdRange, Message, NodeId, RoleKind,

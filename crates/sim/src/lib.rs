@@ -29,7 +29,7 @@
 //! # Your own state machine
 //!
 //! ```
-//! use jangada::{ApplyResult, Entry, StateMachine};
+//! use jangada::raw::{ApplyResult, Entry, StateMachine};
 //! use jangada_sim::{Plan, Simulation, SweepOptions, explore};
 //!
 //! #[derive(Default)]

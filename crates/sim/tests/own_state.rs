@@ -1,7 +1,8 @@
 //! The record of a member's own state, under each crash point and each corruption.
 
-use jangada::runtime::{Boots, LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
-use jangada::{NodeId, OwnStateError};
+use jangada::NodeId;
+use jangada::driver::runtime::{Boots, LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
+use jangada::raw::OwnStateError;
 use jangada_net::handshake::PublicKey;
 use jangada_sim::{Choices, DiskHandle, Fault, SECTOR_BYTES, SimDisk};
 use jangada_wal::Disk;

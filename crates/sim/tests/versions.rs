@@ -1,7 +1,7 @@
 //! Runs many seeds in which members with two program versions are upgraded and downgraded one by
 //! one during other faults.
 
-use jangada::FEATURE_LEVEL;
+use jangada::raw::FEATURE_LEVEL;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_net::wire::NEXT_VERSION;
 use jangada_sim::application::tally::TallyApplication;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use jangada::LeaderCallError;
 use jangada::entry::EntryBuilder;
+use jangada::raw::LeaderCallError;
 use jangada_kv::{
     AlarmKind, COMMAND_VERSION, Command, KvError, MemberAttributes, ReadHandle, Reply,
 };
@@ -256,7 +256,8 @@ impl<R: Runtime> Store for KvMember<R> {
         if !self.can_be_repaired() {
             state.tolerate_corruption();
         }
-        let applied_state = jangada::AppliedState::decode(state.record()).unwrap_or_default();
+        let applied_state =
+            jangada::driver::AppliedState::decode(state.record()).unwrap_or_default();
         let configuration = applied_state.membership.configuration();
         let unconnected = |_| Connection::None;
         let members = membership::members_of(

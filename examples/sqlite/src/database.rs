@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use jangada::{ApplyResult, DurableStateMachine, Entry, StorageError};
+use jangada::raw::{ApplyResult, DurableStateMachine, Entry};
+use jangada::StorageError;
 use rusqlite::{Connection, MAIN_DB, OptionalExtension, backup::Progress};
 
 use crate::sql;

@@ -5,10 +5,8 @@ use std::num::NonZeroUsize;
 use std::str::FromStr;
 
 use jangada::net::ConfigurationTag;
-use jangada::{
-    Durable, Handle, Index, MemberChange, NodeId, ProposeError, ReadLevel, ReaderKind, Readers,
-    SessionCommand, SessionId, SessionReply, Sessions,
-};
+use jangada::raw::{Durable, Handle, MemberChange, Readers, SessionCommand, SessionReply, Sessions};
+use jangada::{Index, NodeId, ProposeError, ReadLevel, ReaderKind, SessionId};
 use rusqlite::Connection;
 use tiny_http::{Method, Request, Response, ResponseBox, Server};
 

@@ -7,7 +7,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use jangada::net::fetch_member_list;
-use jangada::{Config, Durable, Node, NodeId, Sessions};
+use jangada::raw::{Config, Durable, Node, Sessions};
+use jangada::NodeId;
 use jangada_sqlite::database::Database;
 use jangada_sqlite::http;
 
@@ -49,7 +50,7 @@ fn run<const RELEASE: u16>(flags: &Flags) -> Result<(), Failure> {
     let machine = Sessions::new(database.sync_after_bytes(log_bytes))?;
     if let Some(backup) = flags.0.get("restore") {
         let file = File::open(backup).map_err(|error| format!("{backup}: {error}"))?;
-        let summary = jangada::restore(file, &mut config, machine)?;
+        let summary = jangada::raw::restore(file, &mut config, machine)?;
         println!("restored the state as of entry {}", summary.applied.index);
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use jangada::Entry;
+use jangada::raw::Entry;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;

@@ -18,9 +18,10 @@ use std::process::{Command, ExitCode};
 use bytes::{Bytes, BytesMut};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
+use jangada::NodeId;
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
+use jangada::raw::{Configuration, Entry};
 use jangada::wal::{self, Batch, Identity, MemoryDisk, Wal};
-use jangada::{Configuration, Entry, NodeId};
 use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };

@@ -16,9 +16,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use jangada::NodeId;
+use jangada::driver::{Log, LogBatch, LogPurge};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
+use jangada::raw::{Configuration, Entry};
 use jangada::wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
-use jangada::{Configuration, Entry, Log, LogBatch, LogPurge, NodeId};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
 

@@ -14,10 +14,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use jangada::{
-    ApplyResult, Config, Entry, Handle, Node, NodeId, Placement, ReadLevel, ReaderKind,
-    StateMachine,
-};
+use jangada::raw::{ApplyResult, Config, Entry, Handle, Node, Placement, StateMachine};
+use jangada::{NodeId, ReadLevel, ReaderKind};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 
 const SLOW: Duration = Duration::from_secs(5);

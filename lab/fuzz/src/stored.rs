@@ -2,8 +2,10 @@
 //! may make a member stop or diverge.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada::runtime::OwnState;
-use jangada::{AppliedState, Index, MemberMetadata, PeerIncarnations, Quarantine};
+use jangada::Index;
+use jangada::driver::runtime::OwnState;
+use jangada::driver::{AppliedState, MemberMetadata, PeerIncarnations};
+use jangada::raw::Quarantine;
 use jangada_kv::fuzz::{check_command, check_member, check_row, check_row_key, row};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, CommittedCommand, Compare, CompareResult,

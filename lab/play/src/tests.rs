@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
-use jangada::{ApplyResult, Entry, StateMachine};
+use jangada::raw::{ApplyResult, Entry, StateMachine};
 use jangada_raft::{Input, LogId, Message, Output, Term, Timer};
 use jangada_sim::run::scenario::SCENARIOS;
 use jangada_sim::sandbox::Sandbox;

@@ -4,7 +4,7 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use jangada::{Bound, Overshoot};
+use jangada::driver::{Bound, Overshoot};
 use jangada_kv::{
     COMMAND_VERSION, Command, EngineError, EngineWriter, Folder, Options, ReadHandle, Replacement,
     StepResult, Storage, StorageBackend, ValueLogOptions, WriteHandle, in_smallest_pieces,

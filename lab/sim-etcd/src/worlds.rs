@@ -112,7 +112,7 @@ impl Scenario for OperatorScenario {
         let mut world = WorldOptions { rates: self.rates(plan), ..plan.world() };
         if world.rates.of(Fault::BulkLoaded) > 0 {
             // A seed may draw a queue that is too short for the load.
-            world.member.held_bytes_max = jangada::Options::default().held_bytes_max;
+            world.member.held_bytes_max = jangada::raw::Options::default().held_bytes_max;
         }
         let (duration_us, mut clients) = (OPERATOR_TIMES * plan.duration_us, Operations::default());
         let report = run(StoreApplication, world, plan.seed.choices(), duration_us, &mut clients)?;

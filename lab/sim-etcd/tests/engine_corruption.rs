@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use jangada::{Entry, StateMachine};
+use jangada::raw::{Entry, StateMachine};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{Command, PutRequest, RangeRequest};
 use jangada_raft::{Index, LogId, NodeId, Term};

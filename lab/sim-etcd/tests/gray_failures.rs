@@ -11,7 +11,7 @@ use jangada_sim_etcd::store_clients::{StoreClients, StoreLoad};
 use jangada_sim_etcd::workload::coverage::Outcome;
 use jangada_sim_etcd::workload::{Workload, WorkloadOptions};
 
-fn options(rates: FaultRates, change: impl FnOnce(&mut jangada::Options)) -> WorldOptions {
+fn options(rates: FaultRates, change: impl FnOnce(&mut jangada::raw::Options)) -> WorldOptions {
     let mut options = WorldOptions { rates, ..WorldOptions::default() };
     // Runs are short. Members purge their logs early to need snapshots, and send these in several
     // chunks.

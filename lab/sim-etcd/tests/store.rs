@@ -1,6 +1,6 @@
 //! Runs many seeds with the production store, and checks every history.
 
-use jangada::Placement;
+use jangada::raw::Placement;
 use jangada_sim::faults::{FAULTS, Fault};
 use jangada_sim::{
     Choices, CorruptionCounts, Failure, FaultCounts, FaultRates, Plan, Report, Seed, WorldOptions,

@@ -29,7 +29,7 @@ pub trait Process {
     fn io(&mut self) -> &mut impl Io;
 
     /// Takes a response for the clients. A runtime can pass it to
-    /// [`PendingRequests::keep`](crate::PendingRequests::keep).
+    /// [`PendingRequests::keep`](crate::driver::PendingRequests::keep).
     fn respond(&mut self, response: Response<<Self::Machine as StateMachine>::Reply>);
 
     /// Called after each half of a step and before its effects, so that a simulator can check the

@@ -33,7 +33,7 @@ use crate::member::{
 /// A cluster within this process. Dropping it, or stopping one member ([`Handle::stop`]), stops all
 /// members.
 ///
-/// If all state machines run [inline](crate::Placement::Inline), a lone client runs the members
+/// If all state machines run [inline](crate::raw::Placement::Inline), a lone client runs the members
 /// itself, within [`Handle::propose`] or [`Handle::read`]. Hold no lock there that the state
 /// machine, a query or a waker takes.
 pub struct LocalCluster<M: StateMachine> {
@@ -82,7 +82,7 @@ impl<M: StateMachine> Drop for LocalCluster<M> {
 /// A [`LocalCluster`] as a task of your own event loop. The same rule about locks applies.
 ///
 /// ```
-/// # use jangada::{Entry, LocalMembers, Options, ApplyResult, StateMachine};
+/// # use jangada::raw::{Entry, LocalMembers, Options, ApplyResult, StateMachine};
 /// # #[derive(Default)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {
@@ -143,7 +143,7 @@ impl<M: StateMachine> LocalMembers<M> {
                 log: LogIdRange::empty(LogId::default()),
                 time_ms: 0,
                 metadata: bytes::Bytes::new(),
-                level: crate::Versions::of::<M>().encode(),
+                level: crate::raw::Versions::of::<M>().encode(),
                 options,
                 seed: id.0,
                 configurations: Vec::new(),
@@ -155,7 +155,7 @@ impl<M: StateMachine> LocalMembers<M> {
             let (mut driver, handle) = ServingDriver::new(id.0, 0, member);
             workers.extend(driver.start_worker().expect("the host can start a thread"));
             for peer in ids.iter().filter(|peer| *peer != id) {
-                let (incarnation, level) = (peer.0, crate::Versions::of::<M>().encode());
+                let (incarnation, level) = (peer.0, crate::raw::Versions::of::<M>().encode());
                 driver.push(Event::HandshakeCompleted { peer: *peer, incarnation, level });
                 driver.push(Event::PeerUp(*peer));
             }

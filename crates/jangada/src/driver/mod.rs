@@ -15,6 +15,33 @@ mod worker;
 
 pub use io::{Io, Process, Response};
 
+pub use crate::driver::pending_requests::PendingRequests;
+pub use crate::log::{Log, MemoryLog, last_time_ms};
+pub use crate::machine::applied_state::{
+    AppliedState, MetadataError, PeerIncarnations, REMOVED_MAX,
+};
+pub use crate::machine::saved::{SavedState, StateSaved, UnsavedState};
+pub use crate::machine::snapshot::WholeState;
+pub use crate::member::metadata::MemberMetadata;
+pub use crate::member::{
+    Bound, Effect, Event, LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member,
+    MemberStart, Now, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch, RecoveryReport,
+    RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
+};
+
+/// The parts of the networked runtime that the simulator runs, too.
+#[doc(hidden)]
+pub mod runtime {
+    pub use crate::driver::network::own_list_entry;
+    pub use crate::host::addresses::{Move, Moves, OwnAddresses};
+    pub use crate::host::boots::Boots;
+    pub use crate::host::forced::{Force, force_single_member};
+    pub use crate::host::keys::create_identity;
+    pub use crate::host::own_state::OwnState;
+    pub use crate::host::peers::{Contacts, Directory};
+    pub use crate::host::record::{LogStatus, OWN_STATE_FILES, StateRecord, is_disk_full};
+}
+
 use crate::handle::ReadError;
 use crate::machine::StateMachine;
 use crate::member::{Effect, Event, Member, Now};

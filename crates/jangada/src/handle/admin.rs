@@ -106,7 +106,7 @@ impl<M: StateMachine> Handle<M> {
     /// request, and the leader carries it out.
     ///
     /// Resolves with the configuration in force once this member has applied the change. New voters
-    /// that must catch up ([`CatchUp::First`](crate::CatchUp)) count as added when they are
+    /// that must catch up ([`CatchUp::First`](crate::raw::CatchUp)) count as added when they are
     /// learners. Removals wait until the new voters are promoted, so start those first.
     pub fn change_members(
         &self,

@@ -81,7 +81,7 @@ pub enum BackupError {
 type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;
 
 impl<M: StateMachine> Handle<M> {
-    /// Writes a backup for [`restore`](crate::restore), on any member, sessions included. It needs
+    /// Writes a backup for [`restore`](crate::raw::restore), on any member, sessions included. It needs
     /// a quorum, and holds every command acknowledged before this call, unless a custom
     /// [`StateMachine::snapshot`] returns an older state.
     ///

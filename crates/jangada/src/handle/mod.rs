@@ -244,7 +244,7 @@ impl<M: StateMachine> Handle<M> {
     /// then sees the write.
     ///
     /// The command is in flight even if the future is never polled or is dropped. A
-    /// [`LocalCluster`](crate::LocalCluster) may apply it within the call.
+    /// [`LocalCluster`](crate::raw::LocalCluster) may apply it within the call.
     pub fn propose(&self, command: &[u8]) -> Proposed<M> {
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command);

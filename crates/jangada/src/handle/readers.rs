@@ -55,7 +55,7 @@ impl<M: StateMachine> Handle<M> {
     ///
     /// ```
     /// # use std::{num::NonZeroUsize, sync::Arc};
-    /// # use jangada::{ApplyResult, Entry, LocalCluster, Options, StateMachine};
+    /// # use jangada::raw::{ApplyResult, Entry, LocalCluster, Options, StateMachine};
     /// use jangada::{ReadLevel, ReaderKind};
     ///
     /// #[derive(Default)]

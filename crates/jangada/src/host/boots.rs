@@ -4,7 +4,7 @@
 //! The count is durable in the member's [record](StateRecord) before any peer receives it. A new
 //! record begins at the Unix time in seconds, because it may be an image from before the first
 //! start, and peers may have met the member since. A running member raises its count in the log
-//! instead ([`MemberMetadata::boots_min`](crate::MemberMetadata::boots_min)).
+//! instead ([`MemberMetadata::boots_min`](crate::driver::MemberMetadata::boots_min)).
 
 use std::io;
 

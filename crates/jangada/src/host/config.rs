@@ -74,7 +74,7 @@ pub struct Config {
     /// there is none. A built-in log that ends earlier is an older copy, so a member with peers
     /// then recovers from them without voting.
     pub known_applied: Index,
-    /// For [`restore`](crate::restore): how often any backup was restored since this one was made.
+    /// For [`restore`](crate::raw::restore): how often any backup was restored since this one was made.
     /// It keeps indexes and terms rising. All members need the same number. Overestimating is safe.
     pub earlier_restores: u16,
     /// The addresses at which others should find this member; if empty, its addresses in `members`.

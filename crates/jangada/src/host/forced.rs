@@ -144,7 +144,7 @@ pub struct Force<'a> {
     pub own: NodeId,
     /// Its addresses; if empty, those in the log.
     pub addresses: &'a [String],
-    /// See [`Config::force_command`](crate::Config::force_command).
+    /// See [`Config::force_command`](crate::raw::Config::force_command).
     pub command: Option<&'a [u8]>,
 }
 
@@ -512,7 +512,7 @@ mod tests {
         check(|r| r.faulty.push(r.range.last_log_id()), "which ends with entry 4, has lost");
         check(|r| r.range = r.range.after(Index(2)), "the log begins after entry 2");
         let quarantined = |r: &mut Recovered| {
-            let quarantine = crate::Quarantine { index: Index(1), own: 2, others: 3 };
+            let quarantine = crate::raw::Quarantine { index: Index(1), own: 2, others: 3 };
             r.metadata =
                 MemberMetadata { quarantine: Some(quarantine), ..MemberMetadata::default() }
                     .encode();

@@ -53,22 +53,22 @@ pub(crate) const CHECKSUM_INTERVAL: u64 = 1 << 16;
 ///   purges its log.
 /// - In memory, with snapshots: [`StateMachine::snapshots`] returns [`SnapshotSupport::Whole`], and
 ///   [`StateMachine::save`] and [`StateMachine::load`] convert the state.
-/// - On disk: implement [`DurableStateMachine`](crate::DurableStateMachine) instead. The other
+/// - On disk: implement [`DurableStateMachine`](crate::raw::DurableStateMachine) instead. The other
 ///   methods here are for storage engines that commit in the background.
 ///
 /// Use no clock, randomness or hash order. Time comes from the log:
 /// [`jangada_entry::Header::time_ms`]. A panic stops the member, and resumes in
-/// [`Node::wait`](crate::Node::wait).
+/// [`Node::wait`](crate::raw::Node::wait).
 pub trait StateMachine: Send + 'static {
     /// The reply to a command.
     type Reply: Send + 'static;
 
     /// The newest command encoding that [`StateMachine::apply`] understands, from 1 to
-    /// [`COMMAND_VERSION_MAX`](crate::COMMAND_VERSION_MAX). It must understand all earlier ones,
+    /// [`COMMAND_VERSION_MAX`](crate::raw::COMMAND_VERSION_MAX). It must understand all earlier ones,
     /// too ([`jangada_entry::Header::version`]).
     ///
     /// Newer commands are rejected until all members support them. Then the [cluster's command
-    /// version](crate::Handle::command_version) rises, and members can no longer be downgraded.
+    /// version](crate::raw::Handle::command_version) rises, and members can no longer be downgraded.
     const COMMAND_VERSION: u16 = 1;
 
     /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
@@ -80,7 +80,7 @@ pub trait StateMachine: Send + 'static {
     /// them durably.
     const COMMITS_EACH_BATCH: bool = false;
 
-    /// The lowest cluster version ([`FEATURE_LEVEL`](crate::FEATURE_LEVEL)) at which commands of
+    /// The lowest cluster version ([`FEATURE_LEVEL`](crate::raw::FEATURE_LEVEL)) at which commands of
     /// this encoding may be proposed. For your own encodings, see
     /// [`StateMachine::COMMAND_VERSION`].
     #[must_use]
@@ -111,7 +111,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// After [`Poll::Pending`], the member goes on with all but applying. It asks again when
     /// `waker` wakes, or earlier. A leader transfers leadership once it has waited for
-    /// [`Options::leader_wait_us`](crate::Options). Sessions do not pass this call on.
+    /// [`Options::leader_wait_us`](crate::raw::Options). Sessions do not pass this call on.
     fn poll_prefetch(&mut self, entries: &[Entry], _waker: &Waker) -> Poll<usize> {
         Poll::Ready(entries.len())
     }
@@ -147,7 +147,7 @@ pub trait StateMachine: Send + 'static {
 
     /// The entries up to `index` are committed, and durable in this member's log.
     ///
-    /// After [`Handle::stop`](crate::Handle::stop), an [inline](Placement::Inline) state machine
+    /// After [`Handle::stop`](crate::raw::Handle::stop), an [inline](Placement::Inline) state machine
     /// still gets this call for all that it has applied, unless the log's disk is full.
     fn log_durable(&mut self, _index: Index) {}
 
@@ -179,7 +179,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Nothing is applied or queried meanwhile, so for more than a few megabytes implement
     /// [`StateMachine::view`]. The member calls this for each follower that needs a snapshot, and
-    /// otherwise at most once per [`Options::save_after_bytes`](crate::Options).
+    /// otherwise at most once per [`Options::save_after_bytes`](crate::raw::Options).
     ///
     /// # Panics
     /// If neither this method nor `view` is implemented.

@@ -42,7 +42,7 @@ pub struct SavedState {
     pub applied: Index,
     /// The member's applied state as of that entry.
     pub record: Bytes,
-    /// The bytes from [`crate::StateMachine::save`].
+    /// The bytes from [`crate::raw::StateMachine::save`].
     pub state: Bytes,
 }
 

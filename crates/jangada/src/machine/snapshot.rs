@@ -15,21 +15,21 @@ use jangada_raft::Index;
 #[non_exhaustive]
 pub enum SnapshotSupport {
     /// No snapshots, so the log is never purged. This suits state machines that are rebuilt at each
-    /// start. A persistent one causes a [`crate::StartupWarning`]: if its log ever loses its first
+    /// start. A persistent one causes a [`crate::raw::StartupWarning`]: if its log ever loses its first
     /// entries, no new member can catch up.
     None,
     /// The state machine persists nothing. It writes its whole state as bytes in
-    /// [`crate::StateMachine::save`], or in [`crate::StateMachine::view`] if the state is large,
-    /// and reads them in [`crate::StateMachine::load`]. The member keeps the bytes in a file, and
+    /// [`crate::raw::StateMachine::save`], or in [`crate::raw::StateMachine::view`] if the state is large,
+    /// and reads them in [`crate::raw::StateMachine::load`]. The member keeps the bytes in a file, and
     /// purges the entries that they cover. A state above 1 GiB cannot be sent to other members.
     Whole,
-    /// The state machine persists its state, and implements [`crate::StateMachine::snapshot`],
-    /// [`crate::StateMachine::stage`] and [`crate::StateMachine::installed`].
+    /// The state machine persists its state, and implements [`crate::raw::StateMachine::snapshot`],
+    /// [`crate::raw::StateMachine::stage`] and [`crate::raw::StateMachine::installed`].
     Streamed,
 }
 
 /// Writes the whole state as bytes, perhaps on another thread while applying continues. See
-/// [`crate::StateMachine::view`].
+/// [`crate::raw::StateMachine::view`].
 pub type StateView = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
 
 /// A whole state: either its bytes, or a [`StateView`] that has yet to write them.
@@ -42,7 +42,7 @@ enum Written {
 
 impl WholeState {
     /// Takes a view if the state machine offers one, otherwise bytes.
-    pub fn of<M: crate::StateMachine>(machine: &M) -> WholeState {
+    pub fn of<M: crate::raw::StateMachine>(machine: &M) -> WholeState {
         WholeState(match machine.view() {
             Some(view) => Written::View(view),
             None => {
@@ -84,11 +84,11 @@ impl std::fmt::Debug for WholeState {
 
 /// The state as of one applied index, read in chunks.
 pub trait SnapshotReader: Send {
-    /// The member's encoded applied state: what [`crate::StateMachine::end_batch`] received with
+    /// The member's encoded applied state: what [`crate::raw::StateMachine::end_batch`] received with
     /// the batch that ended at this view's index.
     fn applied_state(&self) -> Bytes;
 
-    /// Whether the first chunk continues after the token that [`crate::StateMachine::snapshot`]
+    /// Whether the first chunk continues after the token that [`crate::raw::StateMachine::snapshot`]
     /// received. If not, it is the beginning of the state. Called once that chunk is read.
     fn resumes(&self) -> bool;
 

@@ -22,7 +22,7 @@
 //! ones if it is the only voter, if no quorum has space ([`SpaceReport`]), or after
 //! [`FULL_LEADER_TIMEOUTS`].
 //!
-//! [`Options::stall_abort_us`]: crate::Options::stall_abort_us
+//! [`Options::stall_abort_us`]: crate::raw::Options::stall_abort_us
 
 use jangada_raft::{Input, RoleKind};
 

@@ -150,7 +150,7 @@ pub enum Event {
     },
     /// The driver has called [`Member::return_machine`](super::Member::return_machine).
     MachineReturned,
-    /// The state machine has ended a [prefetch](crate::StateMachine::poll_prefetch).
+    /// The state machine has ended a [prefetch](crate::raw::StateMachine::poll_prefetch).
     Prefetched,
 }
 
@@ -160,7 +160,7 @@ pub struct SpaceReport {
     /// The state machine lacks disk space or memory, so this member avoids leading.
     pub machine_is_full: bool,
     /// No quorum has space, so the leader accepts only
-    /// [essential](crate::StateMachine::is_essential) commands. The remaining space then serves
+    /// [essential](crate::raw::StateMachine::is_essential) commands. The remaining space then serves
     /// commands that free some.
     pub quorum_is_full: bool,
 }
@@ -218,7 +218,7 @@ pub enum Effect<R> {
     /// Call [`SnapshotWork::step`] until done, and report [`Event::SnapshotWorked`]. Several may
     /// run at once, on any thread.
     SnapshotWork(SnapshotWork),
-    /// Call [`UnsavedState::write`] and [`SavedState::save`](crate::SavedState::save), and report
+    /// Call [`UnsavedState::write`] and [`SavedState::save`](crate::driver::SavedState::save), and report
     /// [`Event::StateSaved`]. Do so one at a time, in order, off the member's thread.
     SaveState(UnsavedState),
     /// Send to a peer. If that fails, report [`Event::ConnectionLost`], or [`Event::SnapshotsLost`]
@@ -424,7 +424,7 @@ pub enum ProposeError {
     )]
     UnsupportedVersion,
     /// The leader's disk is nearly full, and the command is not
-    /// [essential](crate::StateMachine::is_essential).
+    /// [essential](crate::raw::StateMachine::is_essential).
     #[error(
         "the disk of the leader's log is nearly full; the command was not applied, free some \
          space"

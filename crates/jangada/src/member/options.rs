@@ -45,7 +45,7 @@ pub struct Options {
     /// if that is larger. By default 64 MiB.
     pub save_after_bytes: u64,
     /// How long a write to the log may take before the process stops
-    /// ([`Effect::Abort`](crate::Effect)). By default one minute.
+    /// ([`Effect::Abort`](crate::driver::Effect)). By default one minute.
     pub stall_abort_us: u64,
 }
 

@@ -212,8 +212,8 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// For a log that is durable at once, such as one in memory. The driver completes each
-    /// [`Effect::Write`](crate::Effect::Write) before any later effect, and reports no
-    /// [`Event::LogWritten`](crate::Event::LogWritten).
+    /// [`Effect::Write`](crate::driver::Effect::Write) before any later effect, and reports no
+    /// [`Event::LogWritten`](crate::driver::Event::LogWritten).
     #[must_use]
     pub fn writing_at_once(mut self) -> Member<M> {
         self.log.writes_at_once = true;

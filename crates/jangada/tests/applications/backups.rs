@@ -5,11 +5,10 @@ use std::io::{self, Read, Seek, Write};
 use std::sync::mpsc;
 
 use bytes::Bytes;
+use jangada::driver::AppliedState;
 use jangada::raft::{LogId, Term};
-use jangada::{
-    AppliedState, BackupError, BackupSummary, Index, LogStore, LogWrite, Node, ReadError,
-    RestoreError, Session, Sessions, StateMachine, restore,
-};
+use jangada::raw::{LogStore, LogWrite, Node, Session, Sessions, StateMachine, restore};
+use jangada::{BackupError, BackupSummary, Index, ReadError, RestoreError};
 
 use crate::machines::{Cluster, OnDisk, Running, Sum, Summing, session, sum, until};
 
@@ -66,7 +65,7 @@ fn check_restore<M: Summing>() {
 
     let again = Cluster::new();
     for id in 1..=3 {
-        let mut config = jangada::Config { earlier_restores: 1, ..again.config(id) };
+        let mut config = jangada::raw::Config { earlier_restores: 1, ..again.config(id) };
         restore(&bytes[..], &mut config, again.machine::<M>(id)).unwrap();
     }
     let nodes = again.start_all::<M>();

@@ -1,6 +1,6 @@
 //! Checksums of the whole state.
 
-use jangada::{Node, Sessions};
+use jangada::raw::{Node, Sessions};
 
 use crate::machines::{Cluster, Sum, session, sum, until};
 

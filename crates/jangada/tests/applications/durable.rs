@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use jangada::{Durable, Node, NodeId, SessionCommand};
+use jangada::NodeId;
+use jangada::raw::{Durable, Node, SessionCommand};
 
 use crate::machines::{Cluster, OnDisk, Running, session, sum, until};
 

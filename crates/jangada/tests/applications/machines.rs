@@ -5,10 +5,11 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use jangada::{
-    ApplyResult, Config, Durable, DurableStateMachine, Entry, Node, NodeError, NodeId, Session,
-    Sessions, SnapshotError, SnapshotSupport, StateMachine, StorageError,
+use jangada::raw::{
+    ApplyResult, Config, Durable, DurableStateMachine, Entry, Node, Session, Sessions,
+    SnapshotError, SnapshotSupport, StateMachine,
 };
+use jangada::{NodeError, NodeId, StorageError};
 
 /// Adds the lengths of its commands. Commands of version 2 count a hundred times.
 #[derive(Default)]

@@ -1,6 +1,7 @@
 //! Sessions that outlive their process.
 
-use jangada::{Session, SessionError, SessionId};
+use jangada::raw::Session;
+use jangada::{SessionError, SessionId};
 
 use crate::machines::{Cluster, OnDisk, session, sum};
 

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use jangada::{
-    ApplyResult, Chunk, Entry, Index, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateMachine, StateView, StepResult,
+use jangada::Index;
+use jangada::raw::{
+    ApplyResult, Chunk, Entry, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+    StateMachine, StateView, StepResult,
 };
 
 /// The persisted state, which survives a crash.

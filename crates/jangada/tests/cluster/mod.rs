@@ -7,15 +7,15 @@ pub(crate) mod machines;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use jangada::driver::{self, Driver, Io, Response};
+use jangada::driver::{
+    AppliedState, Effect, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart,
+    Now, Peers, RepairCommand, SavedState, SnapshotWork, UnsavedState,
+};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::net::{ConnectionClass, PeerMessage};
 use jangada::raft::{Configuration, NodeId, RoleKind};
+use jangada::raw::{FEATURE_LEVEL, Options, StartError, StepResult};
 use jangada::wal::{Identity, LastApplied, MemoryDisk, Wal};
-use jangada::{
-    AppliedState, Effect, Event, FEATURE_LEVEL, Log, LogBatch, LogPurge, LogRead, LogWritten,
-    Member, MemberStart, Now, Options, Peers, RepairCommand, SavedState, SnapshotWork, StartError,
-    StepResult, UnsavedState,
-};
 
 use machines::{Kept, Remembers};
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use jangada::driver::{Event, Log, LogBatch, MemoryLog, ReadBatch};
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
 use jangada::raft::{
     AppendOutcome, AppendResponse, HardState, HeartbeatResponse, Index, LogId, LogIdRange, Message,
     ReadRound, RecoverTo, RecoveryNonce, Term, WriteNumber,
 };
-use jangada::{Event, Log, LogBatch, MemoryLog, ReadBatch};
 
 use crate::single_member::{
     Disk, Harness, Journal, PROCESS, THREE, TWO, append, at, heartbeat, matched, raft,

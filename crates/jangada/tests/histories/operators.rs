@@ -1,8 +1,10 @@
 //! Chosen histories of operators' requests.
 
+use jangada::ChangeError;
+use jangada::driver::{Event, Peers, RequestId};
 use jangada::net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
 use jangada::raft::{Index, LogId, NodeId};
-use jangada::{ChangeError, Configuration, Event, MemberChange, Options, Peers, RequestId};
+use jangada::raw::{Configuration, MemberChange, Options};
 
 use crate::single_member::{
     Harness, Observed, PROCESS, SELF, THREE, TWO, append, heartbeat, matched,

@@ -5,7 +5,8 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use jangada::{ApplyResult, Config, Entry, Node, NodeError, NodeId, ProposeError, StateMachine};
+use jangada::raw::{ApplyResult, Config, Entry, Node, StateMachine};
+use jangada::{NodeError, NodeId, ProposeError};
 
 #[derive(Default)]
 pub(crate) struct Journal(Vec<Vec<u8>>);

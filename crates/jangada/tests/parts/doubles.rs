@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada::{Bytes, ConnectionClass, Inbox, LogStore, LogWrite, Peer, PeerTransport, QueueFull};
+use jangada::raw::{
+    Bytes, ConnectionClass, Inbox, LogStore, LogWrite, Peer, PeerTransport, QueueFull,
+};
 
 #[derive(Clone, Default)]
 pub(super) struct Store(Arc<Mutex<Contents>>);
@@ -84,7 +86,7 @@ impl Network {
 
 impl Wires {
     fn deliver(&self, address: &str, message: Bytes) {
-        use jangada::DeliverError::{Full, Stopped};
+        use jangada::raw::DeliverError::{Full, Stopped};
         let Some(inbox) = self.inboxes.get(address) else { return };
         let delivered = inbox.try_deliver(message);
         assert!(matches!(delivered, Ok(()) | Err(Full | Stopped)), "{delivered:?}");

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jangada::raft::RoleKind;
-use jangada::{
-    ApplyResult, Config, Entry, InitialClusterState, MemberChange, Node, NodeError, NodeId,
-    Options, ProposeError, SnapshotError, SnapshotSupport, StartError, StateMachine, StopReason,
+use jangada::raw::{
+    ApplyResult, Config, Entry, InitialClusterState, MemberChange, Node, Options, SnapshotError,
+    SnapshotSupport, StartError, StateMachine,
 };
+use jangada::{NodeError, NodeId, ProposeError, StopReason};
 use jangada_tls::{Authorities, PeerSecurity};
 
 use crate::journals::{self, Journal, propose};
@@ -232,7 +233,8 @@ fn a_store_that_breaks_its_contract_or_is_not_this_members_is_refused() {
     Load::default().until("a state is saved", std::slice::from_ref(&node), is_saved);
     propose(&node, &[0; 8]);
     drop(node);
-    let refusal = |config| jangada::open(config, Numbers::default()).expect_err("it is refused");
+    let refusal =
+        |config| jangada::raw::open(config, Numbers::default()).expect_err("it is refused");
 
     let foreign = refusal(Config { cluster: 7, ..cluster.config(1) });
     assert!(matches!(foreign, NodeError::Foreign { .. }), "{foreign}");
@@ -250,7 +252,7 @@ fn a_store_that_breaks_its_contract_or_is_not_this_members_is_refused() {
     assert!(matches!(refusal(cluster.config(1)), NodeError::Start(StartError::NoLog { .. })));
 
     let other = Cluster::of(1);
-    jangada::open(Config { log_store: None, ..other.config(1) }, Numbers::default())
+    jangada::raw::open(Config { log_store: None, ..other.config(1) }, Numbers::default())
         .expect("a WAL");
     assert!(refusal(other.config(1)).to_string().contains("holds a built-in log"));
 }

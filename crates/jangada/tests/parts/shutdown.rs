@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use jangada::raft::Index;
-use jangada::{ApplyResult, Entry, Node, Placement, StateMachine};
+use jangada::raw::{ApplyResult, Entry, Node, Placement, StateMachine};
 
 use super::{Cluster, eventually};
 use crate::journals::propose;

@@ -7,18 +7,21 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use jangada::driver::{Driver, Io, Process, Response};
+use jangada::driver::{
+    Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now,
+    Peers, RecoveryReport, RepairCommand, SnapshotWork, UnsavedState,
+};
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
 use jangada::raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, HardState, Heartbeat, Index,
     LogId, LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
-use jangada::{
-    ApplyResult, ChangeError, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, Log, LogBatch,
-    LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now, Options, Peers,
-    ProposeError, Quarantine, ReadError, RecoveryReport, RepairCommand, SnapshotSupport,
-    SnapshotWork, StateMachine, StopReason, TransferError, UnsavedState,
+use jangada::raw::{
+    ApplyResult, FEATURE_LEVEL, LeaderCall, LeaderCallError, Options, Quarantine, SnapshotSupport,
+    StateMachine,
 };
+use jangada::{ChangeError, ProposeError, ReadError, StopReason, TransferError};
 
 pub(crate) const SELF: NodeId = NodeId(1);
 pub(crate) const TWO: NodeId = NodeId(2);

@@ -7,10 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use jangada::ReadLevel::{AtLeast, Linearizable, Local};
-use jangada::{
-    Handle, Index, LocalCluster, LocalMembers, MemberChange, NodeId, Options, ReadContext,
-    ReadError, ReadLevel, ReaderKind,
-};
+use jangada::raw::{Handle, LocalCluster, LocalMembers, MemberChange, Options};
+use jangada::{Index, NodeId, ReadContext, ReadError, ReadLevel, ReaderKind};
 
 use crate::support::{Cluster, Counter, Gate, options, until};
 
@@ -182,9 +180,10 @@ fn the_queries_of_a_member_are_limited() {
 #[test]
 fn all_futures_can_move_to_another_thread() {
     struct Unshared(std::cell::Cell<u64>);
-    impl jangada::StateMachine for Unshared {
+    impl jangada::raw::StateMachine for Unshared {
         type Reply = ();
-        fn apply(&mut self, _: &[jangada::Entry], _: &mut Vec<jangada::ApplyResult<()>>) {}
+        fn apply(&mut self, _: &[jangada::raw::Entry], _: &mut Vec<jangada::raw::ApplyResult<()>>) {
+        }
     }
     fn is_send(_: impl Future + Send) {}
 

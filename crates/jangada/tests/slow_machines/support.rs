@@ -5,10 +5,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jangada::{
-    ApplyResult, Entry, Handle, Index, Node, NodeId, Options, SnapshotError, SnapshotSupport,
-    StateMachine,
+use jangada::raw::{
+    ApplyResult, Entry, Handle, Node, Options, SnapshotError, SnapshotSupport, StateMachine,
 };
+use jangada::{Index, NodeId};
 use tempfile::TempDir;
 
 use crate::journals::{config, places, propose};

@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
 
 use jangada::ReadLevel::{Linearizable, Local};
-use jangada::{
-    Handle, LocalCluster, NodeId, Options, ProposeError, ReadError, ReaderKind, SpaceReport,
-};
+use jangada::raw::{Handle, LocalCluster, Options, SpaceReport};
+use jangada::{NodeId, ProposeError, ReadError, ReaderKind};
 
 use crate::support::{Cluster, Counter, options, until};
 
@@ -30,7 +29,7 @@ fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
 }
 
 /// Blocks the member's state machine in a query, until its gate opens.
-fn block_in_query(handle: &Handle<Counter>) -> jangada::Read<Counter, ()> {
+fn block_in_query(handle: &Handle<Counter>) -> jangada::raw::Read<Counter, ()> {
     let gate = handle.read(|counter| counter.gate.clone()).wait().expect("there is a leader");
     gate.close("query");
     let query = handle.read(|counter| counter.gate.pass("query"));

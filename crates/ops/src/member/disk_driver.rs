@@ -5,8 +5,9 @@ use std::rc::Rc;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use jangada::NodeId;
 use jangada::raft::RoleKind;
-use jangada::{LeaderCaller, NodeId};
+use jangada::raw::LeaderCaller;
 
 use super::disks::{DiskObservation, DiskReport, DiskResponse, Disks, Shortage, TAG_DISK};
 use super::{LocalMember, lock};

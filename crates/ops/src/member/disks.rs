@@ -23,7 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada::{Configuration, NodeId, SpaceReport};
+use jangada::NodeId;
+use jangada::raw::{Configuration, SpaceReport};
 
 /// How long the leader keeps a report. Reports are sent at least each second, so a few may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);

@@ -14,10 +14,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use jangada::raft::RoleKind;
-use jangada::{
-    Handle, LeaderCallError, NodeId, NodeMetrics, ProposeError, ReadError, StateMachine,
-    TransferError,
-};
+use jangada::raw::{Handle, LeaderCallError, NodeMetrics, StateMachine};
+use jangada::{NodeId, ProposeError, ReadError, TransferError};
 use jangada_listen::{Pause, ShutdownSignal};
 
 use crate::application::Application;
@@ -221,7 +219,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
     /// Whether a full or hung disk keeps this member from applying entries. Requests then fail at
     /// once instead of timing out, so that their clients try another member.
     pub(crate) fn is_cut_off(&self) -> bool {
-        let follows = |status: &jangada::Status| status.soft_state.role != RoleKind::Leader;
+        let follows = |status: &jangada::raw::Status| status.soft_state.role != RoleKind::Leader;
         let is_blocked = self.node_metrics().log_blocked.load(Ordering::Relaxed);
         is_blocked && self.handle().with_status(follows)
             || self.is_store_hung()
@@ -240,7 +238,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         *self.inner.silent.lock().expect("nothing panics under the lock") = peers;
     }
 
-    pub(crate) fn node_status(&self) -> jangada::Status {
+    pub(crate) fn node_status(&self) -> jangada::raw::Status {
         self.inner.member.handle.status()
     }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jangada::NodeId;
 use jangada::raft::RoleKind;
-use jangada::{LeaderCaller, NodeId};
+use jangada::raw::LeaderCaller;
 
 use super::clock::{self, TAG_TIME};
 use super::disk_driver::DiskDriver;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use jangada::{NodeId, PeerSnapshots};
+use jangada::NodeId;
+use jangada::driver::PeerSnapshots;
 
 use crate::prometheus::{Exposition, Kind};
 

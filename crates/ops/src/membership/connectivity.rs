@@ -23,7 +23,7 @@ impl Connectivity {
     pub(crate) const QUESTION: &[u8] = &[Connectivity::TAG];
 
     #[must_use]
-    pub(crate) fn of(own: u64, status: &jangada::Status) -> Connectivity {
+    pub(crate) fn of(own: u64, status: &jangada::raw::Status) -> Connectivity {
         let lasted = |since_us: u64| Duration::from_micros(status.now_us.saturating_sub(since_us));
         let peers = status.connected.iter().map(|(peer, since_us)| (peer.0, lasted(*since_us)));
         peers.chain([(own, HEALTHY_AFTER)]).collect()

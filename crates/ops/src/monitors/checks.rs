@@ -40,7 +40,7 @@ struct SnapshotCounts {
     installed: u64,
 }
 
-fn log_snapshots(logged: &mut SnapshotCounts, status: &jangada::Status) {
+fn log_snapshots(logged: &mut SnapshotCounts, status: &jangada::raw::Status) {
     if status.snapshots_sent > logged.sent {
         tracing::info!(count = status.snapshots_sent - logged.sent, "sent database snapshot");
     }

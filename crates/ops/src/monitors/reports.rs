@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::{NodeId, NodeMetrics};
+use jangada::NodeId;
+use jangada::raw::NodeMetrics;
 
 use super::quorum::{Condition, QuorumView, QuorumWatch};
 use super::slow_disk::{DiskReports, SlowDiskObservation};
@@ -208,7 +209,7 @@ impl Reports {
         (own, leader): (NodeId, Option<NodeId>),
     ) {
         // Elections use the latest configuration, even if uncommitted.
-        let jangada::Status { configuration, applied_state, .. } = &api.node_status();
+        let jangada::raw::Status { configuration, applied_state, .. } = &api.node_status();
         // Followers send one another nothing.
         let expects_messages = leader.map_or(configuration.voters.contains(&own), |id| id == own);
         let mut connected = self.responsive(now, metrics, expects_messages);

@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use jangada::InitialClusterState;
+use jangada::raw::InitialClusterState;
 use jangada_kv::VALUES_FOLDER;
 
 use super::Start;

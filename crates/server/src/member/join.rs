@@ -6,8 +6,8 @@ use std::time::Duration;
 use jangada::net::{
     MemberInfo, MemberList, MemberListError, Presence, Security, fetch_member_list, presence,
 };
+use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::Identity;
-use jangada::{InitialClusterState, MemberAddress};
 
 use super::start::Start;
 use super::{RunError, texts};

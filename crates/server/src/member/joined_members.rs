@@ -4,10 +4,11 @@
 //! received the configuration could call no peer, and so could not tell them a new address. A
 //! failure to save the list does not stop the member, because the peers call it as well.
 
+use jangada::NodeId;
+use jangada::driver::runtime::StateRecord;
 use jangada::net::MemberList;
-use jangada::runtime::StateRecord;
+use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::FileDisk;
-use jangada::{InitialClusterState, MemberAddress, NodeId};
 
 use super::start::Start;
 

@@ -27,11 +27,12 @@ mod restore_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jangada::driver::runtime::{LogStatus, StateRecord};
 use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
-use jangada::runtime::{LogStatus, StateRecord};
+use jangada::raw::Options;
 use jangada::wal::{FileDisk, Identity, OpenError};
-use jangada::{NodeError, Options, StopReason};
+use jangada::{NodeError, StopReason};
 use jangada_etcd::errors::ApiError;
 use jangada_etcd::settings::Versions;
 use jangada_etcd::{ApiService, Settings};
@@ -141,7 +142,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let security = Arc::clone(&peer_security);
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
-    let opened = jangada::open(node, machine)?;
+    let opened = jangada::raw::open(node, machine)?;
     forced.record(&config, &opened.record())?;
     layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
@@ -265,7 +266,7 @@ fn warn_of_crash(startup: Startup) {
 
 fn member_options(
     config: &Config,
-    opened: &jangada::Opened<KvMachine>,
+    opened: &jangada::raw::Opened<KvMachine>,
     metrics: Arc<Metrics>,
     (cluster_id, member_id): (u64, u64),
     startup: Startup,
@@ -332,10 +333,10 @@ fn node_config(
     listeners: Vec<PeerListener>,
     security: Arc<dyn Security>,
     metrics: &Arc<Metrics>,
-) -> jangada::Config {
+) -> jangada::raw::Config {
     let micros = |duration: Duration| u64::try_from(duration.as_micros()).expect("bounded by etcd");
     let metrics = Arc::clone(metrics);
-    jangada::Config {
+    jangada::raw::Config {
         cluster: start.cluster,
         group: 0,
         id: NodeId(start.member),

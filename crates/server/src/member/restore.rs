@@ -14,9 +14,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jangada::driver::AppliedState;
 use jangada::raft::{Configuration, HardState, Index, LogId, Term};
+use jangada::raw::Membership;
 use jangada::wal::{Identity, LogReset, Options, Wal};
-use jangada::{AppliedState, Membership};
 use jangada_etcd::bolt::{Item, WalkError};
 use jangada_etcd::etcd_file::AuthReader;
 use jangada_etcd::etcd_file::buckets::{
@@ -333,7 +334,7 @@ pub(super) fn create_log(
     let configuration = first_configuration(start);
     let (cluster, member) = (restored.cluster_id, restored.member_id);
     let identity = Identity { cluster, member, incarnation: 0, group: 0 };
-    jangada::runtime::create_identity(&directories.log).map_err(|error| failed(&error))?;
+    jangada::driver::runtime::create_identity(&directories.log).map_err(|error| failed(&error))?;
     let created =
         Wal::create(directories.log.clone(), Options::default(), identity, configuration.clone());
     let (mut wal, _) = created.map_err(|error| failed(&error))?;

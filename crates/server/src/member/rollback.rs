@@ -14,9 +14,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use jangada::AppliedState;
+use jangada::driver::AppliedState;
+use jangada::driver::runtime::Boots;
 use jangada::raft::{Configuration, Index};
-use jangada::runtime::Boots;
 use jangada::wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 use jangada_kv::{EngineError, Options, VALUES_FOLDER};
 

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use jangada::driver::runtime::StateRecord;
 use jangada::net::Security as PeerSecurity;
-use jangada::runtime::StateRecord;
+use jangada::raw::Handle;
 use jangada::wal::FileDisk;
-use jangada::{Handle, NodeError, StopReason};
+use jangada::{NodeError, StopReason};
 use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
@@ -50,7 +51,7 @@ pub(super) struct ServeResources {
 /// Serves clients until a termination signal arrives or the member stops by itself.
 pub(super) async fn serve(
     config: Config,
-    opened: jangada::Opened<KvMachine>,
+    opened: jangada::raw::Opened<KvMachine>,
     engine: EngineThread,
     api: KvMember,
     service: ApiService<KvMember>,

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use jangada::net::handshake::PublicKey;
 use jangada::raft::{Configuration, LogId, NodeId};
+use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::{FileDisk, Identity, LastApplied, Options, Wal};
-use jangada::{InitialClusterState, MemberAddress};
 use jangada_kv::ReadHandle;
 
 use super::{RunError, texts};

@@ -9,7 +9,8 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use jangada::{AppliedState, ApplyResult, SnapshotSupport, StateMachine, WholeState};
+use jangada::driver::{AppliedState, WholeState};
+use jangada::raw::{ApplyResult, SnapshotSupport, StateMachine};
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId, Term};
 

@@ -4,9 +4,10 @@
 use std::io;
 
 use bytes::BufMut;
-use jangada::{
-    ApplyResult, Bound, Options, Overshoot, SessionCommand, SessionLimits, Sessions, SnapshotError,
-    SnapshotSupport, StateMachine,
+use jangada::SessionLimits;
+use jangada::driver::{Bound, Overshoot};
+use jangada::raw::{
+    ApplyResult, Options, SessionCommand, Sessions, SnapshotError, SnapshotSupport, StateMachine,
 };
 use jangada_entry::Entry;
 use jangada_raft::NodeId;

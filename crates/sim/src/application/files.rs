@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use jangada::{ApplyResult, Durable, DurableStateMachine, Entry, StorageError};
+use jangada::StorageError;
+use jangada::raw::{ApplyResult, Durable, DurableStateMachine, Entry};
 
 use crate::disk::{DirectoryImage, DiskHandle};
 

@@ -13,9 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use jangada::{
-    AppliedState, ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateMachine, StateView,
+use jangada::driver::{AppliedState, Bound};
+use jangada::raw::{
+    ApplyResult, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+    StateMachine, StateView,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};

@@ -4,7 +4,7 @@
 use std::io;
 
 use bytes::Bytes;
-use jangada::{ApplyResult, StateMachine};
+use jangada::raw::{ApplyResult, StateMachine};
 use jangada_entry::Entry;
 use jangada_raft::{Index, NodeId};
 

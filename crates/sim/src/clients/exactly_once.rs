@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::{SessionCommand, SessionId, SessionRefusal, SessionReply};
+use jangada::SessionId;
+use jangada::raw::{SessionCommand, SessionRefusal, SessionReply};
 
 use crate::application::exactly_once::{ExactlyOnce, LIMITS};
 use crate::clients::Clients;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use jangada::ReadBatch;
+use jangada::driver::ReadBatch;
 use jangada_entry::ProposalId;
 use jangada_raft::NodeId;
 

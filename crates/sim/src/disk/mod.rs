@@ -640,7 +640,7 @@ pub(crate) fn is_of_log(name: &str) -> bool {
 
 /// Whether a file is a copy of the member's own state.
 pub(crate) fn is_of_own_state(name: &str) -> bool {
-    jangada::runtime::OWN_STATE_FILES.contains(&name)
+    jangada::driver::runtime::OWN_STATE_FILES.contains(&name)
 }
 
 pub(crate) fn is_of_engine(name: &str) -> bool {

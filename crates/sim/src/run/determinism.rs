@@ -7,7 +7,8 @@ use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
 
-use jangada::{AppliedState, SnapshotSupport, StateMachine, WholeState};
+use jangada::driver::{AppliedState, WholeState};
+use jangada::raw::{SnapshotSupport, StateMachine};
 use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{Index, LogId, NodeId, Term};
 

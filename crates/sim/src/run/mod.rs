@@ -62,7 +62,7 @@ pub struct Rest {
 
 impl std::fmt::Display for Rest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let timeout_us = jangada::Options::default().election_timeout_us as f64;
+        let timeout_us = jangada::raw::Options::default().election_timeout_us as f64;
         let (leader, settled) = (self.leader_after_us as f64, self.settled_after_us as f64);
         write!(
             f,

@@ -80,9 +80,9 @@ impl Plan {
     /// Every other run has limits so low that members reach them. Drawing them consumes no
     /// decisions of the run.
     #[must_use]
-    pub fn limits(&self) -> jangada::Options {
+    pub fn limits(&self) -> jangada::raw::Options {
         let mut choices = self.seed.choices().apart(LIMITS);
-        let mut options = jangada::Options {
+        let mut options = jangada::raw::Options {
             trailing_bytes_max: *choices.pick(&[0, 4 << 10, 64 << 10, 1 << 20]),
             save_after_bytes: *choices.pick(&[16 << 10, 128 << 10]),
             transfer_log_bytes_max: *choices.pick(&[64 << 10, 1 << 30]),
@@ -92,7 +92,7 @@ impl Plan {
                 256 << 10,
             ]),
             stall_abort_us: *self.seed.choices().apart(STALL_TIMEOUT).pick(&STALL_TIMEOUTS_US),
-            ..jangada::Options::default()
+            ..jangada::raw::Options::default()
         };
         if choices.below(2) == 0 {
             return options;

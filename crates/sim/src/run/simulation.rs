@@ -15,7 +15,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use jangada::StateMachine;
+use jangada::raw::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
@@ -108,7 +108,7 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
 
     /// Simulates a state machine that persists its state. Each start of a member calls `open` with
     /// the member's disk. A power failure discards data that was not synced. For a
-    /// [`jangada::DurableStateMachine`], pass that disk to [`open_durable`](crate::open_durable).
+    /// [`jangada::raw::DurableStateMachine`], pass that disk to [`open_durable`](crate::open_durable).
     pub fn durable(
         name: &'static str,
         open: impl Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync + 'static,

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::driver::{Driver, Io, Process, Response};
-use jangada::{
-    Effect, LogBatch, LogPurge, LogRead, Now, Peers, Quarantine, ReadError, RecoveryReport,
-    RepairCommand, SnapshotWork, StopReason, UnsavedState,
+use jangada::driver::{
+    Effect, LogBatch, LogPurge, LogRead, Now, Peers, RecoveryReport, RepairCommand, SnapshotWork,
+    UnsavedState,
 };
+use jangada::raw::Quarantine;
+use jangada::{ReadError, StopReason};
 use jangada_net::PeerMessage;
 use jangada_raft::{
     Configuration, HardState, Index, LogId, Message, NodeId, Raft, Timer, WriteNumber,

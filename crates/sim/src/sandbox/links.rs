@@ -1,6 +1,6 @@
 //! Connects the members to the simulated network, and tracks each message in flight.
 
-use jangada::{Event, PeerRejection, Peers};
+use jangada::driver::{Event, PeerRejection, Peers};
 use jangada_net::{ConnectionClass, PeerMessage};
 use jangada_raft::NodeId;
 

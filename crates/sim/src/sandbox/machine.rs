@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use jangada::{ApplyResult, Entry, StateMachine};
+use jangada::raw::{ApplyResult, Entry, StateMachine};
 use jangada_raft::{Index, NodeId};
 
 use crate::application::Application;

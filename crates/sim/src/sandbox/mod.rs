@@ -27,7 +27,8 @@ mod machine;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::{Event, Options, ReadBatch, RequestId};
+use jangada::driver::{Event, ReadBatch, RequestId};
+use jangada::raw::Options;
 use jangada_entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada_net::{ConfigurationTag, PeerMessage};
 use jangada_raft::{Configuration, MemberChange, NodeId, Raft, RoleKind, Timer};

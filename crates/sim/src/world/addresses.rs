@@ -1,4 +1,4 @@
-//! The addresses of members, which the production [`Directory`](jangada::runtime::Directory)
+//! The addresses of members, which the production [`Directory`](jangada::driver::runtime::Directory)
 //! manages.
 //!
 //! Like the transport, a member dials first the listed addresses, then the advertised ones, then
@@ -11,8 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::runtime::{Contacts, Move};
-use jangada::{Event, Peers};
+use jangada::driver::runtime::{Contacts, Move};
+use jangada::driver::{Event, Peers};
 use jangada_net::ConnectionClass;
 use jangada_net::handshake::{Advertised, KnownPeer};
 use jangada_raft::NodeId;
@@ -44,7 +44,7 @@ pub(crate) struct KnownPeers {
 
 impl KnownPeers {
     /// Takes the peers' starts that earlier processes have met, as the transport does.
-    pub(crate) fn remember(&mut self, metadata: &jangada::MemberMetadata) {
+    pub(crate) fn remember(&mut self, metadata: &jangada::driver::MemberMetadata) {
         for (peer, boot) in &metadata.peer_boots {
             let mut known = KnownPeer::expected(metadata.peer_incarnations.of(*peer));
             known.remember(*boot);

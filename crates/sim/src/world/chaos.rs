@@ -5,7 +5,7 @@
 //! Faults of messages and syncs are drawn when these happen. All others are drawn once in each
 //! [`FAULT_PERIOD`].
 
-use jangada::StateMachine;
+use jangada::raw::StateMachine;
 use jangada_raft::{Index, NodeId};
 
 use crate::application::Application;

@@ -2,7 +2,7 @@
 //!
 //! 1. The monotonic clock never decreases while a process runs.
 
-use jangada::Now;
+use jangada::driver::Now;
 
 /// The Unix time at time 0. Any plausible value will do.
 const WALL_MS: u64 = 1_767_225_600_000;

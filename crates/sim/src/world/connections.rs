@@ -1,6 +1,6 @@
 //! Connects the members to the simulated network.
 
-use jangada::Event;
+use jangada::driver::Event;
 use jangada_net::{ConnectionClass, PeerMessage};
 use jangada_raft::NodeId;
 

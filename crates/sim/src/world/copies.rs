@@ -10,8 +10,8 @@
 //! 3. Only a clone or its original stops. A rolled-back member recovers, and no other member does
 //!    so for a rollback.
 
-use jangada::RecoveryReport;
-use jangada::runtime::{LogStatus, StateRecord};
+use jangada::driver::RecoveryReport;
+use jangada::driver::runtime::{LogStatus, StateRecord};
 use jangada_net::ConnectionClass;
 use jangada_raft::NodeId;
 

@@ -7,7 +7,7 @@
 use std::fmt::{self, Write};
 use std::hash::{Hash, Hasher};
 
-use jangada::{Effect, Event, LogBatch, LogReader, RepairCommand};
+use jangada::driver::{Effect, Event, LogBatch, LogReader, RepairCommand};
 use jangada_entry::{Entry, EntryBuilder, HEADER_BYTES};
 use jangada_net::{ForwardRefusal, PeerMessage};
 

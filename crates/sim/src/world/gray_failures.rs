@@ -14,7 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use jangada::{Quarantine, SnapshotSupport, SnapshotWork, StateMachine};
+use jangada::driver::SnapshotWork;
+use jangada::raw::{Quarantine, SnapshotSupport, StateMachine};
 use jangada_net::{SnapshotMessage, SnapshotRefusal};
 use jangada_raft::{Index, NodeId, RoleKind};
 

@@ -8,7 +8,7 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use jangada::PeerRejection;
+use jangada::driver::PeerRejection;
 use jangada_net::ConnectionClass;
 use jangada_net::handshake::{
     Advertised, Hello, Identity, Known, OLDEST_VERSION, PeerIdentity, Refusal, check_hello,
@@ -151,7 +151,7 @@ impl<A: Application> World<A> {
         self.note(format_args!("{to} refuses {from}: {refusal}"));
         if let Some(reason) = PeerRejection::of(refusal.code) {
             let by = self.member_of(to);
-            self.deliver(from, jangada::Event::Rejected { by, reason });
+            self.deliver(from, jangada::driver::Event::Rejected { by, reason });
         }
     }
 
@@ -175,7 +175,10 @@ impl<A: Application> World<A> {
         let boot_before = peer.boot();
         let clone = peer.dialled(peer_identity, own, socket_of(from), is_connected).ok().flatten();
         if let Some(boot) = peer.boot().filter(|boot| Some(*boot) != boot_before) {
-            self.deliver(to, jangada::Event::PeerStarted { peer: peer_identity.member, boot });
+            self.deliver(
+                to,
+                jangada::driver::Event::PeerStarted { peer: peer_identity.member, boot },
+            );
         }
         for machine in machines {
             let is_clone = self.process(machine).is_some_and(|boot_id| Some(boot_id) == clone);

@@ -1,7 +1,7 @@
 //! The timing of a process's background work: log jobs, preallocation and the state machine's work,
 //! also on a slow, stalled or full disk.
 
-use jangada::{Event, RepairResult};
+use jangada::driver::{Event, RepairResult};
 use jangada_raft::{NodeId, RoleKind};
 
 use crate::application::Application;

@@ -53,7 +53,7 @@ mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use jangada::{Placement, StateMachine, Status};
+use jangada::raw::{Placement, StateMachine, Status};
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId};
 
@@ -94,7 +94,7 @@ pub struct WorldOptions {
     /// Occurrences of faults to suppress, which shrinks a failing run.
     pub suppressed: Suppressed,
     /// The members' limits and intervals.
-    pub member: jangada::Options,
+    pub member: jangada::raw::Options,
     /// Where the state machines run; `None` for where they ask to.
     pub placement: Option<Placement>,
     /// The program versions of which each process gets one; empty for the current version only.
@@ -109,7 +109,7 @@ impl Default for WorldOptions {
             members: 3,
             rates: FaultRates::none(),
             suppressed: Suppressed::new(),
-            member: jangada::Options::default(),
+            member: jangada::raw::Options::default(),
             placement: None,
             programs: Vec::new(),
             lines_max: 0,

@@ -8,14 +8,16 @@ use std::io;
 use std::ops::Range as Span;
 
 use jangada::driver::Driver;
-use jangada::runtime::{
+use jangada::driver::runtime::{
     Boots, Directory, Force, LogStatus, Moves, OwnAddresses, StateRecord, force_single_member,
     own_list_entry,
 };
-use jangada::{
-    AppliedState, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten, Member,
-    MemberAddress, MemberStart, Now, RepairCommand, SavedState, SnapshotWork, StartError,
-    StateMachine, StepResult, Versions, last_time_ms,
+use jangada::driver::{
+    AppliedState, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, Now,
+    RepairCommand, SavedState, SnapshotWork, last_time_ms,
+};
+use jangada::raw::{
+    InitialClusterState, MemberAddress, StartError, StateMachine, StepResult, Versions,
 };
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, RoleKind, Term};
@@ -80,7 +82,7 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) given: BTreeMap<NodeId, String>,
     pub(crate) peers: KnownPeers,
     /// The limits and intervals in the flags, if the operator has changed them.
-    pub(crate) flags: Option<jangada::Options>,
+    pub(crate) flags: Option<jangada::raw::Options>,
     /// Whether the process has received SIGTERM, and ends once it no longer leads.
     pub(crate) is_stopping: bool,
     /// Until when the operator keeps the member down.
@@ -289,7 +291,7 @@ impl<A: Application> SimNode<A> {
         &mut self,
         application: &A,
         members: &[NodeId],
-        options: jangada::Options,
+        options: jangada::raw::Options,
         (now, now_us): (Now, u64),
         seed: u64,
     ) -> Result<Running<A>, ExitReason> {
@@ -316,7 +318,7 @@ impl<A: Application> SimNode<A> {
         self.peers = KnownPeers::default();
         let boot_id = self.next_process();
         let time_s = u32::try_from(now.wall_ms / 1000).unwrap_or(u32::MAX / 2);
-        let metadata = jangada::MemberMetadata::decode(&recovered.metadata)
+        let metadata = jangada::driver::MemberMetadata::decode(&recovered.metadata)
             .map_err(|error| ExitReason::Start(error.to_string()))?;
         self.peers.remember(&metadata);
         let boots =
@@ -415,7 +417,7 @@ impl<A: Application> SimNode<A> {
         recovered: &Recovered,
         time_ms: u64,
         saved: Option<SavedState>,
-        options: jangada::Options,
+        options: jangada::raw::Options,
         seed: u64,
     ) -> MemberStart {
         MemberStart {

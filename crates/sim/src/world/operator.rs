@@ -8,7 +8,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use jangada::{ChangeError, Event, RequestId, StopReason, TransferError};
+use jangada::driver::{Event, RequestId};
+use jangada::{ChangeError, StopReason, TransferError};
 use jangada_net::ConfigurationTag;
 use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 

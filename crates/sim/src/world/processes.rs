@@ -1,6 +1,6 @@
 //! Starts and ends the processes of members, and handles what happened to their disks.
 
-use jangada::{Placement, StateMachine};
+use jangada::raw::{Placement, StateMachine};
 use jangada_raft::{LogId, NodeId};
 
 use crate::application::Application;

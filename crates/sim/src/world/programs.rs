@@ -16,7 +16,7 @@ use crate::world::{ScheduledEvent, World};
 pub struct Program {
     /// The newest wire format version that it supports.
     pub wire: u16,
-    /// The encoded [`jangada::Versions`] that it supports.
+    /// The encoded [`jangada::raw::Versions`] that it supports.
     pub level: u16,
 }
 

@@ -1,9 +1,9 @@
 //! Delivers client requests to members, and their responses.
 
 use bytes::Bytes;
-use jangada::{
-    Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, StateMachine,
-};
+use jangada::ProposeError;
+use jangada::driver::{Event, ReadBatch, RequestId};
+use jangada::raw::{LeaderCall, LeaderCallError, StateMachine};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_raft::NodeId;
 

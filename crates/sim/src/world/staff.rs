@@ -1,7 +1,7 @@
 //! The operator's work on servers: restarts with other flags, new addresses, and full disks.
 //! `service.rs` defines what clients may expect meanwhile.
 
-use jangada::Event;
+use jangada::driver::Event;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
@@ -134,7 +134,7 @@ impl<A: Application> World<A> {
         self.counts.count(fault);
     }
 
-    fn other_flags(&mut self) -> jangada::Options {
+    fn other_flags(&mut self) -> jangada::raw::Options {
         let choices = &mut self.choices;
         let mut options = self.options.member;
         options.heartbeat_interval_us = *choices.pick(&[50_000, 100_000, 250_000]);

@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::hash::Hash;
 
+use jangada::ProposeError;
 use jangada::driver::{Driver, Io, Process, Response};
-use jangada::{
-    Effect, Event, LogBatch, LogPurge, LogRead, Peers, ProposeError, Quarantine, RecoveryReport,
-    RepairCommand, SnapshotWork, StateMachine, UnsavedState,
+use jangada::driver::{
+    Effect, Event, LogBatch, LogPurge, LogRead, Peers, RecoveryReport, RepairCommand, SnapshotWork,
+    UnsavedState,
 };
+use jangada::raw::{Quarantine, StateMachine};
 use jangada_entry::ProposalId;
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId};

@@ -3,7 +3,8 @@
 
 use std::fmt::Debug;
 
-use jangada::{Effect, Event, MachineWork, ReadBatch, StateMachine};
+use jangada::driver::{Effect, Event, MachineWork, ReadBatch};
+use jangada::raw::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::{Application, Witness};

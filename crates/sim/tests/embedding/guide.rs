@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use jangada::{ApplyResult, Entry, SnapshotError, SnapshotSupport, StateMachine};
+use jangada::raw::{ApplyResult, Entry, SnapshotError, SnapshotSupport, StateMachine};
 
 #[derive(Default)]
 struct Stock(BTreeMap<String, u64>);
@@ -59,7 +59,7 @@ impl StateMachine for Stock {
     }
 }
 
-use jangada::{LocalCluster, Options};
+use jangada::raw::{LocalCluster, Options};
 
 fn try_it() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = LocalCluster::start(3, Options::default(), |_| Stock::default())?;
@@ -70,7 +70,8 @@ fn try_it() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-use jangada::{Config, Node, NodeId};
+use jangada::raw::{Config, Node};
+use jangada::NodeId;
 
 fn config(id: u64) -> Config {
     let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:{}", 7000 + id)));
@@ -84,7 +85,7 @@ fn run(id: u64) -> Result<(), Box<dyn std::error::Error>> {
     Ok(node.wait()?) // returns when the member stops; dropping the node stops it
 }
 
-use jangada::{Session, Sessions};
+use jangada::raw::{Session, Sessions};
 
 fn exactly_once() -> Result<(), Box<dyn std::error::Error>> {
     let machine = |_| Sessions::new(Stock::default()).expect("it starts empty");
@@ -114,7 +115,7 @@ fn back_up(node: &Node<Stock>) -> Result<(), Box<dyn std::error::Error>> {
 
 fn restore(id: u64) -> Result<Node<Stock>, Box<dyn std::error::Error>> {
     let mut config = Config { cluster: 2, ..config(id) };
-    jangada::restore(File::open("stock.backup")?, &mut config, Stock::default())?;
+    jangada::raw::restore(File::open("stock.backup")?, &mut config, Stock::default())?;
     Ok(Node::start(config, Stock::default())?)
 }
 

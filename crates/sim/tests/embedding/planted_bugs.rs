@@ -8,9 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use jangada::{
+use jangada::StorageError;
+use jangada::raw::{
     ApplyResult, Durable, DurableStateMachine, Entry, SnapshotError, SnapshotSupport, StateMachine,
-    StorageError,
 };
 use jangada_sim::{
     Choices, Fault, FaultPlan, Found, Plan, Scenario, Simulated, Simulation, SweepOptions, explore,

@@ -9,10 +9,11 @@ mod snapshots;
 use std::task::{Poll, Waker, ready};
 
 use bytes::Bytes;
+use jangada::Index;
 use jangada::entry::EntryType;
-use jangada::{
-    ApplyResult, Entry, Index, Placement, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateMachine, StateView,
+use jangada::raw::{
+    ApplyResult, Entry, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+    StateMachine, StateView,
 };
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jangada::Entry;
+use jangada::raw::Entry;
 use jangada_kv::auth::{AuthCommand, AuthInfo};
 use jangada_kv::{ApplyResult, Command, KvError};
 use jangada_ops::{Metrics, SlowRequests, timestamp};

@@ -1,7 +1,8 @@
 //! Adapts the store's snapshots to the library's interface.
 
 use bytes::Bytes;
-use jangada::{Chunk, Index, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};
+use jangada::Index;
+use jangada::raw::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};
 use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use jangada::{ApplyResult, DurableStateMachine, Entry, StorageError};
+use jangada::raw::{ApplyResult, DurableStateMachine, Entry};
+use jangada::StorageError;
 use jangada_sim::{
     Choices, Fault, FaultPlan, Plan, Scenario, Simulation, SweepOptions, explore, open_durable,
 };

@@ -1,4 +1,4 @@
-//! Drives a leader's consensus module in the same order as `jangada::Member`.
+//! Drives a leader's consensus module in the same order as `jangada::driver::Member`.
 
 use std::collections::VecDeque;
 

@@ -15,7 +15,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use clap::Parser;
-use jangada::Placement;
+use jangada::raw::Placement;
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 use mimalloc::MiMalloc;
 

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
     use crate::arguments::{Arguments, Command};
     use clap::Parser;
-    use jangada::{ApplyResult, Entry, StateMachine};
+    use jangada::raw::{ApplyResult, Entry, StateMachine};
     use jangada_sim::{Simulation, SweepOptions, sweep};
 
     struct Nothing;

@@ -33,7 +33,7 @@ pub enum NodeError {
         #[source]
         error: OwnStateError,
     },
-    /// The [`LogStore`](crate::LogStore) fails, or does not hold what was written to it.
+    /// The [`LogStore`](crate::raw::LogStore) fails, or does not hold what was written to it.
     #[error("the log store cannot be opened: {0}")]
     LogStore(#[source] std::io::Error),
     /// The log belongs to another member or cluster.

@@ -40,7 +40,7 @@ use crate::member::{
 };
 
 impl<M: StateMachine> Opened<M> {
-    /// Runs the member until [`Handle::stop`](crate::Handle::stop), or until it stops by itself.
+    /// Runs the member until [`Handle::stop`](crate::raw::Handle::stop), or until it stops by itself.
     /// Needs a `LocalSet` on a current-thread tokio runtime with I/O and time enabled.
     ///
     /// # Errors

@@ -133,8 +133,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// For a member on your own event loop: from [`Handle::status`](crate::Handle::status) and
-    /// [`Opened::metrics`](crate::Opened::metrics).
+    /// For a member on your own event loop: from [`Handle::status`](crate::raw::Handle::status) and
+    /// [`Opened::metrics`](crate::raw::Opened::metrics).
     #[must_use]
     pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
         Metrics {

@@ -13,7 +13,7 @@ impl std::fmt::Display for SessionId {
     }
 }
 
-/// A command for [`Sessions`](crate::Sessions), encoded as a tag byte, little-endian words and the
+/// A command for [`Sessions`](crate::raw::Sessions), encoded as a tag byte, little-endian words and the
 /// inner command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionCommand<'a> {

@@ -8,7 +8,7 @@ use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport};
 
 type View = (SnapshotSupport, Result<Box<dyn SnapshotReader>, SnapshotError>);
 
-/// A request of [`Handle::backup`](crate::Handle::backup) for a snapshot of the state machine.
+/// A request of [`Handle::backup`](crate::raw::Handle::backup) for a snapshot of the state machine.
 #[derive(Debug)]
 pub struct ViewRequest(SyncSender<View>);
 

@@ -1,7 +1,7 @@
 //! Saves, sends and receives the whole state of a state machine that persists nothing.
 //!
 //! Without a saved state, the log of such a state machine could never be purged. The member decides
-//! when to save, and the driver writes the file ([`crate::SavedState::save`]).
+//! when to save, and the driver writes the file ([`crate::driver::SavedState::save`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;

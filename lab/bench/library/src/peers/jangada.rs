@@ -1,9 +1,7 @@
 //! Jangada's in-memory cluster.
 
-use jangada::{
-    ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, ProposeError,
-    StateMachine,
-};
+use jangada::raw::{ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, StateMachine};
+use jangada::ProposeError;
 use tokio::task::JoinHandle;
 
 use crate::MEMBERS;

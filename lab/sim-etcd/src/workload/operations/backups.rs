@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs, io, process};
 
-use jangada::AppliedState;
+use jangada::driver::AppliedState;
 use jangada_etcd::etcd_file;
 use jangada_raft::{Index, NodeId};
 use jangada_server::Restoration;

@@ -17,8 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
+use jangada::ReadError;
 use jangada::driver::Response;
-use jangada::{Event, NodeMetrics, PendingRequests, ReadError};
+use jangada::driver::{Event, PendingRequests};
+use jangada::raw::NodeMetrics;
 use jangada_entry::ProposalId;
 use jangada_etcd::errors::ApiError;
 use jangada_etcd::methods::Method;
