@@ -1,61 +1,41 @@
-//! A counter that stays exact, although its clients retry every command whose outcome is unknown.
+//! A journal that holds each line once and in order, although the client does not wait for replies
+//! and the leader changes.
 //!
 //! `cargo run -p jangada --example exactly_once`
 
-use jangada::raw::{ApplyResult, Entry, LocalCluster, Options, Session, Sessions, StateMachine};
+use jangada::{Context, LocalCluster, Session, StateMachine};
 
-#[derive(Default)]
-struct Counter(u64);
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Journal(Vec<String>);
 
-impl StateMachine for Counter {
-    type Reply = u64;
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for _ in commands {
-            self.0 += 1;
-            results.push(ApplyResult { reply: self.0, digest: self.0 });
-        }
+impl StateMachine for Journal {
+    type Command = String;
+    type Reply = usize;
+    fn apply(&mut self, line: String, _: &Context) -> usize {
+        self.0.push(line);
+        self.0.len()
     }
 }
 
-type Failure = Box<dyn std::error::Error>;
-
-const CLIENTS: usize = 4;
-const INCREMENTS: u64 = 500;
-
-fn count() -> Result<(), Failure> {
-    let machine = |_| Sessions::new(Counter::default()).expect("it starts empty");
-    let cluster = LocalCluster::start(3, Options::default(), machine)?;
-    let clients: Vec<_> = (0..CLIENTS)
-        .map(|client| {
-            let mut handles = cluster.handles().to_vec();
-            handles.rotate_left(client % 3);
-            std::thread::spawn(move || {
-                let session = Session::open(handles).wait()?;
-                for _ in 0..INCREMENTS {
-                    session.propose(b"increment").wait()?;
-                }
-                session.close().wait()
-            })
-        })
-        .collect();
-    for client in clients {
-        client.join().expect("a client does not panic")?;
-    }
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let cluster = LocalCluster::start(3, |_| Journal::default())?;
     let session = Session::open(cluster.handles().to_vec()).wait()?;
-    let next = session.propose(b"increment").wait()?;
-    println!("{CLIENTS} clients counted to {}", next - 1);
-    assert_eq!(next - 1, CLIENTS as u64 * INCREMENTS);
-    Ok(())
-}
+    let lines: Vec<_> = (1..=2000).map(|number| format!("line {number}")).collect();
 
-fn main() -> Result<(), Failure> {
-    count()
-}
+    // Each command is sent at the call, so hundreds are in flight together.
+    let replies: Vec<_> = lines.iter().map(|line| session.propose(line.clone())).collect();
+    let leader = cluster.handles()[0].transfer_leadership(None).wait();
+    println!("leadership transferred: {leader:?}");
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn every_increment_counts_once() {
-        super::count().expect("the example runs");
+    for (number, reply) in (1..).zip(replies) {
+        assert_eq!(reply.wait()?, number);
     }
+    assert_eq!(cluster.handles()[1].read(|journal| journal.0.clone()).wait()?, lines);
+    println!("{} lines, each once and in order", lines.len());
+    Ok(session.close().wait()?)
+}
+
+#[test]
+fn every_line_is_written_once_and_in_order() {
+    main().expect("the example runs");
 }

@@ -11,11 +11,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use jangada::NodeId;
 use jangada::net::custom::MESSAGE_BYTES_MAX;
-use jangada::raw::{
-    ApplyResult, Bytes, Config, ConnectionClass, Entry, Inbox, Node, Peer, PeerTransport,
-    QueueFull, Session, Sessions, StateMachine,
+use jangada::{
+    Bytes, Config, ConnectionClass, Context, Inbox, Node, NodeId, Peer, PeerTransport, QueueFull,
+    Session, StateMachine,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{self, error::TrySendError};
@@ -137,9 +136,7 @@ async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result
             async move {
                 if request.uri().path() != DELIVER {
                     // The application's other services belong here.
-                    return Ok::<_, Infallible>(
-                        Status::unimplemented("no such method").into_http(),
-                    );
+                    return Ok::<_, Infallible>(Status::unimplemented("unknown path").into_http());
                 }
                 // gRPC puts a few bytes around each message.
                 let mut server = tonic::server::Grpc::new(ProstCodec::<(), Bytes>::default())
@@ -155,15 +152,16 @@ async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result
 // ---- three members ----
 
 /// Counts the bytes of all commands.
-struct Counter(u64);
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Counter(usize);
 
 impl StateMachine for Counter {
-    type Reply = u64;
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for command in commands {
-            self.0 += command.payload().len() as u64;
-            results.push(ApplyResult { reply: self.0, digest: self.0 });
-        }
+    type Command = String;
+    type Reply = usize;
+
+    fn apply(&mut self, text: String, _: &Context) -> usize {
+        self.0 += text.len();
+        self.0
     }
 }
 
@@ -180,18 +178,19 @@ async fn main() -> Result<(), Failure> {
     let mut nodes = Vec::new();
     for ((id, _), inbox) in members.iter().zip(inboxes) {
         let runtime = tokio::runtime::Handle::current();
-        let mut config = Config::new(*id, members.clone(), folder.path().join(id.to_string()));
-        config.transport = Some(Box::new(GrpcTransport { runtime, inbox, peers: HashMap::new() }));
-        nodes.push(Node::start(config, Sessions::new(Counter(0))?)?);
+        let config = Config::builder(*id, folder.path().join(id.to_string()))
+            .members(members.clone())
+            .transport(GrpcTransport { runtime, inbox, peers: HashMap::new() });
+        nodes.push(Node::start(config.build()?, Counter(0)).await?);
     }
     let session = Session::open(nodes.iter().map(|node| node.handle().clone())).await?;
     // Above gRPC's default limit of 4 MiB.
-    let count = session.propose(&vec![0; 5_000_000]).await?;
+    let count = session.propose("x".repeat(5_000_000)).await?;
     println!("three members have counted {count} bytes");
 
-    let leads = |node: &Node<_>| node.metrics().role == jangada::raft::RoleKind::Leader;
-    nodes.remove(nodes.iter().position(leads).unwrap_or(0)).stop()?;
-    let count = session.propose(b"and on").await?;
+    let leader = nodes.iter().position(|node| node.handle().status().is_leader);
+    nodes.remove(leader.unwrap_or(0)).stop().await?;
+    let count = session.propose("and on".to_owned()).await?;
     println!("without their leader, two members have counted {count} bytes");
     assert_eq!(count, 5_000_006);
     Ok(())

@@ -1,29 +1,29 @@
 //! A lock service with leases and fencing tokens. `locks.md` explains it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use jangada::ProposeError;
-use jangada::raw::{
-    ApplyResult, Entry, Handle, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine,
-};
+use jangada::{Context, Handle, LocalCluster, ProposeError, StateMachine};
 use serde::{Deserialize, Serialize};
 
-/// Limits the locks. Together with the size of a command, this bounds the state.
+/// Limits the locks. Together with the size of their names, this bounds the state.
 const LOCKS_MAX: usize = 10_000;
 
-/// Limits a command, and thus the name and owner that a lock stores.
-const COMMAND_BYTES_MAX: usize = 1024;
+/// Limits a lock's name and owner together.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Limits leases, because adding a huge one to the time would panic on every member.
+const LEASE_MAX: Duration = Duration::from_secs(86_400);
 
 /// A request to the lock service. Repeating a command does no harm, so clients retry without a
 /// session.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 enum Command {
     /// Takes a free lock, or renews the owner's lease. Each client has an `owner` of its own.
     Acquire {
         name: String,
         owner: String,
-        lease_ms: u64,
+        lease: Duration,
     },
     Release {
         name: String,
@@ -31,7 +31,7 @@ enum Command {
     },
 }
 
-#[derive(PartialEq, Debug, Serialize)]
+#[derive(PartialEq, Debug, Serialize, Deserialize)]
 enum Reply {
     /// The caller holds the lock. The token is greater than that of every earlier holder.
     Granted {
@@ -41,40 +41,44 @@ enum Reply {
         by: String,
     },
     Released,
-    Refused(&'static str),
+    Refused(String),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Lock {
     owner: String,
     /// The fencing token: the index of the entry that granted the lock.
     token: u64,
-    /// When the lease ends, in milliseconds of cluster time.
-    expires_ms: u64,
+    expires: SystemTime,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Locks(BTreeMap<String, Lock>);
 
-impl Locks {
-    /// Carries out a command. `index` and `now_ms` come from the log entry, so they are the same on
-    /// every member.
-    fn execute(&mut self, command: Command, index: u64, now_ms: u64) -> Reply {
+impl StateMachine for Locks {
+    type Command = Command;
+    type Reply = Reply;
+
+    /// The index and the time come from the log entry, so they are the same on every member.
+    fn apply(&mut self, command: Command, context: &Context) -> Reply {
+        let now = context.time;
         match command {
-            Command::Acquire { name, owner, lease_ms } => {
-                if self.0.len() >= LOCKS_MAX {
-                    self.0.retain(|_, lock| now_ms < lock.expires_ms);
+            Command::Acquire { name, owner, lease } => {
+                if name.len() + owner.len() > TEXT_BYTES_MAX || lease > LEASE_MAX {
+                    return Reply::Refused("the name, the owner or the lease is too long".into());
                 }
-                let token = match self.0.get(&name).filter(|lock| now_ms < lock.expires_ms) {
+                if self.0.len() >= LOCKS_MAX {
+                    self.0.retain(|_, lock| now < lock.expires);
+                }
+                let token = match self.0.get(&name).filter(|lock| now < lock.expires) {
                     Some(lock) if lock.owner == owner => lock.token,
                     Some(lock) => return Reply::Held { by: lock.owner.clone() },
                     None if self.0.len() >= LOCKS_MAX => {
-                        return Reply::Refused("too many locks; release some");
+                        return Reply::Refused("too many locks; release some".into());
                     }
-                    None => index,
+                    None => context.index.0,
                 };
-                let expires_ms = now_ms.saturating_add(lease_ms);
-                self.0.insert(name, Lock { owner, token, expires_ms });
+                self.0.insert(name, Lock { owner, token, expires: now + lease });
                 Reply::Granted { token }
             }
             Command::Release { name, token } => {
@@ -86,40 +90,6 @@ impl Locks {
             }
         }
     }
-}
-
-impl StateMachine for Locks {
-    type Reply = Reply;
-
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Reply>>) {
-        for entry in commands {
-            let (index, now_ms) = (entry.log_id().index.0, entry.header().time_ms);
-            let reply = match serde_json::from_slice(entry.payload()) {
-                Ok(command) if entry.payload().len() <= COMMAND_BYTES_MAX => {
-                    self.execute(command, index, now_ms)
-                }
-                _ => Reply::Refused("the command is invalid or too long"),
-            };
-            results.push(ApplyResult { digest: crc32c::crc32c(&json(&reply)).into(), reply });
-        }
-    }
-
-    fn snapshots(&self) -> SnapshotSupport {
-        SnapshotSupport::Whole
-    }
-
-    fn save(&self, out: &mut Vec<u8>) {
-        out.extend(json(self));
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        *self = serde_json::from_slice(state).map_err(|e| SnapshotError::Invalid(e.to_string()))?;
-        Ok(())
-    }
-}
-
-fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("JSON can express these types")
 }
 
 /// What the lock protects: a file server, or a row in a database.
@@ -146,32 +116,37 @@ type Failure = Box<dyn std::error::Error>;
 /// Proposes a command, and repeats it while its outcome is unknown.
 fn request(member: &Handle<Locks>, command: &Command) -> Result<Reply, ProposeError> {
     loop {
-        match member.propose(&json(command)).wait() {
+        match member.propose(command.clone()).wait() {
             Err(ProposeError::InDoubt) => {}
             outcome => return outcome,
         }
     }
 }
 
-/// Waits for the lock, and returns its fencing token.
-fn acquire(member: &Handle<Locks>, name: &str, owner: &str, lease_ms: u64) -> Result<u64, Failure> {
-    let command = Command::Acquire { name: name.into(), owner: owner.into(), lease_ms };
+/// The command that asks for the lock of this example.
+fn lock_for(owner: &str, lease_ms: u64) -> Command {
+    let lease = Duration::from_millis(lease_ms);
+    Command::Acquire { name: "report".into(), owner: owner.into(), lease }
+}
+
+/// Waits for a lock, and returns its fencing token.
+fn acquire(member: &Handle<Locks>, command: &Command) -> Result<u64, Failure> {
     loop {
-        match request(member, &command)? {
+        match request(member, command)? {
             Reply::Granted { token } => return Ok(token),
             Reply::Held { .. } => std::thread::sleep(Duration::from_millis(20)),
-            other => return Err(format!("cannot acquire {name}: {other:?}").into()),
+            other => return Err(format!("cannot acquire the lock: {other:?}").into()),
         }
     }
 }
 
 fn main() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(3, Options::default(), |_| Locks::default())?;
+    let cluster = LocalCluster::start(3, |_| Locks::default())?;
     let (members, mut storage) = (cluster.handles(), Storage::default());
 
-    let alice = acquire(&members[0], "report", "alice", 200)?;
+    let alice = acquire(&members[0], &lock_for("alice", 200))?;
     println!("alice holds the lock with token {alice}, and then pauses");
-    let bob = acquire(&members[1], "report", "bob", 600_000)?;
+    let bob = acquire(&members[1], &lock_for("bob", 600_000))?;
     println!("her lease has expired: bob holds the lock with token {bob}");
     storage.write(bob, "bob's report")?;
 
@@ -180,7 +155,7 @@ fn main() -> Result<(), Failure> {
     assert_eq!(storage.text, "bob's report");
 
     request(&members[0], &Command::Release { name: "report".into(), token: alice })?;
-    let carol = Command::Acquire { name: "report".into(), owner: "carol".into(), lease_ms: 200 };
+    let carol = lock_for("carol", 200);
     assert_eq!(request(&members[2], &carol)?, Reply::Held { by: "bob".into() });
     request(&members[1], &Command::Release { name: "report".into(), token: bob })?;
     assert!(matches!(request(&members[2], &carol)?, Reply::Granted { token } if token > bob));
@@ -189,6 +164,8 @@ fn main() -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use jangada::{Index, Snapshot};
+
     use super::*;
 
     #[test]
@@ -198,15 +175,17 @@ mod tests {
 
     #[test]
     fn a_renewal_keeps_the_token_and_a_snapshot_keeps_the_lease() {
-        let by =
-            |owner: &str| Command::Acquire { name: "a".into(), owner: owner.into(), lease_ms: 10 };
+        let ask = |locks: &mut Locks, owner, index, now_ms| {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
+            locks.apply(lock_for(owner, 10), &Context::new(Index(index), time))
+        };
         let mut locks = Locks::default();
-        assert_eq!(locks.execute(by("one"), 1, 0), Reply::Granted { token: 1 });
-        assert_eq!(locks.execute(by("one"), 2, 9), Reply::Granted { token: 1 });
+        assert_eq!(ask(&mut locks, "one", 1, 0), Reply::Granted { token: 1 });
+        assert_eq!(ask(&mut locks, "one", 2, 9), Reply::Granted { token: 1 });
         let (mut state, mut loaded) = (Vec::new(), Locks::default());
-        locks.save(&mut state);
-        loaded.load(&state).expect("it reads what it wrote");
-        assert_eq!(loaded.execute(by("two"), 3, 18), Reply::Held { by: "one".into() });
-        assert_eq!(loaded.execute(by("two"), 4, 19), Reply::Granted { token: 4 });
+        locks.view().write_to(&mut state).expect("it fits into memory");
+        loaded.load(&mut state.as_slice()).expect("it reads what it wrote");
+        assert_eq!(ask(&mut loaded, "two", 3, 18), Reply::Held { by: "one".into() });
+        assert_eq!(ask(&mut loaded, "two", 4, 19), Reply::Granted { token: 4 });
     }
 }

@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use jangada::NodeId;
-use jangada::raw::{
-    ApplyResult, Bytes, Config, Entry, LogStore, LogWrite, Node, Session, Sessions, StateMachine,
-};
+use jangada::{Bytes, Config, Context, LogStore, LogWrite, Node, NodeId, StateMachine};
+use serde::{Deserialize, Serialize};
 
 /// Clones share their contents, so that a log outlives its member as one on a disk would.
 #[derive(Clone, Default)]
@@ -44,51 +41,41 @@ impl LogStore for MemoryStore {
     }
 }
 
+#[derive(Clone, Serialize, Deserialize)]
 struct Counter(u64);
 
 impl StateMachine for Counter {
+    type Command = u64;
     type Reply = u64;
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for _ in commands {
-            self.0 += 1;
-            results.push(ApplyResult { reply: self.0, digest: self.0 });
-        }
+
+    fn apply(&mut self, amount: u64, _: &Context) -> u64 {
+        self.0 += amount;
+        self.0
     }
 }
 
-type Failure = Box<dyn std::error::Error>;
-
-fn count_across_a_restart(folder: &Path) -> Result<u64, Failure> {
-    let mut members = Vec::new();
-    for id in 1..=3 {
-        members.push((NodeId(id), TcpListener::bind("127.0.0.1:0")?, MemoryStore::default()));
-    }
-    let mut addresses = Vec::new();
-    for (id, listener, _) in &members {
-        addresses.push((*id, listener.local_addr()?.to_string()));
-    }
-    let mut count = 0;
-    for run in ["first", "second"] {
-        let mut nodes = Vec::new();
-        for (id, listener, store) in &members {
-            let mut config = Config::new(*id, addresses.clone(), folder.join(id.to_string()));
-            config.listeners = vec![listener.try_clone()?.into()];
-            config.log_store = Some(Box::new(store.clone()));
-            nodes.push(Node::start(config, Sessions::new(Counter(0))?)?);
-        }
-        let session = Session::open(nodes.iter().map(|node| node.handle().clone())).wait()?;
-        for _ in 0..21 {
-            count = session.propose(b"increment").wait()?;
-        }
-        println!("the {run} run has counted to {count}");
-        nodes.into_iter().try_for_each(Node::stop)?;
-    }
-    Ok(count)
-}
-
-fn main() -> Result<(), Failure> {
+fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
-    assert_eq!(count_across_a_restart(folder.path())?, 42);
+    let (mut members, mut parts) = (Vec::new(), Vec::new());
+    for id in (1..=3).map(NodeId) {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        members.push((id, listener.local_addr()?.to_string()));
+        parts.push((id, listener, MemoryStore::default()));
+    }
+    for (run, expected) in [("first", 21), ("second", 42)] {
+        let mut nodes = Vec::new();
+        for (id, listener, store) in &parts {
+            let config = Config::builder(*id, folder.path().join(id.to_string()))
+                .members(members.clone())
+                .listener(listener.try_clone()?)
+                .log_store(store.clone());
+            nodes.push(Node::start(config.build()?, Counter(0)).wait()?);
+        }
+        let count = nodes[0].handle().session().wait()?.propose(21).wait()?;
+        println!("the {run} run has counted to {count}");
+        assert_eq!(count, expected);
+        nodes.into_iter().try_for_each(|node| node.stop().wait())?;
+    }
     Ok(())
 }
 

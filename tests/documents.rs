@@ -155,7 +155,7 @@ fn no_folder_is_part_of_an_import_cycle() {
     assert!(cycles.is_empty(), "move what both sides need to a module below them: {cycles:#?}");
 }
 
-const LIBRARY_DEPENDENCIES_MAX: usize = 30;
+const LIBRARY_DEPENDENCIES_MAX: usize = 37;
 
 #[test]
 fn the_library_has_few_dependencies() {

@@ -788,6 +788,22 @@ fn a_member_whose_values_are_deleted_still_saves_a_snapshot() {
 }
 
 #[test]
+fn leadership_moves_to_the_member_with_the_highest_leader_priority() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 3).flag("heartbeat-interval", 50);
+        let mut cluster = plan.flag("election-timeout", 500).start().await;
+        let preferred = (cluster.leader().await + 1) % 3;
+        cluster.terminate(preferred).await;
+        cluster.start_with(preferred, &["--leader-priority=1"]);
+        until(async || {
+            cluster.client(preferred).put_key("key", "value").await.ok()?;
+            (cluster.leader().await == preferred).then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
 fn followers_that_cannot_append_to_deleted_logs_still_save_a_snapshot() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;

@@ -1,101 +1,69 @@
 //! Replicate any state machine with Raft.
 //!
-//! You implement a deterministic [`StateMachine`]. The members of a cluster agree on one order of
-//! its commands, and survive the loss of any minority.
+//! You write a deterministic [`StateMachine`] in your own types. The members of a cluster agree on
+//! one order of its commands, and survive the loss of any minority.
 //!
 //! ```
-//! use jangada::{Entry, LocalCluster, Options, ApplyResult, StateMachine};
+//! use jangada::{Context, LocalCluster, StateMachine};
+//! use serde::{Deserialize, Serialize};
 //!
-//! #[derive(Default)]
+//! #[derive(Clone, Default, Serialize, Deserialize)]
 //! struct Counter(u64);
 //!
 //! impl StateMachine for Counter {
+//!     type Command = u64;
 //!     type Reply = u64;
-//!     fn apply(&mut self, commands: &[Entry], outcomes: &mut Vec<ApplyResult<u64>>) {
-//!         for command in commands {
-//!             self.0 += u64::from(command.payload()[0]);
-//!             outcomes.push(ApplyResult { reply: self.0, digest: self.0 });
-//!         }
+//!
+//!     fn apply(&mut self, amount: u64, _: &Context) -> u64 {
+//!         self.0 += amount;
+//!         self.0
 //!     }
 //! }
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let cluster = LocalCluster::start(3, Options::default(), |_| Counter::default())?;
-//! assert_eq!(cluster.handles()[0].propose(&[40]).wait()?, 40);
-//! assert_eq!(cluster.handles()[2].propose(&[2]).wait()?, 42);
-//! assert_eq!(cluster.handles()[1].read(|counter| counter.0).wait()?, 42);
+//! let cluster = LocalCluster::start(3, |_| Counter::default())?;
+//! let handles = cluster.handles();
+//! assert_eq!(handles[0].propose(40).wait()?, 40);
+//! assert_eq!(handles[1].read(|counter| counter.0).wait()?, 40);
+//!
+//! // A session retries its commands, which are applied exactly once and in order.
+//! let session = handles[2].session().wait()?;
+//! let (first, second) = (session.propose(1), session.propose(1));
+//! assert_eq!((first.wait()?, second.wait()?), (41, 42));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Three ways to run it
+//! Every future works with any async runtime, or with none: `wait` blocks in place of `.await`.
 //!
-//! - [`LocalCluster`]: all members in this process, with logs in memory. [`LocalMembers`] run on
-//!   your own event loop.
-//! - [`Node`]: one member of a networked cluster, with its log on disk and its own threads.
-//! - [`open`] and [`Opened::run`]: the same member on your own event loop, which saves a thread
-//!   switch per request.
+//! # Where to look
 //!
-//! A [`Handle`] proposes and reads, with any async runtime or none ([`Proposed::wait`]). By
-//! default, the state machine has its own thread ([`Placement`]).
+//! - [`StateMachine`] is for a state in memory. Serde encodes its commands and its [`Snapshot`]s.
+//!   [`DurableStateMachine`] is for a state in redb, SQLite or other storage.
+//! - [`Node`] runs one member of a networked cluster from a [`Config`], with its log on disk.
+//!   [`LocalCluster`] runs all members in this process.
+//! - A [`Handle`] proposes, reads, writes backups and changes the members.
+//! - [`StateMachine::COMMAND_VERSION`] holds new commands back during a rolling upgrade.
+//! - The crate `jangada-sim` runs your state machine under simulated faults, and reports diverging
+//!   states and lost commands.
 //!
 //! # Guarantees
 //!
 //! - An acknowledged proposal is durable on a majority, and applied on the member that responded.
-//! - After [`ProposeError::Busy`], [`ProposeError::NoLeader`] or [`ProposeError::TooLarge`], a
-//!   proposal is never applied. After [`ProposeError::InDoubt`] or [`ProposeError::Stopped`], it
-//!   may be applied once. If *you* propose it again, it may be applied twice, unless you use a
-//!   session.
-//! - [`Handle::read`] and [`Handle::read_barrier`] are linearizable. Waiting reads share one round
-//!   of heartbeats. [`Handle::read_at`] offers weaker levels that need no quorum.
-//! - A persistent state machine stores the member's [`AppliedState`] with every batch. After a
-//!   restart, only later entries are applied.
+//! - A proposal that fails with [`ProposeError::InDoubt`] or [`ProposeError::Stopped`] may be
+//!   applied once, so proposing it again may apply it twice. After any other error it is never
+//!   applied. A [`Session`] retries safely (thesis §6.3).
+//! - [`Handle::read`] is linearizable. [`Handle::read_at`] offers weaker levels that need no
+//!   quorum.
+//! - Members compare the [`digest`] of every reply. One that differs from the majority stops
+//!   serving until a snapshot has replaced its state.
 //!
-//! # State on disk, backups and upgrades
+//! # The layers below
 //!
-//! A [`DurableStateMachine`] keeps its state in SQLite, RocksDB or its own files.
-//! [`Handle::backup`] and [`restore`] copy it into a new cluster. [`StateMachine::COMMAND_VERSION`]
-//! holds new commands back until all members are upgraded. See `docs/library/production.md`.
-//!
-//! # Exactly once
-//!
-//! [`Sessions`] wraps a state machine and stores its replies. A [`Session`] retries a command until
-//! it has the reply, and the command is applied once (thesis section 6.3).
-//!
-//! ```
-//! # use jangada::{Entry, LocalCluster, Options, ApplyResult, StateMachine};
-//! use jangada::{Session, Sessions};
-//! # #[derive(Default)]
-//! # struct Counter(u64);
-//! # impl StateMachine for Counter {
-//! #     type Reply = u64;
-//! #     fn apply(&mut self, commands: &[Entry], outcomes: &mut Vec<ApplyResult<u64>>) {
-//! #         for _ in commands {
-//! #             self.0 += 1;
-//! #             outcomes.push(ApplyResult { reply: self.0, digest: self.0 });
-//! #         }
-//! #     }
-//! # }
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let machine = |_| Sessions::new(Counter::default()).expect("it starts empty");
-//! let cluster = LocalCluster::start(3, Options::default(), machine)?;
-//! let session = Session::open(cluster.handles().to_vec()).wait()?;
-//! assert_eq!(session.propose(b"increment").wait()?, 1);
-//! assert_eq!(session.propose(b"increment").wait()?, 2);
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! # Test your state machine
-//!
-//! The crate `jangada-sim` runs clusters of your state machine with simulated faults, and reports
-//! diverging states and lost commands. See `examples/simulate_yours.rs`.
-//!
-//! # Architecture
-//!
-//! [`Member`] joins the consensus module ([`raft`]), the log ([`wal`]), the state machine and the
-//! transport ([`net`]) as a sans-I/O component, which your own runtime can run with a [`driver`].
-//! A [`Node`] also takes your own [`LogStore`] and [`PeerTransport`].
+//! An application needs only the crate's root. [`raw`] has commands as bytes, applied in batches,
+//! and takes your own log or transport. [`driver`] has the member as a sans-I/O component, which
+//! joins the consensus module ([`raft`]), the log ([`wal`]) and the transport ([`net`]), for a
+//! runtime of your own. [`replica`] has the adapter that runs a typed state machine on both.
 
 #![warn(missing_debug_implementations)]
 
@@ -110,29 +78,46 @@ mod log;
 mod machine;
 mod member;
 pub mod raw;
+pub mod replica;
+mod typed;
 
+pub use bytes::Bytes;
+pub use driver::network::{LogWrites, NodeExit};
 pub use driver::network::{Metrics, NodeError, RestoreError};
 pub use handle::ReadError;
 pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
 pub use handle::leadership::Leadership;
+pub use handle::members::{ClusterMember, MemberError, MemberRole};
+pub use handle::operation::Operation;
 pub use handle::queries::{ReadContext, ReadLevel};
 pub use handle::readers::ReaderKind;
-pub use handle::session::SessionError;
-pub use jangada_raft::{Index, NodeId, Term};
-pub use machine::durable::StorageError;
-pub use machine::sessions::{SessionId, SessionLimits};
-pub use member::{ChangeError, ProposeError, StopReason, TransferError};
-
-use driver::{MachineWork, Member, PendingRequests};
-use raw::{
-    Handle, LeaderCallStream, LeadershipWatch, LocalCluster, LocalMembers, MembershipWatch, Node,
-    Opened, Proposed, Read, ReadBarrier, Readers, Session, StateMachine, StoredReply,
+pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
+pub use jangada_net::{ConnectionClass, Peer, PeerStats, Security};
+pub use jangada_raft::RoleKind;
+pub use jangada_raft::{Index, LogId, NodeId, Term};
+pub use log::store::{LogStore, LogWrite};
+pub use machine::Placement;
+pub use machine::snapshot::View;
+pub use member::{ChangeError, ProposeError, StartError, StopReason, TransferError};
+pub use typed::config::ConfigError;
+pub use typed::config::{Config, ConfigBuilder};
+pub use typed::digest::digest;
+pub use typed::durable::{
+    Batch, Durable, DurableStateMachine, DurableView, Record, Records, StorageError,
 };
+pub use typed::handle::{Handle, LeadershipWatch, Proposed, Read, ReadBarrier, Readers};
+pub use typed::local::LocalCluster;
+pub use typed::machine::{Context, Replicated, Snapshot, StateMachine};
+pub use typed::node::Node;
+pub use typed::replica::IntoReplica;
+pub use typed::sessions::{Session, SessionError, SessionFuture, SessionId, SessionLimits};
+pub use typed::status::Status;
 
+/// Implements `Debug` without asking it of the application's types.
 macro_rules! debug_by_name {
-    ($($name:ident<$($parameter:ident $(: $bound:path)?),*>,)*) => { $(
-        impl<$($parameter $(: $bound)?),*> std::fmt::Debug for $name<$($parameter),*> {
+    ($($module:ident::$name:ident<$($parameter:ident $(: $bound:path)?),*>,)*) => { $(
+        impl<$($parameter $(: $bound)?),*> std::fmt::Debug for $module::$name<$($parameter),*> {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($name)).finish_non_exhaustive()
             }
@@ -141,28 +126,31 @@ macro_rules! debug_by_name {
 }
 
 debug_by_name! {
-    ResponseFuture<T>,
-    LeaderCallStream<M: StateMachine>,
-    Handle<M: StateMachine>,
-    LeadershipWatch<M: StateMachine>,
-    LocalCluster<M: StateMachine>,
-    LocalMembers<M: StateMachine>,
-    MachineWork<M: StateMachine>,
-    Member<M: StateMachine>,
-    MembershipWatch<M: StateMachine>,
-    Node<M: StateMachine>,
-    Opened<M: StateMachine>,
-    Proposed<M: StateMachine>,
-    Read<M: StateMachine, T>,
-    ReadBarrier<M: StateMachine>,
-    Readers<M: StateMachine, R>,
-    Session<M: StateMachine<Reply: StoredReply>>,
-    PendingRequests<M: StateMachine>,
+    crate::Handle<S: Replicated>,
+    crate::LocalCluster<S: Replicated>,
+    crate::Proposed<S: Replicated>,
+    crate::ResponseFuture<T>,
+    driver::MachineWork<M: raw::StateMachine>,
+    driver::Member<M: raw::StateMachine>,
+    driver::PendingRequests<M: raw::StateMachine>,
+    raw::Handle<M: raw::StateMachine>,
+    raw::LeaderCallStream<M: raw::StateMachine>,
+    raw::LeadershipWatch<M: raw::StateMachine>,
+    raw::LocalCluster<M: raw::StateMachine>,
+    raw::LocalMembers<M: raw::StateMachine>,
+    raw::MembershipWatch<M: raw::StateMachine>,
+    raw::Node<M: raw::StateMachine>,
+    raw::Opened<M: raw::StateMachine>,
+    raw::Proposed<M: raw::StateMachine>,
+    raw::Read<M: raw::StateMachine, T>,
+    raw::ReadBarrier<M: raw::StateMachine>,
+    raw::Readers<M: raw::StateMachine, R>,
+    replica::Replica<S: Replicated>,
 }
 
 /// The crates that a member consists of.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};
 
-/// TLS between members: see [`tls::PeerSecurity::mutual`] and [`Config::security`].
+/// TLS between members: see [`tls::PeerSecurity::mutual`] and [`ConfigBuilder::tls`].
 #[cfg(feature = "tls")]
 pub use jangada_tls as tls;

@@ -1,4 +1,36 @@
 //! The lower layer: commands as bytes, applied in batches.
+//!
+//! The crate's root is built on this layer, and suits most applications. Use this one if you encode
+//! commands yourself, if your storage engine commits in the background, or to bring your own
+//! [log](LogStore), [transport](PeerTransport) or event loop ([`open`], [`LocalMembers`]). In
+//! return, your [`StateMachine`] computes its own digests and writes its own snapshots, and there
+//! are no sessions.
+//!
+//! ```
+//! use jangada::raw::{ApplyResult, Entry, LocalCluster, Options, StateMachine};
+//!
+//! struct Length(u64);
+//!
+//! impl StateMachine for Length {
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
+//!         for command in commands {
+//!             self.0 += command.payload().len() as u64;
+//!             results.push(ApplyResult { reply: self.0, digest: self.0 });
+//!         }
+//!     }
+//! }
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = LocalCluster::start(3, Options::default(), |_| Length(0))?;
+//! assert_eq!(cluster.handles()[0].propose(b"hello").wait()?, 5);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The layers also combine: [`IntoReplica`](crate::IntoReplica) turns a typed state machine into
+//! one of this layer, and [`crate::Handle::from`] turns its [`Handle`] into a typed one.
 
 pub use crate::driver::local::{LocalCluster, LocalMembers};
 pub use crate::driver::network::{LogWrites, Node, NodeMetrics, Opened, open, restore};
@@ -7,24 +39,19 @@ pub use crate::handle::leader_calls::LeaderCallStream;
 pub use crate::handle::leadership::LeadershipWatch;
 pub use crate::handle::queries::Read;
 pub use crate::handle::readers::Readers;
-pub use crate::handle::session::{Session, SessionAnswer};
 pub use crate::handle::{Handle, Proposed, ReadBarrier};
 pub use crate::host::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
 pub use crate::host::forced::ForceError;
 pub use crate::host::record::OwnStateError;
 pub use crate::log::store::{LogStore, LogWrite};
 pub use crate::machine::applied_state::Membership;
-pub use crate::machine::durable::{Durable, DurableStateMachine};
 pub use crate::machine::saved::SavedError;
-pub use crate::machine::sessions::{
-    SessionCommand, SessionRefusal, SessionReply, Sessions, SessionsError, StoredReply,
-};
 pub use crate::machine::snapshot::{
     CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateView, StepResult,
+    SnapshotSupport, StepResult, View,
 };
 pub use crate::machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
-pub use crate::machine::{ApplyResult, Placement, StateMachine};
+pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
 pub use crate::member::metadata::Quarantine;
 pub use crate::member::{
     LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, StartError, StartupWarning,

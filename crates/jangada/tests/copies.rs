@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
 use jangada::raw::Node;
-use jangada::{NodeError, NodeId, StopReason};
+use jangada::{NodeExit, NodeId, StopReason};
 
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
@@ -32,13 +32,13 @@ fn a_member_on_an_older_image_of_its_disk_recovers_and_counts_again() {
         if is_running {
             copy(&disk, &image);
         } else {
-            nodes.pop().expect("three").stop().unwrap();
+            nodes.pop().expect("three").stop().wait().unwrap();
             copy(&disk, &image);
             nodes.push(again().unwrap());
         }
         // The leader has received the acknowledgement of some of them at least.
         (0..20).for_each(|_| propose(&nodes[2], b"forgotten"));
-        nodes.pop().expect("three").stop().unwrap();
+        nodes.pop().expect("three").stop().wait().unwrap();
 
         std::fs::remove_dir_all(&disk).unwrap();
         std::fs::rename(&image, &disk).unwrap();
@@ -46,7 +46,7 @@ fn a_member_on_an_older_image_of_its_disk_recovers_and_counts_again() {
         propose(&nodes[2], b"after");
         // Only a member that has recovered can lead.
         while nodes[0].handle().transfer_leadership(Some(NodeId(3))).wait().is_err() {}
-        nodes.remove(1).stop().unwrap();
+        nodes.remove(1).stop().wait().unwrap();
         propose(&nodes[1], b"with its acknowledgement");
         let all = ["before", "forgotten", "after", "with its acknowledgement"];
         assert_eq!(journal(&nodes[1]), all.map(str::as_bytes));
@@ -59,7 +59,7 @@ fn a_cloned_member_stops_and_the_original_continues() {
     let members = places(3);
     let mut nodes = start_all(&members, directory.path());
     propose(&nodes[2], b"before");
-    nodes.pop().expect("three").stop().unwrap();
+    nodes.pop().expect("three").stop().wait().unwrap();
     let elsewhere = tempfile::tempdir().expect("a folder");
     copy(&directory.path().join("member-3"), &elsewhere.path().join("member-3"));
     nodes.push(start(NodeId(3), &members, directory.path()).unwrap());
@@ -68,10 +68,7 @@ fn a_cloned_member_stops_and_the_original_continues() {
     let mut clone = config(NodeId(3), &members, elsewhere.path());
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
     clone.listeners = vec![listener.into()];
-    let ended = Node::start(clone, Journal::default()).and_then(Node::wait);
-    assert!(
-        matches!(ended, Err(NodeError::Ended(StopReason::ClonedDirectory { .. }))),
-        "{ended:?}"
-    );
+    let ended = Node::start(clone, Journal::default()).wait().unwrap().stopped().wait();
+    assert!(matches!(ended, NodeExit::Ended(StopReason::ClonedDirectory { .. })), "{ended:?}");
     propose(&nodes[2], b"still there");
 }

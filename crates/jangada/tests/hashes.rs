@@ -1,12 +1,14 @@
 //! The running hash, on a single member and in a cluster.
 
+use std::io::Read;
+
 use crate::single_member;
 use crate::single_member::{Harness, Observed, SELF, THREE, TWO, append, at, matched, propose};
 use jangada::driver::{Event, ReadBatch};
 use jangada::net::PeerMessage;
 use jangada::raft::{Message, PreVoteRequest, RoleKind, Term, TimeoutNow, VoteRequest};
 use jangada::raw::{
-    ApplyResult, Entry, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine,
+    ApplyResult, Entry, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine, View,
 };
 use jangada::{Index, NodeId, ProposeError, ReadError};
 
@@ -277,12 +279,14 @@ impl StateMachine for SavedSum {
         SnapshotSupport::Whole
     }
 
-    fn save(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.0.sum.to_le_bytes());
+    fn view(&self) -> View {
+        let sum = self.0.sum;
+        View::new(move |out| out.write_all(&sum.to_le_bytes()))
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let sum = state.try_into().map_err(|_| SnapshotError::Invalid("no sum".to_owned()))?;
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
+        let mut sum = [0; 8];
+        input.read_exact(&mut sum)?;
         self.0.sum = u64::from_le_bytes(sum);
         Ok(())
     }

@@ -26,6 +26,7 @@ mod membership;
 mod moved_members;
 mod network_snapshots;
 mod peer_port;
+mod priority;
 mod quarantine;
 mod sessions;
 mod snapshots;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
 use jangada::net::{MemberList, fetch_member_list};
 use jangada::raw::{Config, FEATURE_LEVEL, MemberChange, Node};
-use jangada::{ChangeError, NodeError, NodeId, ProposeError, StopReason, TransferError};
+use jangada::{ChangeError, NodeExit, NodeId, ProposeError, StopReason, TransferError};
 
 /// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ fn join(member_list: &MemberList, directory: &Path) -> Node<Journal> {
     let id = member_list.member.expect("the new member was added");
     let log = config(id, &[], directory).log_directory;
     let config = Config::join(member_list, log).expect("the new member was added");
-    Node::start(config, Journal::default()).expect("the new member starts")
+    Node::start(config, Journal::default()).wait().expect("the new member starts")
 }
 
 fn change(voters: &[(NodeId, String)]) -> MemberChange {
@@ -75,26 +75,20 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let at = nodes.iter().position(|(id, _)| *id == old).unwrap();
     let (_, removed) = nodes.remove(at);
     let handle = removed.handle().clone();
-    let ended = removed.wait();
-    assert!(
-        matches!(ended, Err(NodeError::Ended(StopReason::Removed(id))) if id == old),
-        "{ended:?}"
-    );
+    let ended = removed.stopped().wait();
+    assert!(matches!(ended, NodeExit::Removed), "{ended:?}");
     assert_eq!(handle.stop_reason(), Some(StopReason::Removed(old)));
     assert_eq!(handle.propose(b"late").wait(), Err(ProposeError::Stopped));
     let back = fourth.handle().change_members(change(&places)).wait();
     assert_eq!(back, Err(ChangeError::RemovedBefore));
 
     // Its state machine starts empty, so its peers tell it again that it was removed.
-    let again = start(old, members, directory.path()).unwrap().wait();
-    assert!(
-        matches!(again, Err(NodeError::Ended(StopReason::Removed(id))) if id == old),
-        "{again:?}"
-    );
+    let again = start(old, members, directory.path()).unwrap().stopped().wait();
+    assert!(matches!(again, NodeExit::Removed), "{again:?}");
 
     // The members find one another by their logs, even if each starts with its own address alone.
-    nodes.into_iter().for_each(|(_, node)| node.stop().unwrap());
-    fourth.stop().unwrap();
+    nodes.into_iter().for_each(|(_, node)| node.stop().wait().unwrap());
+    fourth.stop().wait().unwrap();
     let mut nodes: Vec<_> = Vec::new();
     for (id, _) in &others {
         let list: Vec<_> = places.iter().filter(|(other, _)| other == id).cloned().collect();
@@ -118,7 +112,7 @@ fn a_member_restarts_despite_a_wrong_initial_cluster_state() {
     let fourth = start(NodeId(4), &places, directory.path()).unwrap();
     until_voters(&fourth, &[1, 2, 3, 4]);
     propose(&fourth, b"with four");
-    fourth.stop().unwrap();
+    fourth.stop().wait().unwrap();
     let fourth = start(NodeId(4), &places, directory.path()).unwrap();
     propose(&fourth, b"again");
     assert_eq!(journal(&fourth), [&b"with four"[..], b"again"]);
@@ -131,17 +125,17 @@ fn a_forced_member_rejects_the_members_it_removed() {
     let places = places(3);
     let nodes = start_all(&places, directory.path());
     propose(&nodes[0], b"before");
-    nodes.into_iter().for_each(|node| node.stop().unwrap());
+    nodes.into_iter().for_each(|node| node.stop().wait().unwrap());
     let forced =
         Config { force_new_cluster: true, ..config(places[0].0, &places, directory.path()) };
-    let alone = Node::start(forced, Journal::default()).unwrap();
+    let alone = Node::start(forced, Journal::default()).wait().unwrap();
     let others = places[1..].iter().map(|(id, _)| start(*id, &places, directory.path()));
     let others: Vec<_> = others.map(|node| node.unwrap()).collect();
     propose(&alone, b"alone");
     for other in others {
-        let ended = other.wait();
-        assert!(matches!(ended, Err(NodeError::Ended(StopReason::Removed(_)))), "{ended:?}");
-        let advice = ended.expect_err("it was given up").to_string();
+        let ended = other.stopped().wait();
+        assert!(matches!(ended, NodeExit::Removed), "{ended:?}");
+        let advice = ended.to_string();
         assert!(advice.contains("KEEP this data directory"), "{advice}");
     }
     propose(&alone, b"after");
@@ -169,7 +163,7 @@ fn any_member_can_request_a_leadership_transfer() {
     handle.transfer_leadership_and_stop();
     let mut nodes = nodes.into_iter();
     let (one, two, three) = (nodes.next(), nodes.next(), nodes.next());
-    three.expect("three").wait().unwrap();
+    assert!(matches!(three.expect("three").stopped().wait(), NodeExit::Requested));
     let status = handle.status();
     assert_ne!(status.soft_state.leader, Some(NodeId(3)));
     propose(&one.expect("one"), b"after");
@@ -200,10 +194,10 @@ fn a_member_that_lost_its_data_directory_stops_and_says_what_to_do() {
     }
     let mut nodes = nodes.into_iter();
     let (one, _two, three) = (nodes.next(), nodes.next(), nodes.next());
-    three.expect("three").stop().unwrap();
+    three.expect("three").stop().wait().unwrap();
     std::fs::remove_dir_all(directory.path().join("member-3")).unwrap();
-    let wiped = start(NodeId(3), &members, directory.path()).unwrap().wait();
-    let Err(error) = wiped else { panic!("it goes on") };
+    let wiped = start(NodeId(3), &members, directory.path()).unwrap().stopped().wait();
+    let NodeExit::Ended(error) = wiped else { panic!("it goes on") };
     let sentence = error.to_string();
     assert!(sentence.contains("member remove 3") && sentence.contains("member add"), "{sentence}");
     propose(&one.expect("one"), b"after");

@@ -24,7 +24,7 @@ fn listed(nodes: &[Node<Journal>], members: &Places) {
 }
 
 fn stop(nodes: impl IntoIterator<Item = Node<Journal>>) {
-    nodes.into_iter().for_each(|node| node.stop().expect("an orderly end"));
+    nodes.into_iter().for_each(|node| node.stop().wait().expect("an orderly end"));
 }
 
 #[test]

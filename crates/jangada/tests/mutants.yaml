@@ -104,10 +104,10 @@ mutants:
   finders: [snapshot transfers]
   edits:
   - file: crates/jangada/src/member/snapshots/receiver.rs
-    before: match receiver.stage.take().expect("a complete transfer holds its stage") {
+    before: stage.inner().finish(last.index, record_bytes);
     after: |
-      match receiver.stage.take().expect("a complete transfer holds its stage") {
-          Stage::Streamed(_) => self.finished(),
+      if matches!(stage, Stage::Streamed(_)) { return self.finished(); }
+      stage.inner().finish(last.index, record_bytes);
   - file: crates/jangada/src/member/applier.rs
     before: if self.machine.snapshots() == SnapshotSupport::Streamed {
     after: if false {
@@ -119,12 +119,12 @@ mutants:
   edits:
   - file: crates/jangada/src/member/snapshots/receiver.rs
     before: |
-      stage.finish(last.index, record_bytes);
+      stage.inner().finish(last.index, record_bytes);
       let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
       self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
     after: |
       let configuration = head.applied_state.membership.configuration().clone();
-      stage.finish(last.index, record_bytes);
+      stage.inner().finish(last.index, record_bytes);
       let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
       self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
       self.input(Input::SnapshotInstalled { last, configuration });
@@ -202,42 +202,38 @@ mutants:
   seen: etcd client class of bugs
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/machine/sessions/mod.rs
-    before: Verdict::Apply => {
-    after: |
-      Verdict::Again(_) => {
-          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
-          ApplyResult { reply: SessionReply::Applied(reply), digest }
-      }
-      Verdict::Apply => {
+  - file: crates/jangada/src/typed/sessions/table.rs
+    before: Verdict::Repeated(stored) => repeated(stored),
+    after: Verdict::Repeated(_) => applied(apply(command)?),
 
 - name: command_of_an_ended_session_is_applied
   bug: A command whose session has ended is applied, perhaps a second time
   seen: LogCabin, by its design
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/machine/sessions/mod.rs
-    before: Verdict::Apply => {
+  - file: crates/jangada/src/typed/sessions/table.rs
+    before: Verdict::Refuse(refusal) => refused(refusal),
     after: |
-      Verdict::Unknown => {
-          let ApplyResult { reply, digest } = self.apply_inner(entry, command);
-          ApplyResult { reply: SessionReply::Applied(reply), digest }
-      }
-      Verdict::Apply => {
+      Verdict::Refuse(SessionRefusal::Unknown) => applied(apply(command)?),
+      Verdict::Refuse(refusal) => refused(refusal),
+
+- name: session_command_that_is_ahead_is_applied
+  bug: A command is applied although an earlier one of its session was lost or is late
+  finders: [sessions world]
+  edits:
+  - file: crates/jangada/src/typed/sessions/table.rs
+    before: Verdict::Refuse(refusal) => refused(refusal),
+    after: |
+      Verdict::Refuse(SessionRefusal::Ahead) => applied(apply(command)?),
+      Verdict::Refuse(refusal) => refused(refusal),
 
 - name: session_table_is_left_out_of_snapshots
   bug: A snapshot holds the state without the sessions
   finders: [sessions world]
   edits:
-  - file: crates/jangada/src/machine/sessions/mod.rs
-    before: self.table.encode(&mut table);
-    after: Table::new(*self.table.limits()).encode(&mut table);
-  - file: crates/jangada/src/machine/sessions/snapshot.rs
-    before: let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
-    after: |
-      let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
-      // Version and limits stay, and no session follows.
-      let table = Bytes::from([&table[..10], &[0; 4]].concat());
+  - file: crates/jangada/src/typed/sessions/table.rs
+    before: self.rows.iter().map(|(session, row)| (session.0, row.encode(&self.limits))).collect()
+    after: Vec::new()
 
 - name: busy_worker_receives_the_batch_again
   bug: A batch that a worker is still applying is given to it again

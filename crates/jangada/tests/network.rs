@@ -24,7 +24,7 @@ fn every_member_serves_and_a_restart_forgets_nothing() {
         assert_eq!(journal(node), expected);
     }
     for node in nodes {
-        node.stop().expect("an orderly end");
+        node.stop().wait().expect("an orderly end");
     }
 
     let nodes = start_all(&members, directory.path());
@@ -41,7 +41,7 @@ fn two_of_three_members_serve_and_the_third_catches_up() {
     let mut nodes = start_all(&members, directory.path());
     propose(&nodes[0], b"three");
     let gone = nodes.remove(0);
-    gone.stop().expect("an orderly end");
+    gone.stop().wait().expect("an orderly end");
     for n in 0..20 {
         propose(&nodes[n % 2], format!("two {n}").as_bytes());
     }
@@ -57,18 +57,21 @@ fn a_log_of_another_cluster_is_refused_and_left_alone() {
     let log = directory.path().join("log");
     let node =
         Node::start(Config::new(NodeId(1), members[..1].iter().cloned(), &log), Journal::default())
+            .wait()
             .expect("a single member");
     propose(&node, b"kept");
-    node.stop().expect("an orderly end");
+    node.stop().wait().expect("an orderly end");
 
     let mut other = Config::new(NodeId(1), members[..1].iter().cloned(), &log);
     other.cluster = 7;
-    let Err(error) = Node::start(other, Journal::default()) else { panic!("it must be refused") };
+    let Err(error) = Node::start(other, Journal::default()).wait() else {
+        panic!("it must be refused")
+    };
     let sentence = error.to_string();
     assert!(sentence.contains("belongs to member 1 of cluster 0"), "{sentence}");
 
     let same = Config::new(NodeId(1), members[..1].iter().cloned(), &log);
-    let node = Node::start(same, Journal::default()).expect("the log is as it was");
+    let node = Node::start(same, Journal::default()).wait().expect("the log is as it was");
     assert_eq!(journal(&node), vec![b"kept".to_vec()]);
 }
 
@@ -85,7 +88,9 @@ fn failed_starts_explain_the_reason() {
         members: vec![MemberAddress { id: NodeId(1), addresses: vec![address.clone()] }],
         ..Config::new(NodeId(1), [], directory.path().join("taken"))
     };
-    let Err(error) = Node::start(config, Journal::default()) else { panic!("the port is taken") };
+    let Err(error) = Node::start(config, Journal::default()).wait() else {
+        panic!("the port is taken")
+    };
     assert!(error.to_string().contains(&address), "{error}");
 }
 

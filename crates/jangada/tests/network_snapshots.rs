@@ -1,11 +1,12 @@
 //! Snapshots between networked members, on real files and loopback sockets.
 
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
 use jangada::NodeId;
 use jangada::raw::{
-    ApplyResult, Entry, Node, Options, SnapshotError, SnapshotSupport, StateMachine, StateView,
+    ApplyResult, Entry, Node, Options, SnapshotError, SnapshotSupport, StateMachine, View,
 };
 
 use crate::journals::{config, places, propose};
@@ -33,24 +34,21 @@ impl StateMachine for Sum {
         SnapshotSupport::Whole
     }
 
-    fn save(&self, _: &mut Vec<u8>) {
-        unreachable!("a large state is not written on the member's thread")
-    }
-
-    fn view(&self) -> Option<StateView> {
+    fn view(&self) -> View {
         let (sum, ballast) = (self.sum, self.ballast.clone());
-        Some(Box::new(move |out| {
+        View::new(move |out| {
             let thread = std::thread::current();
-            assert_eq!(thread.name(), Some("jangada-snapshot"), "the member does not wait for it");
-            out.extend_from_slice(&sum.to_le_bytes());
-            out.extend_from_slice(&ballast);
-        }))
+            assert_eq!(thread.name(), Some("jangada-save"), "the member does not wait for it");
+            out.write_all(&sum.to_le_bytes())?;
+            out.write_all(&ballast)
+        })
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let unfit = || SnapshotError::Invalid("it has no number".to_owned());
-        let (sum, ballast) = state.split_first_chunk::<8>().ok_or_else(unfit)?;
-        *self = Sum { sum: u64::from_le_bytes(*sum), ballast: Arc::new(ballast.to_vec()) };
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
+        let (mut sum, mut ballast) = ([0; 8], Vec::new());
+        input.read_exact(&mut sum)?;
+        input.read_to_end(&mut ballast)?;
+        *self = Sum { sum: u64::from_le_bytes(sum), ballast: Arc::new(ballast) };
         Ok(())
     }
 }
@@ -61,7 +59,7 @@ fn start(id: NodeId, members: &[(NodeId, String)], directory: &Path) -> Node<Sum
         Options { trailing_bytes_max: 64 << 10, save_after_bytes: 256 << 10, ..Options::default() };
     (config.log_options.segment_bytes_min, config.log_options.segment_bytes_max) =
         (64 << 10, 64 << 10);
-    Node::start(config, Sum::default()).expect("a sound disk")
+    Node::start(config, Sum::default()).wait().expect("a sound disk")
 }
 
 fn sum(node: &Node<Sum>) -> u64 {
@@ -75,7 +73,7 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot_and_all_restart_from_disk(
     let all = || members.iter().map(|(id, _)| start(*id, &members, directory.path()));
     let mut nodes: Vec<Node<Sum>> = all().collect();
     propose(&nodes[0], b"three");
-    nodes.remove(2).stop().expect("an orderly end");
+    nodes.remove(2).stop().wait().expect("an orderly end");
     // Until the logs are purged up to a saved state.
     let is_purged = |nodes: &[Node<Sum>]| {
         nodes.iter().all(|node| node.handle().status().last_purged.index.0 > 3)
@@ -89,7 +87,7 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot_and_all_restart_from_disk(
     assert_eq!(nodes[2].handle().status().snapshots_installed, 1);
     propose(&nodes[2], b"and on");
     for node in nodes {
-        node.stop().expect("an orderly end");
+        node.stop().wait().expect("an orderly end");
     }
     let nodes: Vec<Node<Sum>> = all().collect();
     for node in &nodes {

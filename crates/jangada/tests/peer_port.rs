@@ -79,7 +79,7 @@ fn a_member_keeps_its_peers_keys_with_one_copy_of_its_record_and_does_not_start_
     let (places, log) = (places(2), directory.path().join("member-1"));
     let start = |force_new_cluster| {
         let config = Config { force_new_cluster, ..config(NodeId(1), &places, directory.path()) };
-        Node::start(config, Journal::default())
+        Node::start(config, Journal::default()).wait()
     };
     let mut nodes = start_all(&places, directory.path());
     propose(&nodes[0], b"kept");
@@ -96,12 +96,12 @@ fn a_member_keeps_its_peers_keys_with_one_copy_of_its_record_and_does_not_start_
     assert!(matches!(start(true), Err(NodeError::Force(_))));
     assert!(matches!(start(false), Err(NodeError::OwnState { error: OwnStateError::Missing, .. })));
     files.iter().zip(&aside).for_each(|(file, aside)| std::fs::rename(aside, file).unwrap());
-    other.stop().unwrap();
+    other.stop().wait().unwrap();
 
     for file in &files {
         let before = own_state(&log);
         std::fs::write(file, "damaged").unwrap();
-        start(false).unwrap().stop().unwrap();
+        start(false).unwrap().stop().wait().unwrap();
         let after = own_state(&log);
         assert_eq!(
             (after.peer_keys, after.boots.count),
@@ -115,7 +115,7 @@ fn a_member_keeps_its_peers_keys_with_one_copy_of_its_record_and_does_not_start_
     }
     // The remedy that the error names.
     files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
-    start(true).unwrap().stop().unwrap();
+    start(true).unwrap().stop().wait().unwrap();
     assert_eq!(journal(&start(false).unwrap()), [b"kept".to_vec()]);
 }
 
@@ -182,14 +182,14 @@ fn a_member_without_a_quorum_rejects_a_stranger_at_an_outdated_seed() {
         config.seeds = vec![outdated.clone()];
         // A member without a quorum accepts guests after this time.
         config.transport_limits.handshake_timeout = Duration::from_secs(2);
-        Node::start(config, Journal::default()).expect("the member starts")
+        Node::start(config, Journal::default()).wait().expect("the member starts")
     };
     let nodes = [start(1), start(2)];
     while own_state(&directory.path().join("member-1")).spent_seeds.is_empty() {
         propose(&nodes[0], b"with a quorum");
     }
     let cluster = config(NodeId(1), &places, directory.path()).cluster;
-    nodes.into_iter().for_each(|node| node.stop().unwrap());
+    nodes.into_iter().for_each(|node| node.stop().wait().unwrap());
     let alone = start(1);
     alone.handle().propose(b"alone").wait().expect_err("it waits for a leader in vain");
     let key = Arc::new(PeerKey::generate());
@@ -209,7 +209,7 @@ fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
     let start = |at: usize, demand_proof| {
         let (id, _) = places[at];
         let config = Config { demand_proof, ..config(id, &places, directory.path()) };
-        Node::start(config, Journal::default()).expect("the member starts")
+        Node::start(config, Journal::default()).wait().expect("the member starts")
     };
     let until = Instant::now() + HANG;
     let serves = |node: &Node<Journal>, command: &[u8]| {
@@ -226,7 +226,7 @@ fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
     }
     for demand_proof in [false, true] {
         for at in 0..nodes.len() {
-            nodes.remove(at).stop().unwrap();
+            nodes.remove(at).stop().wait().unwrap();
             if (at, demand_proof) == (1, false) {
                 std::fs::remove_file(of_member(2, "peer-key")).unwrap();
             }

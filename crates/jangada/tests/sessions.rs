@@ -1,583 +1,131 @@
-//! Sessions, alone and in a cluster.
+//! Sessions in a replica and in a cluster. The table and the retries also have unit tests.
 
-use std::future::Future;
-use std::sync::{Arc, Mutex};
-
-use bytes::Bytes;
-use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada::raft::{LogId, Term};
-use jangada::raw::{
-    ApplyResult, Chunk, LocalCluster, Options, Session, SessionCommand, SessionRefusal,
-    SessionReply, Sessions, SessionsError, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateMachine, StepResult,
+use jangada::entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, ProposalId};
+use jangada::raft::LogId;
+use jangada::raw::{self, LocalMembers, Options};
+use jangada::replica::{Replica, SessionCommand, SessionReply};
+use jangada::{
+    Context, Handle, Index, IntoReplica, LocalCluster, NodeId, Placement, ProposeError, Session,
+    SessionError, SessionId, SessionLimits, StateMachine, Term,
 };
-use jangada::{Index, SessionError, SessionId, SessionLimits};
+use serde::{Deserialize, Serialize};
 
-/// Counts its commands. What was last stored with it outlives it.
-#[derive(Debug, Default)]
-struct Counter {
-    count: u64,
-    /// The count and the record, as stored with the last batch.
-    disk: Arc<Mutex<Option<(u64, Bytes)>>>,
+/// Lists numbers, and replies with the new length.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct List<const IS_INLINE: bool = false>(Vec<u64>);
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Push(u64),
+    Text(String),
+    OfNextVersion,
+    #[serde(skip)]
+    Unencodable,
 }
 
-impl Counter {
-    fn on(disk: &Arc<Mutex<Option<(u64, Bytes)>>>) -> Counter {
-        let count = disk.lock().expect("nothing panics").as_ref().map_or(0, |stored| stored.0);
-        Counter { count, disk: disk.clone() }
-    }
-}
+use Command::Push;
 
-impl StateMachine for Counter {
+impl<const IS_INLINE: bool> StateMachine for List<IS_INLINE> {
+    type Command = Command;
     type Reply = u64;
 
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for _ in commands {
-            self.count += 1;
-            results.push(ApplyResult { reply: self.count, digest: self.count });
-        }
+    const SESSION_LIMITS: SessionLimits =
+        SessionLimits { in_flight_max: 64, ..SessionLimits::DEFAULT };
+    const PLACEMENT: Placement = if IS_INLINE { Placement::Inline } else { Placement::Worker };
+
+    fn apply(&mut self, command: Command, _: &Context) -> u64 {
+        let Push(number) = command else { panic!("only numbers reach the log") };
+        self.0.push(number);
+        self.0.len() as u64
     }
 
-    fn recovered(&self) -> Option<Bytes> {
-        let disk = self.disk.lock().expect("nothing panics");
-        disk.as_ref().map(|(_, record)| record.clone())
-    }
-
-    fn end_batch(&mut self, _: Index, record: Bytes) {
-        *self.disk.lock().expect("nothing panics") = Some((self.count, record));
+    fn command_version(command: &Command) -> u16 {
+        if matches!(command, Command::OfNextVersion) { 2 } else { 1 }
     }
 }
 
-/// The end of a log, to which commands are applied one after the other.
-struct Applied {
-    sessions: Sessions<Counter>,
-    index: u64,
-    now_ms: u64,
+fn cluster() -> LocalCluster<List> {
+    LocalCluster::start(3, |_| List::default()).unwrap()
 }
 
-const LIMITS: SessionLimits = SessionLimits {
-    sessions_max: 3,
-    replies_max: 4,
-    session_bytes_max: 64,
-    table_bytes_max: 400,
-    timeout_ms: 1000,
-};
-
-impl Applied {
-    fn new() -> Applied {
-        let sessions = Sessions::with_limits(Counter::default(), LIMITS).unwrap();
-        Applied { sessions, index: 0, now_ms: 5_000_000 }
-    }
-
-    fn entry(&mut self, command: &SessionCommand<'_>) -> Entry {
-        self.index += 1;
-        let builder =
-            EntryBuilder::new(command.encode(), EntryType::Command, 1, 0, ProposalId::default());
-        builder.stamp(LogId { index: Index(self.index), term: Term(1) }, self.now_ms)
-    }
-
-    fn apply(&mut self, command: &SessionCommand<'_>) -> SessionReply<u64> {
-        let entry = self.entry(command);
-        let mut results = Vec::new();
-        self.sessions.apply(&[entry], &mut results);
-        results.pop().expect("one outcome for each command").reply
-    }
-
-    fn open(&mut self) -> SessionId {
-        match self.apply(&SessionCommand::Open) {
-            SessionReply::Opened(session) => session,
-            other => panic!("a session is opened by {other:?}"),
-        }
-    }
-
-    fn add(&mut self, session: SessionId, serial: u64, answered: u64) -> SessionReply<u64> {
-        self.apply(&add(session, serial, answered))
-    }
-
-    fn count(&self) -> u64 {
-        self.sessions.machine().count
-    }
+fn open(cluster: &LocalCluster<List>) -> Session<List> {
+    Session::open(cluster.handles().to_vec()).wait().expect("a healthy cluster")
 }
 
-fn add(session: SessionId, serial: u64, answered_up_to: u64) -> SessionCommand<'static> {
-    SessionCommand::Propose { session, serial, answered_up_to, command: b"add" }
-}
-
-fn refused(refusal: SessionRefusal) -> SessionReply<u64> {
-    SessionReply::Refused(refusal)
-}
-
-#[test]
-fn a_duplicate_gets_the_stored_reply_and_is_not_applied() {
-    let mut applied = Applied::new();
-    let session = applied.open();
-    assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
-    assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
-    assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
-    assert_eq!(applied.add(session, 2, 1), SessionReply::Applied(2));
-    // The client has acknowledged the first reply.
-    assert_eq!(applied.add(session, 1, 0), refused(SessionRefusal::Answered));
-    assert_eq!(applied.count(), 2);
-    // Without a session it is applied as often as it is proposed.
-    for count in [3, 4] {
-        assert_eq!(applied.apply(&SessionCommand::Plain(b"add")), SessionReply::Applied(count));
-    }
-}
-
-#[test]
-fn commands_of_one_session_may_come_in_any_order() {
-    let mut applied = Applied::new();
-    let session = applied.open();
-    assert_eq!(applied.add(session, 3, 0), SessionReply::Applied(1));
-    assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(2));
-    assert_eq!(applied.add(session, 2, 1), SessionReply::Applied(3));
-    assert_eq!(applied.add(session, 3, 1), SessionReply::Applied(1));
-}
-
-#[test]
-fn a_command_of_an_expired_session_is_refused_and_never_applied() {
-    let mut applied = Applied::new();
-    let (idle, used) = (applied.open(), applied.open());
-    assert_eq!(applied.add(idle, 1, 0), SessionReply::Applied(1));
-    applied.now_ms += LIMITS.timeout_ms - 1;
-    assert_eq!(applied.apply(&SessionCommand::KeepAlive(used)), SessionReply::KeptAlive);
-    applied.now_ms += 1;
-    // Sessions end by time, and only by the time in the log.
-    assert_eq!(applied.sessions.open_sessions(), 2);
-    assert_eq!(applied.add(idle, 2, 1), refused(SessionRefusal::Unknown));
-    assert_eq!(applied.add(idle, 1, 0), refused(SessionRefusal::Unknown));
-    assert_eq!(applied.add(used, 1, 0), SessionReply::Applied(2));
-    assert_eq!(applied.add(SessionId(999), 1, 0), refused(SessionRefusal::Unknown));
-    assert_eq!(applied.count(), 2);
-    assert_eq!(applied.apply(&SessionCommand::Close(used)), SessionReply::Closed);
-    assert_eq!(applied.add(used, 2, 1), refused(SessionRefusal::Unknown));
-    assert_eq!(applied.sessions.open_sessions(), 0);
-}
-
-#[test]
-fn the_least_recently_used_session_is_evicted() {
-    let mut applied = Applied::new();
-    let [first, second, third] = [(); 3].map(|()| applied.open());
-    assert_eq!(applied.add(first, 1, 0), SessionReply::Applied(1));
-    let fourth = applied.open();
-    assert!(!applied.sessions.is_open(second), "it was used last before the others");
-    for session in [first, third, fourth] {
-        assert!(applied.sessions.is_open(session));
-    }
-}
-
-#[test]
-fn stored_session_replies_are_bounded() {
-    let mut applied = Applied::new();
-    let session = applied.open();
-    for serial in 1..=4 {
-        assert_eq!(applied.add(session, serial, 0), SessionReply::Applied(serial));
-    }
-    assert_eq!(applied.add(session, 5, 0), refused(SessionRefusal::TooMany));
-    assert_eq!(
-        applied.add(session, 5, 1),
-        SessionReply::Applied(5),
-        "the refused one may come again"
-    );
-    let session = applied.open();
-    for serial in [4, 3, 2] {
-        assert!(matches!(applied.add(session, serial, 0), SessionReply::Applied(_)), "{serial}");
-    }
-    assert_eq!(applied.add(session, 5, 0), refused(SessionRefusal::TooMany));
-    assert!(matches!(applied.add(session, 1, 0), SessionReply::Applied(_)));
-    for _ in 0..40 {
-        let session = applied.open();
-        for serial in 1..=4 {
-            let _ = applied.add(session, serial, 0);
-        }
-        assert!(applied.sessions.open_sessions() <= LIMITS.sessions_max);
-        assert!(applied.sessions.table_bytes() <= LIMITS.table_bytes_max);
-    }
-    assert!(applied.sessions.open_sessions() > 1);
-}
-
-struct Echo(u64);
-
-impl StateMachine for Echo {
-    type Reply = Bytes;
-
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Bytes>>) {
-        for command in commands {
-            self.0 += 1;
-            results.push(ApplyResult { reply: command.payload_bytes(), digest: self.0 });
-        }
-    }
-}
-
-#[test]
-fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
-    let mut sessions = Sessions::with_limits(Echo(0), LIMITS).unwrap();
-    let mut index = 0;
-    let mut apply = |command: SessionCommand<'_>| {
-        index += 1;
-        let builder =
-            EntryBuilder::new(command.encode(), EntryType::Command, 1, 0, ProposalId::default());
-        let entry = builder.stamp(LogId { index: Index(index), term: Term(1) }, 0);
-        let mut results = Vec::new();
-        sessions.apply(&[entry], &mut results);
-        (results.pop().expect("one outcome").reply, sessions.machine().0)
-    };
-    let _ = apply(SessionCommand::Open);
-    let large = [7; 65];
-    let session = SessionId(1);
-    let command =
-        SessionCommand::Propose { session, serial: 1, answered_up_to: 0, command: &large };
-    assert_eq!(apply(command), (SessionReply::Applied(Bytes::copy_from_slice(&large)), 1));
-    assert_eq!(apply(command), (SessionReply::Refused(SessionRefusal::NotKept), 1));
-    let command = SessionCommand::Plain(b"");
-    assert_eq!(apply(command), (SessionReply::Applied(Bytes::new()), 2));
-}
-
-#[test]
-fn bytes_that_are_no_command_are_refused() {
-    let mut sessions = Sessions::new(Counter::default()).unwrap();
-    let mut buffer = EntryBuilder::buffer(1);
-    buffer.extend_from_slice(&[99]);
-    let builder = EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default());
-    let entry = builder.stamp(LogId { index: Index(1), term: Term(1) }, 0);
-    let mut results = Vec::new();
-    sessions.apply(&[entry], &mut results);
-    assert_eq!(results[0].reply, refused(SessionRefusal::Unreadable));
-    assert_eq!(sessions.machine().count, 0);
-}
-
-/// Table invariant 1.
-#[test]
-fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
-    let mut applied = Applied::new();
-    let mut random = fastrand::Rng::with_seed(7);
-    let mut entries = Vec::new();
-    let mut opened = vec![SessionId(77)];
-    for _ in 0..600 {
-        applied.now_ms += random.u64(0..120);
-        let session = opened[random.usize(opened.len().saturating_sub(4)..opened.len())];
-        let serial = random.u64(1..8);
-        let command = match random.u8(0..20) {
-            0..=2 => {
-                opened.push(SessionId(applied.index + 1));
-                SessionCommand::Open
-            }
-            5 => SessionCommand::Close(session),
-            6 => SessionCommand::KeepAlive(session),
-            7 => SessionCommand::Plain(b"add"),
-            _ => add(session, serial, random.u64(0..serial)),
-        };
-        entries.push(applied.entry(&command));
-    }
-    let run = |random: &mut fastrand::Rng, batch_max: usize| {
-        let disk = Arc::default();
-        let sessions = Sessions::with_limits(Counter::on(&disk), LIMITS);
-        let mut sessions = sessions.unwrap();
-        let mut results = Vec::new();
-        let mut rest = &entries[..];
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(random.usize(1..=batch_max.min(rest.len())));
-            sessions.apply(batch, &mut results);
-            sessions.end_batch(batch.last().expect("not empty").log_id().index, Bytes::new());
-            rest = later;
-        }
-        let stored = disk.lock().expect("nothing panics").clone();
-        (results, stored)
-    };
-    let one_by_one = run(&mut random, 1);
-    for batch_max in [7, 100, 600] {
-        assert!(run(&mut random, batch_max) == one_by_one, "batches of up to {batch_max}");
-    }
-    let applied =
-        |result: &&ApplyResult<SessionReply<u64>>| matches!(result.reply, SessionReply::Applied(_));
-    assert!(one_by_one.0.iter().filter(applied).count() > 50, "the log is worth its name");
-}
-
-/// Sessions invariant 2.
-#[test]
-fn sessions_are_recovered_with_their_state_machine() {
-    let disk = Arc::default();
-    let mut applied = Applied::new();
-    applied.sessions =
-        Sessions::with_limits(Counter::on(&disk), LIMITS).expect("nothing is stored");
-    let session = applied.open();
-    assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
-    applied.sessions.end_batch(Index(2), Bytes::from_static(b"the node's notes"));
-    assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
-    applied.sessions = Sessions::with_limits(Counter::on(&disk), LIMITS).unwrap();
-    assert_eq!(applied.sessions.recovered(), Some(Bytes::from_static(b"the node's notes")));
-    assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1), "as it was answered before");
-    assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2), "it was not applied here yet");
-    let others = SessionLimits { timeout_ms: 7, ..LIMITS };
-    let error = Sessions::with_limits(Counter::on(&disk), others).expect_err("other limits");
-    assert_eq!(error, SessionsError::Limits);
-    *disk.lock().expect("nothing panics") = Some((5, Bytes::from_static(b"as stored without")));
-    let error = Sessions::with_limits(Counter::on(&disk), LIMITS).expect_err("no sessions");
-    assert_eq!(error, SessionsError::Without);
-}
-
-/// Persists its state. A snapshot has one byte for each command, in chunks of one byte.
-#[derive(Debug, Default)]
-struct Streamed {
-    stored: Arc<Mutex<(Vec<u8>, Bytes)>>,
-}
-
-struct View {
-    state: Vec<u8>,
-    at: usize,
-    record: Bytes,
-    resumes: bool,
-}
-
-impl SnapshotReader for View {
-    fn applied_state(&self) -> Bytes {
-        self.record.clone()
-    }
-
-    fn resumes(&self) -> bool {
-        self.resumes
-    }
-
-    fn next(&mut self, _: usize) -> Result<Chunk, SnapshotError> {
-        self.at += 1;
-        Ok(Chunk {
-            bytes: Bytes::copy_from_slice(&self.state[self.at - 1..self.at]),
-            resume: Bytes::copy_from_slice(&[self.at as u8]),
-            is_last: self.at == self.state.len(),
-        })
-    }
-}
-
-struct Place {
-    staged: Vec<u8>,
-    stored: Arc<Mutex<(Vec<u8>, Bytes)>>,
-}
-
-impl SnapshotStage for Place {
-    fn push(&mut self, chunk: Bytes) {
-        self.staged.extend_from_slice(&chunk);
-    }
-
-    fn finish(&mut self, _: Index, record: Bytes) {
-        *self.stored.lock().expect("nothing panics") = (std::mem::take(&mut self.staged), record);
-    }
-
-    fn step(&mut self) -> Result<StepResult, SnapshotError> {
-        Ok(StepResult::Done)
-    }
-}
-
-impl StateMachine for Streamed {
-    type Reply = u64;
-
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for _ in commands {
-            let state = &mut self.stored.lock().expect("nothing panics").0;
-            state.push(state.len() as u8);
-            results.push(ApplyResult { reply: state.len() as u64, digest: 0 });
-        }
-    }
-
-    fn recovered(&self) -> Option<Bytes> {
-        let record = self.stored.lock().expect("nothing panics").1.clone();
-        (!record.is_empty()).then_some(record)
-    }
-
-    fn end_batch(&mut self, _: Index, record: Bytes) {
-        self.stored.lock().expect("nothing panics").1 = record;
-    }
-
-    fn snapshots(&self) -> SnapshotSupport {
-        SnapshotSupport::Streamed
-    }
-
-    fn snapshot(
-        &mut self,
-        resume: Option<&[u8]>,
-    ) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
-        let (state, record) = self.stored.lock().expect("nothing panics").clone();
-        let at = resume.map_or(0, |token| usize::from(token[0]));
-        Ok(Box::new(View { state, at, record, resumes: resume.is_some() }))
-    }
-
-    fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
-        Ok(Box::new(Place { staged: Vec::new(), stored: self.stored.clone() }))
-    }
-}
-
-fn commands(
-    sessions: &mut Sessions<Streamed>,
-    first: u64,
-    commands: &[SessionCommand<'_>],
-) -> Vec<SessionReply<u64>> {
-    let entries: Vec<_> = (first..)
-        .zip(commands)
-        .map(|(index, command)| {
-            let builder = EntryBuilder::new(
-                command.encode(),
-                EntryType::Command,
-                1,
-                0,
-                ProposalId::default(),
-            );
-            builder.stamp(LogId { index: Index(index), term: Term(1) }, 0)
-        })
-        .collect();
-    let mut results = Vec::new();
-    sessions.apply(&entries, &mut results);
-    let last = first + commands.len() as u64 - 1;
-    sessions.end_batch(Index(last), Bytes::copy_from_slice(&last.to_le_bytes()));
-    results.into_iter().map(|result| result.reply).collect()
-}
-
-/// Breaks a transfer after each number of chunks, and resumes it from a newer view.
-#[test]
-fn a_streamed_snapshot_holds_the_sessions_as_of_its_view() {
-    for breaks_after in 0..4 {
-        let mut from = Sessions::new(Streamed::default()).unwrap();
-        let mut to = Sessions::new(Streamed::default()).unwrap();
-        let session = SessionId(1);
-        let two = [SessionCommand::Open, add(session, 1, 0), add(session, 2, 0)];
-        commands(&mut from, 1, &two);
-        let mut stage = to.stage().expect("there is a place");
-        let mut view = from.snapshot(None).expect("there is a view");
-        assert!(!view.resumes());
-        let mut resume = None;
-        for _ in 0..breaks_after {
-            let chunk = view.next(100).unwrap();
-            stage.push(chunk.bytes);
-            assert_eq!(stage.step(), Ok(StepResult::Done));
-            resume = Some(chunk.resume);
-        }
-        // The transfer is broken, and more commands are applied in the meantime.
-        commands(&mut from, 4, &[add(session, 3, 1), add(session, 4, 1)]);
-        let mut view = from.snapshot(resume.as_deref()).expect("there is a view");
-        assert_eq!(view.resumes(), resume.is_some(), "after {breaks_after}");
-        loop {
-            let chunk = view.next(100).unwrap();
-            stage.push(chunk.bytes);
-            assert_eq!(stage.step(), Ok(StepResult::Done));
-            if chunk.is_last {
-                break;
-            }
-        }
-        stage.finish(Index(5), view.applied_state());
-        assert_eq!(stage.step(), Ok(StepResult::Done));
-        to.installed();
-        assert_eq!(to.recovered(), Some(Bytes::copy_from_slice(&5_u64.to_le_bytes())));
-        let again = [add(session, 2, 1), add(session, 4, 1), add(session, 5, 1)];
-        let replies = commands(&mut to, 6, &again);
-        assert_eq!(replies, [2, 4, 5].map(SessionReply::Applied), "after {breaks_after}");
-        let opened_again = Sessions::new(Streamed { stored: to.machine().stored.clone() });
-        assert!(opened_again.unwrap().is_open(session));
-    }
-}
-
-#[test]
-fn a_snapshot_without_sessions_is_refused() {
-    let mut sessions = Sessions::new(Streamed::default()).unwrap();
-    let mut stage = sessions.stage().expect("there is a place");
-    for foreign in [&b"x"[..], &[0, 1, 2], &[]] {
-        stage.push(Bytes::copy_from_slice(foreign));
-        assert!(matches!(stage.step(), Err(SnapshotError::Invalid(_))), "{foreign:?}");
-    }
-    stage.push(Bytes::from_static(&[1, 7]));
-    assert_eq!(stage.step(), Ok(StepResult::Done));
-    stage.finish(Index(3), Bytes::new());
-    assert!(matches!(stage.step(), Err(SnapshotError::Invalid(_))));
-}
-
-#[derive(Default)]
-struct Saved(u64);
-
-impl StateMachine for Saved {
-    type Reply = u64;
-
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for _ in commands {
-            self.0 += 1;
-            results.push(ApplyResult { reply: self.0, digest: self.0 });
-        }
-    }
-
-    fn snapshots(&self) -> SnapshotSupport {
-        SnapshotSupport::Whole
-    }
-
-    fn save(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.0.to_le_bytes());
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let count = state.try_into().map_err(|_| SnapshotError::Invalid("no count".into()))?;
-        self.0 = u64::from_le_bytes(count);
-        Ok(())
-    }
+fn list_of(cluster: &LocalCluster<List>) -> Vec<u64> {
+    cluster.handles()[0].read(|list| list.0.clone()).wait().expect("a healthy cluster")
 }
 
 #[test]
 fn sessions_are_saved_with_an_in_memory_state_machine() {
-    let mut from = Sessions::new(Saved(0)).unwrap();
-    let session = SessionId(1);
-    let apply = |sessions: &mut Sessions<Saved>, index, command: SessionCommand<'_>| {
+    use raw::StateMachine as _;
+
+    let apply = |replica: &mut Replica<List>, index, command: SessionCommand<'_>| {
         let builder =
             EntryBuilder::new(command.encode(), EntryType::Command, 1, 0, ProposalId::default());
         let entry = builder.stamp(LogId { index: Index(index), term: Term(1) }, 0);
         let mut results = Vec::new();
-        sessions.apply(&[entry], &mut results);
-        results.pop().expect("one outcome").reply
+        replica.apply(&[entry], &mut results);
+        results.pop().expect("one result").reply
     };
-    let _ = apply(&mut from, 1, SessionCommand::Open);
-    assert_eq!(apply(&mut from, 2, add(session, 1, 0)), SessionReply::Applied(1));
+    let (session, command) = (SessionId(1), &rmp_serde::to_vec_named(&Push(5)).unwrap());
+    let push = |serial| SessionCommand::Propose { session, serial, answered_up_to: 0, command };
+    let mut from = List(Vec::new()).into_replica().unwrap();
+    assert_eq!(apply(&mut from, 1, SessionCommand::Open), SessionReply::Opened(session));
+    assert_eq!(apply(&mut from, 2, push(1)), SessionReply::Applied(1));
     let mut saved = Vec::new();
-    from.save(&mut saved);
-    let mut to = Sessions::new(Saved(7)).unwrap();
-    for length in [0, 3, 10, saved.len() - 1] {
-        assert!(to.load(&saved[..length]).is_err(), "{length} bytes of it");
-        assert_eq!((to.machine().0, to.open_sessions()), (7, 0), "it is as it was");
+    from.view().write_to(&mut saved).unwrap();
+
+    let mut to: Replica<List> = List(vec![7]).into_replica().unwrap();
+    for length in 0..saved.len() {
+        assert!(to.load(&mut &saved[..length]).is_err(), "{length} bytes of it");
+        assert_eq!((&to.machine().0, to.sessions().open_sessions()), (&vec![7], 0));
     }
-    assert_eq!(to.load(&saved), Ok(()));
-    assert_eq!(apply(&mut to, 3, add(session, 1, 0)), SessionReply::Applied(1), "a duplicate");
-    assert_eq!(apply(&mut to, 4, add(session, 2, 0)), SessionReply::Applied(2));
-}
-
-type Cluster = LocalCluster<Sessions<Counter>>;
-
-fn cluster(options: Options) -> Cluster {
-    let machine = |_| Sessions::new(Counter::default()).unwrap();
-    LocalCluster::start(3, options, machine).unwrap()
-}
-
-fn count_of(cluster: &Cluster) -> u64 {
-    let asked = cluster.handles()[0].read(|sessions| sessions.machine().count);
-    asked.wait().expect("a healthy cluster")
+    to.load(&mut &saved[..]).unwrap();
+    assert_eq!(apply(&mut to, 3, push(1)), SessionReply::Applied(1), "a duplicate");
+    assert_eq!(apply(&mut to, 4, push(2)), SessionReply::Applied(2));
 }
 
 #[test]
 fn a_command_sent_through_every_member_is_applied_once() {
-    let cluster = cluster(Options::default());
+    let cluster = cluster();
     let handles = cluster.handles();
-    let session = Session::open(handles.to_vec()).wait().expect("a healthy cluster");
-    assert_eq!(session.propose(b"add").wait(), Ok(1));
+    let id = open(&cluster).id();
     // Like a client that loses every response, only faster.
-    let id = session.id();
-    for serial in 2..200 {
-        let asked: Vec<_> = handles
-            .iter()
-            .map(|handle| handle.propose_buffer(add(id, serial, serial - 1).encode(), 1))
-            .collect();
-        for proposed in asked {
-            assert_eq!(proposed.wait(), Ok(SessionReply::Applied(serial)));
+    for serial in 1..200 {
+        let propose = |handle: &Handle<List>| handle.propose_in_session(id, serial, Push(serial));
+        for proposed in handles.iter().map(propose).collect::<Vec<_>>() {
+            assert_eq!(proposed.wait(), Ok(serial));
         }
     }
-    assert_eq!(count_of(&cluster), 199);
+    assert_eq!(list_of(&cluster), Vec::from_iter(1..200));
+}
+
+#[test]
+fn a_remote_client_learns_that_its_serial_number_is_wrong() {
+    let cluster = cluster();
+    let handle = &cluster.handles()[1];
+    let id = handle.open_session().wait().expect("a healthy cluster");
+    let push = |serial, answered| handle.pipeline_in_session(id, serial, answered, Push(serial));
+    assert_eq!(push(2, 0).wait(), Err(SessionError::SkippedSerial));
+    assert_eq!([1, 2, 1].map(|serial| push(serial, 0).wait()), [Ok(1), Ok(2), Ok(1)]);
+    assert_eq!(handle.propose_in_session(id, 3, Push(3)).wait(), Ok(3));
+    assert_eq!(push(2, 0).wait(), Err(SessionError::StaleSerial));
+    assert_eq!(push(0, 0).wait(), Err(SessionError::StaleSerial));
+
+    let resumed = Session::resume([handle.clone()], id, 5).wait().expect("the session is open");
+    assert_eq!(resumed.propose(Push(5)).wait(), Err(SessionError::SkippedSerial));
+    assert_eq!(handle.keep_session_alive(id).wait(), Ok(()));
+    assert_eq!([(); 2].map(|()| handle.close_session(id).wait()), [Ok(()); 2]);
+    assert_eq!(push(4, 3).wait(), Err(SessionError::Expired { in_doubt: true }));
+    assert_eq!(list_of(&cluster), [1, 2, 3]);
 }
 
 #[test]
 fn a_session_retries_until_there_is_a_leader() {
     // Without a leader, commands are rejected at once, as they are until the first election.
     let options = Options { leader_wait_us: 1, ..Options::default() };
-    let cluster = cluster(options);
+    let cluster = LocalCluster::start_with(3, options, |_| <List>::default()).unwrap();
     let threads: Vec<_> = (0..3)
         .map(|first| {
             let mut handles = cluster.handles().to_vec();
@@ -585,10 +133,10 @@ fn a_session_retries_until_there_is_a_leader() {
             std::thread::spawn(move || {
                 let session = Session::open(handles).wait().unwrap();
                 let mut last = 0;
-                for _ in 0..100 {
-                    let count = session.propose(b"add").wait().unwrap();
-                    assert!(last < count, "each command is applied after the one before");
-                    last = count;
+                for number in 0..100 {
+                    let length = session.propose(Push(number)).wait().unwrap();
+                    assert!(last < length, "each command is applied after the one before");
+                    last = length;
                 }
                 session.close().wait().unwrap();
                 last
@@ -600,66 +148,121 @@ fn a_session_retries_until_there_is_a_leader() {
 }
 
 #[test]
-fn commands_beyond_the_session_window_wait() {
-    let cluster = cluster(Options::default());
-    let session = Session::open(cluster.handles().to_vec()).wait().expect("a healthy cluster");
-    let session = &session;
-    std::thread::scope(|scope| {
-        let waiting: Vec<_> =
-            (0..100).map(|_| scope.spawn(move || session.propose(b"add").wait())).collect();
-        let mut counts: Vec<_> =
-            waiting.into_iter().map(|thread| thread.join().unwrap().unwrap()).collect();
-        counts.sort_unstable();
-        assert!(counts.into_iter().eq(1..=100));
-    });
+fn pipelined_commands_keep_their_order_while_leadership_moves() {
+    let cluster = cluster();
+    let session = open(&cluster);
+    let mut replies = Vec::new();
+    for round in 0..6 {
+        replies.extend((1..=200).map(|number| session.propose(Push(200 * round + number))));
+        let to = NodeId(1 + round % 3);
+        // The transfer may fail, or find that member in the lead already.
+        let _ = cluster.handles()[0].transfer_leadership(Some(to)).wait();
+    }
+    for (place, reply) in replies.into_iter().enumerate().rev() {
+        assert_eq!(reply.wait(), Ok(place as u64 + 1));
+    }
+    assert_eq!(list_of(&cluster), Vec::from_iter(1..=1200));
+    assert!(cluster.handles()[0].status().term > Term(1), "the leader has changed");
+}
+
+#[tokio::test]
+async fn pipelined_commands_keep_their_order_when_the_leader_is_busy() {
+    let mut options = Options { held_bytes_max: 0, ..Options::default() };
+    options.limits.uncommitted_bytes_max = 1 << 10;
+    let replica = |_| <List>::default().into_replica().unwrap();
+    let members = LocalMembers::open(3, options, replica).unwrap();
+    let handle = Handle::from(members.handles()[0].clone());
+    let members = tokio::spawn(members.run());
+    let session = handle.session().await.unwrap();
+    // The members run on this thread, so they get all of these at once, and have room for a few.
+    let replies: Vec<_> = (1..=200).map(|number| session.propose(Push(number))).collect();
+    assert_eq!(handle.propose(Push(0)).await, Err(ProposeError::Busy));
+    for (length, reply) in (1..).zip(replies) {
+        assert_eq!(reply.await, Ok(length));
+    }
+    assert_eq!(handle.read(|list| list.0.clone()).await, Ok(Vec::from_iter(1..=200)));
+    handle.stop();
+    members.await.unwrap();
 }
 
 #[test]
-fn an_abandoned_command_blocks_no_other() {
-    let cluster = cluster(Options::default());
-    let session = Session::open(cluster.handles().to_vec()).wait().expect("a healthy cluster");
-    for _ in 0..100 {
-        let mut abandoned = session.propose(b"add");
-        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        let _ = std::pin::Pin::new(&mut abandoned).poll(&mut context);
+fn threads_that_share_a_session_may_exceed_its_window() {
+    let cluster = cluster();
+    let session = &open(&cluster);
+    std::thread::scope(|scope| {
+        for thread in 0..8_u64 {
+            scope.spawn(move || {
+                let propose = |number: u64| session.propose(Push(100 * thread + number));
+                let replies: Vec<_> = (0..100).map(propose).collect();
+                assert!(replies.into_iter().map(|reply| reply.wait().unwrap()).is_sorted());
+            });
+        }
+    });
+    let mut list = list_of(&cluster);
+    list.sort_unstable();
+    assert_eq!(list, Vec::from_iter(0..800));
+}
+
+/// An inline state machine may answer a proposal within its call.
+#[test]
+fn dropped_futures_neither_stall_nor_reorder_later_commands() {
+    fn check<const IS_INLINE: bool>() {
+        let cluster = LocalCluster::start(3, |_| List::<IS_INLINE>::default()).unwrap();
+        let handle = &cluster.handles()[1];
+        let session = handle.session().wait().expect("a healthy cluster");
+        let unpolled = session.propose(Push(1));
+        (2..500).for_each(|number| drop(session.propose(Push(number))));
+        assert_eq!(session.propose(Push(500)).wait(), Ok(500));
+        assert_eq!(unpolled.wait(), Ok(1));
+        assert_eq!(handle.read(|list| list.0.clone()).wait(), Ok(Vec::from_iter(1..=500)));
     }
-    let count = session.propose(b"add").wait().unwrap();
-    assert!((1..=101).contains(&count), "each was applied at most once");
+    check::<false>();
+    check::<true>();
+}
+
+#[test]
+fn a_command_that_fails_for_good_aborts_all_later_ones() {
+    let cluster = cluster();
+    let failures = [
+        (Command::Text("x".repeat(ENTRY_BYTES_MAX)), SessionError::TooLarge),
+        (Command::OfNextVersion, SessionError::UnsupportedVersion),
+        (Command::Unencodable, SessionError::Unencodable),
+    ];
+    for (length, (command, error)) in (1..).zip(failures) {
+        let session = open(&cluster);
+        let [before, failed, after] = [Push(1), command, Push(3)].map(|it| session.propose(it));
+        let aborted = Err(SessionError::Aborted { failed_serial: 2, in_doubt: false });
+        assert_eq!([after.wait(), failed.wait(), before.wait()], [aborted, Err(error), Ok(length)]);
+        assert_eq!(session.propose(Push(4)).wait(), aborted);
+        assert_eq!(session.close().wait(), Ok(()));
+    }
+    assert_eq!(list_of(&cluster), [1, 1, 1]);
 }
 
 #[test]
 fn an_ended_session_fails_as_expired() {
-    let cluster = cluster(Options::default());
-    let handles = cluster.handles().to_vec();
-    let session = Session::open(handles.clone()).wait().expect("a healthy cluster");
+    let cluster = cluster();
+    let session = open(&cluster);
     assert_eq!(session.keep_alive().wait(), Ok(()));
-    let close = SessionCommand::Close(session.id());
-    let closed = handles[1].propose_buffer(close.encode(), 1).wait();
-    assert_eq!(closed, Ok(SessionReply::Closed));
-    let expired = Err(SessionError::Expired { in_doubt: false });
-    assert_eq!(session.propose(b"add").wait(), expired);
-    assert_eq!(session.keep_alive().wait(), Err(SessionError::Expired { in_doubt: false }));
-    assert_eq!(count_of(&cluster), 0);
-    drop(cluster);
-    assert_eq!(
-        session.propose(b"add").wait(),
-        Err(SessionError::Stopped { in_doubt: false }),
-        "no command was sent"
-    );
-    let anonymous = session.with_handles([]);
-    assert_eq!(anonymous.keep_alive().wait(), Err(SessionError::Stopped { in_doubt: false }));
+    assert_eq!(cluster.handles()[1].close_session(session.id()).wait(), Ok(()));
+    let expired = SessionError::Expired { in_doubt: false };
+    for reply in [1, 2].map(|number| session.propose(Push(number))) {
+        assert_eq!(reply.wait(), Err(expired));
+    }
+    assert_eq!(session.keep_alive().wait(), Err(expired));
+    assert_eq!(session.close().wait(), Ok(()));
+    assert_eq!(list_of(&cluster), [0; 0]);
 }
 
 #[test]
-fn limits_without_room_for_a_session_are_refused() {
-    for limits in [
-        SessionLimits { sessions_max: 0, ..LIMITS },
-        SessionLimits { replies_max: 0, ..LIMITS },
-        SessionLimits { replies_max: usize::MAX, ..LIMITS },
-        SessionLimits { session_bytes_max: usize::MAX, table_bytes_max: usize::MAX, ..LIMITS },
-        SessionLimits { table_bytes_max: LIMITS.session_bytes_max, ..LIMITS },
-    ] {
-        let error = Sessions::with_limits(Counter::default(), limits).err();
-        assert_eq!(error, Some(SessionsError::InvalidLimits), "{limits:?}");
-    }
+fn a_session_without_a_running_member_fails_as_stopped() {
+    let cluster = cluster();
+    let session = open(&cluster);
+    let stopped = SessionError::Stopped { in_doubt: false };
+    session.set_handles([]);
+    assert_eq!(session.keep_alive().wait(), Err(stopped));
+    session.set_handles(cluster.handles().to_vec());
+    assert_eq!(session.propose(Push(1)).wait(), Ok(1));
+    drop(cluster);
+    assert_eq!(session.propose(Push(2)).wait(), Err(stopped), "no command was sent");
 }

@@ -1,10 +1,12 @@
 //! Snapshots end to end (§7), despite crashes and broken connections.
 
-use crate::cluster::machines::{Streamed, Whole};
+use crate::cluster::machines::{Remembers, Streamed, Whole};
 use crate::cluster::{Cluster, options};
 use crate::transfers::{catches_up, crash_points, without_purged_entries};
+use jangada::driver::SavedState;
 use jangada::raft::Index;
 use jangada::raw::Options;
+use jangada::wal::{Disk, File};
 
 #[test]
 fn a_follower_that_needs_purged_entries_catches_up_by_snapshot() {
@@ -202,7 +204,65 @@ fn a_member_with_a_slower_disk_than_the_quorum_saves_its_state_under_load() {
     let follower = cluster.leader().unwrap() % 3 + 1;
     cluster.slow_disk = Some(follower);
     cluster.propose(1000);
-    let saved =
-        jangada::driver::SavedState::load(&cluster.disks[&follower].states).expect("in memory");
+    let saved = SavedState::load(&cluster.disks[&follower].states).expect("in memory");
     assert!(saved.is_some(), "its log can be purged");
+}
+
+#[test]
+fn a_state_that_load_rejects_leaves_the_old_state_and_the_old_file() {
+    let mut cluster = without_purged_entries::<Whole>();
+    cluster.start(3).expect("its disk is sound");
+    let disks = cluster.disks[&3].clone();
+    disks.machine.lock().snapshots_to_reject = 1;
+    cluster.until("it is rejected", |_| disks.machine.lock().snapshots_to_reject == 0);
+    cluster.pass(100_000);
+    assert!(cluster.member(3).machine().rows().len() <= 3);
+    let applied = cluster.member(3).status().applied_state.applied.index;
+    let saved = SavedState::load(&disks.states).expect("in memory");
+    assert!(saved.as_ref().is_none_or(|saved| saved.applied <= applied));
+    let files = disks.states.list().expect("in memory");
+    assert_eq!(files.len(), usize::from(saved.is_some()), "the rejected file is gone: {files:?}");
+    cluster.settle();
+    assert_eq!(cluster.member(3).status().snapshots_installed, 1);
+}
+
+#[test]
+fn a_sender_replaces_its_corrupted_file_and_slow_jobs_time_no_transfer_out() {
+    let mut cluster = without_purged_entries::<Whole>();
+    let leader = cluster.leader().expect("two of three run");
+    let states = cluster.disks[&leader].states.clone();
+    let file = states.open(&states.list().expect("in memory")[0]).expect("in memory");
+    file.write_at(file.length().expect("in memory") - 1, &[b"?"]).expect("in memory");
+    cluster.state_job_us = 25_000_000;
+    cluster.start(3).expect("its disk is sound");
+    cluster.pass(150_000_000);
+    assert_eq!(cluster.member(3).status().snapshots_installed, 1);
+    assert_eq!((cluster.chunks[&3], cluster.leader()), (1, Some(leader)), "one transfer");
+    assert!(SavedState::load(&states).is_ok());
+    cluster.settle();
+}
+
+#[test]
+fn a_save_that_finds_the_disk_full_is_retried_without_further_commands() {
+    let mut cluster = Cluster::<Whole>::new(3);
+    cluster.is_full = true;
+    cluster.propose(20);
+    cluster.pass(3_000_000);
+    assert_eq!(cluster.member(1).status().machine_durable, Index(0));
+    cluster.is_full = false;
+    cluster.pass(3_000_000);
+    assert!(cluster.member(1).status().machine_durable > Index(20));
+}
+
+#[test]
+fn a_large_state_is_saved_only_after_as_many_bytes_of_entries() {
+    let mut cluster = Cluster::<Whole>::new(1);
+    cluster.state_job_us = 0;
+    let mut saves = std::collections::BTreeSet::new();
+    for _ in 0..300 {
+        cluster.propose(1);
+        saves.insert(cluster.member(1).status().machine_durable);
+    }
+    // `save_after_bytes` alone would allow one for every few commands.
+    assert!((3..30).contains(&saves.len()), "saved at {saves:?}");
 }

@@ -96,6 +96,21 @@ pub enum PeerMessage {
         /// The majority's hash.
         hash: u64,
     },
+    /// A follower that is fit to lead tells its leader its priority. It repeats this until it leads
+    /// or receives [`PeerMessage::ClaimDeclined`].
+    LeadershipClaim {
+        /// The leader's term.
+        term: Term,
+        /// The follower's priority.
+        priority: u32,
+        /// The last entry that the follower has applied.
+        applied: Index,
+    },
+    /// The leader's priority is at least as high as that of a [`PeerMessage::LeadershipClaim`].
+    ClaimDeclined {
+        /// The leader's term.
+        term: Term,
+    },
     /// An operator of this member sends a request to the leader. The response is
     /// [`PeerMessage::AdminResponse`].
     AdminRequest {
@@ -221,6 +236,8 @@ impl PeerMessage {
             PeerMessage::Raft(_)
             | PeerMessage::ReadIndexRequest { .. }
             | PeerMessage::ReadIndexResponse { .. }
+            | PeerMessage::LeadershipClaim { .. }
+            | PeerMessage::ClaimDeclined { .. }
             | PeerMessage::HashRequest { .. }
             | PeerMessage::HashResponse { .. }
             | PeerMessage::HashDiffers { .. } => ConnectionClass::Control,

@@ -29,32 +29,34 @@
 //! # Your own state machine
 //!
 //! ```
-//! use jangada::raw::{ApplyResult, Entry, StateMachine};
-//! use jangada_sim::{Plan, Simulation, SweepOptions, explore};
+//! use jangada::{Context, StateMachine};
+//! use jangada_sim::Simulation;
 //!
-//! #[derive(Default)]
+//! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
 //! impl StateMachine for Counter {
+//!     type Command = u64;
 //!     type Reply = u64;
-//!     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-//!         for _ in commands {
-//!             self.0 += 1;
-//!             results.push(ApplyResult { reply: self.0, digest: self.0 });
-//!         }
+//!
+//!     fn apply(&mut self, amount: u64, _: &Context) -> u64 {
+//!         self.0 += amount;
+//!         self.0
 //!     }
 //! }
 //!
-//! let simulation = Simulation::new("counter", Counter::default, |_, _| b"add".to_vec())
+//! Simulation::new("counter", Counter::default, |choices, _number| choices.below(10))
 //!     .check("no acknowledged command is lost", |counter, sent| {
-//!         let acknowledged = sent.acknowledged.len() as u64;
-//!         if acknowledged <= counter.0 { Ok(()) } else { Err(format!("only {}", counter.0)) }
-//!     });
-//! let plan = Plan { duration_us: 1_000_000, ..Plan::default() };
-//! let worlds: Vec<&dyn jangada_sim::Scenario> = vec![&simulation];
-//! let held = explore(&SweepOptions { plan, worlds, seeds_max: 2, ..SweepOptions::default() });
-//! assert_eq!(held.map_err(|found| found.to_string()).map(|held| held.seeds), Ok(2));
+//!         let acknowledged = sent.iter().filter(|sent| sent.reply.is_some());
+//!         let sum: u64 = acknowledged.map(|sent| sent.command).sum();
+//!         if counter.0 >= sum { Ok(()) } else { Err(format!("{} of {sum}", counter.0)) }
+//!     })
+//!     .seeds(0..1)
+//!     .test();
 //! ```
+//!
+//! [`Simulation::durable`] takes a state machine with its own storage. For one of the byte layer,
+//! implement [`Application`] and [`Clients`].
 
 pub mod application;
 pub mod bounds;
@@ -76,10 +78,11 @@ pub mod world;
 mod exit_reason;
 
 pub use application::Application;
-pub use application::files::{Simulated, open_durable};
+pub use application::calls::Calls;
 pub use bounds::Bounds;
 pub use choices::Choices;
 pub use clients::Clients;
+pub use clients::proposers::Sent;
 pub use disk::ledger::{CorruptionCounts, Ledger};
 pub use disk::sectors::SECTOR_BYTES;
 pub use disk::{DiskHandle, Moment, SimDisk, SimFile};
@@ -89,7 +92,7 @@ pub use run::explore::{Found, explore};
 pub use run::plan::{FaultPlan, Plan};
 pub use run::scenario::{Held, Scenario};
 pub use run::seed::Seed;
-pub use run::simulation::{Sent, Simulation};
+pub use run::simulation::{Simulation, TestFailure};
 pub use run::sweep::{SweepOptions, sweep};
 pub use run::{Report, Rest, run};
 pub use world::operator::OperatorActions;

@@ -67,6 +67,32 @@ fn every_seed_holds_with_random_faults() {
     }
 }
 
+#[test]
+fn every_seed_holds_with_random_leader_priorities() {
+    for seed in 0..12 {
+        let mut choices = Choices::of_seed(seed);
+        let rates = FaultRates::swarm(&mut choices, &survivable());
+        let options = WorldOptions { rates, priority_max: 3, ..WorldOptions::default() };
+        let result = run(TallyApplication, options, choices, 15_000_000, &mut TallyClients::new(6));
+        result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+    }
+}
+
+#[test]
+fn priorities_move_leadership_at_most_once_under_load_without_faults() {
+    let leaders = |seed| {
+        let options = WorldOptions { priority_max: 1_000, ..WorldOptions::default() };
+        let mut world = World::new(TallyApplication, options, Choices::of_seed(seed));
+        let mut clients = TallyClients::new(6);
+        clients.begin(&mut world);
+        while world.advance(8_000_000).unwrap_or_else(|violation| panic!("{violation}")) {
+            clients.turn(&mut world).unwrap_or_else(|violation| panic!("{violation}"));
+        }
+        world.status(NodeId(1)).expect("the member runs").leader_changes
+    };
+    assert_eq!((0..6).map(leaders).max(), Some(2));
+}
+
 /// Runs for 30 s with one fault. Returns how often it happened, and how many leaders there were.
 fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     let rates = FaultRates::none().with(fault, fault.rate_max());

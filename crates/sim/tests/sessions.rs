@@ -1,5 +1,5 @@
-//! Tests that sessions apply every number once, despite crashes, leader changes, lost responses and
-//! repeated requests.
+//! Tests that sessions apply every number once and in order, despite crashes, leader changes, lost
+//! responses and repeated requests.
 
 use jangada_sim::application::exactly_once::{ExactlyOnce, member_options};
 use jangada_sim::clients::exactly_once::ExactlyOnceClients;
@@ -10,7 +10,7 @@ use jangada_sim::{Choices, Fault, FaultCounts, FaultRates, WorldOptions, run};
 fn the_counter_is_exact_with_random_faults() {
     let first = std::env::var("JANGADA_SIM_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let seeds = std::env::var("JANGADA_SIM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(40);
-    let (mut faults, mut answered, mut expired) = (FaultCounts::default(), 0, 0);
+    let (mut faults, mut answered, mut expired, mut ahead) = (FaultCounts::default(), 0, 0, 0);
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
@@ -21,18 +21,20 @@ fn the_counter_is_exact_with_random_faults() {
         faults.add(&report.faults);
         answered += clients.answered();
         expired += clients.expired();
+        ahead += clients.ahead();
     }
     if seeds < 40 {
         return;
     }
     assert!(answered > 1_000, "{answered} numbers were answered");
     assert!(expired > 20, "{expired} sessions expired");
+    assert!(ahead > 20, "{ahead} commands overtook an earlier one");
     for fault in [Fault::ProcessKilled, Fault::PowerLost, Fault::MessageLost, Fault::Partition] {
         assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
     }
 }
 
-/// `save` and `load` take seconds while members crash, lag and elect leaders.
+/// Saving and loading take seconds while members crash, lag and elect leaders.
 #[test]
 fn the_counter_is_exact_with_slow_snapshots() {
     let first = std::env::var("JANGADA_SIM_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);

@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use jangada::raw::{ApplyResult, DurableStateMachine, Entry};
-use jangada::StorageError;
-use rusqlite::{Connection, MAIN_DB, OptionalExtension, backup::Progress};
+use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
+use rusqlite::{Connection, MAIN_DB, backup::Progress};
 
-use crate::sql;
+use crate::sql::{self, Command};
 
 const FILE: &str = "database.sqlite";
 
@@ -25,14 +24,15 @@ impl<const RELEASE: u16> Database<RELEASE> {
         // Commits do not sync: the Raft log has done that already.
         connection.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;
-             CREATE TABLE IF NOT EXISTS jangada_mark (id INTEGER PRIMARY KEY, mark BLOB)",
+             CREATE TABLE IF NOT EXISTS jangada_records (key INTEGER PRIMARY KEY, value BLOB)",
         )?;
         sql::forbid_nondeterministic_functions(&connection)?;
         Ok(Database { connection, file })
     }
 }
 
-impl<const RELEASE: u16> DurableStateMachine for Database<RELEASE> {
+impl<const RELEASE: u16> Replicated for Database<RELEASE> {
+    type Command = Command;
     /// The number of changed rows, or why the SQL has failed.
     type Reply = Result<u64, String>;
 
@@ -40,24 +40,23 @@ impl<const RELEASE: u16> DurableStateMachine for Database<RELEASE> {
     /// Each checksum reads all rows. Choose more for a large database.
     const CHECKSUM_INTERVAL: u64 = 4096;
 
-    fn mark(&self) -> Result<Option<Vec<u8>>, StorageError> {
-        let select = "SELECT mark FROM jangada_mark";
-        Ok(self.connection.query_row(select, [], |row| row.get(0)).optional()?)
+    fn command_version(command: &Command) -> u16 {
+        if command.author.is_some() { 2 } else { 1 }
+    }
+}
+
+impl<const RELEASE: u16> DurableStateMachine for Database<RELEASE> {
+    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+        let connection = &mut self.connection;
+        connection.execute_batch("BEGIN")?;
+        let records =
+            batch.apply(|command, context| sql::execute(connection, &command, context))?;
+        sql::store_records(connection, records)?;
+        Ok(connection.execute_batch("COMMIT")?)
     }
 
-    fn begin(&mut self) -> Result<(), StorageError> {
-        Ok(self.connection.execute_batch("BEGIN")?)
-    }
-
-    fn apply(&mut self, command: &Entry) -> Result<ApplyResult<Self::Reply>, StorageError> {
-        let reply = sql::execute(&mut self.connection, command)?;
-        // The text of an error may change with the version of SQLite.
-        Ok(ApplyResult { digest: *reply.as_ref().unwrap_or(&u64::MAX), reply })
-    }
-
-    fn commit(&mut self, mark: &[u8]) -> Result<(), StorageError> {
-        self.connection.execute("REPLACE INTO jangada_mark VALUES (1, ?)", [mark])?;
-        Ok(self.connection.execute_batch("COMMIT")?)
+    fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StorageError> {
+        Ok(sql::read_records(&self.connection)?)
     }
 
     /// A write that syncs the WAL, and with it all earlier commits. Unlike SQLite's own
@@ -68,8 +67,9 @@ impl<const RELEASE: u16> DurableStateMachine for Database<RELEASE> {
     }
 
     /// Copies the pages. `VACUUM INTO` could change the rowids.
-    fn checkpoint(&mut self, into: &Path) -> Result<(), StorageError> {
-        Ok(self.connection.backup(MAIN_DB, into.join(FILE), None::<fn(Progress)>)?)
+    fn view(&mut self, scratch: &Path) -> Result<DurableView, StorageError> {
+        self.connection.backup(MAIN_DB, scratch.join(FILE), None::<fn(Progress)>)?;
+        Ok(DurableView::Files)
     }
 
     fn checksum(&self, _command_version: u16) -> Result<Option<u64>, StorageError> {

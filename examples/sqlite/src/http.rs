@@ -1,20 +1,18 @@
 //! The HTTP interface of a member.
 
 use std::io::{Read, Seek};
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::str::FromStr;
 
-use jangada::net::ConfigurationTag;
-use jangada::raw::{Durable, Handle, MemberChange, Readers, SessionCommand, SessionReply, Sessions};
-use jangada::{Index, NodeId, ProposeError, ReadLevel, ReaderKind, SessionId};
+use jangada::{
+    Handle, Index, MemberRole, NodeId, ProposeError, ReadLevel, ReaderKind, Readers, SessionError,
+    SessionId,
+};
 use rusqlite::Connection;
 use tiny_http::{Method, Request, Response, ResponseBox, Server};
 
 use crate::database::Database;
-use crate::sql;
-
-/// The database, with snapshots and exactly-once commands.
-pub type Machine<const RELEASE: u16> = Sessions<Durable<Database<RELEASE>>>;
+use crate::sql::{self, Command};
 
 /// Limits the requests in progress, each of which has a thread. Further requests wait.
 const REQUESTS_MAX: usize = 32;
@@ -28,10 +26,10 @@ const SQL_BYTES_MAX: u64 = 1 << 20;
 /// Serves requests on background threads, until the process ends.
 pub fn serve<const RELEASE: u16>(
     server: Server,
-    handle: &Handle<Machine<RELEASE>>,
+    handle: &Handle<Database<RELEASE>>,
 ) -> std::io::Result<()> {
-    let open = |machine: &Machine<RELEASE>| {
-        sql::open_reader(&machine.machine().machine().file).expect("the database is open already")
+    let open = |database: &Database<RELEASE>| {
+        sql::open_reader(&database.file).expect("the database is open already")
     };
     let readers = handle.readers(ReaderKind::Live, READERS, open)?;
     let server = std::sync::Arc::new(server);
@@ -53,6 +51,17 @@ pub fn serve<const RELEASE: u16>(
 
 /// A status code, and the reason for the client.
 struct Failure(u16, String);
+
+impl From<SessionError> for Failure {
+    fn from(error: SessionError) -> Failure {
+        let status = match error {
+            SessionError::UnsupportedVersion | SessionError::SkippedSerial => 409,
+            SessionError::Expired { .. } | SessionError::StaleSerial => 410,
+            _ => 503,
+        };
+        Failure(status, error.to_string())
+    }
+}
 
 fn invalid(why: impl ToString) -> Failure {
     Failure(400, why.to_string())
@@ -82,8 +91,8 @@ impl Parameters<'_> {
 }
 
 struct Api<const RELEASE: u16> {
-    handle: Handle<Machine<RELEASE>>,
-    readers: Readers<Machine<RELEASE>, Connection>,
+    handle: Handle<Database<RELEASE>>,
+    readers: Readers<Database<RELEASE>, Connection>,
 }
 
 impl<const RELEASE: u16> Api<RELEASE> {
@@ -95,14 +104,20 @@ impl<const RELEASE: u16> Api<RELEASE> {
         }
         let (path, parameters) = request.url().split_once('?').unwrap_or((request.url(), ""));
         let parameters = Parameters(parameters);
+        let id = || parameters.require("id").map(NodeId);
         match (request.method(), path) {
             (Method::Post, "/execute") => self.execute(body, &parameters),
             (Method::Post, "/query") => self.query(body, &parameters),
-            (Method::Post, "/sessions") => self.propose(SessionCommand::Open, 1),
-            (Method::Post, "/members") => {
-                self.change_member(parameters.require("id")?, Some(parameters.require("peer")?))
+            (Method::Post, "/sessions") => {
+                Ok(text(format!("{}\n", self.handle.open_session().wait()?)))
             }
-            (Method::Delete, "/members") => self.change_member(parameters.require("id")?, None),
+            (Method::Post, "/members") => {
+                let added = self.handle.add_member(id()?, parameters.require::<String>("peer")?);
+                added.wait().map(|()| self.status()).map_err(unavailable)
+            }
+            (Method::Delete, "/members") => {
+                self.handle.remove_member(id()?).wait().map(|()| self.status()).map_err(unavailable)
+            }
             (Method::Get, "/backup") => self.backup(),
             (Method::Get, "/status") => Ok(self.status()),
             _ => Err(Failure(404, "there is no such request; README.md lists them".to_owned())),
@@ -110,29 +125,18 @@ impl<const RELEASE: u16> Api<RELEASE> {
     }
 
     fn execute(&self, sql: String, parameters: &Parameters<'_>) -> Result<ResponseBox, Failure> {
-        let (command, version) = match parameters.get::<String>("author")? {
-            Some(author) => (format!("{author}\n{sql}"), 2),
-            None => (sql, 1),
+        let command = Command { sql, author: parameters.get("author")? };
+        let reply = match parameters.get("session")?.map(SessionId) {
+            None => self.handle.propose(command).wait().map_err(|error| match error {
+                ProposeError::UnsupportedVersion => Failure(409, error.to_string()),
+                _ => unavailable(error),
+            })?,
+            Some(session) => {
+                let serial = parameters.require::<NonZeroU64>("serial")?.get();
+                self.handle.propose_in_session(session, serial, command).wait()?
+            }
         };
-        let command = command.as_bytes();
-        let Some(session) = parameters.get("session")?.map(SessionId) else {
-            return self.propose(SessionCommand::Plain(command), version);
-        };
-        // A client sends one command at a time, so it has the replies to all earlier ones.
-        let serial = parameters.require::<std::num::NonZeroU64>("serial")?.get();
-        let answered_up_to = serial - 1;
-        self.propose(SessionCommand::Propose { session, serial, answered_up_to, command }, version)
-    }
-
-    fn propose(&self, command: SessionCommand<'_>, version: u16) -> Result<ResponseBox, Failure> {
-        match self.handle.propose_buffer(command.encode(), version).wait() {
-            Ok(SessionReply::Applied(Ok(changed))) => Ok(text(format!("{changed}\n"))),
-            Ok(SessionReply::Applied(Err(error))) => Err(invalid(error)),
-            Ok(SessionReply::Opened(session)) => Ok(text(format!("{session}\n"))),
-            Ok(_) => Err(Failure(410, "the session has ended, or is past this serial".to_owned())),
-            Err(error @ ProposeError::UnsupportedVersion) => Err(Failure(409, error.to_string())),
-            Err(error) => Err(unavailable(error)),
-        }
+        Ok(text(format!("{}\n", reply.map_err(invalid)?)))
     }
 
     fn query(&self, sql: String, parameters: &Parameters<'_>) -> Result<ResponseBox, Failure> {
@@ -146,23 +150,6 @@ impl<const RELEASE: u16> Api<RELEASE> {
         rows.wait().map_err(unavailable)?.map(text)
     }
 
-    /// Adds the member with the address `peer`, or removes it if there is none.
-    fn change_member(&self, id: u64, peer: Option<String>) -> Result<ResponseBox, Failure> {
-        self.handle.read_barrier().wait().map_err(unavailable)?;
-        let (id, membership) = (NodeId(id), self.handle.membership());
-        let present = membership.configuration();
-        // A new voter is a learner until it has caught up.
-        let target = Some(&present.pending_voters).filter(|target| !target.is_empty());
-        let mut voters = target.unwrap_or(&present.voters).clone();
-        voters.retain(|voter| *voter != id);
-        voters.extend(peer.is_some().then_some(id));
-        let addresses = peer.map(|peer| (id, vec![peer])).into_iter().collect();
-        let change = MemberChange { voters, addresses, ..MemberChange::default() };
-        let changed = self.handle.change_members_if_match(ConfigurationTag::of(present), change);
-        changed.wait().map_err(unavailable)?;
-        Ok(self.status())
-    }
-
     /// Sends a backup. It goes through a file, so that a failure has a status code and a slow
     /// client holds no checkpoint.
     fn backup(&self) -> Result<ResponseBox, Failure> {
@@ -173,18 +160,18 @@ impl<const RELEASE: u16> Api<RELEASE> {
     }
 
     fn status(&self) -> ResponseBox {
-        let status = self.handle.status();
-        let voters = status.applied_state.membership.configuration().voters.iter();
+        let (status, mut members) = (self.handle.status(), self.handle.members());
+        members.retain(|member| member.role == MemberRole::Voter);
         text(format!(
-            "role {:?}\nvoters {}\napplied {}\npurged {}\ncommand_version {}\nsnapshots {}\n\
+            "leader {}\nvoters {}\napplied {}\npurged {}\ncommand_version {}\nsnapshots {}\n\
              quarantined {}\n",
-            status.soft_state.role,
-            voters.map(|id| id.0.to_string()).collect::<Vec<_>>().join(","),
-            status.applied_state.applied.index,
-            status.last_purged.index,
-            self.handle.command_version(),
+            status.is_leader,
+            members.iter().map(|member| member.id.0.to_string()).collect::<Vec<_>>().join(","),
+            status.applied,
+            status.purged,
+            status.command_version,
             status.snapshots_installed,
-            status.quarantine.is_some(),
+            status.is_quarantined,
         ))
     }
 }

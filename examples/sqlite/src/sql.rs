@@ -2,12 +2,14 @@
 
 use std::fmt::Write;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
-use jangada::raw::Entry;
+use jangada::{Context, Records, StorageError};
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, Row};
+use serde::{Deserialize, Serialize};
 
 /// Limits the result of a query, which is held in memory.
 const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -30,16 +32,21 @@ pub fn forbid_nondeterministic_functions(connection: &Connection) -> Result<(), 
     Ok(())
 }
 
+/// What a client proposes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Command {
+    pub sql: String,
+    /// Has the command recorded in the table `jangada_audit`. Needs command version 2.
+    #[serde(default)]
+    pub author: Option<String>,
+}
+
 /// Applies a command completely or not at all. The outer error is a failure of the storage.
-///
-/// A command of version 1 is SQL. One of version 2 has a line with its author first, and is
-/// recorded in the table `jangada_audit`.
-pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u64, String>, Error> {
-    let (header, text) = (command.header(), String::from_utf8_lossy(command.payload()));
-    let (author, sql) = match text.split_once('\n').filter(|_| header.version == 2) {
-        Some((author, sql)) => (Some(author), sql),
-        None => (None, &*text),
-    };
+pub fn execute(
+    connection: &mut Connection,
+    Command { sql, author }: &Command,
+    context: &Context,
+) -> Result<Result<u64, String>, StorageError> {
     // `OR ROLLBACK` would undo the earlier commands of the batch, and batches differ by member.
     if sql.to_ascii_lowercase().contains("rollback") {
         return Ok(Err("the word ROLLBACK is not allowed; a failed command is undone".to_owned()));
@@ -50,10 +57,11 @@ pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u6
     let executed = connection.execute_batch(sql);
     connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let changed = connection.total_changes() - before;
-    let record = |author| audit(connection, header.time_ms, author, sql);
-    if let Err(error) = executed.and_then(|()| author.map_or(Ok(()), record)) {
+    let time_ms = context.time.duration_since(UNIX_EPOCH)?.as_millis().try_into()?;
+    let record = |author| audit(connection, (time_ms, author, sql));
+    if let Err(error) = executed.and_then(|()| author.as_deref().map_or(Ok(()), record)) {
         if is_storage_failure(&error) {
-            return Err(error);
+            return Err(error.into());
         }
         connection.execute_batch("ROLLBACK TO command; RELEASE command")?;
         return Ok(Err(error.to_string()));
@@ -62,14 +70,31 @@ pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u6
     Ok(Ok(changed))
 }
 
-/// Records a command and its author. The first command of version 2 creates the table, and not the
-/// upgrade of a member, so the schema changes at the same entry on every member.
-fn audit(connection: &Connection, time_ms: u64, author: &str, sql: &str) -> Result<(), Error> {
+/// Records the time, author and SQL of a command. The first command of version 2 creates the table,
+/// and not the upgrade of a member, so the schema changes at the same entry on every member.
+fn audit(connection: &Connection, row: (i64, &str, &str)) -> Result<(), Error> {
     connection.execute_batch(
         "CREATE TABLE IF NOT EXISTS jangada_audit (time_ms INTEGER, author TEXT, sql TEXT)",
     )?;
-    let row = (time_ms.cast_signed(), author, sql);
     connection.execute("INSERT INTO jangada_audit VALUES (?, ?, ?)", row).map(drop)
+}
+
+/// Stores the library's records, within the transaction of their batch.
+pub fn store_records(connection: &Connection, records: Records<'_>) -> Result<(), Error> {
+    let mut replace = connection.prepare("REPLACE INTO jangada_records VALUES (?, ?)")?;
+    for record in records {
+        let key = record.key().cast_signed();
+        match record.value() {
+            Some(value) => replace.execute((key, value))?,
+            None => connection.execute("DELETE FROM jangada_records WHERE key = ?", [key])?,
+        };
+    }
+    Ok(())
+}
+
+pub fn read_records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>, Error> {
+    let mut select = connection.prepare("SELECT key, value FROM jangada_records")?;
+    select.query_map([], |row| Ok((i64::cast_unsigned(row.get(0)?), row.get(1)?)))?.collect()
 }
 
 /// Whether another member might not meet this error.
@@ -88,9 +113,9 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
     use AuthAction::*;
     let is_ours = |name: &str| name.to_ascii_lowercase().starts_with("jangada_");
     let is_allowed = match context.action {
-        // Members have different marks while they apply the same command, and different pages.
+        // Members have different records while they apply the same command, and different pages.
         Read { table_name, .. } => {
-            !["jangada_mark", "dbstat"].iter().any(|name| name.eq_ignore_ascii_case(table_name))
+            !["jangada_records", "dbstat"].iter().any(|name| name.eq_ignore_ascii_case(table_name))
         }
         CreateIndex { index_name: name, table_name }
         | CreateTrigger { trigger_name: name, table_name } => {
@@ -133,7 +158,8 @@ pub fn query(connection: &Connection, sql: &str) -> Result<String, Box<dyn std::
 
 /// Adds the checksums of all rows and definitions, so that their order does not matter.
 pub fn checksum(connection: &Connection) -> Result<u64, Error> {
-    let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name != 'jangada_mark'";
+    let tables =
+        "SELECT name FROM sqlite_schema WHERE type = 'table' AND name <> 'jangada_records'";
     let mut selects = vec!["SELECT name, sql FROM sqlite_schema".to_owned()];
     for name in connection.prepare(tables)?.query_map([], |row| row.get::<_, String>(0))? {
         selects.push(format!("SELECT * FROM \"{}\"", name?.replace('"', "\"\"")));

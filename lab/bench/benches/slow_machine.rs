@@ -123,7 +123,9 @@ fn start(placement: Placement, directory: &std::path::Path) -> Vec<Node<Counter>
         .map(|(id, listener)| (NodeId(id), listener.local_addr().expect("bound").to_string()));
     let start = |(id, _): &(NodeId, String)| {
         let config = Config::new(*id, members.clone(), directory.join(id.to_string()));
-        Node::start(config, Counter { id: *id, placement, count: 0 }).expect("the member starts")
+        Node::start(config, Counter { id: *id, placement, count: 0 })
+            .wait()
+            .expect("the member starts")
     };
     members.iter().map(start).collect()
 }

@@ -80,6 +80,8 @@ fn bounded(message: &PeerMessage) {
             Message::VoteResponse(response) => response.term.0 <= NUMBER_MAX,
             Message::TimeoutNow(request) => request.term.0 <= NUMBER_MAX,
         },
+        PeerMessage::LeadershipClaim { term, applied, .. } => term.0.max(applied.0) <= NUMBER_MAX,
+        PeerMessage::ClaimDeclined { term } => term.0 <= NUMBER_MAX,
         PeerMessage::HashRequest { index }
         | PeerMessage::HashResponse { index, .. }
         | PeerMessage::HashDiffers { index, .. } => index.0 <= NUMBER_MAX,
@@ -149,7 +151,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
 /// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
-    match input.byte() % 18 {
+    match input.byte() % 20 {
         0 => {
             let (term, last) = (Term(input.small()), log_id(input));
             raft(Message::PreVoteRequest(PreVoteRequest { term, last }))
@@ -206,6 +208,12 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
         14 => PeerMessage::HashRequest { index: Index(input.small()) },
         15 => PeerMessage::HashResponse { index: Index(input.small()), hash: input.number() },
         16 => PeerMessage::HashDiffers { index: Index(input.small()), hash: input.number() },
+        18 => PeerMessage::LeadershipClaim {
+            term: Term(input.small()),
+            priority: u32::from(input.byte()),
+            applied: Index(input.small()),
+        },
+        19 => PeerMessage::ClaimDeclined { term: Term(input.small()) },
         _ => {
             let (first, last) = (log_id(input), Index(input.small()));
             PeerMessage::EntriesRequest { first, last }

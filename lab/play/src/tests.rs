@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
-use jangada::raw::{ApplyResult, Entry, StateMachine};
+use jangada::{Context, Snapshot, StateMachine, View};
 use jangada_raft::{Input, LogId, Message, Output, Term, Timer};
 use jangada_sim::run::scenario::SCENARIOS;
 use jangada_sim::sandbox::Sandbox;
@@ -372,14 +372,23 @@ fn the_recording_of_a_failed_seed_ends_with_its_violation() {
     struct Nothing;
 
     impl StateMachine for Nothing {
+        type Command = u8;
         type Reply = ();
 
-        fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<()>>) {
-            results.extend(commands.iter().map(|_| ApplyResult { reply: (), digest: 0 }));
+        fn apply(&mut self, _: u8, _: &Context) {}
+    }
+
+    impl Snapshot for Nothing {
+        fn view(&self) -> View {
+            View::new(|_| Ok(()))
+        }
+
+        fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+            Ok(())
         }
     }
 
-    let world = jangada_sim::Simulation::new("nothing", Nothing::default, |_, _| vec![7])
+    let world = jangada_sim::Simulation::new("nothing", Nothing::default, |_, _| 7)
         .check("the check of this test", |_, _| Err("it always fails".to_owned()));
     let recording = record_seed("", &world, &Plan { duration_us: 500_000, ..Plan::default() });
     let last = &recording.frames.back().expect("there are frames").reasons[0];

@@ -9,7 +9,7 @@ use jangada_raft::{Configuration, Index, NodeId, SoftState};
 use super::Driver;
 use crate::handle::ReadError;
 use crate::machine::StateMachine;
-use crate::machine::saved::UnsavedState;
+use crate::machine::saved::jobs::StateJob;
 use crate::member::metadata::Quarantine;
 use crate::member::{
     ChangeError, Effect, LeaderCall, LeaderCallError, LogBatch, LogPurge, LogRead, Peers,
@@ -58,8 +58,8 @@ pub trait Io {
     fn repair(&mut self, command: RepairCommand);
     /// Works on a snapshot: [`Effect::SnapshotWork`].
     fn work(&mut self, work: SnapshotWork);
-    /// Serialises and saves a state: [`Effect::SaveState`].
-    fn save(&mut self, state: UnsavedState);
+    /// Works on the files of saved states: [`Effect::StateJob`].
+    fn state_job(&mut self, job: StateJob);
     /// Sends to a peer, with the next [`Io::flush`] at the latest: [`Effect::Send`].
     fn send(&mut self, to: NodeId, message: PeerMessage);
     /// Passes buffered messages to the operating system. The driver calls it before the member

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use jangada_entry::CONFIGURATION_MEMBERS_MAX;
 use jangada_net::PeerMessage;
 use jangada_raft::{Configuration, HardState, LogId, LogIdRange, NodeId, RoleKind};
+use jangada_wal::MemoryDisk;
 
 use crate::driver::Io;
 use crate::driver::clock::Clock;
@@ -23,8 +24,9 @@ use crate::driver::serving::ServingDriver;
 use crate::handle::{CallerRuns, Handle, Inbox, Unpark, lock};
 use crate::log::{Log, MemoryLog};
 use crate::machine::StateMachine;
-use crate::machine::saved::{StateSaved, UnsavedState};
+use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::snapshot::StepResult;
+use crate::machine::versions::Versions;
 use crate::member::{
     Event, LogBatch, LogPurge, LogRead, Member, MemberStart, Now, Options, PeerRejection, Peers,
     RepairCommand, SnapshotWork, StartError,
@@ -143,7 +145,7 @@ impl<M: StateMachine> LocalMembers<M> {
                 log: LogIdRange::empty(LogId::default()),
                 time_ms: 0,
                 metadata: bytes::Bytes::new(),
-                level: crate::raw::Versions::of::<M>().encode(),
+                level: Versions::of::<M>().encode(),
                 options,
                 seed: id.0,
                 configurations: Vec::new(),
@@ -155,12 +157,12 @@ impl<M: StateMachine> LocalMembers<M> {
             let (mut driver, handle) = ServingDriver::new(id.0, 0, member);
             workers.extend(driver.start_worker().expect("the host can start a thread"));
             for peer in ids.iter().filter(|peer| *peer != id) {
-                let (incarnation, level) = (peer.0, crate::raw::Versions::of::<M>().encode());
+                let (incarnation, level) = (peer.0, Versions::of::<M>().encode());
                 driver.push(Event::HandshakeCompleted { peer: *peer, incarnation, level });
                 driver.push(Event::PeerUp(*peer));
             }
-            let (log, works, own) = Default::default();
-            nodes.push(LocalNode { driver, log, works, own, next_us: 0 });
+            let (log, states, works, own) = Default::default();
+            nodes.push(LocalNode { driver, log, states, works, own, next_us: 0 });
             handles.push(handle);
         }
         let cluster = Cluster {
@@ -270,6 +272,8 @@ impl<M: StateMachine> Lender<M> {
 struct LocalNode<M: StateMachine> {
     driver: ServingDriver<M>,
     log: MemoryLog,
+    /// Holds a snapshot while it is sent or received.
+    states: MemoryDisk,
     /// The snapshot work in progress, each piece with the time at which it continues
     /// (microseconds).
     works: VecDeque<(u64, SnapshotWork)>,
@@ -298,8 +302,8 @@ impl<M: StateMachine> LocalNode<M> {
         }
         self.work(now.monotonic_us);
         let id = self.id();
-        let LocalNode { driver, log, works, own, .. } = self;
-        let answered = driver.step(now, &mut Memory { id, log, works, own, sent });
+        let LocalNode { driver, log, states, works, own, .. } = self;
+        let answered = driver.step(now, &mut Memory { id, log, states, works, own, sent });
         own.drain(..).for_each(|event| driver.push(event));
         self.update_next_step();
         if answered { Round::Answered } else { Round::Progressed }
@@ -338,6 +342,7 @@ type Envelope = (NodeId, Event);
 struct Memory<'a> {
     id: NodeId,
     log: &'a mut MemoryLog,
+    states: &'a mut MemoryDisk,
     works: &'a mut VecDeque<(u64, SnapshotWork)>,
     own: &'a mut Vec<Event>,
     sent: &'a mut Vec<Envelope>,
@@ -369,9 +374,16 @@ impl Io for Memory<'_> {
         self.works.push_back((0, work));
     }
 
-    /// No member restarts here, so nothing is written.
-    fn save(&mut self, state: UnsavedState) {
-        self.own.push(Event::StateSaved(StateSaved { applied: state.applied, bytes: 0 }));
+    /// No member restarts here, so a state is written only to replace a wrong one on a peer. That
+    /// file lasts until the next save is due.
+    fn state_job(&mut self, job: StateJob) {
+        let result = match job {
+            StateJob::Save(state) if !state.is_awaited => StateJobResult::Skipped(state.applied),
+            StateJob::Save(_) => job.run(&MemoryDisk::new()).expect(NO_DISK),
+            StateJob::Install(_) => job.run(&std::mem::take(self.states)).expect(NO_DISK),
+            StateJob::Stage | StateJob::Discard => job.run(&*self.states).expect(NO_DISK),
+        };
+        self.own.push(Event::StateJobDone(result));
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {

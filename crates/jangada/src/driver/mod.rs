@@ -13,6 +13,7 @@ pub(crate) mod pending_requests;
 mod serving;
 mod worker;
 
+// The typed layer imports this module, so `Replica` and the sessions are in `jangada::replica`.
 pub use io::{Io, Process, Response};
 
 pub use crate::driver::pending_requests::PendingRequests;
@@ -20,8 +21,9 @@ pub use crate::log::{Log, MemoryLog, last_time_ms};
 pub use crate::machine::applied_state::{
     AppliedState, MetadataError, PeerIncarnations, REMOVED_MAX,
 };
-pub use crate::machine::saved::{SavedState, StateSaved, UnsavedState};
-pub use crate::machine::snapshot::WholeState;
+pub use crate::machine::saved::SavedState;
+pub use crate::machine::saved::jobs::{StateJob, StateJobResult, UnsavedState};
+pub use crate::machine::saved::transfer::StateStage;
 pub use crate::member::metadata::MemberMetadata;
 pub use crate::member::{
     Bound, Effect, Event, LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member,
@@ -44,7 +46,6 @@ pub mod runtime {
 
 use crate::handle::ReadError;
 use crate::machine::StateMachine;
-use crate::member::{Effect, Event, Member, Now};
 
 /// A member with the events that wait for its next step.
 pub struct Driver<M: StateMachine> {
@@ -130,7 +131,7 @@ fn carry_out<M: StateMachine>(
             Effect::Purge(purge) => process.io().purge(purge),
             Effect::Repair(command) => process.io().repair(command),
             Effect::SnapshotWork(work) => process.io().work(work),
-            Effect::SaveState(state) => process.io().save(state),
+            Effect::StateJob(job) => process.io().state_job(job),
             Effect::Send { to, message } => process.io().send(to, message),
             Effect::Peers(peers) => process.io().peers(peers),
             Effect::RaiseBootCount(boots) => process.io().raise_boot_count(boots),

@@ -153,6 +153,13 @@ impl<M: StateMachine> Handle<M> {
         self.begin_leaving(Event::LeaveLeadership);
     }
 
+    /// Announces that this member will stop soon, so that its
+    /// [priority](crate::raw::Options::priority) no longer draws leadership to it. A leader also
+    /// begins a transfer. The member keeps serving until it is stopped.
+    pub fn prepare_to_stop(&self) {
+        self.shared().push(Event::LeaveLeadership);
+    }
+
     /// The membership as of the last applied entry.
     #[must_use]
     pub fn membership(&self) -> Arc<Membership> {

@@ -31,7 +31,7 @@ use crate::handle::{Handle, ReadError};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
-use crate::member::{Event, ViewRequest};
+use crate::member::{BackupSource, Event, ViewRequest};
 
 const MAGIC: [u8; 8] = *b"jngbckup";
 const VERSION: u16 = 1;
@@ -109,7 +109,7 @@ impl<M: StateMachine> Handle<M> {
             responder.answer(Err(error));
             response
         };
-        // Each backup costs a thread and a copy of the state.
+        // Each backup costs a thread and a view of the state.
         if self.shared().is_backing_up.swap(true, Ordering::AcqRel) {
             return failed(BackupError::Busy);
         }
@@ -138,22 +138,67 @@ impl<M: StateMachine> Handle<M> {
         self.shared().push_unless_stopped(Event::View(request));
         let (support, view) = response.recv().map_err(|_| BackupError::Read(ReadError::Stopped))?;
         let kind = kind_of(support).ok_or(BackupError::Unsupported)?;
-        let mut view = view.map_err(BackupError::Snapshot)?;
-        let record = view.applied_state();
+        let source = view.map_err(BackupError::Snapshot)?;
+        let record = match &source {
+            BackupSource::Streamed(reader) => reader.applied_state(),
+            BackupSource::Whole(record, _) => record.clone(),
+        };
         let state = AppliedState::decode(&record).expect("a snapshot has the stored applied state");
         let mut stream = Stream { inner: to, bytes: 0, crc: 0 };
         let header = [&MAGIC[..], &VERSION.to_le_bytes(), &[kind]].concat();
         stream.write(&header).map_err(BackupError::Io)?;
         stream.write_part(&Part { content: record, is_last: false }).map_err(BackupError::Io)?;
-        loop {
-            let chunk = view.next(CHUNK_BYTES).map_err(BackupError::Snapshot)?;
-            let part = Part { content: chunk.bytes, is_last: chunk.is_last };
-            stream.write_part(&part).map_err(BackupError::Io)?;
-            if part.is_last {
-                stream.inner.flush().map_err(BackupError::Io)?;
-                return Ok(stream.summary(&state));
+        match source {
+            BackupSource::Streamed(mut reader) => loop {
+                let chunk = reader.next(CHUNK_BYTES).map_err(BackupError::Snapshot)?;
+                let part = Part { content: chunk.bytes, is_last: chunk.is_last };
+                stream.write_part(&part).map_err(BackupError::Io)?;
+                if part.is_last {
+                    break;
+                }
+            },
+            BackupSource::Whole(_, view) => {
+                let mut parts = PartWriter { stream: &mut stream, part: Vec::new(), failed: false };
+                let written = view.write_to(&mut parts).and_then(|()| parts.end_part(true));
+                written.map_err(BackupError::Io)?;
             }
         }
+        stream.inner.flush().map_err(BackupError::Io)?;
+        Ok(stream.summary(&state))
+    }
+}
+
+/// Cuts what a view writes into parts of [`CHUNK_BYTES`].
+struct PartWriter<'a, W> {
+    stream: &'a mut Stream<W>,
+    part: Vec<u8>,
+    /// Whether a part was lost. The backup then fails even if the view ignores the error.
+    failed: bool,
+}
+
+impl<W: Write> PartWriter<'_, W> {
+    fn end_part(&mut self, is_last: bool) -> io::Result<()> {
+        if self.failed {
+            return Err(io::Error::other("an earlier write has failed"));
+        }
+        let content = std::mem::take(&mut self.part).into();
+        self.stream.write_part(&Part { content, is_last }).inspect_err(|_| self.failed = true)
+    }
+}
+
+impl<W: Write> Write for PartWriter<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.part.len() == CHUNK_BYTES {
+            self.end_part(false)?;
+        }
+        let count = bytes.len().min(CHUNK_BYTES - self.part.len());
+        self.part.extend_from_slice(&bytes[..count]);
+        Ok(count)
+    }
+
+    /// Does nothing, because a backup is of no use before its last part.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -10,9 +10,10 @@ pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod leader_calls;
 pub(crate) mod leadership;
+pub(crate) mod members;
+pub(crate) mod operation;
 pub(crate) mod queries;
 pub(crate) mod readers;
-pub(crate) mod session;
 mod spans;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -667,6 +668,14 @@ impl<M: StateMachine> Shared<M> {
         }
         wake.drain(..).for_each(Waker::wake);
         answers.wakers = wake;
+    }
+
+    /// As [`Handle::stop`], for a destructor. A panic under the lock ends the loop anyway.
+    pub(crate) fn stop_unless_poisoned(&self) {
+        if let Ok(mut inner) = self.inner.lock() {
+            inner.stopping = true;
+            wake_loop(inner);
+        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

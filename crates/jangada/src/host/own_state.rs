@@ -30,8 +30,8 @@ pub struct OwnState {
     pub unconfirmed_addresses: Vec<String>,
     /// Whether the last start was asked to force a new cluster. Only the server uses it.
     pub was_forced: bool,
-    /// The encoded member list with which a server has joined; empty once its store has the
-    /// members.
+    /// The encoded member list with which this member has joined. The server empties it once its
+    /// store has the members.
     pub joined_members: Vec<u8>,
 }
 

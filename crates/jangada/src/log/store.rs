@@ -21,7 +21,7 @@ use jangada_wal::{Identity, LastApplied, Recovered, Report, WalError};
 use crate::log::{Log, up_to};
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
-/// Your own storage for the Raft log: see [`Config::log_store`](crate::raw::Config::log_store).
+/// Your own storage for the Raft log: see [`log_store`](crate::ConfigBuilder::log_store).
 ///
 /// It holds entries by index, and one *record* with the term, the vote and the log's bounds. Both
 /// are opaque, checksummed bytes.

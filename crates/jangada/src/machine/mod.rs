@@ -2,12 +2,11 @@
 //! stores with it, and the wrappers for durable storage and for sessions.
 
 pub(crate) mod applied_state;
-pub(crate) mod durable;
 pub(crate) mod saved;
-pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod versions;
 
+use std::io;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use jangada_entry::Entry;
 use jangada_raft::Index;
 
 use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StateView,
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, View,
 };
 
 /// The result of one applied command.
@@ -26,6 +25,15 @@ pub struct ApplyResult<R> {
     /// A digest of the command's *effects*: what it wrote, removed and replied. The member chains
     /// it into the running hash, which reveals members whose states differ.
     pub digest: u64,
+}
+
+/// What a persistent state machine stores together with the effects of a batch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BatchEnd {
+    /// The batch's last entry, which need not be a command.
+    pub applied: Index,
+    /// The member's encoded applied state as of that entry.
+    pub applied_state: Bytes,
 }
 
 /// Where a state machine and its queries run.
@@ -52,13 +60,13 @@ pub(crate) const CHECKSUM_INTERVAL: u64 = 1 << 16;
 /// - In memory, without snapshots: [`StateMachine::apply`] alone. A networked member then never
 ///   purges its log.
 /// - In memory, with snapshots: [`StateMachine::snapshots`] returns [`SnapshotSupport::Whole`], and
-///   [`StateMachine::save`] and [`StateMachine::load`] convert the state.
+///   [`StateMachine::view`] and [`StateMachine::load`] convert the state.
 /// - On disk: implement [`DurableStateMachine`](crate::raw::DurableStateMachine) instead. The other
 ///   methods here are for storage engines that commit in the background.
 ///
 /// Use no clock, randomness or hash order. Time comes from the log:
-/// [`jangada_entry::Header::time_ms`]. A panic stops the member, and resumes in
-/// [`Node::wait`](crate::raw::Node::wait).
+/// [`jangada_entry::Header::time_ms`]. A panic stops the member, and
+/// [`Node::stopped`](crate::raw::Node::stopped) reports its message.
 pub trait StateMachine: Send + 'static {
     /// The reply to a command.
     type Reply: Send + 'static;
@@ -74,11 +82,6 @@ pub trait StateMachine: Send + 'static {
     /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
     /// cluster.
     const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
-
-    /// Whether [`StateMachine::end_batch`] persists each batch without waiting for
-    /// [`StateMachine::log_durable`]. Entries are then applied only once this member's log holds
-    /// them durably.
-    const COMMITS_EACH_BATCH: bool = false;
 
     /// The lowest cluster version ([`FEATURE_LEVEL`](crate::raw::FEATURE_LEVEL)) at which commands of
     /// this encoding may be proposed. For your own encodings, see
@@ -102,6 +105,34 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies committed commands in order and pushes one result for each.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>);
+
+    /// Applies a batch and ends it. The member calls only this method, which by default calls
+    /// [`StateMachine::apply`] and then [`StateMachine::end_batch`].
+    ///
+    /// The applied state contains the running hash, so it is known only once the commands have run.
+    /// A transaction that borrows its database cannot be kept from one call to the next, however.
+    /// Such a state machine overrides this method: it pushes one result for each command, calls
+    /// `finish`, which takes the results, and stores what that returns. No reply leaves the member
+    /// before this method has returned.
+    ///
+    /// A state machine that wraps another must pass this call on.
+    fn apply_batch(
+        &mut self,
+        commands: &[Entry],
+        results: &mut Vec<ApplyResult<Self::Reply>>,
+        finish: impl FnOnce(&mut Vec<ApplyResult<Self::Reply>>) -> BatchEnd,
+    ) {
+        self.apply(commands, results);
+        let BatchEnd { applied, applied_state } = finish(results);
+        self.end_batch(applied, applied_state);
+    }
+
+    /// Whether the state machine persists each batch without waiting for
+    /// [`StateMachine::log_durable`]. Entries are then applied only once this member's log holds
+    /// them durably. Asked once, at the start.
+    fn commits_each_batch(&self) -> bool {
+        false
+    }
 
     /// Lets an [inline](Placement::Inline) state machine read what the next batch needs on another
     /// thread. `entries` may include entries that are no commands. No result may depend on it.
@@ -175,34 +206,23 @@ pub trait StateMachine: Send + 'static {
         SnapshotSupport::None
     }
 
-    /// Writes the whole state to `out`, for [`SnapshotSupport::Whole`].
+    /// A view of the whole present state, for [`SnapshotSupport::Whole`]. Another thread writes it
+    /// to a file later, while applying continues.
     ///
-    /// Nothing is applied or queried meanwhile, so for more than a few megabytes implement
-    /// [`StateMachine::view`]. The member calls this for each follower that needs a snapshot, and
-    /// otherwise at most once per [`Options::save_after_bytes`](crate::raw::Options).
-    ///
-    /// # Panics
-    /// If neither this method nor `view` is implemented.
-    fn save(&self, out: &mut Vec<u8>) {
-        let write = self.view().expect("a machine with whole snapshots has `save` or `view`");
-        write(out);
+    /// The member asks for one after every [`Options::save_after_bytes`](crate::raw::Options) of
+    /// entries, or after as many bytes as the last saved state has, if that is more. It also asks
+    /// if a backup or a follower needs a state that is newer than the saved one.
+    fn view(&self) -> View {
+        View::new(|_| Err(io::Error::other("the state machine does not implement `view`")))
     }
 
-    /// For [`SnapshotSupport::Whole`]: replaces [`StateMachine::save`] with a view of the present
-    /// state, which another thread writes later.
-    ///
-    /// Creating it delays applying, so keep it cheap: clone a persistent collection, or
-    /// copy-on-write `Arc`s.
-    fn view(&self) -> Option<StateView> {
-        None
-    }
-
-    /// Replaces the whole state with what [`StateMachine::save`] has written on any member. Called
-    /// at the start, and for each received snapshot.
+    /// Replaces the whole state with what a [view](StateMachine::view) has written on any member.
+    /// Called at the start, and for each received snapshot. `input` is buffered, has passed its
+    /// checksum, and ends where the state ends.
     ///
     /// # Errors
     /// [`SnapshotError::Invalid`] for invalid bytes. The previous state must then remain.
-    fn load(&mut self, _state: &[u8]) -> Result<(), SnapshotError> {
+    fn load(&mut self, _input: &mut dyn io::Read) -> Result<(), SnapshotError> {
         Err(SnapshotError::Invalid("it does not implement `load`".to_owned()))
     }
 

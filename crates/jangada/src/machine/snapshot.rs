@@ -7,6 +7,8 @@
 //!    reports that it is done, all of it is durable. A crash in between leaves the old state or the
 //!    new one.
 
+use std::io;
+
 use bytes::Bytes;
 use jangada_raft::Index;
 
@@ -18,67 +20,45 @@ pub enum SnapshotSupport {
     /// start. A persistent one causes a [`crate::raw::StartupWarning`]: if its log ever loses its first
     /// entries, no new member can catch up.
     None,
-    /// The state machine persists nothing. It writes its whole state as bytes in
-    /// [`crate::raw::StateMachine::save`], or in [`crate::raw::StateMachine::view`] if the state is large,
-    /// and reads them in [`crate::raw::StateMachine::load`]. The member keeps the bytes in a file, and
-    /// purges the entries that they cover. A state above 1 GiB cannot be sent to other members.
+    /// The state machine persists nothing. It hands out its whole state in
+    /// [`crate::raw::StateMachine::view`], and reads it in [`crate::raw::StateMachine::load`]. The
+    /// member streams the state to a file, and purges the entries that it covers.
     Whole,
     /// The state machine persists its state, and implements [`crate::raw::StateMachine::snapshot`],
     /// [`crate::raw::StateMachine::stage`] and [`crate::raw::StateMachine::installed`].
     Streamed,
 }
 
-/// Writes the whole state as bytes, perhaps on another thread while applying continues. See
-/// [`crate::raw::StateMachine::view`].
-pub type StateView = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
+/// The whole state as of one moment, which another thread writes while applying continues.
+///
+/// Creating a view delays applying, so it should be cheap: a clone of a persistent collection or of
+/// copy-on-write `Arc`s, or a read transaction. Writing it may take any time.
+pub struct View(Box<WriteState>);
 
-/// A whole state: either its bytes, or a [`StateView`] that has yet to write them.
-pub struct WholeState(Written);
+type WriteState = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
 
-enum Written {
-    Bytes(Bytes),
-    View(StateView),
-}
-
-impl WholeState {
-    /// Takes a view if the state machine offers one, otherwise bytes.
-    pub fn of<M: crate::raw::StateMachine>(machine: &M) -> WholeState {
-        WholeState(match machine.view() {
-            Some(view) => Written::View(view),
-            None => {
-                let mut state = Vec::new();
-                machine.save(&mut state);
-                Written::Bytes(state.into())
-            }
-        })
+impl View {
+    /// A view that `write` serialises. The writer that it receives is buffered.
+    ///
+    /// `write` must return the errors of that writer: the member then tries again with a new view
+    /// if its disk was full. Any other error, and a panic, stop the member, because it could never
+    /// purge its log again.
+    pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> View {
+        View(Box::new(write))
     }
 
-    /// The state as bytes. Writing a view may take long.
-    #[must_use]
-    pub fn into_bytes(self) -> Bytes {
-        match self.0 {
-            Written::Bytes(bytes) => bytes,
-            Written::View(write) => {
-                let mut state = Vec::new();
-                write(&mut state);
-                state.into()
-            }
-        }
+    /// Writes the state to `out`.
+    ///
+    /// # Errors
+    /// If `out` fails, or the state cannot be serialised.
+    pub fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        (self.0)(out)
     }
 }
 
-impl From<Bytes> for WholeState {
-    fn from(bytes: Bytes) -> WholeState {
-        WholeState(Written::Bytes(bytes))
-    }
-}
-
-impl std::fmt::Debug for WholeState {
+impl std::fmt::Debug for View {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.0 {
-            Written::Bytes(bytes) => write!(f, "WholeState({} bytes)", bytes.len()),
-            Written::View(_) => write!(f, "WholeState(a view)"),
-        }
+        f.write_str("View")
     }
 }
 
@@ -131,6 +111,13 @@ pub trait SnapshotStage: Send {
     /// in the meantime.
     fn finish(&mut self, applied: Index, applied_state: Bytes);
 
+    /// As [`SnapshotStage::finish`], for a backup that begins a new cluster. The chunks show the
+    /// state as of `backed_up`, the applied state in the old cluster, which `applied_state`
+    /// replaces. Only a stage that compares the two needs to override this.
+    fn finish_restore(&mut self, _backed_up: Bytes, applied: Index, applied_state: Bytes) {
+        self.finish(applied, applied_state);
+    }
+
     /// Does a part of the work.
     ///
     /// # Errors
@@ -165,4 +152,12 @@ pub enum SnapshotError {
     /// The state machine's own data is corrupted. The process must stop.
     #[error("{0}")]
     Broken(String),
+}
+
+impl From<io::Error> for SnapshotError {
+    /// For [`StateMachine::load`](crate::raw::StateMachine::load): input that ends early or cannot
+    /// be decoded is [invalid](SnapshotError::Invalid).
+    fn from(error: io::Error) -> SnapshotError {
+        SnapshotError::Invalid(error.to_string())
+    }
 }

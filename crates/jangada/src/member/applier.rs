@@ -13,17 +13,14 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration, decode_version};
-use jangada_raft::{Configuration, Index};
+use jangada_raft::Index;
 
 use super::batches::is_checksum_due;
-use super::snapshots::WholeReader;
 use crate::machine::applied_state::{AppliedState, Membership, mix};
-use crate::machine::saved::UnsavedState;
-use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState,
-};
+use crate::machine::saved::SavedState;
+use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport};
 use crate::machine::versions::Versions;
-use crate::machine::{ApplyResult, StateMachine};
+use crate::machine::{ApplyResult, BatchEnd, StateMachine};
 
 /// What an applied entry means for the member itself: a new membership or cluster version.
 pub(super) enum Change {
@@ -105,70 +102,27 @@ impl<M: StateMachine> Applier<M> {
         entries: &[Entry],
         reply: impl FnMut(ProposalId, M::Reply),
     ) -> Vec<Change> {
-        self.apply(entries, reply);
-        let mut changes = Vec::new();
-        for entry in entries {
-            match entry.kind() {
-                EntryType::Configuration => {
-                    let configuration = decode_configuration(entry.payload())
-                        .expect("a configuration is read before its entry enters the log");
-                    let before = self.configure(configuration);
-                    let (index, after) = (entry.log_id().index, self.state.membership.clone());
-                    changes.push(Change::Membership { index, before, after });
-                }
-                EntryType::Version => {
-                    let version = decode_version(entry.payload()).expect("a version is two bytes");
-                    self.raise_version(version);
-                    changes.push(Change::Version(version));
-                }
-                EntryType::NoOp | EntryType::Command => {}
-            }
-        }
-        self.machine.end_batch(self.state.applied.index, self.state.encode());
-        changes
-    }
-
-    /// Passes the commands among `entries` to the state machine, and chains every entry into the
-    /// running hash.
-    fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
+        let Applier { machine, state, hashes, results, .. } = self;
         let is_due = entries.first().is_some_and(is_checksum_due::<M>);
-        let command_version = self.state.versions().commands;
-        if is_due && let Some(checksum) = self.machine.checksum(command_version) {
-            self.state.hash = mix(self.state.hash, checksum);
+        if is_due && let Some(checksum) = machine.checksum(state.versions().commands) {
+            state.hash = mix(state.hash, checksum);
         }
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
-        let commands = entries.iter().filter(is_command).count();
-        if commands == entries.len() {
-            self.machine.apply(entries, &mut self.results);
+        let only_commands: Vec<Entry>;
+        let commands = if entries.iter().all(|entry| is_command(&entry)) {
+            entries
         } else {
-            let commands: Vec<_> = entries.iter().filter(is_command).cloned().collect();
-            self.machine.apply(&commands, &mut self.results);
-        }
-        assert!(self.results.len() == commands, "one outcome for each command");
-        let mut results = self.results.drain(..);
-        for entry in entries {
-            let header = entry.header();
-            let result = match header.kind {
-                EntryType::Command => Some(results.next().expect("one outcome for each command")),
-                _ => None,
-            };
-            let digest = result.as_ref().map_or(0, |result| result.digest);
-            self.state.chain(header.log_id, header.time_ms, digest);
-            self.hashes.push(self.state.hash);
-            if let Some(result) = result {
-                reply(header.proposal_id, result.reply);
-            }
-        }
-    }
-
-    /// Makes `next` the applied configuration, and returns the previous membership.
-    fn configure(&mut self, next: Configuration) -> Arc<Membership> {
-        let membership = Arc::new(self.state.membership.followed_by(next));
-        std::mem::replace(&mut self.state.membership, membership)
-    }
-
-    fn raise_version(&mut self, version: u16) {
-        self.state.version = self.state.versions().raised(Versions::decode(version)).encode();
+            only_commands = entries.iter().filter(is_command).cloned().collect();
+            &only_commands
+        };
+        let mut changes = None;
+        machine.apply_batch(commands, results, |results| {
+            assert!(results.len() == commands.len(), "one outcome for each command");
+            chain(state, hashes, entries, results, reply);
+            changes = Some(apply_changes(state, entries));
+            BatchEnd { applied: state.applied.index, applied_state: state.encode() }
+        });
+        changes.expect("the state machine's `apply_batch` calls `finish`")
     }
 
     /// Tells the state machine that the entries up to `index` are committed, and durable here.
@@ -191,24 +145,14 @@ impl<M: StateMachine> Applier<M> {
         self.machine.snapshots()
     }
 
-    /// The whole state of a state machine that persists nothing, for the driver to save.
-    pub(super) fn unsaved(&self) -> UnsavedState {
-        let (applied, record) = (self.state.applied.index, self.state.encode());
-        UnsavedState { applied, record, state: WholeState::of(&self.machine) }
-    }
-
-    /// Opens a snapshot for reading. `resume` is the token at which an earlier transfer broke.
+    /// Opens a streamed snapshot. `resume` is the token at which an earlier transfer broke.
     pub(super) fn view(
         &mut self,
         resume: Option<&[u8]>,
     ) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
         match self.machine.snapshots() {
-            SnapshotSupport::None => Err(SnapshotError::Unavailable),
+            SnapshotSupport::None | SnapshotSupport::Whole => Err(SnapshotError::Unavailable),
             SnapshotSupport::Streamed => self.machine.snapshot(resume),
-            SnapshotSupport::Whole => {
-                let UnsavedState { record, state, .. } = self.unsaved();
-                Ok(Box::new(WholeReader::new(record, state, resume)))
-            }
         }
     }
 
@@ -218,8 +162,8 @@ impl<M: StateMachine> Applier<M> {
 
     /// Replaces the state of a state machine that persists nothing. [`Applier::installed`] must
     /// follow.
-    pub(super) fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        self.machine.load(state)
+    pub(super) fn load(&mut self, state: &SavedState) -> Result<(), SnapshotError> {
+        state.read_with(|input| self.machine.load(input))
     }
 
     /// Adopts the applied state of a snapshot that has become durable.
@@ -235,6 +179,53 @@ impl<M: StateMachine> Applier<M> {
         self.persistable = self.persistable.max(last);
         self.machine.log_durable(self.persistable);
     }
+}
+
+/// Chains every entry into the running hash, and passes the reply to each command on.
+fn chain<R>(
+    state: &mut AppliedState,
+    hashes: &mut RecentHashes,
+    entries: &[Entry],
+    results: &mut Vec<ApplyResult<R>>,
+    mut reply: impl FnMut(ProposalId, R),
+) {
+    let mut results = results.drain(..);
+    for entry in entries {
+        let header = entry.header();
+        let result = match header.kind {
+            EntryType::Command => Some(results.next().expect("one outcome for each command")),
+            _ => None,
+        };
+        let digest = result.as_ref().map_or(0, |result| result.digest);
+        state.chain(header.log_id, header.time_ms, digest);
+        hashes.push(state.hash);
+        if let Some(result) = result {
+            reply(header.proposal_id, result.reply);
+        }
+    }
+}
+
+/// Applies the entries that change the membership or the cluster version.
+fn apply_changes(state: &mut AppliedState, entries: &[Entry]) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for entry in entries {
+        match entry.kind() {
+            EntryType::Configuration => {
+                let configuration = decode_configuration(entry.payload())
+                    .expect("a configuration is read before its entry enters the log");
+                let after = Arc::new(state.membership.followed_by(configuration));
+                let before = std::mem::replace(&mut state.membership, after.clone());
+                changes.push(Change::Membership { index: entry.log_id().index, before, after });
+            }
+            EntryType::Version => {
+                let version = decode_version(entry.payload()).expect("a version is two bytes");
+                state.version = state.versions().raised(Versions::decode(version)).encode();
+                changes.push(Change::Version(version));
+            }
+            EntryType::NoOp | EntryType::Command => {}
+        }
+    }
+    changes
 }
 
 /// How many of the newest running hashes are kept for comparisons. A member is rarely this far

@@ -22,7 +22,7 @@ impl<M: StateMachine> Member<M> {
         if !supports(self.levels.own, self.applier.state().version) {
             return applied; // invariant 2
         }
-        match M::COMMITS_EACH_BATCH || self.is_save_due() {
+        match self.applier.commits_each_batch() || self.is_save_due() {
             true => commit.min(self.raft.durable_index()).max(applied),
             false => commit,
         }

@@ -105,6 +105,7 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn peer_down(&mut self, peer: NodeId) {
         self.connections.down(peer);
+        self.claims.peer_down(peer);
         self.mark_in_doubt_if_leader(peer);
         self.input(Input::PeerDown(peer));
     }

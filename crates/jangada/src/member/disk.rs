@@ -139,7 +139,7 @@ impl<M: StateMachine> Member<M> {
         skips
     }
 
-    fn lacks_space(&self) -> bool {
+    pub(super) fn lacks_space(&self) -> bool {
         self.disk.is_full || self.disk.report.machine_is_full
     }
 

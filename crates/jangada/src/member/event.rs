@@ -15,7 +15,7 @@ use super::{
     TransferError, ViewRequest,
 };
 use crate::machine::applied_state::Membership;
-use crate::machine::saved::{StateSaved, UnsavedState};
+use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::versions::Versions;
 use crate::member::metadata::Quarantine;
 
@@ -91,8 +91,8 @@ pub enum Event {
     View(ViewRequest),
     /// The log has carried out a repair command.
     Repaired(RepairResult),
-    /// The state that had to be saved is durable.
-    StateSaved(StateSaved),
+    /// A job on the files of saved states is complete.
+    StateJobDone(StateJobResult),
     /// A client proposes a command.
     Propose(EntryBuilder),
     /// A proposal that is rejected unless this member leads in `term`. It is never forwarded.
@@ -218,9 +218,9 @@ pub enum Effect<R> {
     /// Call [`SnapshotWork::step`] until done, and report [`Event::SnapshotWorked`]. Several may
     /// run at once, on any thread.
     SnapshotWork(SnapshotWork),
-    /// Call [`UnsavedState::write`] and [`SavedState::save`](crate::driver::SavedState::save), and report
-    /// [`Event::StateSaved`]. Do so one at a time, in order, off the member's thread.
-    SaveState(UnsavedState),
+    /// Call [`StateJob::run`], and report [`Event::StateJobDone`]. Do so one at a time, in order,
+    /// off the member's thread.
+    StateJob(StateJob),
     /// Send to a peer. If that fails, report [`Event::ConnectionLost`], or [`Event::SnapshotsLost`]
     /// for the snapshots connection.
     Send {
@@ -417,6 +417,13 @@ pub enum ProposeError {
     /// The command is larger than an entry may be.
     #[error("the command is larger than an entry may be; it was not applied")]
     TooLarge,
+    /// The command's `Serialize` has failed, or its `Deserialize` rejects what that has written. No
+    /// member could have applied it. Serde's reason is logged at the level `debug`.
+    #[error(
+        "the command cannot be encoded and decoded again; it was not applied, make the \
+         `Serialize` and `Deserialize` of its type agree (serde's reason is in the debug log)"
+    )]
+    Unencodable,
     /// Not every member supports the command's version.
     #[error(
         "not all members support the version of the command; it was not applied, upgrade them \

@@ -74,6 +74,7 @@ impl<M: StateMachine> MachineWork<M> {
 pub(super) struct ApplierSlot<M: StateMachine> {
     location: Location<M>,
     offers: SnapshotSupport,
+    commits_each_batch: bool,
     has_worker: bool,
     /// The last entry that is committed and durable here. The state machine learns it with its next
     /// work at the latest.
@@ -102,6 +103,7 @@ impl<M: StateMachine> ApplierSlot<M> {
     pub(super) fn new(applier: Applier<M>) -> ApplierSlot<M> {
         ApplierSlot {
             offers: applier.offers(),
+            commits_each_batch: applier.machine().commits_each_batch(),
             persistable: applier.persistable(),
             location: Location::Here(Box::new(applier)),
             has_worker: false,
@@ -185,6 +187,10 @@ impl<M: StateMachine> ApplierSlot<M> {
     }
 
     /// Whether the leader must accept this entry although space is short.
+    pub(super) fn commits_each_batch(&self) -> bool {
+        self.commits_each_batch
+    }
+
     pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
         let machine = || self.here().expect("commands wait for the state machine").machine();
         builder.kind() != EntryType::Command

@@ -30,6 +30,7 @@ mod membership;
 pub(crate) mod metadata;
 mod options;
 mod own_log;
+mod priority;
 mod proposals;
 mod reads;
 mod received;
@@ -60,6 +61,7 @@ pub use log_repair::{RepairCommand, RepairResult};
 pub use options::Options;
 pub use reads::ReadBatch;
 pub use recovery::RecoveryReport;
+pub(crate) use snapshots::BackupSource;
 pub use snapshots::{PeerSnapshots, SnapshotWork, ViewRequest};
 pub use start::{MemberStart, StartError};
 pub use status::{StartupWarning, Status};
@@ -77,6 +79,7 @@ use lending::ApplierSlot;
 use log_repair::LogRepair;
 use membership::{Configured, Members};
 use own_log::OwnLog;
+use priority::Claims;
 use proposals::{Proposals, Submission, entry_builder};
 use reads::Reads;
 use received::Identities;
@@ -127,6 +130,7 @@ pub struct Member<M: StateMachine> {
     leader_calls: LeaderCalls,
     admin_requests: AdminRequests,
     transfers: Transfers,
+    claims: Claims,
 
     // Membership
     members: Members,
@@ -321,7 +325,7 @@ impl<M: StateMachine> Member<M> {
             // Each step polls the state machine.
             Event::Prefetched => {}
             Event::View(request) => self.view_requested(request),
-            Event::StateSaved(saved) => self.state_saved(saved),
+            Event::StateJobDone(result) => self.state_job_done(result),
             Event::Repaired(result) => self.log_repaired(result),
             Event::LogRead { reader: LogReader::Repair(peer), entries } => {
                 self.repair_entries_read(peer, entries);
@@ -425,7 +429,10 @@ impl<M: StateMachine> Member<M> {
             }
             Output::ChangeRejected(refused) => self.configured(Configured::Refused(refused)),
             Output::MembersChanged => self.members_changed(),
-            Output::TransferAborted(aborted) => self.transfers.aborted.push(aborted),
+            Output::TransferAborted(aborted) => {
+                self.transfers.aborted.push(aborted);
+                self.claimed_transfer_aborted();
+            }
             Output::Recovered => self.recovered(),
             Output::SendSnapshot { peer, at_least } => self.snapshot_required(peer, at_least),
             Output::ProposalRejected(refused) => self.forward_hold_or_reject(refused),
@@ -470,6 +477,7 @@ impl<M: StateMachine> Member<M> {
             self.complete_transfer_requests(leader);
         }
         self.stop_sending();
+        self.reset_claims(soft_state.leader);
         let leader = soft_state.leader.map(|leader| (soft_state.term, leader));
         if leader.is_some() && leader != self.leader_last {
             self.leader_last = leader;

@@ -47,6 +47,10 @@ pub struct Options {
     /// How long a write to the log may take before the process stops
     /// ([`Effect::Abort`](crate::driver::Effect)). By default one minute.
     pub stall_abort_us: u64,
+    /// How much this member is preferred as the leader. Leadership moves to the voter with the
+    /// highest priority that is healthy and up to date, and stays where it is among equals. The
+    /// members' priorities need no agreement, and may change with any restart. By default 0.
+    pub priority: u32,
 }
 
 impl Default for Options {
@@ -80,13 +84,14 @@ impl Default for Options {
             save_after_bytes: 64 << 20,
             // Longer than a storage system needs to fail over.
             stall_abort_us: 60_000_000,
+            priority: 0,
         }
     }
 }
 
 /// The cap on options that are meant as unlimited, in microseconds or bytes. Sums of a few such
 /// values do not overflow.
-const UNLIMITED: u64 = 1 << 56;
+pub(super) const UNLIMITED: u64 = 1 << 56;
 
 impl Options {
     /// Rejects options that cannot work, and caps the unlimited ones.

@@ -117,12 +117,23 @@ impl<M: StateMachine> Member<M> {
             self.note_leader_for_repair(from);
             if self.leader() == Some(from) {
                 self.connections.leader_contact_us = Some(self.now.monotonic_us);
+                if self.claims.is_due(self.now.monotonic_us) {
+                    self.claim_leadership(from);
+                }
             }
         }
         match message {
             PeerMessage::HashRequest { index } => self.hash_requested(from, index),
             PeerMessage::HashResponse { index, hash } => self.hash_answered(from, index, hash),
             PeerMessage::HashDiffers { index, hash } => self.hash_differs(from, index, hash),
+            PeerMessage::LeadershipClaim { term, priority, applied } => {
+                self.claim_received(from, term, priority, applied);
+            }
+            PeerMessage::ClaimDeclined { term } => self.claim_declined(term),
+            PeerMessage::Raft(message @ Message::TimeoutNow(_)) => {
+                self.begin_tenure();
+                self.input(Input::Receive { from, message });
+            }
             PeerMessage::Raft(message) => self.input(Input::Receive { from, message }),
             PeerMessage::Append { request, entries } => {
                 self.log.incoming = entries;

@@ -17,6 +17,7 @@ use super::lending::ApplierSlot;
 use super::log_repair::LogRepair;
 use super::membership::Members;
 use super::own_log::OwnLog;
+use super::priority::Claims;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::received::Identities;
@@ -105,6 +106,9 @@ pub enum StartError {
         /// The last applied entry.
         applied: LogId,
     },
+    /// The state machine cannot be opened.
+    #[error("cannot open the state machine: {0}")]
+    Storage(String),
     /// Stored metadata cannot be decoded.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
@@ -192,6 +196,7 @@ impl<M: StateMachine> Member<M> {
             admin_requests: AdminRequests::default(),
             leader_calls: LeaderCalls::default(),
             transfers: Transfers::default(),
+            claims: Claims::default(),
             members: Members::new(applied),
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
@@ -227,8 +232,8 @@ fn recovered<M: StateMachine>(
     saved: Option<&SavedState>,
 ) -> Result<(AppliedState, SnapshotSaver), StartError> {
     if let (SnapshotSupport::Whole, Some(saved)) = (machine.snapshots(), saved) {
-        machine.load(&saved.state).map_err(StartError::Saved)?;
-        let saver = SnapshotSaver::new(saved.saved_event());
+        saved.read_with(|input| machine.load(input)).map_err(StartError::Saved)?;
+        let saver = SnapshotSaver::new(saved.clone());
         return Ok((AppliedState::decode(&saved.record)?, saver));
     }
     let applied_state = match machine.recovered() {

@@ -47,6 +47,8 @@ impl std::fmt::Display for StartupWarning {
 /// The status of a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
+    /// The member's ID.
+    pub id: NodeId,
     /// Role, term and leader.
     pub soft_state: SoftState,
     /// The highest index known to be committed.
@@ -113,6 +115,7 @@ impl<M: StateMachine> Member<M> {
     #[must_use]
     pub fn status(&self) -> Status {
         Status {
+            id: self.id,
             soft_state: self.raft.soft_state(),
             commit: self.raft.commit_index(),
             applied_state: self.applier.state().clone(),

@@ -63,6 +63,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn leave_leadership(&mut self) {
+        self.claims.leave();
         let deadline_us = self.now.monotonic_us + self.options.election_timeout_us;
         self.transfers.leaving_leadership_us.get_or_insert(deadline_us);
         if self.leads() {

@@ -7,12 +7,14 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use jangada::driver::AppliedState;
 use jangada::raft::{LogId, Term};
-use jangada::raw::{LogStore, LogWrite, Node, Session, Sessions, StateMachine, restore};
-use jangada::{BackupError, BackupSummary, Index, ReadError, RestoreError};
+use jangada::raw::{LogStore, LogWrite, StateMachine, restore};
+use jangada::{
+    BackupError, BackupSummary, Handle, Index, IntoReplica, ReadError, RestoreError, Session,
+};
 
-use crate::machines::{Cluster, OnDisk, Running, Sum, Summing, session, sum, until};
+use crate::machines::{Cluster, OnDisk, Running, Streaming, Sum, Summing, session, sum, until};
 
-fn backup<M: Summing>(node: &Running<M>) -> (BackupSummary, Vec<u8>) {
+pub(crate) fn backup<M: Summing>(node: &Running<M>) -> (BackupSummary, Vec<u8>) {
     let mut file = tempfile::tempfile().expect("a file");
     let summary = node.handle().backup(file.try_clone().expect("a file")).wait().expect("a backup");
     let mut bytes = Vec::new();
@@ -24,19 +26,17 @@ fn check_restore<M: Summing>() {
     let old = Cluster::new();
     let nodes = old.start_all::<M>();
     let before = session(&nodes[0]);
-    assert_eq!(before.propose(b"abc").wait(), Ok(3));
-    let follower = nodes
-        .iter()
-        .find(|node| node.handle().status().soft_state.role != jangada::raft::RoleKind::Leader);
+    assert_eq!(before.propose("abc".into()).wait(), Ok(3));
+    let follower = nodes.iter().find(|node| !node.handle().status().is_leader);
     let (summary, bytes) = backup(follower.expect("only one member leads"));
     assert_eq!(summary.bytes, bytes.len() as u64);
     let after = session(&nodes[0]);
-    assert_eq!(after.propose(b"lost").wait(), Ok(7));
-    let last = nodes[0].handle().status().applied_state.applied;
+    assert_eq!(after.propose("lost".into()).wait(), Ok(7));
+    let last = nodes[0].handle().raw().status().applied_state.applied;
     drop(nodes);
 
     let new = Cluster::new();
-    let attempt = |bytes: &[u8], id| restore(bytes, &mut new.config(id), new.machine::<M>(id));
+    let attempt = |bytes: &[u8], id| restore(bytes, &mut new.raw_config(id), new.replica::<M>(id));
     for at in [0, 8, 10, 11, 14, 30, bytes.len() / 2, bytes.len() - 5, bytes.len() - 1] {
         let mut corrupted = bytes.clone();
         corrupted[at] ^= 1;
@@ -52,12 +52,12 @@ fn check_restore<M: Summing>() {
     let nodes = new.start_all::<M>();
     let resume = |id| Session::resume([nodes[1].handle().clone()], id, 1).wait();
     let resumed = resume(before.id()).expect("the backup has the session");
-    assert_eq!(resumed.propose(b"abc").wait(), Ok(3), "it is the stored reply");
-    assert_eq!(resumed.propose(b"de").wait(), Ok(5));
+    assert_eq!(resumed.propose("abc".into()).wait(), Ok(3), "it is the stored reply");
+    assert_eq!(resumed.propose("de".into()).wait(), Ok(5));
     assert!(last.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
-    assert!(last.term < nodes[0].handle().status().soft_state.term, "fencing tokens rise");
+    assert!(last.term < nodes[0].handle().status().term, "fencing tokens rise");
     assert!(resume(after.id()).is_err());
-    let first_restore = nodes[0].handle().status().applied_state.applied;
+    let first_restore = nodes[0].handle().raw().status().applied_state.applied;
     drop(nodes);
     for node in &new.start_all::<M>() {
         assert_eq!(sum(node), 5);
@@ -65,12 +65,12 @@ fn check_restore<M: Summing>() {
 
     let again = Cluster::new();
     for id in 1..=3 {
-        let mut config = jangada::raw::Config { earlier_restores: 1, ..again.config(id) };
-        restore(&bytes[..], &mut config, again.machine::<M>(id)).unwrap();
+        let mut config = jangada::raw::Config { earlier_restores: 1, ..again.raw_config(id) };
+        restore(&bytes[..], &mut config, again.replica::<M>(id)).unwrap();
     }
     let nodes = again.start_all::<M>();
     assert!(first_restore.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
-    assert!(first_restore.term < nodes[0].handle().status().soft_state.term, "tokens rise again");
+    assert!(first_restore.term < nodes[0].handle().status().term, "tokens rise again");
 }
 
 #[test]
@@ -81,6 +81,11 @@ fn a_whole_state_is_restored_with_its_sessions() {
 #[test]
 fn a_durable_state_is_restored_with_its_sessions() {
     check_restore::<OnDisk>();
+}
+
+#[test]
+fn a_streamed_durable_state_is_restored_with_its_sessions() {
+    check_restore::<Streaming>();
 }
 
 /// A log in memory: the record at index 0, and the entries.
@@ -108,16 +113,17 @@ impl LogStore for Map {
 fn a_backup_is_restored_next_to_a_log_of_the_application() {
     let old = Cluster::new();
     let nodes = old.start_all::<Sum<1>>();
-    assert_eq!(session(&nodes[0]).propose(b"abc").wait(), Ok(3));
+    assert_eq!(session(&nodes[0]).propose("abc".into()).wait(), Ok(3));
     let (_, bytes) = backup(&nodes[0]);
     let new = Cluster::new();
     let nodes = [1, 2].map(|id| {
-        let mut config = new.config(id);
+        let mut config = new.raw_config(id);
         config.log_store = Some(Box::new(Map::default()));
-        restore(&bytes[..], &mut config, new.machine::<Sum<1>>(id)).expect("all is empty");
-        Node::start(config, new.machine::<Sum<1>>(id)).expect("the member starts")
+        restore(&bytes[..], &mut config, new.replica::<Sum<1>>(id)).expect("all is empty");
+        jangada::raw::Node::start(config, new.replica::<Sum<1>>(id)).wait().expect("it starts")
     });
-    assert_eq!(session(&nodes[0]).propose(b"de").wait(), Ok(5));
+    let session = Handle::from(nodes[0].handle().clone()).session().wait().expect("it runs");
+    assert_eq!(session.propose("de".into()).wait(), Ok(5));
 }
 
 /// Written by hand from the documented layout: the sum 42 as of entry 7 of term 3.
@@ -126,7 +132,8 @@ fn a_backup_of_version_1_is_restored() {
     let applied = LogId { index: Index(7), term: Term(3) };
     let record = AppliedState { applied, ..AppliedState::default() }.encode();
     let mut state = Vec::new();
-    Sessions::new(Sum::<1> { sum: 42, error: 0 }).unwrap().save(&mut state);
+    let replica = Sum::<1> { sum: 42, error: 0 }.into_replica().expect("the limits are valid");
+    replica.view().write_to(&mut state).expect("a vector grows");
     let mut bytes = b"jngbckup\x01\x00\x01".to_vec();
     let mut crc = crc32c::crc32c(&bytes);
     for (is_last, content) in [(0, &record[..]), (1, &state)] {
@@ -136,7 +143,8 @@ fn a_backup_of_version_1_is_restored() {
     }
     let cluster = Cluster::new();
     for id in 1..=3 {
-        let summary = restore(&bytes[..], &mut cluster.config(id), cluster.machine::<Sum<1>>(id));
+        let summary =
+            restore(&bytes[..], &mut cluster.raw_config(id), cluster.replica::<Sum<1>>(id));
         assert_eq!(summary.expect("the layout is the documented one").applied, applied);
     }
     assert_eq!(sum(&cluster.start_all::<Sum<1>>()[0]), 42);
@@ -150,14 +158,14 @@ fn a_backup_is_not_restored_into_an_older_program_or_another_state_machine() {
     let (_, bytes) = backup(&nodes[0]);
     let new = Cluster::new();
     let error =
-        restore(&bytes[..], &mut new.config(1), new.machine::<Sum<1>>(1)).expect_err("too old");
+        restore(&bytes[..], &mut new.raw_config(1), new.replica::<Sum<1>>(1)).expect_err("too old");
     assert!(error.to_string().contains("1 with command version 2"), "{error}");
 
     let old = Cluster::new();
     let nodes = old.start_all::<Sum<1>>();
     let (_, bytes) = backup(&nodes[0]);
     let error =
-        restore(&bytes[..], &mut new.config(1), new.machine::<OnDisk>(1)).expect_err("whole");
+        restore(&bytes[..], &mut new.raw_config(1), new.replica::<OnDisk>(1)).expect_err("whole");
     assert!(matches!(error, RestoreError::StateMachine(_)), "{error}");
 }
 
@@ -165,8 +173,8 @@ fn a_backup_is_not_restored_into_an_older_program_or_another_state_machine() {
 fn a_member_without_a_quorum_writes_a_local_backup_only() {
     let cluster = Cluster::new();
     let mut nodes = cluster.start_all::<OnDisk>();
-    assert_eq!(session(&nodes[0]).propose(b"abc").wait(), Ok(3));
-    let applied = nodes[0].handle().status().applied_state.applied;
+    assert_eq!(session(&nodes[0]).propose("abc".into()).wait(), Ok(3));
+    let applied = nodes[0].handle().raw().status().applied_state.applied;
     nodes.truncate(1);
     let handle = nodes[0].handle().clone();
     assert!(applied.index <= handle.backup_local(io::sink()).wait().expect("local").applied.index);
@@ -197,7 +205,7 @@ fn a_blocked_backup_delays_no_command_and_excludes_a_second_one() {
     let (handle, session) = (nodes[0].handle(), session(&nodes[0]));
     let (sender, receiver) = mpsc::channel();
     let blocked = handle.backup_local(Blocked(receiver));
-    assert_eq!(session.propose(b"abc").wait(), Ok(3));
+    assert_eq!(session.propose("abc".into()).wait(), Ok(3));
     assert!(matches!(handle.backup_local(io::sink()).wait(), Err(BackupError::Busy)));
     drop(sender);
     assert!(matches!(blocked.wait(), Err(BackupError::Io(_))));

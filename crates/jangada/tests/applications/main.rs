@@ -3,6 +3,11 @@
 mod backups;
 mod checksums;
 mod durable;
+mod from_openraft;
+mod large_state;
 mod machines;
+mod nodes;
 mod sessions;
+mod sessions_page;
+mod typed;
 mod upgrades;

@@ -1,13 +1,14 @@
 //! State machines that remember every command.
 
 use std::collections::VecDeque;
+use std::io::Read;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use jangada::Index;
 use jangada::raw::{
     ApplyResult, Chunk, Entry, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StateView, StepResult,
+    StateMachine, StepResult, View,
 };
 
 /// The persisted state, which survives a crash.
@@ -208,12 +209,14 @@ impl SnapshotStage for Stage {
 
 #[derive(Default)]
 pub(crate) struct Whole {
+    /// Only tells how many snapshots to reject.
+    kept: Kept,
     rows: Vec<Bytes>,
 }
 
 impl Remembers for Whole {
-    fn open(_: Kept) -> Whole {
-        Whole::default()
+    fn open(kept: Kept) -> Whole {
+        Whole { kept, rows: Vec::new() }
     }
 
     fn rows(&self) -> &[Bytes] {
@@ -232,17 +235,26 @@ impl StateMachine for Whole {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> Option<StateView> {
+    fn view(&self) -> View {
         let rows = self.rows.clone();
-        Some(Box::new(move |out| {
+        View::new(move |out| {
             for row in &rows {
-                out.extend_from_slice(&(row.len() as u64).to_le_bytes());
-                out.extend_from_slice(row);
+                out.write_all(&(row.len() as u64).to_le_bytes())?;
+                out.write_all(row)?;
             }
-        }))
+            Ok(())
+        })
     }
 
-    fn load(&mut self, mut state: &[u8]) -> Result<(), SnapshotError> {
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
+        let mut kept = self.kept.lock();
+        if kept.snapshots_to_reject > 0 {
+            kept.snapshots_to_reject -= 1;
+            return Err(SnapshotError::Invalid("the test says so".to_owned()));
+        }
+        let mut bytes = Vec::new();
+        input.read_to_end(&mut bytes)?;
+        let mut state = &bytes[..];
         let mut rows = Vec::new();
         while let Some((length, rest)) = state.split_first_chunk::<8>() {
             let length = u64::from_le_bytes(*length) as usize;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use jangada::driver::{self, Driver, Io, Response};
 use jangada::driver::{
     AppliedState, Effect, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart,
-    Now, Peers, RepairCommand, SavedState, SnapshotWork, UnsavedState,
+    Now, Peers, RepairCommand, SavedState, SnapshotWork, StateJob, StateJobResult,
 };
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::net::{ConnectionClass, PeerMessage};
@@ -31,8 +31,8 @@ pub(crate) struct Process<M: Remembers> {
     driver: Driver<M>,
     wal: Wal<MemoryDisk>,
     works: VecDeque<(u64, SnapshotWork)>,
-    /// States that must be written and saved, and when.
-    unsaved: VecDeque<(u64, UnsavedState)>,
+    /// The jobs on saved states, and when each is done.
+    state_jobs: VecDeque<(u64, StateJob)>,
     /// The end of a slow sync, and when it comes.
     syncing: Option<(u64, Event)>,
 }
@@ -57,10 +57,16 @@ pub(crate) struct Cluster<M: Remembers> {
     sent: VecDeque<(u64, u64, PeerMessage)>,
     /// Pairs (from, to) that lose snapshot messages.
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
+    /// Whether a message is lost, without its connection breaking.
+    pub(crate) loses: fn(&PeerMessage) -> bool,
     /// A process that crashes after this many more effects.
     pub(crate) crash_after: Option<(u64, usize)>,
     pub(crate) chunks: BTreeMap<u64, usize>,
     pub(crate) read_us: u64,
+    /// How long a job on saved states takes.
+    pub(crate) state_job_us: u64,
+    /// Whether the disks have no space to save a state.
+    pub(crate) is_full: bool,
     /// The member whose log takes [`SLOW_SYNC_US`] for each batch.
     pub(crate) slow_disk: Option<u64>,
     proposed: u64,
@@ -88,9 +94,12 @@ impl<M: Remembers> Cluster<M> {
             lives: 0,
             sent: VecDeque::new(),
             no_snapshots: BTreeSet::new(),
+            loses: |_| false,
             crash_after: None,
             chunks: BTreeMap::new(),
             read_us: 0,
+            state_job_us: SAVING_US,
+            is_full: false,
             slow_disk: None,
             proposed: 0,
             doubtful: BTreeMap::new(),
@@ -104,7 +113,7 @@ impl<M: Remembers> Cluster<M> {
         let disks = self.disks[&id].clone();
         let all = Configuration::of_voters(self.disks.keys().copied().map(NodeId));
         let machine = M::open(disks.machine);
-        let saved = SavedState::load(&disks.states).expect("a sound disk");
+        let saved = SavedState::recover(&disks.states).expect("a sound disk");
         let record = saved.as_ref().map(|saved| saved.record.clone()).or(machine.recovered());
         let applied_state =
             record.map(|bytes| AppliedState::decode(&bytes).expect("a sound record"));
@@ -146,8 +155,8 @@ impl<M: Remembers> Cluster<M> {
         };
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let driver = Driver::new(Member::new(now, start, machine)?);
-        let (works, unsaved) = (VecDeque::new(), VecDeque::new());
-        self.running.insert(id, Process { driver, wal, works, unsaved, syncing: None });
+        let (works, state_jobs) = (VecDeque::new(), VecDeque::new());
+        self.running.insert(id, Process { driver, wal, works, state_jobs, syncing: None });
         for peer in self.disks.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
             for (one, other) in [(id, peer), (peer, id)] {
                 if let (true, Some(process)) =
@@ -176,6 +185,14 @@ impl<M: Remembers> Cluster<M> {
 
     pub(crate) fn member(&self, id: u64) -> &Member<M> {
         self.running[&id].member()
+    }
+
+    pub(crate) fn now_us(&self) -> u64 {
+        self.now_us
+    }
+
+    pub(crate) fn push(&mut self, id: u64, event: Event) {
+        self.running.get_mut(&id).expect("the member runs").driver.push(event);
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {
@@ -270,14 +287,17 @@ impl<M: Remembers> Cluster<M> {
             return;
         }
         let works = self.running.values().flat_map(|p| p.works.iter().map(|(at, _)| *at));
-        let unsaved = self.running.values().flat_map(|p| p.unsaved.iter().map(|(at, _)| *at));
+        let state_jobs = self.running.values().flat_map(|p| p.state_jobs.iter().map(|(at, _)| *at));
         let next = self.running.values().map(|p| p.member().next_step_us());
         let syncing = self.running.values().filter_map(|p| Some(p.syncing.as_ref()?.0));
-        let next = next.chain(works).chain(unsaved).chain(syncing).min();
+        let next = next.chain(works).chain(state_jobs).chain(syncing).min();
         self.now_us = next.unwrap_or(0).max(self.now_us + 1);
     }
 
     fn deliver(&mut self, from: u64, to: u64, message: PeerMessage) {
+        if (self.loses)(&message) {
+            return;
+        }
         let on_snapshots = message.class() == ConnectionClass::Snapshots;
         let cut = on_snapshots && self.no_snapshots.contains(&(from, to));
         if cut || !self.running.contains_key(&to) {
@@ -322,12 +342,13 @@ impl<M: Remembers> Cluster<M> {
             }
         }
         let process = self.running.get_mut(&id).unwrap();
-        let due = |(at, _): &(u64, UnsavedState)| *at <= self.now_us;
-        if process.unsaved.front().is_some_and(due) {
-            let (_, state) = process.unsaved.pop_front().expect("just seen");
-            let state = state.write();
-            state.save(&self.disks[&id].states).expect("in memory");
-            process.driver.push(Event::StateSaved(state.saved_event()));
+        let due = |(at, _): &(u64, StateJob)| *at <= self.now_us;
+        if process.state_jobs.front().is_some_and(due) {
+            let result = match process.state_jobs.pop_front().expect("just seen") {
+                (_, StateJob::Save(_)) if self.is_full => StateJobResult::NoSpaceToSave,
+                (_, job) => job.run(&self.disks[&id].states).expect("in memory"),
+            };
+            process.driver.push(Event::StateJobDone(result));
         }
         if let Some((_, event)) = process.syncing.take_if(|(at, _)| *at <= self.now_us) {
             process.driver.push(event);
@@ -426,9 +447,9 @@ impl<M: Remembers> Io for Stepping<'_, M> {
         self.process().works.push_back((due_us, work));
     }
 
-    fn save(&mut self, state: UnsavedState) {
-        let due_us = self.cluster.now_us + SAVING_US;
-        self.process().unsaved.push_back((due_us, state));
+    fn state_job(&mut self, job: StateJob) {
+        let due_us = self.cluster.now_us + self.cluster.state_job_us;
+        self.process().state_jobs.push_back((due_us, job));
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {

@@ -38,7 +38,7 @@ pub(crate) fn start(
     members: &[(NodeId, String)],
     directory: &Path,
 ) -> Result<Node<Journal>, NodeError> {
-    Node::start(config(id, members, directory), Journal::default())
+    Node::start(config(id, members, directory), Journal::default()).wait()
 }
 
 pub(crate) fn start_all(members: &[(NodeId, String)], directory: &Path) -> Vec<Node<Journal>> {

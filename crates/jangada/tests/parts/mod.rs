@@ -6,15 +6,16 @@ mod spans;
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jangada::raft::RoleKind;
 use jangada::raw::{
     ApplyResult, Config, Entry, InitialClusterState, MemberChange, Node, Options, SnapshotError,
-    SnapshotSupport, StartError, StateMachine,
+    SnapshotSupport, StartError, StateMachine, View,
 };
-use jangada::{NodeError, NodeId, ProposeError, StopReason};
+use jangada::{NodeError, NodeExit, NodeId, ProposeError, StopReason};
 use jangada_tls::{Authorities, PeerSecurity};
 
 use crate::journals::{self, Journal, propose};
@@ -39,11 +40,14 @@ impl StateMachine for Numbers {
         SnapshotSupport::Whole
     }
 
-    fn save(&self, out: &mut Vec<u8>) {
-        out.extend(self.0.iter().flat_map(|number| number.to_le_bytes()));
+    fn view(&self) -> View {
+        let numbers = self.0.clone();
+        View::new(move |out| numbers.iter().try_for_each(|it| out.write_all(&it.to_le_bytes())))
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
+        let mut state = Vec::new();
+        input.read_to_end(&mut state)?;
         self.0 = state.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
         Ok(())
     }
@@ -88,7 +92,7 @@ impl Cluster {
     }
 
     fn start(&self, id: u64) -> Node<Numbers> {
-        Node::start(self.config(id), Numbers::default()).unwrap()
+        Node::start(self.config(id), Numbers::default()).wait().unwrap()
     }
 
     fn start_all(&self) -> Vec<Node<Numbers>> {
@@ -154,7 +158,7 @@ fn no_command_is_lost_or_applied_twice_over_a_transport_that_loses_repeats_and_r
     let mut nodes = cluster.start_all();
     load.until("three members commit", &nodes, |load| load.acknowledged.len() >= 200);
 
-    nodes.pop().expect("member 3").stop().expect("an orderly end");
+    nodes.pop().expect("member 3").stop().wait().expect("an orderly end");
     let missed = nodes[0].metrics().last_index.max(nodes[1].metrics().last_index).0 + 24;
     let is_purged = |node: &Node<Numbers>| missed < node.metrics().purged_index.0;
     load.until("two members purge their logs", &nodes, |_| nodes.iter().all(is_purged));
@@ -177,7 +181,7 @@ fn members_join_and_leave_over_a_custom_transport() {
     let mut nodes = cluster.start_all();
     load.until("three members commit", &nodes, |load| !load.acknowledged.is_empty());
     // The first member misses its own removal.
-    nodes.remove(0).stop().expect("an orderly end");
+    nodes.remove(0).stop().wait().expect("an orderly end");
     nodes.push(cluster.start(4));
     let change = || MemberChange {
         voters: [2, 3, 4].map(NodeId).into(),
@@ -189,7 +193,7 @@ fn members_join_and_leave_over_a_custom_transport() {
     load.check(&nodes);
     let removed = cluster.start(1);
     eventually("the removed member stops", || removed.handle().is_stopped().then_some(()));
-    assert!(matches!(removed.wait(), Err(NodeError::Ended(StopReason::Removed(NodeId(1))))));
+    assert!(matches!(removed.stopped().wait(), NodeExit::Removed));
 }
 
 #[test]
@@ -202,12 +206,12 @@ fn a_member_whose_store_has_lost_everything_is_rejected() {
         propose(&nodes[0], &[0; 8]);
         nodes.iter().all(|node| !node.metrics().peers.is_empty() && knows_third(node)).then_some(())
     });
-    nodes.pop().expect("member 3").stop().expect("an orderly end");
+    nodes.pop().expect("member 3").stop().wait().expect("an orderly end");
     *cluster.stores[2].lock() = Default::default();
     std::fs::remove_dir_all(cluster.folder.path().join("3")).unwrap();
     let wiped = cluster.start(3);
     eventually("the wiped member stops", || wiped.handle().is_stopped().then_some(()));
-    assert!(matches!(wiped.wait(), Err(NodeError::Ended(StopReason::Wiped { .. }))));
+    assert!(matches!(wiped.stopped().wait(), NodeExit::Ended(StopReason::Wiped { .. })));
 }
 
 #[test]
@@ -307,7 +311,7 @@ fn members_with_certificates_of_one_authority_replicate_and_reject_another() {
         let security = PeerSecurity::mutual(own, &ours.0.files.certificate).expect("valid files");
         let mut config = journals::config(NodeId(id), &members, folder.path());
         config.security = Some(Arc::new(security));
-        Node::start(config, Journal::default()).unwrap()
+        Node::start(config, Journal::default()).wait().unwrap()
     });
     propose(&nodes[0], b"secret");
     assert_eq!(journals::journal(&nodes[1]), [b"secret"]);

@@ -36,7 +36,7 @@ fn stop_ahead_of_the_log(is_full: bool) -> u64 {
         let mut config = cluster.config(id);
         // An election would wait for the stalled log.
         config.options.election_timeout_us = 3_000_000;
-        Node::start(config, machine).unwrap()
+        Node::start(config, machine).wait().unwrap()
     };
     let others = [1, 2].map(|id| start(id, Durable::default()));
     propose(&others[0], b"elects a leader");
@@ -53,7 +53,7 @@ fn stop_ahead_of_the_log(is_full: bool) -> u64 {
     let applied = applied();
     stalled.is_full = is_full;
     drop(stalled);
-    follower.wait().expect("an orderly end");
+    follower.stop().wait().expect("an orderly end");
 
     let durable = durable.0.load(Ordering::Relaxed);
     assert!(cluster.stores[2].lock().entries.contains_key(&durable));

@@ -67,7 +67,6 @@ fn proposals_reads_and_snapshots_have_spans() {
         "read level=AtLeast(Index(1))",
         "read level=Linearizable",
         "read error=Stopped",
-        "serialise_state",
         "save_state",
         "transfer_snapshot",
     ] {

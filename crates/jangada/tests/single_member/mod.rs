@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jangada::driver::{Driver, Io, Process, Response};
 use jangada::driver::{
     Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now,
-    Peers, RecoveryReport, RepairCommand, SnapshotWork, UnsavedState,
+    Peers, RecoveryReport, RepairCommand, SnapshotWork, StateJob,
 };
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
@@ -431,8 +431,8 @@ impl Io for Stepping<'_> {
         unreachable!("the journal has no snapshots: {work:?}")
     }
 
-    fn save(&mut self, state: UnsavedState) {
-        unreachable!("the journal has no snapshots: {state:?}")
+    fn state_job(&mut self, job: StateJob) {
+        unreachable!("the journal has no snapshots: {job:?}")
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {

@@ -1,12 +1,13 @@
 //! A counter that the test can block in any of its methods, and a cluster of three.
 
+use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jangada::raw::{
-    ApplyResult, Entry, Handle, Node, Options, SnapshotError, SnapshotSupport, StateMachine,
+    ApplyResult, Entry, Handle, Node, Options, SnapshotError, SnapshotSupport, StateMachine, View,
 };
 use jangada::{Index, NodeId};
 use tempfile::TempDir;
@@ -86,14 +87,20 @@ impl StateMachine for Counter {
         SnapshotSupport::Whole
     }
 
-    fn save(&self, out: &mut Vec<u8>) {
-        self.gate.pass("save");
-        out.extend_from_slice(&self.count().to_le_bytes());
+    fn view(&self) -> View {
+        self.gate.pass("view");
+        let (count, gate) = (self.count(), self.gate.clone());
+        View::new(move |out| {
+            gate.pass("write");
+            out.write_all(&count.to_le_bytes())
+        })
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
         self.gate.pass("load");
-        self.count = Arc::new(u64::from_le_bytes(state.try_into().expect("a count")).into());
+        let mut count = [0; 8];
+        input.read_exact(&mut count)?;
+        self.count = Arc::new(u64::from_le_bytes(count).into());
         Ok(())
     }
 }
@@ -140,7 +147,7 @@ impl Cluster {
         (config.log_options.segment_bytes_min, config.log_options.segment_bytes_max) =
             (64 << 10, 64 << 10);
         let counter = Counter { gate: self.gates[at].clone(), ..Counter::default() };
-        self.nodes[at] = Some(Node::start(config, counter).expect("a sound disk"));
+        self.nodes[at] = Some(Node::start(config, counter).wait().expect("a sound disk"));
     }
 
     pub(crate) fn take(&mut self, at: usize) -> Node<Counter> {
@@ -148,7 +155,7 @@ impl Cluster {
     }
 
     pub(crate) fn stop(&mut self, at: usize) {
-        self.take(at).stop().expect("an orderly end");
+        self.take(at).stop().wait().expect("an orderly end");
     }
 
     pub(crate) fn handle(&self, at: usize) -> Handle<Counter> {

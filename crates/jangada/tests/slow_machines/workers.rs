@@ -1,7 +1,6 @@
 //! A state machine on a worker may block in any method, and its member continues.
 
 use std::num::NonZeroUsize;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +8,7 @@ use std::task::{Context, Waker};
 
 use jangada::ReadLevel::{Linearizable, Local};
 use jangada::raw::{Handle, LocalCluster, Options, SpaceReport};
-use jangada::{NodeId, ProposeError, ReadError, ReaderKind};
+use jangada::{NodeExit, NodeId, ProposeError, ReadError, ReaderKind};
 
 use crate::support::{Cluster, Counter, options, until};
 
@@ -41,7 +40,7 @@ fn block_in_query(handle: &Handle<Counter>) -> jangada::raw::Read<Counter, ()> {
 fn a_leader_whose_state_machine_blocks_sends_heartbeats_and_commits_for_its_followers() {
     let cluster = Cluster::start(options());
     let (leader, follower, gate) = (cluster.handle(0), cluster.handle(1), &cluster.gates[0]);
-    for place in ["query", "apply", "end_batch", "log_durable", "save"] {
+    for place in ["query", "apply", "end_batch", "log_durable", "view"] {
         let _query = (place == "query").then(|| block_in_query(&leader));
         if place != "query" {
             gate.close(place);
@@ -64,7 +63,7 @@ fn a_leader_whose_state_machine_blocks_sends_heartbeats_and_commits_for_its_foll
 fn a_snapshot_transfer_blocks_neither_its_sender_nor_its_receiver() {
     let mut cluster = Cluster::start(options());
     cluster.leave_behind();
-    // From here on, the leader saves its state only for the transfer.
+    // From here on, no save is due.
     (0..2).for_each(|at| cluster.stop(at));
     cluster.options.save_after_bytes = u64::MAX;
     (0..2).for_each(|at| cluster.start_member(at));
@@ -72,20 +71,34 @@ fn a_snapshot_transfer_blocks_neither_its_sender_nor_its_receiver() {
     until("member 1 leads", || leader.transfer_leadership(Some(NodeId(1))).wait().is_ok());
     let expected = leader.read(Counter::count).wait().unwrap();
 
-    cluster.gates[0].close("save");
+    // The leader sends the file that it has, and so needs no view.
+    cluster.gates[0].close("view");
     cluster.gates[2].close("load");
     cluster.start_member(2);
     let receiver = cluster.handle(2);
-    cluster.gates[0].until_blocked(1);
-    heartbeats_arrive(&cluster.handle(1));
-    cluster.gates[0].open();
     cluster.gates[2].until_blocked(1);
+    heartbeats_arrive(&cluster.handle(1));
     let mut read = receiver.read(Counter::count);
     heartbeats_arrive(&receiver);
     assert!(is_pending(&mut read));
     cluster.gates[2].open();
     assert_eq!(read.wait(), Ok(expected));
     assert_eq!(receiver.status().snapshots_installed, 1);
+}
+
+#[test]
+fn a_view_that_is_being_written_delays_neither_writes_nor_a_transfer() {
+    let mut cluster = Cluster::start(options());
+    cluster.leave_behind();
+    let leader = cluster.handle(0);
+    cluster.gates[0].close("write");
+    cluster.write(0, &[0; 200_000]);
+    cluster.gates[0].until_blocked(1);
+    let count = leader.propose(b"meanwhile").wait().expect("the leader applies");
+    cluster.start_member(2);
+    let receiver = cluster.handle(2);
+    assert_eq!(receiver.read(Counter::count).wait(), Ok(count));
+    assert!(receiver.status().snapshots_installed > 0);
 }
 
 #[test]
@@ -135,18 +148,18 @@ fn while_space_is_short_commands_wait_for_the_state_machine_to_judge_them() {
 }
 
 #[test]
-fn a_panic_on_the_worker_stops_the_member_and_resumes_in_the_caller_of_wait() {
+fn a_panic_on_the_worker_stops_the_member_and_stopped_has_its_message() {
     let mut cluster = Cluster::start(options());
     let node = cluster.take(0);
     let handle = node.handle().clone();
     assert_eq!(handle.propose(b"panic").wait(), Err(ProposeError::Stopped));
     assert_eq!(handle.read(Counter::count).wait(), Err(ReadError::Stopped));
-    let panic = catch_unwind(AssertUnwindSafe(|| node.wait())).expect_err("it resumes");
-    assert_eq!(panic.downcast_ref::<&str>(), Some(&"the counter is broken"));
+    let exit = node.stopped().wait();
+    assert!(matches!(&exit, NodeExit::Panicked(it) if it == "the counter is broken"), "{exit:?}");
     // The others stop too, or by the same panic.
     for at in 1..3 {
-        let node = cluster.take(at);
-        let _ = catch_unwind(AssertUnwindSafe(|| node.stop()));
+        let stopped = cluster.take(at).stop().wait();
+        assert!(matches!(stopped, Ok(()) | Err(NodeExit::Panicked(_))), "{stopped:?}");
     }
 }
 
@@ -158,7 +171,7 @@ fn a_stop_fails_waiting_queries_and_returns_once_the_state_machine_is_dropped() 
     let count = handle.read(|counter| Arc::downgrade(&counter.count)).wait().unwrap();
     let running = block_in_query(&handle);
     let waiting = handle.read(Counter::count);
-    let stopping = std::thread::spawn(move || (node.stop().is_ok(), count.strong_count()));
+    let stopping = std::thread::spawn(move || (node.stop().wait().is_ok(), count.strong_count()));
     assert_eq!(waiting.wait(), Err(ReadError::Stopped));
     cluster.gates[0].open();
     assert_eq!(stopping.join().ok(), Some((true, 0)));

@@ -160,6 +160,12 @@ fn decode_body(
             let (index, hash) = (fields.index()?, fields.u64()?);
             return Ok(PeerMessage::HashDiffers { index, hash });
         }
+        kind::LEADERSHIP_CLAIM => {
+            let (term, applied, priority) = (fields.term()?, fields.index()?, fields.u32()?);
+            fields.zero(4)?;
+            return Ok(PeerMessage::LeadershipClaim { term, priority, applied });
+        }
+        kind::CLAIM_DECLINED => return Ok(PeerMessage::ClaimDeclined { term: fields.term()? }),
         other => return Err(DecodeError::Kind(other)),
     };
     Ok(PeerMessage::Raft(message))

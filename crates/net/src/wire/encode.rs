@@ -80,7 +80,8 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         }
         PeerMessage::ReadIndexRequest { .. } | PeerMessage::HashRequest { .. } => 8,
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
-        PeerMessage::ReadIndexResponse { .. } => 24,
+        PeerMessage::ReadIndexResponse { .. } | PeerMessage::LeadershipClaim { .. } => 24,
+        PeerMessage::ClaimDeclined { .. } => 8,
         // Rare, so the cost of encoding it twice does not matter.
         PeerMessage::AdminRequest { .. } | PeerMessage::AdminResponse { .. } => {
             super::admin::encode(message)?.len()
@@ -136,6 +137,13 @@ pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut Byte
             out.put_u32_le(0);
         }
         PeerMessage::ReadIndexRequest { number } => out.put_u64_le(*number),
+        PeerMessage::LeadershipClaim { term, priority, applied } => {
+            out.put_u64_le(term.0);
+            out.put_u64_le(applied.0);
+            out.put_u32_le(*priority);
+            out.put_u32_le(0);
+        }
+        PeerMessage::ClaimDeclined { term } => out.put_u64_le(term.0),
         PeerMessage::HashRequest { index } => out.put_u64_le(index.0),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             out.put_u64_le(index.0);
@@ -176,6 +184,8 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::HashRequest { .. } => kind::HASH_REQUEST,
         PeerMessage::HashResponse { .. } => kind::HASH_RESPONSE,
         PeerMessage::HashDiffers { .. } => kind::HASH_DIFFERS,
+        PeerMessage::LeadershipClaim { .. } => kind::LEADERSHIP_CLAIM,
+        PeerMessage::ClaimDeclined { .. } => kind::CLAIM_DECLINED,
         PeerMessage::Snapshot(message) => snapshot::kind_of(message),
         PeerMessage::EntriesRequest { .. } => kind::ENTRIES_REQUEST,
         PeerMessage::EntriesResponse { .. } => kind::ENTRIES_RESPONSE,

@@ -105,6 +105,8 @@ mod kind {
     pub(super) const ADMIN_RESPONSE: u8 = 16;
     pub(super) const LEADER_CALL: u8 = 29;
     pub(super) const LEADER_CALL_RESPONSE: u8 = 30;
+    pub(super) const LEADERSHIP_CLAIM: u8 = 31;
+    pub(super) const CLAIM_DECLINED: u8 = 32;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

@@ -195,6 +195,10 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
             .prop_map(|(index, hash)| PeerMessage::HashResponse { index: Index(index), hash }),
         1 => (0..1_u64 << 62, any::<u64>())
             .prop_map(|(index, hash)| PeerMessage::HashDiffers { index: Index(index), hash }),
+        1 => (log_id(), any::<u32>()).prop_map(|(LogId { term, index }, priority)| {
+            PeerMessage::LeadershipClaim { term, priority, applied: index }
+        }),
+        1 => log_id().prop_map(|LogId { term, .. }| PeerMessage::ClaimDeclined { term }),
     ]
 }
 

@@ -195,6 +195,8 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// The minimum election timeout.
     pub election_timeout: Duration,
+    /// How much this member is preferred as the leader.
+    pub leader_priority: u32,
     /// Limits for clients.
     pub limits: Limits,
     /// The allowed CORS origins; `*` for all.
@@ -287,6 +289,8 @@ impl Config {
             peer_proof: settings.flag("peer-proof"),
             heartbeat_interval,
             election_timeout,
+            leader_priority: u32::try_from(settings.integer("leader-priority"))
+                .expect("the table checks the range"),
             limits,
             cors: settings.list("cors").to_vec(),
             host_whitelist: settings.list("host-whitelist").to_vec(),

@@ -70,6 +70,12 @@ const MEMBER: &[Setting] = &[
         "milliseconds without a leader until an election; 5 heartbeats to 50000",
     ),
     Setting::supported(
+        "leader-priority",
+        Integer { min: 0, max: u32::MAX as i64 },
+        "0",
+        "leadership moves to the healthy member with the highest priority",
+    ),
+    Setting::supported(
         "config-file",
         Path,
         "",

@@ -361,6 +361,7 @@ fn node_config(
             heartbeat_interval_us: micros(config.heartbeat_interval),
             election_timeout_us: micros(config.election_timeout),
             leader_wait_us: micros(request_timeout(config)),
+            priority: config.leader_priority,
             trailing_bytes_max: config.snapshot_catchup_bytes,
             snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND,
             ..Options::default()

@@ -235,12 +235,16 @@ impl Signals {
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let soft_state = handle.status().soft_state;
     if soft_state.role != jangada::raft::RoleKind::Leader {
-        return;
+        // Its priority must not make it the leader while its clients finish.
+        return handle.prepare_to_stop();
     }
     let transferred =
         tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
     match transferred {
-        Ok(Ok(to)) => tracing::info!(to = %to, "transferred leadership"),
+        Ok(Ok(to)) => {
+            tracing::info!(to = %to, "transferred leadership");
+            handle.prepare_to_stop();
+        }
         Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
         Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
     }

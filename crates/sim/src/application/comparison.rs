@@ -6,18 +6,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use jangada::driver::{AppliedState, WholeState};
-use jangada::raw::{ApplyResult, SnapshotSupport, StateMachine};
+use jangada::SessionId;
+use jangada::raw::ApplyResult;
+use jangada::replica::{SessionCommand, SessionReply};
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId, Term};
 
 use crate::invariants::Violation;
-
-/// Formats a command.
-pub(crate) type FormatCommand = dyn Fn(&[u8]) -> String + Send + Sync;
 
 /// The names of the two invariants that a comparison checks.
 const SAME_RESULT: &str = "a command has the same result on every member";
@@ -28,37 +25,46 @@ const COMMANDS_SHOWN_MAX: usize = 16;
 
 /// Advice for two copies that differ although nothing has happened to either.
 pub(crate) const NOT_DETERMINISTIC: &str = "Look for a clock, random numbers or iteration over a \
-    hash map.\nIf only the bytes of `save` differ, implement `checksum`.";
+    hash map.\nIf only the bytes that `view` writes differ, implement `checksum`.";
 /// Advice for a copy that differs after it has loaded a snapshot.
-const NOT_SAVED: &str = "Check that a snapshot covers every field of the state.";
+const NOT_SAVED: &str = "Check that a snapshot covers every field of the state, and that loading \
+    it\nkeeps nothing of the earlier state.";
+/// Advice for a copy that has loaded the state of another moment.
+const NOT_CURRENT: &str = "Check that `view` captures every field as it is at the call: not an \
+    earlier copy,\nand nothing that later commands still change.";
 /// Advice for a copy that differs after a restart.
-const NOT_ATOMIC: &str = "Check that the effects of a batch and its mark are stored in one \
-    transaction.";
+pub(crate) const NOT_ATOMIC: &str = "Check that `apply` stores the effects of a batch and all its \
+    records\nin one transaction.";
 
 /// What all copies of a state machine have shown in one run.
 #[derive(Clone)]
-pub struct Comparison {
-    words: Arc<FormatCommand>,
+pub(crate) struct Comparison {
+    /// Formats the payload of an entry.
+    words: fn(&[u8]) -> String,
     /// Whole states are compared after the entries whose index is a multiple of this.
     stride: u64,
     seen: Arc<Mutex<Seen>>,
 }
 
-impl Debug for Comparison {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Comparison").finish_non_exhaustive()
-    }
-}
-
 #[derive(Default)]
 struct Seen {
-    /// The first result seen for each command: the copy that produced it, the reply and the digest.
-    results: BTreeMap<(Index, Term), (Arc<History>, String, u64)>,
+    /// The first result seen for each command.
+    results: BTreeMap<(Index, Term), SeenResult>,
     /// The first state seen after each entry: the copy that had it, and its hash.
     states: BTreeMap<(Index, Term), (Arc<History>, u64)>,
+    /// The entry that has applied each serial number of a session. Later ones only repeat it.
+    serials: BTreeMap<(SessionId, u64), Index>,
     /// The commands that a copy is applying. They stay here if it panics.
     applying: Option<(Arc<History>, Vec<Entry>)>,
-    difference: Option<Violation>,
+    violation: Option<Violation>,
+}
+
+#[derive(Clone)]
+struct SeenResult {
+    copy: Arc<History>,
+    reply: String,
+    /// Replies are compared by this alone, because equal hash maps may print differently.
+    digest: u64,
 }
 
 /// Names a copy, and what has happened to it that may explain a difference.
@@ -72,51 +78,54 @@ fn shortened(text: &str) -> String {
     format!("{:.160}", text.trim_end())
 }
 
-/// A hash of the whole state: its checksum, or else the bytes that it saves.
-pub(crate) fn state_of<M: StateMachine>(machine: &M) -> Option<u64> {
-    machine.checksum(M::COMMAND_VERSION).or_else(|| {
-        (machine.snapshots() == SnapshotSupport::Whole).then(|| {
-            let mut hasher = DefaultHasher::new();
-            WholeState::of(machine).into_bytes().hash(&mut hasher);
-            hasher.finish()
-        })
-    })
-}
-
 impl Comparison {
-    pub(crate) fn new(words: Arc<FormatCommand>, stride: u64) -> Comparison {
+    pub(crate) fn new(words: fn(&[u8]) -> String, stride: u64) -> Comparison {
         Comparison { words, stride, seen: Arc::default() }
     }
 
     /// Follows a copy that has just been opened.
-    pub(crate) fn follow<M: StateMachine>(&self, name: String, machine: &M) -> Replica {
+    pub(crate) fn track(&self, name: String) -> Tracker {
         let history = Arc::new(History { name: name.clone(), advice: None });
-        let mut replica =
-            Replica { comparison: self.clone(), name, history, recent: VecDeque::new() };
-        if let Some(Ok(state)) = machine.recovered().map(|bytes| AppliedState::decode(&bytes)) {
-            let what = format!("restarted with the mark of #{}", state.applied.index);
-            replica.happened(&what, NOT_ATOMIC);
-            replica.compare_state(machine, state.applied);
-        }
-        replica
+        Tracker { comparison: self.clone(), name, history, recent: VecDeque::new() }
     }
 
-    /// The first difference so far.
-    pub(crate) fn difference(&self) -> Option<Violation> {
-        self.lock().difference.clone()
+    /// Fails with the first violation so far.
+    pub(crate) fn check(&self) -> Result<(), Violation> {
+        self.lock().violation.clone().map_or(Ok(()), Err)
+    }
+
+    /// Keeps a violation for [`Comparison::check`], unless there was an earlier one.
+    pub(crate) fn report(&self, violation: Violation) {
+        self.lock().violation.get_or_insert(violation);
     }
 
     /// Describes what a copy was applying when it panicked, if it was.
     pub(crate) fn interrupted(&self) -> Option<String> {
         let (history, commands) = self.lock().applying.clone()?;
-        Some(format!("{} panics while it applies {}", history.name, self.list(&commands)))
+        let commands = match commands.is_empty() {
+            true => "a batch without commands".to_owned(),
+            false => self.list(&commands),
+        };
+        Some(format!("{} panics while it applies {commands}", history.name))
     }
 
-    fn list<'a>(&self, commands: impl IntoIterator<Item = &'a Entry>) -> String {
+    /// Formats commands with their indexes.
+    pub(crate) fn list<'a>(&self, commands: impl IntoIterator<Item = &'a Entry>) -> String {
         let one = |command: &Entry| {
             format!("#{} ({})", command.log_id().index, shortened(&(self.words)(command.payload())))
         };
         commands.into_iter().take(COMMANDS_SHOWN_MAX).map(one).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Whether an entry with a reply of the state machine has reached it, or has had a stored one.
+    fn is_executed(&self, entry: &Entry) -> bool {
+        let index = entry.log_id().index;
+        match SessionCommand::decode(entry.payload()) {
+            Some(SessionCommand::Propose { session, serial, .. }) => {
+                *self.lock().serials.entry((session, serial)).or_insert(index) == index
+            }
+            _ => true,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Seen> {
@@ -124,8 +133,8 @@ impl Comparison {
     }
 }
 
-/// One copy of the state machine.
-pub(crate) struct Replica {
+/// Compares one copy of the state machine with the others.
+pub(crate) struct Tracker {
     comparison: Comparison,
     name: String,
     history: Arc<History>,
@@ -133,60 +142,99 @@ pub(crate) struct Replica {
     recent: VecDeque<Entry>,
 }
 
-impl Debug for Replica {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replica").field("name", &self.name).finish_non_exhaustive()
+impl Tracker {
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
-}
 
-impl Replica {
-    pub(crate) fn applying(&self, commands: &[Entry]) {
+    pub(crate) fn comparison(&self) -> &Comparison {
+        &self.comparison
+    }
+
+    pub(crate) fn begin_batch(&self, commands: &[Entry]) {
         self.comparison.lock().applying = Some((self.history.clone(), commands.to_vec()));
     }
 
-    /// Compares the results of a batch with the first ones seen for the same commands.
-    pub(crate) fn applied<R: Debug>(&mut self, commands: &[Entry], results: &[ApplyResult<R>]) {
+    pub(crate) fn end_batch(&self) {
         self.comparison.lock().applying = None;
+    }
+
+    /// Compares the results of a batch with the first ones seen for the same commands. Returns how
+    /// many of the commands have reached the application.
+    pub(crate) fn compare_results<R: Debug>(
+        &mut self,
+        commands: &[Entry],
+        results: &[ApplyResult<SessionReply<R>>],
+    ) -> u64 {
+        let mut executed = 0;
         for (command, result) in commands.iter().zip(results) {
-            let LogId { index, term } = command.log_id();
-            let own = (self.history.clone(), format!("{:?}", result.reply), result.digest);
-            let first =
-                self.comparison.lock().results.entry((index, term)).or_insert(own.clone()).clone();
-            if (&first.1, first.2) != (&own.1, own.2) {
-                let told = |(history, reply, digest): &(Arc<History>, String, u64)| {
-                    format!("\n  {}: {} with digest {digest}", history.name, shortened(reply))
-                };
-                let command = self.comparison.list([command]);
-                let seen = format!("the results of {command} are{}{}", told(&first), told(&own));
-                self.differs(SAME_RESULT, &seen, &first.0);
-            }
+            let reply = match &result.reply {
+                SessionReply::Applied(reply) => {
+                    executed += u64::from(self.comparison.is_executed(command));
+                    format!("{reply:?}")
+                }
+                other => format!("{other:?}"),
+            };
+            let (copy, reply) = (self.history.clone(), shortened(&reply));
+            self.compare_result(command, &SeenResult { copy, reply, digest: result.digest });
             if self.recent.len() == COMMANDS_SHOWN_MAX {
                 self.recent.pop_front();
             }
             self.recent.push_back(command.clone());
         }
+        executed
     }
 
-    /// Compares the copy's state after the entry `applied` with the first state seen there.
-    pub(crate) fn compare_state<M: StateMachine>(&mut self, machine: &M, applied: LogId) {
+    fn compare_result(&self, command: &Entry, own: &SeenResult) {
+        let LogId { index, term } = command.log_id();
+        let mut seen = self.comparison.lock();
+        let first = seen.results.entry((index, term)).or_insert_with(|| own.clone()).clone();
+        drop(seen);
+        if first.digest == own.digest {
+            return;
+        }
+        let told = |result: &SeenResult| format!("\n  {}: {}", result.copy.name, result.reply);
+        let (command, advice) = (self.comparison.list([command]), self.advice(&first.copy));
+        let seen = format!("the replies to {command} are{}{}\n{advice}", told(&first), told(own));
+        self.comparison.report(Violation { invariant: SAME_RESULT, seen });
+    }
+
+    /// Compares the copy's state after the entry `applied` with the first state seen there. `state`
+    /// computes its hash, if it has one.
+    pub(crate) fn compare_state(&mut self, applied: LogId, state: impl FnOnce() -> Option<u64>) {
         let LogId { index, term } = applied;
         if !index.0.is_multiple_of(self.comparison.stride) {
             return;
         }
-        let Some(state) = state_of(machine) else { return };
+        let Some(state) = state() else { return };
         let own = (self.history.clone(), state);
-        let first = self.comparison.lock().states.entry((index, term)).or_insert(own).clone();
-        if first.1 != state {
+        let (other, expected) =
+            self.comparison.lock().states.entry((index, term)).or_insert(own).clone();
+        if state != expected {
             let after = match self.recent.is_empty() {
                 true => format!("#{index}"),
                 false => self.comparison.list(&self.recent),
             };
-            let (one, other) = (&first.0.name, &self.history.name);
-            let seen =
-                format!("after {after}, the states of these two differ:\n  {one}\n  {other}");
-            self.differs(SAME_STATE, &seen, &first.0);
+            let advice = match self.loaded_moment(state) {
+                Some(index) => format!("The second has the state after #{index}.\n{NOT_CURRENT}"),
+                None => self.advice(&other).to_owned(),
+            };
+            let (other, own) = (&other.name, &self.history.name);
+            let seen = format!(
+                "after {after}, the states of these two differ:\n  {other}\n  {own}\n{advice}"
+            );
+            self.comparison.report(Violation { invariant: SAME_STATE, seen });
         }
         self.recent.clear();
+    }
+
+    /// For a copy that has loaded a snapshot: an entry after which another copy had this state.
+    fn loaded_moment(&self, state: u64) -> Option<Index> {
+        if self.history.advice != Some(NOT_SAVED) {
+            return None;
+        }
+        let seen = self.comparison.lock();
+        seen.states.iter().find(|(_, (_, other))| *other == state).map(|((index, _), _)| *index)
     }
 
     pub(crate) fn loaded_snapshot(&mut self) {
@@ -200,9 +248,7 @@ impl Replica {
         self.history = Arc::new(History { name, advice: Some(advice) });
     }
 
-    fn differs(&self, invariant: &'static str, seen: &str, other: &History) {
-        let advice = self.history.advice.or(other.advice).unwrap_or(NOT_DETERMINISTIC);
-        let seen = format!("{seen}\n{advice}");
-        self.comparison.lock().difference.get_or_insert(Violation { invariant, seen });
+    fn advice(&self, other: &History) -> &'static str {
+        self.history.advice.or(other.advice).unwrap_or(NOT_DETERMINISTIC)
     }
 }

@@ -1,16 +1,15 @@
-//! Simulates [`Sessions`] around an in-memory list of commands, which the member saves. After a
-//! restart the sessions and the list must match.
+//! Simulates sessions of an in-memory list of numbers, which the member saves. After a restart the
+//! sessions and the list must match.
 
 use std::io;
+use std::time::Duration;
 
-use bytes::BufMut;
-use jangada::SessionLimits;
 use jangada::driver::{Bound, Overshoot};
-use jangada::raw::{
-    ApplyResult, Options, SessionCommand, Sessions, SnapshotError, SnapshotSupport, StateMachine,
-};
-use jangada_entry::Entry;
+use jangada::raw::Options;
+use jangada::replica::{Replica, SessionCommand};
+use jangada::{Context, IntoReplica, SessionLimits, StateMachine};
 use jangada_raft::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::application::Application;
 use crate::disk::DiskHandle;
@@ -18,10 +17,10 @@ use crate::disk::DiskHandle;
 /// Few sessions with a short timeout, so that runs of a few seconds cover every way a session ends.
 pub const LIMITS: SessionLimits = SessionLimits {
     sessions_max: 5,
-    replies_max: 4,
+    in_flight_max: 4,
     session_bytes_max: 1 << 10,
     table_bytes_max: 16 << 10,
-    timeout_ms: 2_000,
+    timeout: Duration::from_secs(2),
 };
 
 /// Members save their state and purge their logs often enough for runs of a few seconds.
@@ -30,12 +29,12 @@ pub fn member_options() -> Options {
     Options { save_after_bytes: 8 << 10, trailing_bytes_max: 4 << 10, ..Options::default() }
 }
 
-/// Replicates a [`List`] within sessions.
+/// Replicates a [`List`] with its sessions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExactlyOnce;
 
 /// Lists the numbers in its commands, in log order.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct List {
     numbers: Vec<u64>,
 }
@@ -48,72 +47,49 @@ impl List {
     }
 }
 
-/// The number in a command of the list.
-#[must_use]
-pub fn number_of(command: &[u8]) -> u64 {
-    command.try_into().map_or(0, u64::from_le_bytes)
-}
-
 impl StateMachine for List {
+    type Command = u64;
     /// The command's position in the list, from 1.
     type Reply = u64;
 
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
-        for command in commands {
-            self.numbers.push(number_of(command.payload()));
-            let reply = self.numbers.len() as u64;
-            results.push(ApplyResult { reply, digest: reply });
-        }
-    }
+    const SESSION_LIMITS: SessionLimits = LIMITS;
 
-    fn snapshots(&self) -> SnapshotSupport {
-        SnapshotSupport::Whole
-    }
-
-    fn save(&self, out: &mut Vec<u8>) {
-        self.numbers.iter().for_each(|number| out.put_u64_le(*number));
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let (numbers, rest) = state.as_chunks::<8>();
-        if !rest.is_empty() {
-            return Err(SnapshotError::Invalid("it does not consist of numbers".to_owned()));
-        }
-        self.numbers = numbers.iter().map(|number| u64::from_le_bytes(*number)).collect();
-        Ok(())
+    fn apply(&mut self, number: u64, _: &Context) -> u64 {
+        self.numbers.push(number);
+        self.numbers.len() as u64
     }
 }
 
 impl Application for ExactlyOnce {
-    type StateMachine = Sessions<List>;
+    type StateMachine = Replica<List>;
     type Worker = ();
 
     fn open(&self, _: &DiskHandle, _: NodeId) -> io::Result<(Self::StateMachine, ())> {
-        let sessions = Sessions::with_limits(List::default(), LIMITS);
-        Ok((sessions.map_err(|error| io::Error::other(error.to_string()))?, ()))
+        Ok((List::default().into_replica().map_err(io::Error::other)?, ()))
     }
 
     fn work(&self, (): &mut (), _: u64) -> io::Result<Option<u64>> {
         Ok(None)
     }
 
-    fn bounds(&self, sessions: &Sessions<List>) -> Vec<Bound> {
+    fn bounds(&self, replica: &Replica<List>) -> Vec<Bound> {
         let bound = |name, held: usize, max: usize| Bound {
             name,
             held: held as u64,
             max: max as u64,
             overshoot: Overshoot::Strict,
         };
+        let sessions = replica.sessions();
         vec![
             bound("open sessions", sessions.open_sessions(), LIMITS.sessions_max),
-            bound("session table, bytes", sessions.table_bytes(), LIMITS.table_bytes_max),
+            bound("session table, bytes", sessions.bytes(), LIMITS.table_bytes_max),
         ]
     }
 
     fn describe(&self, command: &[u8]) -> String {
         match SessionCommand::decode(command) {
             Some(SessionCommand::Propose { session, serial, answered_up_to, command }) => {
-                let number = number_of(command);
+                let number: u64 = rmp_serde::from_slice(command).unwrap_or_default();
                 format!(
                     "add {number} as {serial} of session {session}, answered to {answered_up_to}"
                 )

@@ -1,11 +1,14 @@
-//! The replicated state machine of a simulation. [`tally`] is the smallest example, and
-//! [`Simulation`](crate::Simulation) takes any state machine. The server's store is in the package
-//! `jangada-sim-etcd`.
+//! The replicated state machine of a simulation. An [`Application`] runs any state machine of the
+//! byte layer, and [`tally`] is the smallest example. [`Simulation`](crate::Simulation) takes a
+//! typed one. The server's store is in the package `jangada-sim-etcd`.
 
-pub mod comparison;
 pub mod exactly_once;
-pub mod files;
 pub mod tally;
+
+pub(crate) mod calls;
+pub(crate) mod comparison;
+pub(crate) mod files;
+pub(crate) mod subject;
 
 use std::fmt::Debug;
 use std::io;
@@ -13,15 +16,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use jangada::driver::{AppliedState, Bound};
+use jangada::driver::Bound;
 use jangada::raw::{
-    ApplyResult, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StateView,
+    ApplyResult, BatchEnd, Placement, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateMachine, View,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
 
-use crate::application::comparison::{Comparison, Replica};
 use crate::disk::DiskHandle;
 use crate::invariants::AppliedCommand;
 
@@ -80,12 +82,6 @@ pub trait Application {
     fn describe(&self, command: &[u8]) -> String {
         format!("\"{}\"", command.escape_ascii())
     }
-
-    /// Compares the members' replies and whole states, as a [`Simulation`](crate::Simulation) does.
-    #[doc(hidden)]
-    fn comparison(&self) -> Option<&Comparison> {
-        None
-    }
 }
 
 /// The observations of a [`Witness`] that the world has not processed yet.
@@ -125,26 +121,15 @@ pub struct Witness<M> {
     machine: M,
     wrong_command: fn(&[u8]) -> Option<Bytes>,
     seen: SharedObservations,
-    replica: Option<Replica>,
 }
 
 impl<M: StateMachine> Witness<M> {
-    pub(crate) fn new<A>(
+    pub(crate) fn new(
         machine: M,
-        application: &A,
-        member: NodeId,
-    ) -> (Witness<M>, SharedObservations)
-    where
-        A: Application<StateMachine = M>,
-    {
+        wrong_command: fn(&[u8]) -> Option<Bytes>,
+    ) -> (Witness<M>, SharedObservations) {
         let seen = SharedObservations::default();
-        let follow =
-            |comparison: &Comparison| comparison.follow(format!("member {member}"), &machine);
-        let replica = application.comparison().map(follow);
-        (
-            Witness { machine, wrong_command: A::wrong_command, seen: Arc::clone(&seen), replica },
-            seen,
-        )
+        (Witness { machine, wrong_command, seen: Arc::clone(&seen) }, seen)
     }
 
     /// The wrapped state machine.
@@ -176,12 +161,27 @@ impl<M: StateMachine> Witness<M> {
     }
 }
 
-impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
+/// Records the commands of a batch with the digests of their results.
+fn record<R>(seen: &SharedObservations, commands: &[Entry], results: &[ApplyResult<R>]) {
+    assert!(results.len() == commands.len(), "one outcome for each command");
+    let mut observed = lock(seen);
+    for (entry, result) in commands.iter().zip(results) {
+        let header = entry.header();
+        observed.commands.push(AppliedCommand {
+            log_id: header.log_id,
+            payload_crc: header.payload_crc,
+            time_ms: header.time_ms,
+            proposal_id: header.proposal_id,
+            digest: result.digest,
+        });
+    }
+}
+
+impl<M: StateMachine> StateMachine for Witness<M> {
     type Reply = M::Reply;
 
     const COMMAND_VERSION: u16 = M::COMMAND_VERSION;
     const CHECKSUM_INTERVAL: u64 = M::CHECKSUM_INTERVAL;
-    const COMMITS_EACH_BATCH: bool = M::COMMITS_EACH_BATCH;
 
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.machine.checksum(command_version)
@@ -195,40 +195,29 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
         self.machine.recovered()
     }
 
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<M::Reply>>) {
-        let before = results.len();
-        let taken = self.with_wrong_command(commands);
-        if let Some(replica) = &self.replica {
-            replica.applying(commands);
-        }
-        self.machine.apply(taken.as_deref().unwrap_or(commands), results);
-        assert!(results.len() - before == commands.len(), "one outcome for each command");
-        if let Some(replica) = &mut self.replica {
-            replica.applied(commands, &results[before..]);
-        }
-        let mut observed = lock(&self.seen);
-        for (entry, result) in commands.iter().zip(&results[before..]) {
-            let header = entry.header();
-            observed.commands.push(AppliedCommand {
-                log_id: header.log_id,
-                payload_crc: header.payload_crc,
-                time_ms: header.time_ms,
-                proposal_id: header.proposal_id,
-                digest: result.digest,
-            });
-        }
+    fn apply(&mut self, _: &[Entry], _: &mut Vec<ApplyResult<M::Reply>>) {
+        unreachable!("a member calls only `apply_batch`");
+    }
+
+    fn apply_batch(
+        &mut self,
+        commands: &[Entry],
+        results: &mut Vec<ApplyResult<M::Reply>>,
+        finish: impl FnOnce(&mut Vec<ApplyResult<M::Reply>>) -> BatchEnd,
+    ) {
+        let (before, taken) = (results.len(), self.with_wrong_command(commands));
+        self.machine.apply_batch(taken.as_deref().unwrap_or(commands), results, |results| {
+            record(&self.seen, commands, &results[before..]);
+            finish(results)
+        });
+    }
+
+    fn commits_each_batch(&self) -> bool {
+        self.machine.commits_each_batch()
     }
 
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
         self.machine.is_essential(version, command)
-    }
-
-    fn end_batch(&mut self, applied: Index, record: Bytes) {
-        self.machine.end_batch(applied, record.clone());
-        if let Some(replica) = &mut self.replica {
-            let state = AppliedState::decode(&record).expect("the member has just encoded it");
-            replica.compare_state(&self.machine, state.applied);
-        }
     }
 
     fn log_durable(&mut self, index: Index) {
@@ -255,17 +244,12 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
         self.machine.snapshots()
     }
 
-    fn save(&self, out: &mut Vec<u8>) {
-        self.machine.save(out);
-    }
-
-    fn view(&self) -> Option<StateView> {
+    fn view(&self) -> View {
         self.machine.view()
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        self.replica.iter_mut().for_each(Replica::loaded_snapshot);
-        self.machine.load(state)
+    fn load(&mut self, input: &mut dyn io::Read) -> Result<(), SnapshotError> {
+        self.machine.load(input)
     }
 
     fn snapshot(
@@ -280,7 +264,6 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
     }
 
     fn installed(&mut self) {
-        self.replica.iter_mut().for_each(Replica::loaded_snapshot);
         self.machine.installed();
     }
 }

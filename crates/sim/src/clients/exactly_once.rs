@@ -1,10 +1,12 @@
-//! Clients of [`ExactlyOnce`]. They repeat requests whose outcome is in doubt, and sometimes
-//! others.
+//! Clients of [`ExactlyOnce`]. Each has several commands in flight, repeats those without a reply,
+//! and sometimes sends them twice or through different members, so that they overtake each other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jangada::SessionId;
-use jangada::raw::{SessionCommand, SessionRefusal, SessionReply};
+use jangada::replica::{SessionCommand, SessionRefusal, SessionReply};
+use jangada_entry::HEADER_BYTES;
+use jangada_raft::NodeId;
 
 use crate::application::exactly_once::{ExactlyOnce, LIMITS};
 use crate::clients::Clients;
@@ -12,48 +14,64 @@ use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::World;
 
-/// Delay between a response and the client's next request, in microseconds.
-const THINK_US: (u64, u64) = (0, 40_000);
+/// Delay between the last reply and the client's next commands, in microseconds.
+const THINK_US: (u64, u64) = (0, 80_000);
 
-/// Delay before a client tries another member, in microseconds.
+/// Delay before a client repeats its requests, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
 /// A pause during which the client's session may expire.
-const NAP_US: (u64, u64) = (LIMITS.timeout_ms * 500, LIMITS.timeout_ms * 2_000);
+const NAP_US: (u64, u64) =
+    (LIMITS.timeout.as_micros() as u64 / 2, LIMITS.timeout.as_micros() as u64 * 2);
 
-/// The request that a client repeats until it has a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wants {
-    Session,
-    Number { session: SessionId, serial: u64, number: u64 },
+enum Request {
+    Open,
+    Add { session: SessionId, serial: u64, number: u64 },
 }
 
-#[derive(Clone, Copy, Debug)]
+/// A client works in rounds. It sends all its requests, waits until each has a reply or all
+/// attempts have ended, and pauses.
+#[derive(Clone, Debug, Default)]
 struct Client {
-    wants: Wants,
-    /// Whether an earlier attempt may still take effect.
-    in_doubt: bool,
+    session: Option<SessionId>,
+    serial_last: u64,
+    /// The number in the session's last command.
+    number_last: Option<u64>,
+    /// The numbers without a reply, by serial number.
+    unanswered: BTreeMap<u64, u64>,
+    round: u64,
+    /// The attempts of this round that have not ended.
     in_flight: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct SentRequest {
+struct Attempt {
     client: usize,
-    wants: Wants,
+    round: u64,
+    request: Request,
+}
+
+/// What the clients know of a number that they have proposed.
+#[derive(Clone, Copy, Debug)]
+struct Proposed {
+    /// The number in the command before it in its session.
+    predecessor: Option<u64>,
+    /// How many of its attempts may have been applied, or may yet be.
+    unrefused: u64,
+    /// Its position in the list, once that is acknowledged.
+    place: Option<u64>,
 }
 
 /// All clients of a run.
 #[derive(Debug)]
 pub struct ExactlyOnceClients {
     clients: Vec<Client>,
-    pending: PendingRequests<SentRequest>,
-    numbered: u64,
-    /// The acknowledged numbers, with their positions in the list.
-    answered: BTreeMap<u64, u64>,
-    /// The numbers that were in doubt when their session expired.
-    lost: BTreeSet<u64>,
-    /// How many requests found their session expired.
+    pending: PendingRequests<Attempt>,
+    /// Every number so far. They count up from 0.
+    proposed: Vec<Proposed>,
     expired: u64,
+    ahead: u64,
     is_finished: bool,
 }
 
@@ -61,14 +79,12 @@ impl ExactlyOnceClients {
     /// Creates this many clients.
     #[must_use]
     pub fn new(clients: u64) -> ExactlyOnceClients {
-        let client = Client { wants: Wants::Session, in_doubt: false, in_flight: 0 };
         ExactlyOnceClients {
-            clients: vec![client; clients as usize],
+            clients: vec![Client::default(); clients as usize],
             pending: PendingRequests::new(),
-            numbered: 0,
-            answered: BTreeMap::new(),
-            lost: BTreeSet::new(),
+            proposed: Vec::new(),
             expired: 0,
+            ahead: 0,
             is_finished: false,
         }
     }
@@ -76,170 +92,249 @@ impl ExactlyOnceClients {
     /// How many numbers were acknowledged.
     #[must_use]
     pub fn answered(&self) -> usize {
-        self.answered.len()
+        self.proposed.iter().filter(|proposed| proposed.place.is_some()).count()
     }
 
-    /// How many requests found their session expired.
+    /// How often a client found its session expired.
     #[must_use]
     pub fn expired(&self) -> u64 {
         self.expired
     }
 
-    fn pause(&self, world: &mut World<ExactlyOnce>, client: usize, range: (u64, u64)) {
-        let after = world.choices().between(range.0, range.1);
-        world.set_timer(after, client as u64);
+    /// How many attempts were ignored because an earlier command of their session was missing.
+    #[must_use]
+    pub fn ahead(&self) -> u64 {
+        self.ahead
     }
 
-    /// Sends a client's current request to a random member, and one time in eight sends it twice.
-    fn send_request(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
-        let wants = self.clients[client].wants;
-        // After the run, clients repeat a request only while its outcome is in doubt.
-        if self.is_finished && !(self.clients[client].in_doubt && wants != Wants::Session) {
+    fn is_in_doubt(&self, client: &Client) -> bool {
+        client.unanswered.values().any(|number| self.proposed[*number as usize].unrefused > 0)
+    }
+
+    fn begin_round(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
+        // After the run, clients repeat their commands only while one is in doubt.
+        if self.is_finished && !self.is_in_doubt(&self.clients[client]) {
             return;
         }
-        let number;
-        let command = match wants {
-            Wants::Session => SessionCommand::Open,
-            Wants::Number { session, serial, number: wanted } => {
-                number = wanted.to_le_bytes();
-                let answered_up_to = serial - 1;
-                SessionCommand::Propose { session, serial, answered_up_to, command: &number }
+        if !self.is_finished {
+            self.add_commands(world, client);
+        }
+        let Client { session, unanswered, .. } = &self.clients[client];
+        let requests = match *session {
+            None => vec![Request::Open],
+            Some(session) => {
+                let add = |(&serial, &number)| Request::Add { session, serial, number };
+                unanswered.iter().map(add).collect()
+            }
+        };
+        // At the end of a run some members stay unreachable.
+        let members = if self.is_finished { world.standing_members() } else { world.members() };
+        let usual = *world.choices().pick(&members);
+        for request in requests {
+            // One request in eight is sent twice, and one in sixteen through another member only.
+            let other = *world.choices().pick(&members);
+            let targets = match world.choices().below(16) {
+                0 => vec![other],
+                1 | 2 => vec![usual, other],
+                _ => vec![usual],
+            };
+            targets.into_iter().for_each(|member| self.send(world, client, request, member));
+        }
+        if self.clients[client].in_flight == 0 {
+            self.end_round(world, client, BACK_OFF_US);
+        }
+    }
+
+    /// Numbers some new commands, as far as the session's window allows.
+    fn add_commands(&mut self, world: &mut World<ExactlyOnce>, client: usize) {
+        let client = &mut self.clients[client];
+        if client.session.is_none() {
+            return;
+        }
+        let window = LIMITS.in_flight_max as u64;
+        let serial_max = client.answered_up_to() + 1 + world.choices().below(window);
+        while client.serial_last < serial_max {
+            let number = self.proposed.len() as u64;
+            let predecessor = client.number_last.replace(number);
+            self.proposed.push(Proposed { predecessor, unrefused: 0, place: None });
+            client.serial_last += 1;
+            client.unanswered.insert(client.serial_last, number);
+        }
+    }
+
+    fn send(
+        &mut self,
+        world: &mut World<ExactlyOnce>,
+        client: usize,
+        request: Request,
+        to: NodeId,
+    ) {
+        let entry = match request {
+            Request::Open => SessionCommand::Open.encode(),
+            Request::Add { session, serial, number } => {
+                let command = &rmp_serde::to_vec(&number).expect("a number can be encoded");
+                let answered_up_to = self.clients[client].answered_up_to();
+                SessionCommand::Propose { session, serial, answered_up_to, command }.encode()
             }
         };
         // The world builds the entry itself, so only the payload is needed here.
-        let frame = jangada_entry::EntryBuilder::new(
-            command.encode(),
-            jangada_entry::EntryType::Command,
-            1,
-            0,
-            jangada_entry::ProposalId::default(),
-        );
-        let times = if world.choices().below(8) == 0 { 2 } else { 1 };
-        for _ in 0..times {
-            // At the end of a run some members stay unreachable.
-            let members = match self.is_finished {
-                true => world.standing_members(),
-                false => world.members(),
-            };
-            let member = *world.choices().pick(&members);
-            if let Some(proposal_id) = world.propose(member, frame.payload(), 1) {
-                self.pending.proposed(proposal_id, SentRequest { client, wants });
-                self.clients[client].in_flight += 1;
-            }
-        }
-        if self.clients[client].in_flight == 0 {
-            self.pause(world, client, BACK_OFF_US);
+        let Some(proposal_id) = world.propose(to, &entry[HEADER_BYTES..], 1) else { return };
+        let round = self.clients[client].round;
+        self.pending.proposed(proposal_id, Attempt { client, round, request });
+        self.clients[client].in_flight += 1;
+        if let Request::Add { number, .. } = request {
+            self.proposed[number as usize].unrefused += 1;
         }
     }
 
-    fn set_next_request(&mut self, world: &mut World<ExactlyOnce>, client: usize, wants: Wants) {
-        self.clients[client] = Client { wants, in_doubt: false, in_flight: 0 };
-        let naps = world.choices().below(100) == 0;
-        self.pause(world, client, if naps { NAP_US } else { THINK_US });
+    fn end_round(&mut self, world: &mut World<ExactlyOnce>, client: usize, pause_us: (u64, u64)) {
+        self.clients[client].round += 1;
+        self.clients[client].in_flight = 0;
+        let after = world.choices().between(pause_us.0, pause_us.1);
+        world.set_timer(after, client as u64);
     }
 
-    fn next_number(&mut self, session: SessionId, serial: u64) -> Wants {
-        self.numbered += 1;
-        Wants::Number { session, serial, number: self.numbered }
-    }
-
-    /// Checks the response to a client's current request, and chooses its next one.
-    fn replied(
+    fn respond(
         &mut self,
         world: &mut World<ExactlyOnce>,
-        sent_request: SentRequest,
-        reply: &SessionReply<u64>,
+        response: Response<Attempt, SessionReply<u64>>,
     ) -> Result<(), Violation> {
-        let SentRequest { client, wants } = sent_request;
-        match (wants, reply) {
-            (Wants::Session, SessionReply::Opened(session)) => {
-                let wants = self.next_number(*session, 1);
-                self.set_next_request(world, client, wants);
+        let attempt = match response {
+            Response::Timer(client) => {
+                self.begin_round(world, client as usize);
+                return Ok(());
             }
-            (Wants::Number { session, serial, number }, SessionReply::Applied(place)) => {
-                self.answered.insert(number, *place);
-                let wants = self.next_number(session, serial + 1);
-                self.set_next_request(world, client, wants);
+            Response::Replied(attempt, reply) => {
+                self.replied(attempt, &reply)?;
+                attempt
             }
-            (Wants::Number { number, .. }, SessionReply::Refused(SessionRefusal::Unknown)) => {
-                self.expired += 1;
-                if self.clients[client].in_doubt || self.clients[client].in_flight > 0 {
-                    self.lost.insert(number);
+            Response::Refused(attempt) => {
+                self.refused(attempt.request);
+                attempt
+            }
+            Response::Doubtful(attempt) => attempt,
+            Response::ReadReady(..) | Response::ReadFailed(_) => return Ok(()),
+        };
+        let client = &mut self.clients[attempt.client];
+        if attempt.round != client.round {
+            return Ok(());
+        }
+        client.in_flight -= 1;
+        let is_done = match attempt.request {
+            Request::Open => client.session.is_some(),
+            Request::Add { .. } => client.unanswered.is_empty(),
+        };
+        if is_done {
+            let naps = world.choices().below(100) == 0;
+            self.end_round(world, attempt.client, if naps { NAP_US } else { THINK_US });
+        } else if client.in_flight == 0 {
+            self.end_round(world, attempt.client, BACK_OFF_US);
+        }
+        Ok(())
+    }
+
+    fn refused(&mut self, request: Request) {
+        if let Request::Add { number, .. } = request {
+            self.proposed[number as usize].unrefused -= 1;
+        }
+    }
+
+    /// Checks and records a reply, which may belong to an earlier round or an earlier session.
+    fn replied(&mut self, attempt: Attempt, reply: &SessionReply<u64>) -> Result<(), Violation> {
+        let client = &mut self.clients[attempt.client];
+        match (attempt.request, reply) {
+            (Request::Open, SessionReply::Opened(session)) => {
+                if attempt.round == client.round {
+                    client.session = Some(*session);
                 }
-                self.set_next_request(world, client, Wants::Session);
             }
-            _ => {
+            (Request::Add { session, serial, number }, SessionReply::Applied(place)) => {
+                if client.session == Some(session) {
+                    client.unanswered.remove(&serial);
+                }
+                let first = *self.proposed[number as usize].place.get_or_insert(*place);
+                if first != *place {
+                    return Err(Violation {
+                        invariant: "a duplicate gets the stored reply",
+                        seen: format!("number {number} was place {first} first and then {place}"),
+                    });
+                }
+            }
+            (Request::Add { session, .. }, SessionReply::Refused(SessionRefusal::Unknown)) => {
+                if client.session == Some(session) {
+                    let Client { round, in_flight, .. } = *client;
+                    *client = Client { round, in_flight, ..Client::default() };
+                    self.expired += 1;
+                }
+                self.refused(attempt.request);
+            }
+            (Request::Add { .. }, SessionReply::Refused(SessionRefusal::Ahead)) => {
+                self.ahead += 1;
+                self.refused(attempt.request);
+            }
+            (Request::Add { number, .. }, SessionReply::Refused(SessionRefusal::Answered))
+                if self.proposed[number as usize].place.is_some() => {}
+            (request, _) => {
                 return Err(Violation {
                     invariant: "a session answers what it was asked",
-                    seen: format!("{wants:?} is answered by {reply:?}"),
+                    seen: format!("{request:?} is answered by {reply:?}"),
                 });
             }
         }
         Ok(())
     }
 
-    fn answer(
-        &mut self,
-        world: &mut World<ExactlyOnce>,
-        answer: Response<SentRequest, SessionReply<u64>>,
-    ) -> Result<(), Violation> {
-        let (sent_request, reply, doubtful) = match answer {
-            Response::Timer(client) => {
-                self.send_request(world, client as usize);
-                return Ok(());
-            }
-            Response::Replied(sent_request, reply) => (sent_request, Some(reply), false),
-            Response::Refused(sent_request) => (sent_request, None, false),
-            Response::Doubtful(sent_request) => (sent_request, None, true),
-            Response::ReadReady(..) | Response::ReadFailed(_) => return Ok(()),
+    /// Compares a member's list with what the clients were told.
+    fn judge_list(&self, member: NodeId, numbers: &[u64]) -> Result<(), Violation> {
+        let violation = |invariant, seen: String| {
+            Err(Violation { invariant, seen: format!("member {member} {seen}") })
         };
-        let client = &mut self.clients[sent_request.client];
-        if client.wants != sent_request.wants {
-            return self.check_late_reply(sent_request, reply);
+        let mut places = BTreeMap::new();
+        for (place, &number) in (1..).zip(numbers) {
+            if let Some(before) = places.insert(number, place) {
+                let seen = format!("has number {number} in places {before} and {place}");
+                return violation("a command of a session is applied once", seen);
+            }
+            let Proposed { predecessor, unrefused, .. } = self.proposed[number as usize];
+            if let Some(missing) = predecessor.filter(|earlier| !places.contains_key(earlier)) {
+                let seen = format!("has number {number} in place {place} without {missing} before");
+                return violation(
+                    "a command is applied after all earlier ones of its session",
+                    seen,
+                );
+            }
+            if unrefused == 0 {
+                let seen = format!("has number {number}, of which every attempt was refused");
+                return violation("what was refused never happens", seen);
+            }
         }
-        client.in_flight = client.in_flight.saturating_sub(1);
-        client.in_doubt |= doubtful;
-        if let Some(reply) = reply {
-            return self.replied(world, sent_request, &reply);
-        }
-        if client.in_flight == 0 {
-            self.pause(world, sent_request.client, BACK_OFF_US);
+        for (number, proposed) in (0..).zip(&self.proposed) {
+            if let Some(place) = proposed.place.filter(|place| places.get(&number) != Some(place)) {
+                let seen = format!("lacks number {number} in place {place}");
+                return violation("no acknowledged write is lost", seen);
+            }
         }
         Ok(())
     }
+}
 
-    /// A second response to a request must equal the first, unless it reports an error.
-    fn check_late_reply(
-        &self,
-        sent_request: SentRequest,
-        reply: Option<SessionReply<u64>>,
-    ) -> Result<(), Violation> {
-        let (Wants::Number { number, .. }, Some(SessionReply::Applied(place))) =
-            (sent_request.wants, reply)
-        else {
-            return Ok(());
-        };
-        match self.answered.get(&number) {
-            Some(first) if *first != place => Err(Violation {
-                invariant: "a duplicate gets the stored reply",
-                seen: format!("number {number} was place {first} first and then {place}"),
-            }),
-            _ => Ok(()),
-        }
+impl Client {
+    fn answered_up_to(&self) -> u64 {
+        self.unanswered.first_key_value().map_or(self.serial_last, |(serial, _)| serial - 1)
     }
 }
 
 impl Clients<ExactlyOnce> for ExactlyOnceClients {
     fn begin(&mut self, world: &mut World<ExactlyOnce>) {
         for client in 0..self.clients.len() {
-            self.pause(world, client, BACK_OFF_US);
+            self.end_round(world, client, BACK_OFF_US);
         }
     }
 
     fn turn(&mut self, world: &mut World<ExactlyOnce>) -> Result<(), Violation> {
         while let Some(happened) = world.happened() {
-            for answer in self.pending.responses_to(happened) {
-                self.answer(world, answer)?;
+            for response in self.pending.responses_to(happened) {
+                self.respond(world, response)?;
             }
         }
         Ok(())
@@ -250,46 +345,19 @@ impl Clients<ExactlyOnce> for ExactlyOnceClients {
     }
 
     fn is_idle(&self) -> bool {
-        let knows = |client: &Client| !client.in_doubt || client.wants == Wants::Session;
-        self.pending.is_empty() && self.clients.iter().all(knows)
+        self.pending.is_empty() && !self.clients.iter().any(|client| self.is_in_doubt(client))
     }
 
     fn judge(&mut self, world: &mut World<ExactlyOnce>) -> Result<(), Violation> {
         for member in world.standing_members() {
-            let Some(sessions) = world.machine(member) else { continue };
-            let mut listed = BTreeMap::new();
-            for (at, number) in sessions.machine().numbers().iter().enumerate() {
-                if let Some(before) = listed.insert(*number, at as u64 + 1) {
-                    return Err(Violation {
-                        invariant: "a command of a session is applied once",
-                        seen: format!(
-                            "member {member} has number {number} in places {before} and {}",
-                            at + 1
-                        ),
-                    });
-                }
-            }
-            for (number, place) in &self.answered {
-                if listed.remove(number) != Some(*place) {
-                    return Err(Violation {
-                        invariant: "no acknowledged write is lost",
-                        seen: format!("member {member} has not number {number} in place {place}"),
-                    });
-                }
-            }
-            // All remaining numbers were in doubt when their session expired.
-            if let Some((number, _)) = listed.iter().find(|(number, _)| !self.lost.contains(number))
-            {
-                return Err(Violation {
-                    invariant: "what was refused never happens",
-                    seen: format!("member {member} has number {number}, never acknowledged"),
-                });
+            if let Some(replica) = world.machine(member) {
+                self.judge_list(member, replica.machine().numbers())?;
             }
         }
         Ok(())
     }
 
     fn requests(&self) -> u64 {
-        self.answered.len() as u64
+        self.answered() as u64
     }
 }

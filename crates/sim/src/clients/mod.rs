@@ -4,6 +4,9 @@ pub mod exactly_once;
 pub mod pending_requests;
 pub mod tally;
 
+pub(crate) mod proposers;
+pub(crate) mod script;
+
 use crate::application::Application;
 use crate::invariants::Violation;
 use crate::world::World;

@@ -78,9 +78,20 @@ pub(crate) const MOMENTS: [Moment; 5] = [
     Moment::Resized,
 ];
 
-/// The files of a real directory, which stands for a part of a simulated disk. Each has its
-/// relative path and its bytes; `None` for a directory.
-pub(crate) type DirectoryImage = Arc<[(std::path::PathBuf, Option<Vec<u8>>)]>;
+/// The files of a real directory, which stands for a part of a simulated disk, by their relative
+/// paths. A directory has `None`.
+pub(crate) type DirectoryImage = Arc<BTreeMap<std::path::PathBuf, Option<FileImage>>>;
+
+/// One file of a [`DirectoryImage`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct FileImage {
+    /// The contents up to the last byte that is not zero.
+    pub(crate) bytes: Vec<u8>,
+    /// The length in bytes, including the zeros at the end.
+    pub(crate) length: u64,
+    /// Tells a file that was changed from one that was replaced.
+    pub(crate) inode: u64,
+}
 
 #[derive(Debug, Default)]
 struct State {

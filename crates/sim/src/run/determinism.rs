@@ -1,137 +1,279 @@
 //! Applies the same commands to several copies of a state machine, without a cluster.
 //!
-//! A simulated cluster runs so fast that its members read the same second from a real clock. And
-//! there, several causes of a difference coincide. Here, each copy varies one circumstance.
+//! A simulated cluster runs so fast that its members read the same second from a real clock. There,
+//! several causes of a difference also coincide, and only luck crashes a member at the worst
+//! moment. Here, each copy varies one circumstance, and a copy crashes at every moment that the
+//! simulator can see.
 
 use std::fmt::Debug;
-use std::io;
 use std::time::Duration;
 
-use jangada::driver::{AppliedState, WholeState};
-use jangada::raw::{SnapshotSupport, StateMachine};
+use jangada::driver::AppliedState;
+use jangada::raw::{
+    BatchEnd, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StateMachine,
+    StepResult,
+};
+use jangada::replica::SessionCommand;
+use jangada::{Replicated, SessionId, View};
 use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada_raft::{Index, LogId, NodeId, Term};
+use jangada_raft::{Index, LogId, Term};
 
-use crate::application::comparison::{Comparison, NOT_DETERMINISTIC, Replica};
-use crate::application::files::BATCHES_PER_IMAGE;
+use crate::application::calls::CallCounter;
+use crate::application::comparison::{Comparison, NOT_DETERMINISTIC};
+use crate::application::subject::{INSTALLABLE, Source, Start, Subject, encode};
 use crate::choices::Choices;
-use crate::disk::{DiskHandle, SimDisk};
+use crate::clients::proposers::Generate;
+use crate::disk::DirectoryImage;
 use crate::invariants::Violation;
 
-/// How many commands each copy applies. It is a multiple of the interval between images, so that
-/// the files of a durable state machine are imaged in the middle of the last batch.
-const COMMANDS: u64 = 6 * BATCHES_PER_IMAGE;
+/// How many entries each copy applies.
+const ENTRIES: u64 = 192;
 
-/// The cluster time of the first command, and between commands, in milliseconds.
+/// The cluster time of the first entry, and between entries, in milliseconds.
 const TIME_MS: (u64, u64) = (1_700_000_000_000, 50);
 
-/// The batch size of the copy that does not apply commands one by one.
+/// The batch size of the copies that do not apply entries one by one.
 const BATCH_ENTRIES: usize = 7;
+
+/// Of each so many entries, the last seven open a session, use it and close it. A durable state
+/// machine thus gets records to insert, to replace and to delete.
+const SESSION_PERIOD: u64 = 16;
+
+/// How many batches a durable state machine crashes in. Each crash opens its engine once more.
+const CRASHING_BATCHES: usize = 6;
+
+/// The bytes of entries between the syncs of that copy: few enough for a second sync to happen.
+const CRASHING_SYNC_AFTER_BYTES: u64 = 1 << 10;
+
+/// The batches from one snapshot to the next.
+const BATCHES_PER_SNAPSHOT: usize = 5;
+
+/// The size of the chunks in which a durable state is sent.
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Advice for a copy that differs only with longer batches.
 const BATCHED: &str = "Check that no result depends on where a batch ends.";
 
-pub(crate) type Open<M> = dyn Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync;
-pub(crate) type Make = dyn Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync;
-
-/// Compares a first copy with a second one, with one that crashes within a batch, one with longer
-/// batches, one that loads its own snapshots, and one that runs later. The last of these takes a
-/// second of real time.
-pub(crate) fn check<M: StateMachine<Reply: Debug>>(
-    open: &Open<M>,
-    make: &Make,
+/// Compares a first copy with a second one, with one that runs a second of real time later, with
+/// one that has longer batches, with those that crash within a batch, and with one that installs
+/// snapshots.
+pub(crate) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
+    source: &Source<S>,
+    generate: &Generate<S>,
     comparison: &Comparison,
 ) -> Result<(), Violation> {
-    let entries = entries(make, M::COMMAND_VERSION);
-    let start = |name: &str, disk: &SimDisk| {
-        let machine = open(&disk.handle(), NodeId(1)).map_err(|error| Violation {
-            invariant: "a member starts on what its disk holds",
-            seen: format!("{name} cannot be opened: {error}"),
-        })?;
-        let replica = comparison.follow(name.to_owned(), &machine);
-        Ok::<_, Violation>(Instance { machine, replica, state: AppliedState::default() })
+    let copies = Copies { source, comparison, entries: entries::<S>(generate) };
+    copies.start("a first copy")?.apply(&copies.entries, 1)?;
+    copies.start("a second copy")?.apply(&copies.entries, 1)?;
+
+    // This copy precedes the others, which would otherwise get the blame when a second passes.
+    std::thread::sleep(Duration::from_secs(1));
+    let mut late = copies.start("a copy")?;
+    late.subject.tracker.happened("one second later", NOT_DETERMINISTIC);
+    late.apply(&copies.entries, 1)?;
+
+    let mut batched = copies.start("a copy")?;
+    batched.subject.tracker.happened("with longer batches", BATCHED);
+    batched.apply(&copies.entries, BATCH_ENTRIES)?;
+
+    copies.check_crashes()?;
+    copies.check_snapshots()
+}
+
+/// The log that all copies apply. A command's number is its index.
+fn entries<S: Replicated<Command: Debug>>(generate: &Generate<S>) -> Vec<Entry> {
+    let mut choices = Choices::of_seed(0);
+    let entry = |index: u64| {
+        let (command, version) = encode::<S>(&generate(&mut choices, index));
+        let opened = index - index % SESSION_PERIOD + SESSION_PERIOD - 7;
+        let (session, command) = (SessionId(opened), &command[..]);
+        let envelope = match index.checked_sub(opened) {
+            None => SessionCommand::Plain(command),
+            Some(0) => SessionCommand::Open,
+            Some(6) => SessionCommand::Close(session),
+            Some(serial) => {
+                SessionCommand::Propose { session, serial, answered_up_to: serial - 1, command }
+            }
+        };
+        let proposal_id = ProposalId { boot_id: 1, sequence: index };
+        EntryBuilder::new(envelope.encode(), EntryType::Command, version, 0, proposal_id)
+            .stamp(LogId { index: Index(index), term: Term(1) }, TIME_MS.0 + index * TIME_MS.1)
     };
-    let agree = || comparison.difference().map_or(Ok(()), Err);
+    (1..=ENTRIES).map(entry).collect()
+}
 
-    start("a first copy", &SimDisk::new())?.apply(&entries, 1);
-    start("a second copy", &SimDisk::new())?.apply(&entries, 1);
-    agree()?;
+/// What all copies have in common.
+struct Copies<'a, S: Replicated> {
+    source: &'a Source<S>,
+    comparison: &'a Comparison,
+    entries: Vec<Entry>,
+}
 
-    let (disk, (before, last)) = (SimDisk::new(), entries.split_at(entries.len() - 1));
-    let mut crashing = start("a copy", &disk)?;
-    crashing.apply(before, 1);
-    crashing.machine.apply(last, &mut Vec::new());
-    disk.kill_process();
-    drop(crashing);
-    start("a copy that crashed in the middle of a batch", &disk)?;
-    agree()?;
-
-    let mut batched = start("a copy", &SimDisk::new())?;
-    batched.replica.happened("with longer batches", BATCHED);
-    batched.apply(&entries, BATCH_ENTRIES);
-    agree()?;
-
-    let mut instance = start("a copy", &SimDisk::new())?;
-    if instance.machine.snapshots() == SnapshotSupport::Whole {
-        for batch in entries.chunks(BATCH_ENTRIES) {
-            instance.apply(batch, 1);
-            let (saved, state) = (WholeState::of(&instance.machine).into_bytes(), instance.state);
-            instance = Instance { state, ..start("a copy", &SimDisk::new())? };
-            instance.load(&saved)?;
-        }
-        agree()?;
+impl<S: Replicated<Reply: Debug>> Copies<'_, S> {
+    /// Starts an empty copy. A durable one syncs only its first batch.
+    fn start(&self, name: &str) -> Result<Instance<S>, Violation> {
+        self.start_from(name.to_owned(), None, u64::MAX)
     }
 
-    std::thread::sleep(Duration::from_secs(1));
-    let mut late = start("a copy", &SimDisk::new())?;
-    late.replica.happened("one second later", NOT_DETERMINISTIC);
-    late.apply(&entries, 1);
-    agree()
+    fn start_from(
+        &self,
+        name: String,
+        image: Option<DirectoryImage>,
+        sync_after_bytes: u64,
+    ) -> Result<Instance<S>, Violation> {
+        let start = Start { name, image, sync_after_bytes, disk: None };
+        let subject = Subject::open(self.source, start, self.comparison, &CallCounter::default())?;
+        self.comparison.check()?;
+        Ok(Instance { state: subject.recovered_state(), subject })
+    }
+
+    /// Restarts a durable state machine from each image of its first batches.
+    fn check_crashes(&self) -> Result<(), Violation> {
+        let mut crashing = self.start_from("a copy".to_owned(), None, CRASHING_SYNC_AFTER_BYTES)?;
+        let Some(files) = crashing.subject.files() else { return Ok(()) };
+        let mut checked = None;
+        for batch in self.entries.chunks(BATCH_ENTRIES).take(CRASHING_BATCHES) {
+            let synced = crashing.subject.durable_index();
+            files.start_recording();
+            crashing.apply(batch, BATCH_ENTRIES)?;
+            for image in files.finish_recording() {
+                let crash = Some((image.clone(), synced));
+                if crash != checked {
+                    self.restart(image, batch, synced)?;
+                    checked = crash;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a copy from an image that was taken within `batch`, after a sync up to `synced`. The
+    /// copy then applies the rest of the log, so that its replies show what no checksum does.
+    fn restart(
+        &self,
+        image: DirectoryImage,
+        batch: &[Entry],
+        synced: Index,
+    ) -> Result<(), Violation> {
+        let name = format!("a copy that crashed within `apply` of {}", self.comparison.list(batch));
+        let mut restarted = self.start_from(name, Some(image), u64::MAX)?;
+        let mark = restarted.state.applied.index;
+        if mark < synced {
+            return Err(Violation {
+                invariant: "what `sync` has covered survives a crash",
+                seen: format!(
+                    "a copy has synced up to #{synced}, but restarts with the mark of #{mark}.\n\
+                     Check that `sync` writes all earlier transactions to the files."
+                ),
+            });
+        }
+        restarted.apply(&self.entries[mark.0 as usize..], self.entries.len())
+    }
+
+    /// Has one copy install the snapshots of another, which applies a further batch before its view
+    /// is written. The receiver has an older state, so a `load` that keeps some of it shows too.
+    fn check_snapshots(&self) -> Result<(), Violation> {
+        let (mut sender, mut receiver) = (self.start("a copy")?, self.start("a copy")?);
+        for round in self.entries.chunks_exact(BATCHES_PER_SNAPSHOT * BATCH_ENTRIES) {
+            let (before, after) = round.split_at(round.len() - BATCH_ENTRIES);
+            sender.apply(before, BATCH_ENTRIES)?;
+            let last = self.comparison.list(before.last());
+            let failed = |problem: String| Violation {
+                invariant: INSTALLABLE,
+                seen: format!("`view` was called after {last}, and {problem}"),
+            };
+            let (snapshot, state) = (sender.view().map_err(failed)?, sender.state.clone());
+            sender.apply(after, BATCH_ENTRIES)?;
+            receiver.install(snapshot, state).map_err(failed)?;
+            receiver.apply(after, BATCH_ENTRIES)?;
+        }
+        Ok(())
+    }
 }
 
-fn entries(make: &Make, version: u16) -> Vec<Entry> {
-    let mut choices = Choices::of_seed(0);
-    let entry = |number: u64| {
-        let command = make(&mut choices, number);
-        let mut buffer = EntryBuilder::buffer(command.len());
-        buffer.extend_from_slice(&command);
-        let proposal_id = ProposalId { boot_id: 1, sequence: number };
-        let builder = EntryBuilder::new(buffer, EntryType::Command, version, 0, proposal_id);
-        builder.stamp(LogId { index: Index(number), term: Term(1) }, TIME_MS.0 + number * TIME_MS.1)
-    };
-    (1..=COMMANDS).map(entry).collect()
-}
-
-struct Instance<M> {
-    machine: M,
-    replica: Replica,
+/// A copy, with what a member would track about it.
+struct Instance<S: Replicated> {
+    subject: Subject<S>,
     state: AppliedState,
 }
 
-impl<M: StateMachine<Reply: Debug>> Instance<M> {
-    fn apply(&mut self, entries: &[Entry], batch_entries: usize) {
+/// A view that has not been written yet.
+enum Snapshot {
+    InMemory(View),
+    Durable(Box<dyn SnapshotReader>),
+}
+
+impl<S: Replicated<Reply: Debug>> Instance<S> {
+    /// Applies entries in batches of the given size. Fails at the first difference of any copy.
+    fn apply(&mut self, entries: &[Entry], batch_entries: usize) -> Result<(), Violation> {
         for batch in entries.chunks(batch_entries) {
-            let mut results = Vec::new();
-            self.machine.log_durable(batch[batch.len() - 1].log_id().index);
-            self.replica.applying(batch);
-            self.machine.apply(batch, &mut results);
-            assert!(results.len() == batch.len(), "one outcome for each command");
-            self.replica.applied(batch, &results);
-            for (entry, result) in batch.iter().zip(&results) {
-                self.state.chain(entry.log_id(), entry.header().time_ms, result.digest);
-            }
-            self.machine.end_batch(self.state.applied.index, self.state.encode());
-            self.replica.compare_state(&self.machine, self.state.applied);
+            let state = &mut self.state;
+            self.subject.apply_batch(batch, &mut Vec::new(), |results| {
+                for (entry, result) in batch.iter().zip(results.drain(..)) {
+                    state.chain(entry.log_id(), entry.header().time_ms, result.digest);
+                }
+                BatchEnd { applied: state.applied.index, applied_state: state.encode() }
+            });
+            self.subject.tracker.comparison().check()?;
         }
+        Ok(())
     }
 
-    fn load(&mut self, saved: &[u8]) -> Result<(), Violation> {
-        self.machine.load(saved).map_err(|error| Violation {
-            invariant: "`load` accepts what `save` has written",
-            seen: format!("after #{}: {error}", self.state.applied.index),
-        })?;
-        self.replica.loaded_snapshot();
-        self.replica.compare_state(&self.machine, self.state.applied);
+    fn view(&mut self) -> Result<Snapshot, String> {
+        if self.subject.snapshots() == SnapshotSupport::Whole {
+            return Ok(Snapshot::InMemory(self.subject.view()));
+        }
+        self.subject.snapshot(None).map(Snapshot::Durable).map_err(problem)
+    }
+
+    /// Writes a view that was taken at `state`, and replaces this copy's state with it.
+    fn install(&mut self, snapshot: Snapshot, state: AppliedState) -> Result<(), String> {
+        match snapshot {
+            Snapshot::InMemory(view) => {
+                let mut bytes = Vec::new();
+                view.write_to(&mut bytes).map_err(|error| format!("the view fails: {error}"))?;
+                self.subject.load(&mut &bytes[..]).map_err(problem)?;
+            }
+            Snapshot::Durable(reader) => self.receive(reader, &state).map_err(problem)?,
+        }
+        self.subject.compare_state(state.applied);
+        self.state = state;
         Ok(())
+    }
+
+    fn receive(
+        &mut self,
+        mut reader: Box<dyn SnapshotReader>,
+        state: &AppliedState,
+    ) -> Result<(), SnapshotError> {
+        let mut stage = self.subject.stage()?;
+        let mut is_last = false;
+        while !is_last {
+            let chunk = reader.next(CHUNK_BYTES)?;
+            is_last = chunk.is_last;
+            stage.push(chunk.bytes);
+            complete(&mut *stage)?;
+        }
+        stage.finish(state.applied.index, state.encode());
+        complete(&mut *stage)?;
+        drop(stage);
+        self.subject.installed();
+        Ok(())
+    }
+}
+
+fn complete(stage: &mut dyn SnapshotStage) -> Result<(), SnapshotError> {
+    while stage.step()? != StepResult::Done {}
+    Ok(())
+}
+
+/// Says why a snapshot has not arrived, as the second half of a sentence about `view`.
+fn problem(error: SnapshotError) -> String {
+    match error {
+        SnapshotError::Invalid(reason) => format!("the receiver refuses the snapshot: {reason}"),
+        SnapshotError::Unavailable => {
+            "it or its stream returns an error, which is logged through `tracing`".to_owned()
+        }
+        other => format!("the transfer fails: {other}"),
     }
 }

@@ -19,6 +19,12 @@ const STALL_TIMEOUT: u64 = u64::MAX - 2;
 
 const CHUNKS: u64 = u64::MAX - 3;
 
+const PRIORITIES: u64 = u64::MAX - 11;
+
+/// The first seed whose members may have leader priorities. Regressions and documents name lower
+/// seeds, whose runs must stay the same. Most random seeds are higher.
+const PRIORITIES_SEED_MIN: u64 = 1_000_000_000_000;
+
 /// Disk stall timeouts. The short ones fit into a run and still exceed any slow sync. The last is
 /// the default.
 const STALL_TIMEOUTS_US: [u64; 3] = [3_000_000, 5_000_000, 60_000_000];
@@ -107,6 +113,16 @@ impl Plan {
         options
     }
 
+    /// The highest leader priority, which is above 0 for a third of the seeds that may have one.
+    fn priority_max(&self) -> u32 {
+        match self.seed {
+            Seed::Number(PRIORITIES_SEED_MIN..) => {
+                *self.seed.choices().apart(PRIORITIES).pick(&[0, 0, 3])
+            }
+            Seed::Number(_) | Seed::Bytes(_) => 0,
+        }
+    }
+
     /// The options of the plan's world.
     #[must_use]
     pub fn world(&self) -> WorldOptions {
@@ -115,6 +131,7 @@ impl Plan {
             rates: self.rates(),
             suppressed: self.suppressed.clone(),
             member: self.limits(),
+            priority_max: self.priority_max(),
             placement: None,
             programs: Vec::new(),
             lines_max: self.lines_max,

@@ -145,7 +145,7 @@ impl Scenario for SessionsScenario {
     }
 
     fn about(&self) -> &'static str {
-        "a list within sessions; every number that is added stands there once"
+        "a list with sessions; each number stands there once, in its client's order"
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {

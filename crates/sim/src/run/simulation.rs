@@ -1,156 +1,175 @@
-//! Simulates your own state machine in a few lines.
+//! Tests your own state machine in a few lines.
 //!
-//! A [`Simulation`] supplies an [`Application`] and clients. It is a [`Scenario`], so sweeps run
-//! it, print a timeline of each failure, and shrink the failing run.
+//! [`Simulation::test`] has three parts, and only the last depends on seeds:
+//!
+//! 1. Copies of the state machine apply the same commands without a cluster. They crash within
+//!    `apply`, exchange snapshots and run at different times. That finds most bugs, and their
+//!    causes.
+//! 2. A scripted cluster sends a snapshot to a member that was down, and then restarts all members.
+//! 3. Clusters run under the faults that their seeds draw.
 //!
 //! Each command must have the same position, reply and effect on every member, across restarts, and
 //! the members' whole states must be equal. All work must finish once faults stop.
 //! [`Simulation::check`] and [`Simulation::reads`] add the state machine's own invariants.
-//!
-//! Before its first run, a simulation checks the state machine alone, which takes a second. That
-//! finds most states that depend on a clock, on randomness or on a field that is not saved.
 
-use std::fmt::Debug;
-use std::io;
+use std::fmt::{self, Debug};
+use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-use jangada::raw::StateMachine;
-use jangada_raft::NodeId;
+use jangada::{Durable, DurableStateMachine, IntoReplica, Replicated, StateMachine, StorageError};
 
-use crate::application::Application;
-use crate::application::comparison::{Comparison, FormatCommand, SAME_STATE, state_of};
+use crate::application::calls::{self, CallCounter, Calls};
+use crate::application::comparison::Comparison;
+use crate::application::subject::{Observe, Source, describe};
 use crate::choices::Choices;
 use crate::clients::Clients;
-use crate::clients::pending_requests::{PendingRequests, Response};
-use crate::disk::DiskHandle;
+use crate::clients::proposers::{Check, Proposers, Run, Sent, Workload};
+use crate::clients::script::{self, Script};
 use crate::failure::Failure;
+use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::determinism::{self, Make, Open};
-use crate::run::plan::Plan;
-use crate::run::scenario::{Held, Scenario, held};
-use crate::world::World;
+use crate::run::determinism;
+use crate::run::explore::{FailureReport, explain_and_shrink};
+use crate::run::plan::{FaultPlan, Plan};
+use crate::run::run;
+use crate::run::scenario::{Counts, Held, Scenario};
+use crate::run::seed::Seed;
+use crate::run::sweep::{FailedSeed, Next, SweepOptions, sweep};
+use crate::world::WorldOptions;
 use crate::world::panics::caught;
-use crate::world::timeline::Who;
 
 /// The number of clients, unless the plan gives one.
 const CLIENTS: u64 = 4;
 
-/// Delay between a response and the client's next request, in microseconds.
-const THINK_US: (u64, u64) = (0, 40_000);
+/// The seeds of a test, and the simulated microseconds of faults in each. They are few, so that the
+/// test can run with every build.
+const SEEDS: Range<u64> = 0..5;
+const DURATION_US: u64 = 5_000_000;
 
-/// Delay before a client tries another member, in microseconds.
-const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
+/// How often a test kills a member, in parts per million of each tenth of a second: about once a
+/// second in a cluster of three. Other faults matter less to a state machine, so seeds draw those.
+const KILL_RATE: u32 = 30_000;
+
+/// The smallest chunk of a snapshot. The files of a storage engine have megabytes even when they
+/// are nearly empty, and would not arrive within a run in the smallest chunks that seeds draw.
+const CHUNK_BYTES_MIN: usize = 64 << 10;
 
 /// The members' whole states are compared once in this many entries, since that reads all of them.
 const STATE_STRIDE: u64 = 16;
 
-/// The outcomes of the clients' commands so far.
-#[derive(Clone, Debug, Default)]
-pub struct Sent {
-    /// The acknowledged commands, in the order of their responses.
-    pub acknowledged: Vec<Bytes>,
-    /// The commands whose outcome is in doubt. With [`Simulation::retrying`] there are none at the
-    /// end.
-    pub in_doubt: Vec<Bytes>,
-}
+/// How many runs a test may spend on shrinking a failure. A run on real files is slow.
+const SHRINK_RUNS_MAX: u32 = 100;
 
-type Check<M> = dyn Fn(&M, &Sent) -> Result<(), String> + Send + Sync;
-type ReadCheck<M> = dyn Fn(&M, &[Bytes]) -> Result<(), String> + Send + Sync;
+/// The variables of the environment that select the first seed and the number of seeds.
+const SEED_VARIABLE: &str = "JANGADA_SIM_SEED";
+const SEEDS_VARIABLE: &str = "JANGADA_SIM_SEEDS";
 
-/// A state machine and the behaviour of its clients.
-pub struct Simulation<M> {
+/// The table of a scenario's [`Counts`] that holds the calls.
+const CALLS: &str = "calls";
+
+/// A state machine, the commands of its clients, and what must hold. Call [`Simulation::test`] in a
+/// `#[test]`. A simulation is also a [`Scenario`], which [`explore`](crate::explore()) can run.
+///
+/// Reports show commands and replies by their `Debug`. Replies are compared by their
+/// [`digest`](jangada::digest). States are compared by their `checksum`, or else by their digest if
+/// they are `Serialize`, or else by the bytes that their view writes.
+pub struct Simulation<S: Replicated> {
     name: &'static str,
-    open: Arc<Open<M>>,
-    commands: Arc<Make>,
-    checks: Vec<(&'static str, Arc<Check<M>>)>,
-    reads: Option<(&'static str, Arc<ReadCheck<M>>)>,
-    words: Arc<FormatCommand>,
-    retries: bool,
+    workload: Workload<S>,
+    plan: Plan,
+    seeds: Range<u64>,
     /// The result of checking the state machine alone.
-    alone: Arc<OnceLock<Result<(), Box<Failure>>>>,
-    /// Set during a run.
-    comparison: Option<Comparison>,
+    alone: OnceLock<Result<(), Box<Failure>>>,
 }
 
-impl<M> std::fmt::Debug for Simulation<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+/// Why a test has failed. Its `Display` is the whole report.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{report}")]
+#[non_exhaustive]
+pub struct TestFailure {
+    /// The violated invariant. For a panic, its source location.
+    pub invariant: String,
+    /// What was observed, and what to look for.
+    pub reason: String,
+    /// The failing seed; `None` if the failure depends on none.
+    pub seed: Option<Seed>,
+    report: String,
+}
+
+impl<S: Replicated> Debug for Simulation<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulation").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl<M> Clone for Simulation<M> {
-    fn clone(&self) -> Self {
-        Simulation {
-            name: self.name,
-            open: Arc::clone(&self.open),
-            commands: Arc::clone(&self.commands),
-            checks: self.checks.clone(),
-            reads: self.reads.clone(),
-            words: self.words.clone(),
-            retries: self.retries,
-            alone: Arc::clone(&self.alone),
-            comparison: self.comparison.clone(),
-        }
-    }
-}
-
-impl<M: StateMachine<Reply: Debug>> Simulation<M> {
-    /// Simulates an in-memory state machine. Each start creates a new one and replays the log.
-    /// `commands` returns the command with this number, from 1.
+impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
+    /// Simulates a state machine in memory. Each start of a member calls `machine`.
+    ///
+    /// `commands` returns the command with this number, from 1. It must take all its randomness
+    /// from the [`Choices`], so that a seed can be replayed.
     pub fn new(
         name: &'static str,
-        machine: impl Fn() -> M + Send + Sync + 'static,
-        commands: impl Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync + 'static,
-    ) -> Simulation<M> {
-        Simulation::durable(name, move |_, _| Ok(machine()), commands)
+        machine: impl Fn() -> S + Send + Sync + 'static,
+        commands: impl Fn(&mut Choices, u64) -> <S as Replicated>::Command + Send + Sync + 'static,
+    ) -> Simulation<S>
+    where
+        S: StateMachine,
+    {
+        let create = Box::new(move || machine().into_replica());
+        Simulation::of(name, Source::Memory(create, S::view), commands)
     }
 
-    /// Simulates a state machine that persists its state. Each start of a member calls `open` with
-    /// the member's disk. A power failure discards data that was not synced. For a
-    /// [`jangada::raw::DurableStateMachine`], pass that disk to [`open_durable`](crate::open_durable).
+    /// Simulates a durable state machine on real files, in temporary directories. `open` is what
+    /// [`Durable::new`] takes, and `commands` is as in [`Simulation::new`].
+    ///
+    /// After a simulated crash, a member finds its files as they were at its last sync, or at a
+    /// later moment, also within `apply`. The end of an append to a file may be missing. Implement
+    /// `checksum`, or only replies are compared.
     pub fn durable(
         name: &'static str,
-        open: impl Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync + 'static,
-        commands: impl Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync + 'static,
-    ) -> Simulation<M> {
+        open: impl Fn(&Path) -> Result<S, StorageError> + Send + Sync + 'static,
+        commands: impl Fn(&mut Choices, u64) -> S::Command + Send + Sync + 'static,
+    ) -> Simulation<S>
+    where
+        S: DurableStateMachine,
+    {
+        let open = Arc::new(open);
+        let source = move |root: &Path, sync_after_bytes: u64, observe: Observe| {
+            let open = Arc::clone(&open);
+            let durable = Durable::new(root, move |directory: &Path| open(directory));
+            durable.sync_after_bytes(sync_after_bytes).observe(observe).into_replica()
+        };
+        Simulation::of(name, Source::Durable(Box::new(source)), commands)
+    }
+
+    fn of(
+        name: &'static str,
+        source: Source<S>,
+        commands: impl Fn(&mut Choices, u64) -> S::Command + Send + Sync + 'static,
+    ) -> Simulation<S> {
+        let generate = Box::new(commands);
+        let faults =
+            FaultPlan { given: vec![(Fault::ProcessKilled, KILL_RATE)], ..FaultPlan::all() };
         Simulation {
             name,
-            open: Arc::new(open),
-            commands: Arc::new(commands),
-            checks: Vec::new(),
-            reads: None,
-            words: Arc::new(|command| format!("\"{}\"", command.escape_ascii())),
-            retries: false,
-            alone: Arc::default(),
-            comparison: None,
+            workload: Workload { source, generate, checks: vec![], reads: None, retries: false },
+            plan: Plan { faults, duration_us: DURATION_US, ..Plan::default() },
+            seeds: SEEDS,
+            alone: OnceLock::new(),
         }
     }
 
-    /// Lets a client repeat a command whose outcome is in doubt until it receives a response. By
-    /// default it moves on to another command.
-    #[must_use]
-    pub fn retrying(mut self) -> Self {
-        self.retries = true;
-        self
-    }
-
-    /// Formats a command for timelines and reports. By default they show its bytes.
-    #[must_use]
-    pub fn describe(mut self, words: impl Fn(&[u8]) -> String + Send + Sync + 'static) -> Self {
-        self.words = Arc::new(words);
-        self.alone = Arc::default();
-        self
-    }
-
-    /// Adds an invariant that every member's state machine must satisfy once all work is done.
+    /// Adds an invariant that every member's state machine must satisfy at the end of a run.
+    /// `holds` also receives the acknowledged commands, in the order of their responses, followed
+    /// by those whose outcome is in doubt.
     #[must_use]
     pub fn check(
         mut self,
         invariant: &'static str,
-        holds: impl Fn(&M, &Sent) -> Result<(), String> + Send + Sync + 'static,
+        holds: impl Fn(&S, &[Sent<S>]) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        self.checks.push((invariant, Arc::new(holds)));
+        self.workload.checks.push(Check { invariant, holds: Box::new(holds) });
         self
     }
 
@@ -161,14 +180,155 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
     pub fn reads(
         mut self,
         invariant: &'static str,
-        holds: impl Fn(&M, &[Bytes]) -> Result<(), String> + Send + Sync + 'static,
+        holds: impl Fn(&S, &[Sent<S>]) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        self.reads = Some((invariant, Arc::new(holds)));
+        self.workload.reads = Some(Check { invariant, holds: Box::new(holds) });
         self
+    }
+
+    /// Has every client repeat a command whose outcome is in doubt, without a session, until it
+    /// receives a reply. The state machine must then recognise repeated commands itself.
+    ///
+    /// By default, half of the clients use sessions, and the others never repeat a command.
+    #[must_use]
+    pub fn retrying(mut self) -> Self {
+        self.workload.retries = true;
+        self
+    }
+
+    /// Sets the seeds of [`Simulation::test`]. By default they are `0..5`.
+    ///
+    /// The environment overrides them: `JANGADA_SIM_SEEDS=1000` runs that many, and
+    /// `JANGADA_SIM_SEED=7` replays one seed, or begins there if both are set.
+    #[must_use]
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        Simulation { seeds, ..self }
+    }
+
+    /// Sets the members, clients, duration and faults of [`Simulation::test`]. The plan's seed is
+    /// ignored. By default three members suffer five seconds of all faults, with frequent crashes.
+    #[must_use]
+    pub fn plan(self, plan: Plan) -> Self {
+        Simulation { plan, ..self }
+    }
+
+    /// Tests the state machine, and prints how often each of its methods was called.
+    ///
+    /// # Panics
+    /// With the report, if [`Simulation::try_test`] fails.
+    #[track_caller]
+    pub fn test(&self) -> Calls {
+        match self.try_test() {
+            Ok(calls) => {
+                println!("the simulation of {} has passed\n{calls}", self.name);
+                calls
+            }
+            Err(failure) => panic!("the simulation of {} has failed\n{failure}", self.name),
+        }
+    }
+
+    /// Tests the state machine, and returns how often each of its methods was called.
+    ///
+    /// # Errors
+    /// At the first violation, or if a method was never called.
+    ///
+    /// # Panics
+    /// If a variable that selects [seeds](Simulation::seeds) is not a number.
+    pub fn try_test(&self) -> Result<Calls, TestFailure> {
+        self.check_alone().map_err(|failure| without_seed(&failure, failure.reason.clone()))?;
+        let scripted = self.run_script()?;
+        let swept = self.run_seeds()?;
+        let mut calls = Calls::none(match self.workload.source {
+            Source::Memory(..) => calls::IN_MEMORY,
+            Source::Durable(_) => calls::DURABLE,
+        });
+        for ([_, name, _], count) in scripted.into_iter().chain(swept) {
+            calls.add(name, count);
+        }
+        calls.check_coverage().map_err(|violation| {
+            let failure = failure_of(&violation);
+            without_seed(&failure, format!("{}\n{calls}", failure.reason))
+        })?;
+        Ok(calls)
+    }
+
+    fn check_alone(&self) -> Result<(), Box<Failure>> {
+        let check = || {
+            let Workload { source, generate, .. } = &self.workload;
+            let comparison = Comparison::new(describe::<S>, 1);
+            match caught(|| determinism::check(source, &**generate, &comparison)) {
+                Ok(checked) => checked.map_err(|violation| Box::new(failure_of(&violation))),
+                Err(panic) => {
+                    let (invariant, reason) = panic.into_failure();
+                    Err(explained(Failure { invariant, reason, ..Failure::default() }, &comparison))
+                }
+            }
+        };
+        self.alone.get_or_init(check).clone()
+    }
+
+    fn run_script(&self) -> Result<Counts, TestFailure> {
+        let plan = Plan {
+            members: self.plan.members,
+            clients: self.plan.clients,
+            duration_us: script::DURATION_MAX_US,
+            faults: FaultPlan::none(),
+            // Any number gives the run a timeline.
+            lines_max: 1,
+            ..Plan::default()
+        };
+        let world = WorldOptions { member: Script::limits(), ..plan.world() };
+        let held = self.run_cluster(&plan, world, Some(Script::default())).map_err(|failure| {
+            let (world, rates) = (self.name.to_owned(), plan.rates());
+            let report = FailureReport { world, plan, rates, failure };
+            let story = report.story();
+            without_seed(&report.failure, format!("a run without random faults fails:\n{story}"))
+        })?;
+        Ok(held.counts)
+    }
+
+    fn run_seeds(&self) -> Result<Counts, TestFailure> {
+        let first = variable(SEED_VARIABLE);
+        let count = self.seeds.end.saturating_sub(self.seeds.start);
+        let seed = Seed::Number(first.unwrap_or(self.seeds.start));
+        let options = SweepOptions {
+            plan: Plan { seed, ..self.plan.clone() },
+            seeds_max: variable(SEEDS_VARIABLE).unwrap_or(if first.is_some() { 1 } else { count }),
+            worlds: vec![self],
+            threads: std::thread::available_parallelism().map_or(1, usize::from),
+        };
+        let progress = sweep(&options, |_| Next::Seed).map_err(|failed| {
+            let FailedSeed { plan, failure, .. } = *failed;
+            let found = explain_and_shrink(self, &plan, &failure, SHRINK_RUNS_MAX, |_| Next::Seed);
+            let Failure { invariant, reason, .. } = *found.first.failure;
+            let (seed, smallest) = (plan.seed, found.smallest);
+            let report = format!(
+                "seed {seed} fails: {reason}\n\nThe smallest run found that fails in the same \
+                 way:\n{smallest}\n\nTo replay the seed, set {SEED_VARIABLE}={seed}."
+            );
+            TestFailure { invariant, reason, seed: Some(seed), report }
+        })?;
+        Ok(progress.counts)
+    }
+
+    fn run_cluster(
+        &self,
+        plan: &Plan,
+        world: WorldOptions,
+        script: Option<Script>,
+    ) -> Result<Held, Box<Failure>> {
+        let comparison = Comparison::new(describe::<S>, STATE_STRIDE);
+        let calls = CallCounter::default();
+        let application = Run { workload: &self.workload, comparison: &comparison, calls: &calls };
+        let mut clients = Proposers::new(application, plan.clients.unwrap_or(CLIENTS), script);
+        let report = run(application, world, plan.seed.choices(), plan.duration_us, &mut clients)
+            .map_err(|failure| explained(*failure, &comparison))?;
+        let counts = calls.counts().into_iter().map(|(name, count)| ([CALLS, name, "all"], count));
+        Ok(Held { report, requests: clients.requests(), counts: counts.collect() })
     }
 }
 
-impl<M: StateMachine<Reply: Debug>> Scenario for Simulation<M> {
+impl<S: Replicated<Command: Debug, Reply: Debug>> Scenario for Simulation<S> {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -178,225 +338,35 @@ impl<M: StateMachine<Reply: Debug>> Scenario for Simulation<M> {
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        self.alone.get_or_init(|| self.check_alone()).clone()?;
-        let comparison = Comparison::new(self.words.clone(), STATE_STRIDE);
-        let simulation = Simulation { comparison: Some(comparison.clone()), ..self.clone() };
-        let clients = Proposers::new(simulation.clone(), plan.clients.unwrap_or(CLIENTS));
-        held(simulation, plan, clients).map_err(|failure| explained(*failure, &comparison))
-    }
-}
-
-impl<M: StateMachine<Reply: Debug>> Simulation<M> {
-    fn check_alone(&self) -> Result<(), Box<Failure>> {
-        let comparison = Comparison::new(self.words.clone(), 1);
-        let checked = caught(|| determinism::check(&*self.open, &*self.commands, &comparison));
-        let (invariant, reason) = match checked {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(violation)) => (violation.invariant.to_owned(), violation.to_string()),
-            Err(panic) => panic.into_failure(),
-        };
-        Err(explained(Failure { invariant, reason, ..Failure::default() }, &comparison))
+        self.check_alone()?;
+        let mut world = plan.world();
+        world.member.snapshot_chunk_bytes = world.member.snapshot_chunk_bytes.max(CHUNK_BYTES_MIN);
+        self.run_cluster(plan, world, None)
     }
 }
 
 /// Prefers the application's own words. The world's checks know commands only by their checksums.
 fn explained(mut failure: Failure, comparison: &Comparison) -> Box<Failure> {
-    if let Some(difference) = comparison.difference() {
-        (failure.invariant, failure.reason) =
-            (difference.invariant.to_owned(), difference.to_string());
+    if let Err(violation) = comparison.check() {
+        let Failure { invariant, reason, .. } = failure_of(&violation);
+        (failure.invariant, failure.reason) = (invariant, reason);
     } else if let Some(interrupted) = comparison.interrupted() {
         failure.reason = format!("{interrupted}: {}", failure.reason);
     }
     Box::new(failure)
 }
 
-impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
-    type StateMachine = M;
-    type Worker = ();
-
-    fn open(&self, disk: &DiskHandle, member: NodeId) -> io::Result<(M, ())> {
-        Ok(((self.open)(disk, member)?, ()))
-    }
-
-    fn describe(&self, command: &[u8]) -> String {
-        (self.words)(command)
-    }
-
-    fn comparison(&self) -> Option<&Comparison> {
-        self.comparison.as_ref()
-    }
-
-    fn work(&self, (): &mut (), _: u64) -> io::Result<Option<u64>> {
-        Ok(None)
-    }
+fn failure_of(violation: &Violation) -> Failure {
+    let (invariant, reason) = (violation.invariant.to_owned(), violation.to_string());
+    Failure { invariant, reason, ..Failure::default() }
 }
 
-/// A request in flight.
-#[derive(Clone, Debug)]
-enum SentRequest {
-    Command { client: usize, command: Bytes },
-    Read { client: usize, acknowledged: usize },
+fn without_seed(failure: &Failure, report: String) -> TestFailure {
+    let (invariant, reason) = (failure.invariant.clone(), failure.reason.clone());
+    TestFailure { invariant, reason, seed: None, report }
 }
 
-/// The clients of a [`Simulation`].
-struct Proposers<M> {
-    simulation: Simulation<M>,
-    pending: PendingRequests<SentRequest>,
-    /// For each client, the command that it has to send again.
-    again: Vec<Option<Bytes>>,
-    numbered: u64,
-    reads: u64,
-    sent: Sent,
-    is_finished: bool,
-}
-
-fn violated(invariant: &'static str, member: NodeId, seen: String) -> Violation {
-    Violation { invariant, seen: format!("member {member}: {seen}") }
-}
-
-impl<M: StateMachine<Reply: Debug>> Proposers<M> {
-    fn new(simulation: Simulation<M>, clients: u64) -> Proposers<M> {
-        Proposers {
-            simulation,
-            pending: PendingRequests::new(),
-            again: vec![None; clients as usize],
-            numbered: 0,
-            reads: 0,
-            sent: Sent::default(),
-            is_finished: false,
-        }
-    }
-
-    fn pause(&self, world: &mut World<Simulation<M>>, client: usize, range: (u64, u64)) {
-        let after = world.choices().between(range.0, range.1);
-        world.set_timer(after, client as u64);
-    }
-
-    fn send_request(&mut self, world: &mut World<Simulation<M>>, client: usize) {
-        if self.is_finished && self.again[client].is_none() {
-            return;
-        }
-        // A removed member may never learn of it. Each request to it takes seconds to fail.
-        let standing = self.is_finished.then(|| world.standing_members());
-        let members = standing.filter(|it| !it.is_empty()).unwrap_or_else(|| world.members());
-        let member = *world.choices().pick(&members);
-        let reads = self.again[client].is_none() && self.simulation.reads.is_some();
-        if reads && world.choices().below(4) == 0 {
-            let sent_request =
-                SentRequest::Read { client, acknowledged: self.sent.acknowledged.len() };
-            match world.read(member) {
-                Some(batch) => self.pending.reads(member, batch, sent_request),
-                None => self.pause(world, client, BACK_OFF_US),
-            }
-            return;
-        }
-        let command = self.again[client].take().unwrap_or_else(|| {
-            self.numbered += 1;
-            (self.simulation.commands)(world.choices(), self.numbered).into()
-        });
-        match world.propose(member, &command, M::COMMAND_VERSION) {
-            Some(origin) => self.pending.proposed(origin, SentRequest::Command { client, command }),
-            None => {
-                self.again[client] = Some(command);
-                self.pause(world, client, BACK_OFF_US);
-            }
-        }
-    }
-
-    fn answered(
-        &mut self,
-        world: &mut World<Simulation<M>>,
-        answer: Response<SentRequest, M::Reply>,
-    ) -> Result<(), Violation> {
-        match answer {
-            Response::Replied(SentRequest::Command { client, command }, _) => {
-                self.sent.acknowledged.push(command);
-                self.pause(world, client, THINK_US);
-            }
-            Response::ReadReady(SentRequest::Read { client, acknowledged }, member) => {
-                let shown = self.simulation.reads.as_ref().zip(world.machine(member));
-                if let Some(((invariant, holds), machine)) = shown {
-                    holds(machine, &self.sent.acknowledged[..acknowledged])
-                        .map_err(|seen| violated(invariant, member, seen))?;
-                    self.reads += 1;
-                }
-                self.pause(world, client, THINK_US);
-            }
-            Response::Refused(SentRequest::Command { client, command }) => {
-                self.again[client] = Some(command);
-                self.pause(world, client, BACK_OFF_US);
-            }
-            Response::Doubtful(SentRequest::Command { client, command }) => {
-                if self.simulation.retries {
-                    let words = world.describe_command(&command);
-                    let what = format_args!("client {client} does not know of {words}; it retries");
-                    world.record(Who::World, what);
-                    self.again[client] = Some(command);
-                } else {
-                    self.sent.in_doubt.push(command);
-                }
-                self.pause(world, client, BACK_OFF_US);
-            }
-            Response::Timer(client) => self.send_request(world, client as usize),
-            Response::ReadFailed(SentRequest::Read { client, .. })
-            | Response::Refused(SentRequest::Read { client, .. })
-            | Response::Doubtful(SentRequest::Read { client, .. })
-            | Response::Replied(SentRequest::Read { client, .. }, _)
-            | Response::ReadReady(SentRequest::Command { client, .. }, _)
-            | Response::ReadFailed(SentRequest::Command { client, .. }) => {
-                self.pause(world, client, BACK_OFF_US);
-            }
-        }
-        Ok(())
-    }
-}
-
-impl<M: StateMachine<Reply: Debug>> Clients<Simulation<M>> for Proposers<M> {
-    fn begin(&mut self, world: &mut World<Simulation<M>>) {
-        for client in 0..self.again.len() {
-            self.pause(world, client, BACK_OFF_US);
-        }
-    }
-
-    fn turn(&mut self, world: &mut World<Simulation<M>>) -> Result<(), Violation> {
-        while let Some(happened) = world.happened() {
-            for answer in self.pending.responses_to(happened) {
-                self.answered(world, answer)?;
-            }
-        }
-        self.simulation.comparison.as_ref().and_then(Comparison::difference).map_or(Ok(()), Err)
-    }
-
-    fn finish(&mut self) {
-        self.is_finished = true;
-        if !self.simulation.retries {
-            // A rejected command never takes effect, and its client need not repeat it.
-            self.again.fill(None);
-        }
-    }
-
-    fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.again.iter().all(Option::is_none)
-    }
-
-    fn judge(&mut self, world: &mut World<Simulation<M>>) -> Result<(), Violation> {
-        let mut first = None;
-        for member in world.standing_members() {
-            let Some(machine) = world.machine(member) else { continue };
-            let state = state_of(machine);
-            let (other, expected) = *first.get_or_insert((member, state));
-            if state != expected {
-                let seen = format!("at the end, its state differs from that of member {other}");
-                return Err(violated(SAME_STATE, member, seen));
-            }
-            for (invariant, holds) in &self.simulation.checks {
-                holds(machine, &self.sent).map_err(|seen| violated(invariant, member, seen))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn requests(&self) -> u64 {
-        self.sent.acknowledged.len() as u64 + self.reads
-    }
+fn variable(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}; set it to a number")))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jangada::driver::{Driver, Io, Process, Response};
 use jangada::driver::{
     Effect, LogBatch, LogPurge, LogRead, Now, Peers, RecoveryReport, RepairCommand, SnapshotWork,
-    UnsavedState,
+    StateJob,
 };
 use jangada::raw::Quarantine;
 use jangada::{ReadError, StopReason};
@@ -416,7 +416,7 @@ impl Io for SandboxProcess<'_> {
         self.fail("works on a snapshot");
     }
 
-    fn save(&mut self, _: UnsavedState) {
+    fn state_job(&mut self, _: StateJob) {
         self.fail("saves a snapshot");
     }
 

@@ -153,7 +153,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::Repaired(result) => into.text(format_args!("{result:?}")),
         Event::SnapshotWorked(work) => work.name().hash(into),
         Event::View(_) => {}
-        Event::StateSaved(saved) => saved.hash(into),
+        Event::StateJobDone(result) => into.text(format_args!("{result:?}")),
         Event::Propose(proposed) => builder(proposed, into),
         Event::Read(batch) => batch.hash(into),
         Event::ReadAtLeast { batch, index } => (batch, index).hash(into),
@@ -175,7 +175,7 @@ pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) 
         Effect::Repair(RepairCommand::Repair(result)) => hash_entries(result, into),
         Effect::Repair(RepairCommand::GiveUp | RepairCommand::EndRecovering) => {}
         Effect::SnapshotWork(work) => work.name().hash(into),
-        Effect::SaveState(state) => (state.applied, &state.record).hash(into),
+        Effect::StateJob(job) => into.text(format_args!("{job:?}")),
         Effect::Send { to, message } => {
             to.hash(into);
             peer_message(message, into);
@@ -252,6 +252,10 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
         PeerMessage::LeaderCallResponse { boot_id, number, outcome } => {
             (boot_id, number, outcome).hash(into);
         }
+        PeerMessage::LeadershipClaim { term, priority, applied } => {
+            (term, priority, applied).hash(into);
+        }
+        PeerMessage::ClaimDeclined { term } => term.hash(into),
         PeerMessage::HashRequest { index } => index.hash(into),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             (index, hash).hash(into);

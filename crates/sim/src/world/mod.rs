@@ -95,6 +95,8 @@ pub struct WorldOptions {
     pub suppressed: Suppressed,
     /// The members' limits and intervals.
     pub member: jangada::raw::Options,
+    /// Each start of a process draws a leader priority up to this one. With 0, nothing is drawn.
+    pub priority_max: u32,
     /// Where the state machines run; `None` for where they ask to.
     pub placement: Option<Placement>,
     /// The program versions of which each process gets one; empty for the current version only.
@@ -110,6 +112,7 @@ impl Default for WorldOptions {
             rates: FaultRates::none(),
             suppressed: Suppressed::new(),
             member: jangada::raw::Options::default(),
+            priority_max: 0,
             placement: None,
             programs: Vec::new(),
             lines_max: 0,

@@ -14,7 +14,7 @@ use jangada::driver::runtime::{
 };
 use jangada::driver::{
     AppliedState, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, Now,
-    RepairCommand, SavedState, SnapshotWork, last_time_ms,
+    RepairCommand, SavedState, SnapshotWork, StateJob, last_time_ms,
 };
 use jangada::raw::{
     InitialClusterState, MemberAddress, StartError, StateMachine, StepResult, Versions,
@@ -208,7 +208,7 @@ pub(crate) enum Job {
     Purge(LogPurge),
     Mend(RepairCommand),
     Snapshot(SnapshotWork),
-    Save(SavedState),
+    State(StateJob),
 }
 
 /// The result of working on the first job.
@@ -303,7 +303,7 @@ impl<A: Application> SimNode<A> {
             return Err(ExitReason::Copy(witness));
         }
         let (machine, worker) = application.open_with_seed(&handle, self.id, seed)?;
-        let saved = SavedState::load(&handle).map_err(|e| ExitReason::Start(e.to_string()))?;
+        let saved = SavedState::recover(&handle).map_err(|e| ExitReason::Start(e.to_string()))?;
         let kept = saved.as_ref().map(|saved| saved.record.clone());
         let applied_state = match kept.or_else(|| machine.recovered()) {
             Some(bytes) => {
@@ -328,7 +328,7 @@ impl<A: Application> SimNode<A> {
             Directory::new(self.id, self.initial_cluster_state(), &self.given(), own, newest);
         let (moves, replaces) = (Moves::new(self.id), directory.advertised().replaces);
         let start = self.member_start(&recovered, time_ms, saved, options, seed);
-        let (machine, seen) = Witness::new(machine, application, self.id);
+        let (machine, seen) = Witness::new(machine, A::wrong_command);
         let member = Member::new(now, start, machine).map_err(|error| match error {
             StartError::Removed(id) => ExitReason::Removed(id),
             StartError::Version { .. } => ExitReason::TooOld,
@@ -548,15 +548,7 @@ impl<A: Application> SimNode<A> {
                 repaired => Event::Repaired(repaired?),
             },
             Job::Snapshot(_) => return running.snapshot_turn(),
-            Job::Save(state) => match state.save(&running.handle) {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    return Ok(LogOutcome::Full);
-                }
-                saved => {
-                    saved?;
-                    Event::StateSaved(state.saved_event())
-                }
-            },
+            Job::State(_) => return running.run_state_job(),
         };
         running.jobs.pop_front();
         running.working = false;
@@ -608,6 +600,14 @@ impl<A: Application> Running<A> {
                 Ok(LogOutcome::More)
             }
         }
+    }
+
+    fn run_state_job(&mut self) -> Result<LogOutcome, ExitReason> {
+        let Some(Job::State(job)) = self.jobs.pop_front() else {
+            return Err(ExitReason::Start("the first job is another one".to_owned()));
+        };
+        self.working = false;
+        Ok(LogOutcome::Done(Event::StateJobDone(job.run(&self.handle)?)))
     }
 
     /// The state machine, wherever it is.

@@ -55,7 +55,10 @@ impl<A: Application> World<A> {
         node.next_address = None;
         let now_us = self.queue.now_us();
         let now = (node.clocks.now(now_us), now_us);
-        let options = node.flags.unwrap_or(self.options.member);
+        let mut options = node.flags.unwrap_or(self.options.member);
+        if self.options.priority_max > 0 {
+            options.priority = self.choices.between(0, self.options.priority_max.into()) as u32;
+        }
         let started = node.open(&self.application, &founders, options, now, seed);
         let opened = node.opened.take();
         if let Some(flipped) = node.flipped.take() {
@@ -244,6 +247,19 @@ impl<A: Application> World<A> {
             _ => self.choices.between(500_000, 5_000_000),
         };
         self.queue.push(self.now_us() + down_us, ScheduledEvent::Start(member));
+    }
+
+    /// Kills a member's process, and keeps it down for `down_us` or until [`World::bring_up`].
+    pub(crate) fn keep_down(&mut self, member: NodeId, down_us: u64) {
+        let until_us = self.now_us() + down_us;
+        self.nodes.get_mut(&member).expect("there is such a member").stopped_until_us = until_us;
+        self.end(member, Death::Killed);
+    }
+
+    /// Starts a member that was kept down.
+    pub(crate) fn bring_up(&mut self, member: NodeId) {
+        self.nodes.get_mut(&member).expect("there is such a member").stopped_until_us = 0;
+        self.queue.push(self.now_us(), ScheduledEvent::Start(member));
     }
 
     fn record_end(&mut self, member: NodeId, death: Death, running: &Running<A>) {

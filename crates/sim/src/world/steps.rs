@@ -8,7 +8,7 @@ use jangada::ProposeError;
 use jangada::driver::{Driver, Io, Process, Response};
 use jangada::driver::{
     Effect, Event, LogBatch, LogPurge, LogRead, Peers, RecoveryReport, RepairCommand, SnapshotWork,
-    UnsavedState,
+    StateJob,
 };
 use jangada::raw::{Quarantine, StateMachine};
 use jangada_entry::ProposalId;
@@ -315,8 +315,8 @@ impl<A: Application> Io for SimProcess<'_, A> {
         }
     }
 
-    fn save(&mut self, state: UnsavedState) {
-        self.running().jobs.push_back(Job::Save(state.write()));
+    fn state_job(&mut self, job: StateJob) {
+        self.running().jobs.push_back(Job::State(job));
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {
@@ -372,6 +372,8 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::EntriesResponse { .. }
         | PeerMessage::ReadIndexRequest { .. }
         | PeerMessage::ReadIndexResponse { .. }
+        | PeerMessage::LeadershipClaim { .. }
+        | PeerMessage::ClaimDeclined { .. }
         | PeerMessage::HashRequest { .. }
         | PeerMessage::HashResponse { .. }
         | PeerMessage::HashDiffers { .. } => Repeat::Allowed,

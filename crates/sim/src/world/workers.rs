@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 
-use jangada::driver::{Effect, Event, MachineWork, ReadBatch};
+use jangada::driver::{Effect, Event, MachineWork, ReadBatch, StateJob};
 use jangada::raw::StateMachine;
 use jangada_raft::NodeId;
 
@@ -140,12 +140,11 @@ impl<A: Application> World<A> {
                     seen: format!("member {member} begins {work:?}"),
                 })
             }
-            Effect::SaveState(state) => {
+            Effect::StateJob(StateJob::Save(state)) => {
                 let (status, index) = (running.driver.member().status(), state.applied);
-                let is_own = !status.needs_snapshot && index <= status.applied_state.applied.index;
                 let durable =
                     running.driver.member().raft().durable_index().max(status.machine_durable);
-                if !is_own || index <= durable {
+                if index <= durable {
                     return Ok(());
                 }
                 Err(Violation {

@@ -6,150 +6,144 @@
 
 use std::collections::BTreeMap;
 
-use jangada::raw::{ApplyResult, Entry, SnapshotError, SnapshotSupport, StateMachine};
+use jangada::{Context, StateMachine};
+use serde::{Deserialize, Serialize};
 
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Stock(BTreeMap<String, u64>);
 
-impl Stock {
-    /// Returns the new count.
-    fn change(&mut self, command: &[u8]) -> Result<u64, String> {
-        let text = str::from_utf8(command).map_err(|_| "a command is text")?;
-        let (change, item) = text.split_once(' ').ok_or("write a number and an item")?;
-        let change: i64 = change.parse().map_err(|_| "the change is no number")?;
-        if item.contains('\n') {
-            return Err("an item has one line".into());
-        }
-        let count = self.0.get(item).copied().unwrap_or(0);
-        let count = count.checked_add_signed(change).ok_or("out of stock")?;
-        self.0.insert(item.to_owned(), count);
-        Ok(count)
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Change {
+    item: String,
+    by: i64,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct OutOfStock;
+
+impl StateMachine for Stock {
+    type Command = Change;
+    type Reply = Result<u64, OutOfStock>;
+
+    fn apply(&mut self, change: Change, _: &Context) -> Result<u64, OutOfStock> {
+        let count = self.0.entry(change.item).or_default();
+        *count = count.checked_add_signed(change.by).ok_or(OutOfStock)?;
+        Ok(*count)
     }
 }
 
-impl StateMachine for Stock {
-    type Reply = Result<u64, String>;
+use jangada::LocalCluster;
 
-    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>) {
-        for command in commands {
-            let reply = self.change(command.payload());
-            results.push(ApplyResult { digest: *reply.as_ref().unwrap_or(&u64::MAX), reply });
-        }
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+fn apples(by: i64) -> Change {
+    Change { item: "apple".into(), by }
+}
+
+async fn try_it() -> Result<(), Error> {
+    let cluster = LocalCluster::start(3, |_id| Stock::default())?;
+    let handles = cluster.handles();
+    assert_eq!(handles[0].propose(apples(3)).await?, Ok(3));
+    assert_eq!(handles[1].propose(apples(-5)).await?, Err(OutOfStock));
+    assert_eq!(handles[2].read(|stock| stock.0["apple"]).await?, 3);
+    Ok(())
+}
+
+use jangada::{Config, ConfigBuilder, Handle, Node, NodeId};
+
+fn founder(id: u64) -> ConfigBuilder {
+    let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:{}", 7000 + id)));
+    Config::builder(NodeId(id), format!("data/{id}")).members(members)
+}
+
+async fn run(id: u64) -> Result<(), Error> {
+    let node = Node::start(founder(id).build()?, Stock::default()).await?;
+    let handle = node.handle().clone(); // give a clone to each task of your server
+    println!("{:?}", handle.propose(apples(1)).await);
+    println!("stopped: {}", node.stopped().await); // to stop it yourself: node.stop().await
+    Ok(())
+}
+
+async fn exactly_once(handle: &Handle<Stock>) -> Result<(), Error> {
+    let session = handle.session().await?;
+    let (delivered, sold) = (session.propose(apples(2)), session.propose(apples(-2)));
+    assert!(delivered.await?.is_ok() && sold.await?.is_ok());
+    Ok(())
+}
+
+async fn start_fourth() -> Result<Node<Stock>, Error> {
+    let config = Config::builder(NodeId(4), "data/4").address("127.0.0.1:7004");
+    Ok(Node::start(config.join("127.0.0.1:7001").build()?, Stock::default()).await?)
+}
+
+async fn replace_third(handle: &Handle<Stock>) -> Result<(), Error> {
+    handle.add_member(NodeId(4), "127.0.0.1:7004").await?;
+    Ok(handle.remove_member(NodeId(3)).await?) // its node then stops
+}
+
+use std::{io, sync::Arc};
+
+struct Image(Arc<Vec<u8>>); // `apply` changes it with `Arc::make_mut`
+
+impl jangada::Snapshot for Image {
+    fn view(&self) -> jangada::View {
+        let bytes = Arc::clone(&self.0);
+        jangada::View::new(move |output| output.write_all(&bytes))
     }
 
-    fn snapshots(&self) -> SnapshotSupport {
-        SnapshotSupport::Whole
-    }
-
-    fn save(&self, out: &mut Vec<u8>) {
-        for (item, count) in &self.0 {
-            out.extend(format!("{count} {item}\n").into_bytes());
-        }
-    }
-
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
-        let row = |line: &str| {
-            let (count, item) = line.split_once(' ')?;
-            Some((item.to_owned(), count.parse().ok()?))
-        };
-        let text = str::from_utf8(state).ok();
-        let rows = text.and_then(|text| text.split_terminator('\n').map(row).collect());
-        self.0 = rows.ok_or(SnapshotError::Invalid("it is no list of items".into()))?;
+    fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        input.read_to_end(&mut bytes)?; // after an error, the old state must remain
+        self.0 = Arc::new(bytes);
         Ok(())
     }
 }
 
-use jangada::raw::{LocalCluster, Options};
-
-fn try_it() -> Result<(), Box<dyn std::error::Error>> {
-    let cluster = LocalCluster::start(3, Options::default(), |_| Stock::default())?;
-    let handles = cluster.handles();
-    assert_eq!(handles[0].propose(b"+3 apple").wait()?, Ok(3));
-    assert_eq!(handles[1].propose(b"-5 apple").wait()?, Err("out of stock".into()));
-    assert_eq!(handles[2].read(|stock| stock.0["apple"]).wait()?, 3);
-    Ok(())
-}
-
-use jangada::raw::{Config, Node};
-use jangada::NodeId;
-
-fn config(id: u64) -> Config {
-    let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:{}", 7000 + id)));
-    Config::new(NodeId(id), members, format!("data/{id}/log"))
-}
-
-fn run(id: u64) -> Result<(), Box<dyn std::error::Error>> {
-    let node = Node::start(config(id), Stock::default())?;
-    let handle = node.handle().clone(); // give a clone to each thread or task of your server
-    println!("{:?}", handle.propose(b"+1 apple").wait());
-    Ok(node.wait()?) // returns when the member stops; dropping the node stops it
-}
-
-use jangada::raw::{Session, Sessions};
-
-fn exactly_once() -> Result<(), Box<dyn std::error::Error>> {
-    let machine = |_| Sessions::new(Stock::default()).expect("it starts empty");
-    let cluster = LocalCluster::start(3, Options::default(), machine)?;
-    let handle = cluster.handles()[0].clone();
-    let session = Session::open([handle.clone()]).wait()?;
-
-    let (id, serial) = (session.id(), session.next_serial()); // store both with the command
-    assert_eq!(session.propose(b"+1 apple").wait()?, Ok(1));
-
-    // The process ends before it has recorded the reply. The next one asks again:
-    let session = Session::resume([handle.clone()], id, serial).wait()?;
-    assert_eq!(session.propose(b"+1 apple").wait()?, Ok(1));
-    assert_eq!(handle.read(|sessions| sessions.machine().0["apple"]).wait()?, 1);
-    Ok(())
-}
-
 use std::fs::File;
 
-fn back_up(node: &Node<Stock>) -> Result<(), Box<dyn std::error::Error>> {
+async fn back_up(handle: &Handle<Stock>) -> Result<(), Error> {
     let file = File::create("stock.backup")?;
-    let summary = node.handle().backup(file.try_clone()?).wait()?;
-    file.sync_all()?;
-    println!("{} bytes, as of entry {}", summary.bytes, summary.applied.index);
-    Ok(())
+    handle.backup(file.try_clone()?).await?;
+    Ok(file.sync_all()?)
 }
 
-fn restore(id: u64) -> Result<Node<Stock>, Box<dyn std::error::Error>> {
-    let mut config = Config { cluster: 2, ..config(id) };
-    jangada::raw::restore(File::open("stock.backup")?, &mut config, Stock::default())?;
-    Ok(Node::start(config, Stock::default())?)
+async fn restore(id: u64) -> Result<Node<Stock>, Error> {
+    let config = founder(id).cluster_id(2).build()?;
+    Ok(Node::restore(config, File::open("stock.backup")?, Stock::default()).await?)
 }
 
-use jangada_sim::{Choices, Simulation, SweepOptions, explore};
+use jangada_sim::{Choices, Simulation};
 
-fn survives_faults() {
-    let command = |choices: &mut Choices, _number: u64| {
-        let item = choices.pick(&["apple", "pear"]);
-        format!("{} {item}", choices.below(9) as i64 - 3).into_bytes()
-    };
-    let simulation = Simulation::new("stock", Stock::default, command)
-        .describe(|command| String::from_utf8_lossy(command).into_owned())
+fn any_change(choices: &mut Choices, _number: u64) -> Change {
+    Change { item: choices.pick(&["apple", "pear"]).to_string(), by: choices.below(9) as i64 - 3 }
+}
+
+#[test]
+fn stock_survives_faults() {
+    Simulation::new("stock", Stock::default, any_change)
         .check("there are two items at most", |stock, _sent| match stock.0.len() {
             0..=2 => Ok(()),
             items => Err(format!("there are {items}")),
-        });
-    let seeds = SweepOptions { worlds: vec![&simulation], seeds_max: 5, ..Default::default() };
-    if let Err(found) = explore(&seeds) {
-        panic!("{found}");
-    }
+        })
+        .test();
 }
 
 // End of the copy.
 
 #[test]
-fn the_code_of_the_guide_runs() {
+fn the_copy_is_the_code_of_the_guide() {
     let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/library/guide.md");
     let guide = std::fs::read_to_string(guide).expect("the guide exists");
+    let blocks = guide.split("```rust\n").skip(1);
+    let code: Vec<_> = blocks.filter_map(|block| block.split("```").next()).collect();
     let (_, copy) = include_str!("guide.rs").split_once("from the guide.\n").expect("it begins");
     let (copy, _) = copy.split_once("// End of").expect("it ends");
-    for paragraph in copy.split("\n\n").map(str::trim) {
-        assert!(guide.contains(paragraph), "the guide has changed; copy it again:\n{paragraph}");
-    }
-    try_it().expect("the first state machine works");
-    exactly_once().expect("sessions work");
-    survives_faults();
+    assert_eq!(copy.trim(), code.join("\n").trim(), "the guide has changed; copy it again");
+}
+
+#[tokio::test]
+async fn the_code_of_the_guide_runs() -> Result<(), Error> {
+    try_it().await?;
+    let cluster = LocalCluster::start(3, |_| Stock::default())?;
+    exactly_once(&cluster.handles()[0]).await
 }

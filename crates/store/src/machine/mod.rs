@@ -13,7 +13,7 @@ use jangada::Index;
 use jangada::entry::EntryType;
 use jangada::raw::{
     ApplyResult, Entry, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StateView,
+    StateMachine, View,
 };
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,
@@ -202,13 +202,13 @@ impl StateMachine for KvMachine {
         if self.machine.has_engine() { SnapshotSupport::Streamed } else { SnapshotSupport::Whole }
     }
 
-    fn view(&self) -> Option<StateView> {
-        Some(snapshots::view(&self.machine))
+    fn view(&self) -> View {
+        snapshots::view(&self.machine)
     }
 
-    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
+    fn load(&mut self, input: &mut dyn std::io::Read) -> Result<(), SnapshotError> {
         self.notify_before_change();
-        snapshots::load(&mut self.machine, state)
+        snapshots::load(&mut self.machine, input)
     }
 
     fn snapshot(

@@ -1,8 +1,10 @@
 //! Adapts the store's snapshots to the library's interface.
 
+use std::io::{self, Read};
+
 use bytes::Bytes;
 use jangada::Index;
-use jangada::raw::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};
+use jangada::raw::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View};
 use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };
@@ -26,35 +28,48 @@ pub(super) fn read(
 
 /// A view of a store without a storage engine, which writes length-prefixed chunks. Taking the view
 /// copies only references to the rows.
-pub(super) fn view(machine: &WriteHandle) -> StateView {
+pub(super) fn view(machine: &WriteHandle) -> View {
     let invariant = "a store in memory is always readable";
     let stream = machine.snapshot(&[]).expect(invariant);
-    Box::new(move |out| {
-        let Some(mut stream) = stream else { return };
+    View::new(move |out| {
+        let Some(mut stream) = stream else { return Ok(()) };
         while let Some(chunk) = stream.next_chunk(CHUNK_BYTES).expect(invariant) {
             let length = u32::try_from(chunk.len()).expect("a chunk is bounded");
-            out.extend_from_slice(&length.to_le_bytes());
-            out.extend_from_slice(&chunk);
+            out.write_all(&length.to_le_bytes())?;
+            out.write_all(&chunk)?;
         }
+        Ok(())
     })
 }
 
 /// Restores the store from the chunks of a [`view`].
-pub(super) fn load(machine: &mut WriteHandle, state: &[u8]) -> Result<(), SnapshotError> {
+pub(super) fn load(machine: &mut WriteHandle, input: &mut dyn Read) -> Result<(), SnapshotError> {
     let mut restoration = machine.restore();
-    let mut rest = state;
     let mut last = None;
-    while let Some((length, behind)) = rest.split_first_chunk::<4>() {
-        let length = u32::from_le_bytes(*length) as usize;
-        let (chunk, behind) = behind.split_at_checked(length).ok_or_else(truncated)?;
-        restoration.push(&Bytes::copy_from_slice(chunk)).map_err(restore_error)?;
-        rest = behind;
+    loop {
+        let length = read_up_to(input, 4)?;
+        if length.is_empty() {
+            break;
+        }
+        let length = u32::from_le_bytes(length.try_into().map_err(|_| truncated())?);
+        let chunk = read_up_to(input, length)?;
+        if chunk.len() != length as usize {
+            return Err(truncated());
+        }
+        restoration.push(&Bytes::from(chunk)).map_err(restore_error)?;
         last = restoration.end();
     }
-    let (applied, record) = last.filter(|_| rest.is_empty()).ok_or_else(truncated)?;
+    let (applied, record) = last.ok_or_else(truncated)?;
     restoration.finish(applied, record).map_err(restore_error)?;
     machine.installed();
     Ok(())
+}
+
+/// Reads `length` bytes, or fewer if the input ends before.
+fn read_up_to(input: &mut dyn Read, length: u32) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(CHUNK_BYTES.min(length as usize));
+    input.take(length.into()).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn truncated() -> SnapshotError {

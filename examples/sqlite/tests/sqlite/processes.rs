@@ -83,7 +83,13 @@ impl Cluster {
         let log = self.folder.path().join(format!("{id}.log"));
         let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-sqlite"));
         command.args(["--id", &id.to_string(), "--cluster", &self.id.to_string()]);
-        command.args(["--members", &members.collect::<Vec<_>>().join(",")]);
+        // The members 4 and 5 join the first cluster, and are founders of the restored one.
+        if self.id == 1 && id > 3 {
+            let other = self.releases.keys().find(|other| **other != id).expect("there are others");
+            command.args(["--peer", &self.addresses[&id].0, "--join", &self.addresses[other].0]);
+        } else {
+            command.args(["--members", &members.collect::<Vec<_>>().join(",")]);
+        }
         command.args(["--release", &self.releases[&id].to_string(), "--log-bytes", "20000"]);
         command.args(["--http", self.http(id), "--dir"]).arg(self.directory(id));
         command.stderr(File::options().create(true).append(true).open(log).expect("a file"));
@@ -109,7 +115,7 @@ impl Cluster {
     }
 
     fn leader(&self) -> u64 {
-        let leads = |id: &u64| self.status(*id, "role").as_deref() == Some("Leader");
+        let leads = |id: &u64| self.status(*id, "leader").as_deref() == Some("true");
         until("a leader", || self.running.keys().copied().find(leads))
     }
 
@@ -130,9 +136,9 @@ impl Cluster {
     }
 
     fn add(&mut self, id: u64) {
-        self.change_members(&format!("POST /members?id={id}&peer={}", self.addresses[&id].0));
         self.releases.insert(id, 1);
-        self.running.insert(id, self.command(id).arg("--join").spawn().expect("it starts"));
+        self.start(id);
+        self.change_members(&format!("POST /members?id={id}&peer={}", self.addresses[&id].0));
         self.wait_for_voters();
     }
 
@@ -145,7 +151,8 @@ impl Cluster {
 
     fn compare(&self) -> BTreeSet<(u64, u64)> {
         let dump = |id: u64| {
-            let tables = "SELECT name FROM sqlite_schema WHERE name != 'jangada_mark' ORDER BY 1";
+            let tables =
+                "SELECT name FROM sqlite_schema WHERE name != 'jangada_records' ORDER BY 1";
             let rows = |table| self.query(id, &format!("SELECT rowid, * FROM {table} ORDER BY 1"));
             self.query(id, tables).lines().map(rows).collect::<String>()
         };
@@ -292,7 +299,7 @@ fn reject_invalid_sql(cluster: &Cluster) {
         ("INSERT INTO writes VALUES (0, random())", "random() may differ"),
         ("CREATE TABLE t (at DEFAULT CURRENT_TIME); INSERT INTO t DEFAULT VALUES", "may differ"),
         ("INSERT INTO writes VALUES (0, 0); COMMIT", "not authorized"),
-        ("DELETE FROM jangada_mark", "not authorized"),
+        ("DELETE FROM jangada_records", "not authorized"),
         ("CREATE TABLE temp.t (a)", "not authorized"),
         ("ATTACH 'other' AS other", "not authorized"),
     ] {
@@ -367,8 +374,7 @@ fn restore(cluster: &mut Cluster, backup: &[u8]) {
     cluster.members().into_iter().for_each(|id| cluster.kill(id));
     cluster.id += 1;
     for id in cluster.members() {
-        let restored = cluster.command(id).arg("--restore").arg(&file).output();
-        assert!(restored.expect("the program runs").status.success());
-        cluster.start(id);
+        let restored = cluster.command(id).arg("--restore").arg(&file).spawn();
+        cluster.running.insert(id, restored.expect("the program starts"));
     }
 }

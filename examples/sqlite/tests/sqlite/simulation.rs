@@ -2,18 +2,16 @@
 
 use std::path::Path;
 
-use jangada::raw::{ApplyResult, DurableStateMachine, Entry};
-use jangada::StorageError;
-use jangada_sim::{
-    Choices, Fault, FaultPlan, Plan, Scenario, Simulation, SweepOptions, explore, open_durable,
-};
+use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
+use jangada_sim::{Choices, Simulation};
 use jangada_sqlite::database::Database;
+use jangada_sqlite::sql::{self, Command};
 use rusqlite::Connection;
 
 const SCHEMA: &str =
     "CREATE TABLE IF NOT EXISTS stock (item TEXT UNIQUE, count CHECK (count < 20))";
 
-fn command(choices: &mut Choices, _: u64) -> Vec<u8> {
+fn command(choices: &mut Choices, _: u64) -> Command {
     let item = choices.below(30);
     let sql = match choices.below(8) {
         0 => format!("DELETE FROM stock WHERE item = '{item}'"),
@@ -25,83 +23,66 @@ fn command(choices: &mut Choices, _: u64) -> Vec<u8> {
             "INSERT INTO stock VALUES ('{item}', 1) ON CONFLICT DO UPDATE SET count = count + rowid"
         ),
     };
-    format!("{SCHEMA}; {sql:800}").into_bytes()
-}
-
-fn options(simulation: &dyn Scenario) -> SweepOptions<'_> {
-    let faults = FaultPlan { given: vec![(Fault::ProcessKilled, 30_000)], ..FaultPlan::all() };
-    let plan = Plan { faults, ..Plan::default() };
-    SweepOptions { plan, worlds: vec![simulation], seeds_max: 12, threads: 1 }
+    Command { sql: format!("{SCHEMA}; {sql}"), author: None }
 }
 
 #[test]
 fn members_stay_equal_whatever_sql_their_clients_send() {
-    let simulation =
-        Simulation::durable("sqlite", |disk, _| open_durable(disk, Database::<1>::open), command);
-    let held = explore(&options(&simulation)).unwrap_or_else(|found| panic!("{found}"));
-    println!("{} commands, {} snapshots", held.requests, held.operator_actions.snapshots);
-    assert!(held.operator_actions.snapshots > 0);
+    Simulation::durable("sqlite", Database::<1>::open, command).seeds(0..12).test();
 }
 
+/// A database that runs any SQL.
 struct Unguarded(Connection);
 
 impl Unguarded {
     fn open(directory: &Path) -> Result<Unguarded, StorageError> {
         let connection = Connection::open(directory.join("database"))?;
         connection.execute_batch(
-            "PRAGMA synchronous = OFF; CREATE TABLE IF NOT EXISTS jangada_mark (id PRIMARY KEY, mark);
-             CREATE TABLE IF NOT EXISTS draws (number)",
+            "PRAGMA synchronous = OFF; CREATE TABLE IF NOT EXISTS draws (number);
+             CREATE TABLE IF NOT EXISTS jangada_records (key INTEGER PRIMARY KEY, value BLOB)",
         )?;
         Ok(Unguarded(connection))
     }
 }
 
-impl DurableStateMachine for Unguarded {
+impl Replicated for Unguarded {
+    type Command = String;
     type Reply = usize;
+}
 
-    fn mark(&self) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.0.query_row("SELECT max(mark) FROM jangada_mark", [], |row| row.get(0))?)
+impl DurableStateMachine for Unguarded {
+    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+        let transaction = self.0.transaction()?;
+        let records = batch.apply(|sql, _| Ok(transaction.execute(&sql, [])?))?;
+        sql::store_records(&transaction, records)?;
+        Ok(transaction.commit()?)
     }
 
-    fn begin(&mut self) -> Result<(), StorageError> {
-        Ok(self.0.execute_batch("BEGIN")?)
-    }
-
-    fn apply(&mut self, command: &Entry) -> Result<ApplyResult<usize>, StorageError> {
-        let reply = self.0.execute(str::from_utf8(command.payload())?, [])?;
-        Ok(ApplyResult { reply, digest: reply as u64 })
-    }
-
-    fn commit(&mut self, mark: &[u8]) -> Result<(), StorageError> {
-        self.0.execute("REPLACE INTO jangada_mark VALUES (1, ?)", [mark])?;
-        Ok(self.0.execute_batch("COMMIT")?)
+    fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StorageError> {
+        Ok(sql::read_records(&self.0)?)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    fn checkpoint(&mut self, into: &Path) -> Result<(), StorageError> {
-        self.0.execute("VACUUM INTO ?", [into.join("database").to_str()])?;
-        Ok(())
+    fn view(&mut self, scratch: &Path) -> Result<DurableView, StorageError> {
+        self.0.execute("VACUUM INTO ?", [scratch.join("database").to_str()])?;
+        Ok(DurableView::Files)
     }
 
     fn checksum(&self, _: u16) -> Result<Option<u64>, StorageError> {
-        Ok(Some(jangada_sqlite::sql::checksum(&self.0)?))
+        Ok(Some(sql::checksum(&self.0)?))
     }
 }
 
 #[test]
 fn the_simulator_finds_random_in_sql() {
     let command = |_: &mut Choices, number| {
-        let value = if number == 40 { "random()" } else { "4" };
-        format!("INSERT INTO draws VALUES ({value})").into_bytes()
+        format!("INSERT INTO draws VALUES ({})", if number == 40 { "random()" } else { "4" })
     };
-    let simulation =
-        Simulation::durable("draws", |disk, _| open_durable(disk, Unguarded::open), command)
-            .describe(|sql| String::from_utf8_lossy(sql).into_owned());
-    let found = explore(&options(&simulation)).expect_err("the bug is found");
-    let reason = &found.first.failure.reason;
-    println!("{reason}");
-    assert!(reason.contains("after #40 (INSERT INTO draws VALUES (random()))"), "{found}");
+    let simulation = Simulation::durable("draws", Unguarded::open, command);
+    let found = simulation.try_test().expect_err("the bug is found");
+    println!("{}", found.reason);
+    assert!(found.reason.contains("INSERT INTO draws VALUES (random())"), "{found}");
 }

@@ -9,6 +9,7 @@
 
 mod clients;
 mod peers;
+mod stock;
 mod store;
 
 use std::future::Future;

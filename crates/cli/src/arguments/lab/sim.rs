@@ -13,7 +13,7 @@ use jangada_sim_etcd::WORLDS;
 use super::sim_check::{Check, SIM_CHECK_AFTER_HELP};
 
 /// The bound for random seeds, which keeps them short enough to read out.
-const RANDOM_BOUND: u64 = 1_000_000_000_000;
+const RANDOM_BOUND: u64 = 10_000_000_000_000;
 
 pub(crate) const SIM_AFTER_HELP: &str = "\
 Worlds:

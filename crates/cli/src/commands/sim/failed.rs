@@ -220,16 +220,25 @@ mod tests {
     use super::*;
     use crate::arguments::{Arguments, Command};
     use clap::Parser;
-    use jangada::raw::{ApplyResult, Entry, StateMachine};
+    use jangada::{Context, Snapshot, StateMachine, View};
     use jangada_sim::{Simulation, SweepOptions, sweep};
 
     struct Nothing;
 
     impl StateMachine for Nothing {
+        type Command = u8;
         type Reply = ();
 
-        fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<()>>) {
-            results.extend(commands.iter().map(|_| ApplyResult { reply: (), digest: 0 }));
+        fn apply(&mut self, _: u8, _: &Context) {}
+    }
+
+    impl Snapshot for Nothing {
+        fn view(&self) -> View {
+            View::new(|_| Ok(()))
+        }
+
+        fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+            Ok(())
         }
     }
 
@@ -237,7 +246,7 @@ mod tests {
     fn a_failed_seed_is_reported_shrunk_and_saved() {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("found.regression");
-        let simulation = Simulation::new("elsewhere", || Nothing, |_, _| vec![7])
+        let simulation = Simulation::new("elsewhere", || Nothing, |_, _| 7)
             .check("pigs fly", |_, _| Err("they walk".to_owned()));
         let words = ["jangada", "sim", "--shrink", "20", "--save"];
         let arguments = Arguments::try_parse_from(
@@ -260,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_report_has_the_timeline_the_reason_and_both_commands() {
-        let simulation = Simulation::new("elsewhere", || Nothing, |_, _| vec![7])
+        let simulation = Simulation::new("elsewhere", || Nothing, |_, _| 7)
             .check("pigs fly", |_, _| Err("they walk".to_owned()));
         let faults: FaultPlan = "paused,power-lost=0.01".parse().expect("known faults");
         let plan = Plan { duration_us: 1_000_000, members: 1, faults, ..Plan::default() };

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use jangada_raft::NodeId;
 use jangada_wal::{Identity, OpenError, WalError};
 
+use super::restore::RestoreError;
 use crate::host::forced::ForceError;
 use crate::host::record::OwnStateError;
 use crate::machine::applied_state::MetadataError;
@@ -68,6 +69,15 @@ pub enum NodeError {
         /// The log's directory.
         directory: PathBuf,
     },
+    /// The state machine cannot be opened.
+    #[error("the state machine cannot be opened: {0}")]
+    Storage(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The backup was not restored.
+    #[error(transparent)]
+    Restore(RestoreError),
+    /// The state machine has panicked while it was opened or loaded, with this message.
+    #[error("the start has failed because of a panic: {0}")]
+    Panicked(String),
     /// Reading the log's last entry failed.
     #[error(transparent)]
     Read(WalError),

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::handle::{Inbox, Shared};
 use crate::host::addresses::{Move, Moves, correct_list};
 use crate::host::peers::Directory;
 use crate::machine::StateMachine;
-use crate::machine::saved::UnsavedState;
+use crate::machine::saved::jobs::StateJob;
 use crate::member::metadata::Quarantine;
 use crate::member::{
     Event, LogBatch, LogPurge, LogRead, Member, PeerRejection, Peers, RecoveryReport,
@@ -86,15 +87,22 @@ impl<M: StateMachine> Opened<M> {
             metrics: metrics.clone(),
         };
         io.peers(driver.member().peers());
-        let stop_reason = run_loop(&mut driver, &clock, io, &metrics).await;
-        corrector.abort();
         let patience = Duration::from_micros(stall_abort_us);
-        if let Some(member) = driver.close() {
-            let flushed = flush_log(member, &shared, &jobs, &metrics);
-            tokio::time::timeout(patience, flushed)
-                .await
-                .unwrap_or_else(|_| abort_stalled(patience));
-        }
+        // The other threads must release the directory even after a panic, so it resumes later.
+        let served = catch_panic(async {
+            // Moved here, so that a panic drops the state machine while it unwinds.
+            let mut driver = driver;
+            let stop_reason = run_loop(&mut driver, &clock, io, &metrics).await;
+            corrector.abort();
+            if let Some(member) = driver.close() {
+                let flushed = flush_log(member, &shared, &jobs, &metrics);
+                tokio::time::timeout(patience, flushed)
+                    .await
+                    .unwrap_or_else(|_| abort_stalled(patience));
+            }
+            stop_reason
+        })
+        .await;
         drop(jobs);
         // Their last jobs may take long, and other tasks share this thread.
         let saved = tokio::task::spawn_blocking(|| snapshot_thread.join()).await;
@@ -108,6 +116,7 @@ impl<M: StateMachine> Opened<M> {
         {
             std::panic::resume_unwind(panic);
         }
+        let stop_reason = served.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         if !matches!((saved, logged), (Ok(Ok(())), Ok(Ok(())))) {
             let panicked = "the thread for the log or for snapshots has panicked";
             return Err(NodeError::System(std::io::Error::other(panicked)));
@@ -120,6 +129,16 @@ impl<M: StateMachine> Opened<M> {
         }
         stop_reason.map_or(Ok(()), |stop_reason| Err(NodeError::Ended(stop_reason)))
     }
+}
+
+/// Awaits a future, and returns its panic instead of unwinding further.
+async fn catch_panic<T>(future: impl Future<Output = T>) -> std::thread::Result<T> {
+    let mut future = pin!(future);
+    poll_fn(|context| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context))) {
+        Ok(poll) => poll.map(Ok),
+        Err(panic) => Poll::Ready(Err(panic)),
+    })
+    .await
 }
 
 /// Steps the member whenever it has events or a deadline passes. Returns why the member stopped by
@@ -326,8 +345,8 @@ impl Io for Network {
         self.snapshots.send(SnapshotJob::Work(work)).expect(SNAPSHOT_THREAD_LIVES);
     }
 
-    fn save(&mut self, state: UnsavedState) {
-        self.snapshots.send(SnapshotJob::Save(state)).expect(SNAPSHOT_THREAD_LIVES);
+    fn state_job(&mut self, job: StateJob) {
+        self.snapshots.send(SnapshotJob::State(job)).expect(SNAPSHOT_THREAD_LIVES);
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {

@@ -92,17 +92,12 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         return Err(NodeError::NotAMember(config.id));
     }
     config.check().map_err(NodeError::Config)?;
-    let directory = &config.log_directory;
-    let disk = match config.log_disk.take() {
-        Some(disk) => disk,
-        None => FileDisk::open(directory)
-            .map_err(|error| NodeError::Log { directory: directory.clone(), error })?,
-    };
+    let disk = lock_directory(&mut config)?;
     let record = open_record(&mut config, &disk)?;
     if let Some(witness) = copy_seen_by(&config, &record) {
         return Err(NodeError::Ended(StopReason::ClonedDirectory { id: config.id, witness }));
     }
-    let saved = SavedState::load(&disk).map_err(NodeError::Saved)?;
+    let saved = SavedState::recover(&disk).map_err(NodeError::Saved)?;
     let applied = match &saved {
         Some(saved) => Some(saved.record.clone()),
         None => machine.recovered(),
@@ -162,6 +157,17 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         recovered: recovered.report.to_string(),
         directory,
     })
+}
+
+/// Takes the lock of the log's directory, and keeps it in `config`. Calling this before the state
+/// machine is opened makes a second process fail before it touches that.
+pub(crate) fn lock_directory(config: &mut Config) -> Result<FileDisk, NodeError> {
+    let disk = match config.log_disk.take() {
+        Some(disk) => disk,
+        None => FileDisk::open(&config.log_directory)
+            .map_err(|error| NodeError::Log { directory: config.log_directory.clone(), error })?,
+    };
+    Ok(config.log_disk.insert(disk).clone())
 }
 
 fn log_corruption(recovered: &Recovered) {

@@ -16,7 +16,7 @@ use crate::host::keys::create_identity;
 use crate::log::store::StoredLog;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{AppliedState, Membership};
-use crate::machine::saved::SavedState;
+use crate::machine::saved::{SavedState, UNFINISHED, WriteError, remove_temporary};
 use crate::machine::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport, StepResult};
 use crate::machine::versions::{Versions, supports};
 
@@ -78,7 +78,16 @@ pub fn restore<M: StateMachine>(
     config: &mut Config,
     mut machine: M,
 ) -> Result<BackupSummary, RestoreError> {
-    let disk = empty_log(config, &machine)?;
+    restore_into(backup, config, &mut machine)
+}
+
+/// As [`restore`], but leaves the restored state machine to the caller.
+pub(super) fn restore_into<M: StateMachine>(
+    backup: impl Read,
+    config: &mut Config,
+    machine: &mut M,
+) -> Result<BackupSummary, RestoreError> {
+    let disk = empty_log(config, machine)?;
     let (mut stream, kind) = Stream::open(backup).map_err(RestoreError::Backup)?;
     let record = stream.read_part().map_err(RestoreError::Backup)?.content;
     let old = AppliedState::decode(&record)
@@ -100,10 +109,9 @@ pub fn restore<M: StateMachine>(
     let membership = Arc::new(Membership::new(configuration.clone()));
     let record = AppliedState { applied, membership, ..old.clone() }.encode();
     if machine.snapshots() == SnapshotSupport::Whole {
-        let state = load(&mut stream, &mut machine)?;
-        SavedState { applied: applied.index, record, state }.save(&disk).map_err(log_failed)?;
+        load(&mut stream, machine, &disk, applied.index, record)?;
     } else {
-        install(&mut stream, &mut machine, applied.index, record)?;
+        install(&mut stream, machine, old.encode(), applied.index, record)?;
     }
     create_identity(&disk).map_err(log_failed)?;
     let Config { cluster, id, group, .. } = *config;
@@ -145,26 +153,41 @@ fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDi
     Ok(disk)
 }
 
-/// Reads a whole state from the backup, and returns it once the state machine has accepted it.
+/// Streams a whole state from the backup into a file, and makes that the saved state once the state
+/// machine has accepted it. So the state machine sees no byte of a truncated or corrupted backup.
 fn load<M: StateMachine>(
     stream: &mut Stream<impl Read>,
     machine: &mut M,
-) -> Result<Bytes, RestoreError> {
-    let mut state = Vec::new();
-    loop {
-        let part = stream.read_part().map_err(RestoreError::Backup)?;
-        state.extend_from_slice(&part.content);
+    disk: &FileDisk,
+    applied: Index,
+    record: Bytes,
+) -> Result<(), RestoreError> {
+    let copy = |out: &mut dyn io::Write| loop {
+        let part = stream.read_part()?;
+        out.write_all(&part.content)?;
         if part.is_last {
-            machine.load(&state).map_err(RestoreError::StateMachine)?;
-            return Ok(state.into());
+            return Ok(());
         }
-    }
+    };
+    let written = SavedState::write(disk, applied, record, copy).map_err(|error| match error {
+        WriteError::Disk(error) => log_failed(error),
+        WriteError::Source(error) => RestoreError::Backup(error),
+    });
+    let restored = written.and_then(|state| {
+        state.read_with(|input| machine.load(input)).map_err(RestoreError::StateMachine)?;
+        match state.publish(disk, UNFINISHED).map_err(log_failed)? {
+            true => Ok(()),
+            false => Err(log_failed(io::Error::from(io::ErrorKind::StorageFull))),
+        }
+    });
+    restored.and(remove_temporary(disk, UNFINISHED).map_err(log_failed))
 }
 
 /// Stages the chunks of a streamed backup, and makes them the state machine's state.
 fn install<M: StateMachine>(
     stream: &mut Stream<impl Read>,
     machine: &mut M,
+    backed_up: Bytes,
     applied: Index,
     record: Bytes,
 ) -> Result<(), RestoreError> {
@@ -177,7 +200,7 @@ fn install<M: StateMachine>(
             break;
         }
     }
-    stage.finish(applied, record);
+    stage.finish_restore(backed_up, applied, record);
     complete(&mut *stage)?;
     drop(stage);
     machine.installed();

@@ -1,10 +1,11 @@
-//! The snapshot thread, which reads views, stages chunks, and saves states and the record, so that
-//! neither the event thread nor the log waits for them.
+//! The snapshot thread, which reads views, stages chunks, and saves the record, so that neither the
+//! event thread nor the log waits for them.
 //!
-//! Pieces of work alternate, so that a slow transfer does not delay the others.
+//! Pieces of work alternate, so that a slow transfer does not delay the others. But the view of a
+//! whole state is written in a single call, which may take minutes. So the jobs on saved states go
+//! on to the save thread, which is started for the first of them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -19,29 +20,27 @@ use crate::handle::Shared;
 use crate::host::addresses::OwnAddresses;
 use crate::host::record::StateRecord;
 use crate::machine::StateMachine;
-use crate::machine::saved::{SavedState, UnsavedState};
+use crate::machine::saved::jobs::StateJob;
 use crate::machine::snapshot::StepResult;
 use crate::member::{Event, SnapshotWork};
 
 pub(super) enum SnapshotJob {
     Work(SnapshotWork),
-    Save(UnsavedState),
+    State(StateJob),
     SaveAddresses(OwnAddresses),
     SaveKeys(BTreeMap<NodeId, PublicKey>),
     SaveSpentSeeds(Vec<String>),
 }
 
-/// How often saving a state is retried on a full disk.
-const FULL_RETRY: Duration = Duration::from_secs(1);
-
-/// Starts the thread. It ends once the sender is dropped, even if work is in progress.
-pub(super) fn start<M: StateMachine, D: Disk>(
+/// Starts the thread. It ends once the sender is dropped, even if a transfer is in progress.
+/// A save is completed first.
+pub(super) fn start<M: StateMachine, D: Disk + Clone>(
     disk: D,
     record: StateRecord<D>,
     shared: Arc<Shared<M>>,
 ) -> std::io::Result<(mpsc::Sender<SnapshotJob>, JoinHandle<()>)> {
     let (jobs, receiver) = mpsc::channel();
-    let thread = SnapshotThread { disk, record, shared, works: VecDeque::new(), unsaved: None };
+    let thread = SnapshotThread { disk, record, shared, works: VecDeque::new(), saver: None };
     let handle = std::thread::Builder::new()
         .name("jangada-snapshot".into())
         .spawn(move || thread.run(&receiver))?;
@@ -54,29 +53,22 @@ struct SnapshotThread<M: StateMachine, D: Disk> {
     shared: Arc<Shared<M>>,
     /// The work in progress, each piece with the time at which it continues.
     works: VecDeque<(Instant, SnapshotWork)>,
-    /// A state that must be saved, and when to try it.
-    unsaved: Option<(Instant, SavedState)>,
+    /// The save thread, and its queue.
+    saver: Option<(mpsc::Sender<StateJob>, JoinHandle<()>)>,
 }
 
-impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
+impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
     fn run(mut self, jobs: &mpsc::Receiver<SnapshotJob>) {
         let _stop_on_panic = StopOnPanic;
         loop {
             let next = self.works.iter().map(|(at, _)| *at).min();
-            let next = next.into_iter().chain(self.unsaved.as_ref().map(|(at, _)| *at)).min();
             let job = match next {
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(at) => jobs.recv_timeout(at.saturating_duration_since(Instant::now())),
             };
             match job {
                 Ok(SnapshotJob::Work(work)) => self.works.push_back((Instant::now(), work)),
-                Ok(SnapshotJob::Save(state)) => {
-                    let _span = tracing::debug_span!(
-                        target: "jangada::snapshot", "serialise_state", index = state.applied.0
-                    )
-                    .entered();
-                    self.unsaved = Some((Instant::now(), state.write()));
-                }
+                Ok(SnapshotJob::State(job)) => self.pass_to_saver(job),
                 Ok(SnapshotJob::SaveAddresses(addresses)) => {
                     if let Err(error) = addresses.save(&self.record) {
                         tracing::warn!(%error, "cannot save the addresses that this member advertises");
@@ -93,13 +85,30 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => break,
             }
             self.step();
         }
+        // The directory must be free before the caller opens it again.
+        if let Some((jobs, thread)) = self.saver {
+            drop(jobs);
+            thread.join().expect("a panic on the save thread ends the process");
+        }
     }
 
-    /// Advances each piece of work that is due by one step, and saves the state if that is due.
+    fn pass_to_saver(&mut self, job: StateJob) {
+        let (jobs, _) = self.saver.get_or_insert_with(|| {
+            let (disk, shared) = (self.disk.clone(), self.shared.clone());
+            let (jobs, queue) = mpsc::channel();
+            let thread = std::thread::Builder::new().name("jangada-save".into());
+            let thread = thread.spawn(move || run_state_jobs(queue, &disk, &shared));
+            let failed = |error| abort_with(&format!("no thread can save the state: {error}"));
+            (jobs, thread.unwrap_or_else(failed))
+        });
+        jobs.send(job).expect("the save thread outlives its queue");
+    }
+
+    /// Advances each piece of work that is due by one step.
     fn step(&mut self) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("the queue holds the counted items");
@@ -120,17 +129,25 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                 }
             }
         }
-        let Some((_, state)) = self.unsaved.take_if(|(at, _)| *at <= Instant::now()) else {
-            return;
+    }
+}
+
+/// The loop of the save thread.
+fn run_state_jobs<M: StateMachine>(
+    jobs: mpsc::Receiver<StateJob>,
+    disk: &impl Disk,
+    shared: &Shared<M>,
+) {
+    let _stop_on_panic = StopOnPanic;
+    for job in jobs {
+        let span = match &job {
+            StateJob::Save(state) => tracing::debug_span!(
+                target: "jangada::snapshot", "save_state", index = state.applied.0
+            ),
+            _ => tracing::Span::none(),
         };
-        let (index, bytes) = (state.applied.0, state.state.len());
-        let span = tracing::debug_span!(target: "jangada::snapshot", "save_state", index, bytes);
-        match span.in_scope(|| state.save(&self.disk)) {
-            Ok(()) => self.shared.push(Event::StateSaved(state.saved_event())),
-            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
-                tracing::error!("there is no space to save the state; free some on the disk");
-                self.unsaved = Some((Instant::now() + FULL_RETRY, state));
-            }
+        match span.in_scope(|| job.run(disk)) {
+            Ok(result) => shared.push(Event::StateJobDone(result)),
             Err(error) => abort_with(&format!("the state cannot be saved: {error}")),
         }
     }

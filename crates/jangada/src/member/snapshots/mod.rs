@@ -22,10 +22,11 @@ use super::Member;
 use crate::machine::StateMachine;
 
 pub use counts::PeerSnapshots;
-use receiver::{Kept, LastResponse, SnapshotReceiver, Stage};
+use receiver::{Kept, LastResponse, SnapshotReceiver};
 use sender::{SnapshotSender, Wanted};
+pub(crate) use view::BackupSource;
 pub use view::ViewRequest;
-pub(super) use whole::{SnapshotSaver, WholeReader};
+pub(super) use whole::SnapshotSaver;
 pub use work::SnapshotWork;
 use work::Task;
 
@@ -136,7 +137,8 @@ impl SnapshotTransfers {
     }
 
     pub(super) fn next_us(&self, may_offer: bool, chunk_bytes: usize, now_us: u64) -> Option<u64> {
-        let next = [self.sending_next_us(may_offer, chunk_bytes), self.receiving_next_us()];
+        let sending = self.sending_next_us(may_offer, chunk_bytes);
+        let next = [sending, self.receiving_next_us(), self.saver.retry_us];
         next.into_iter().flatten().min().map(|at| at.max(now_us))
     }
 }
@@ -165,7 +167,7 @@ impl<M: StateMachine> Member<M> {
             Task::Read { reader, outcome, .. } => self.chunk_read(peer, transfer, reader, outcome),
             Task::Stage { stage, command, outcome } => {
                 let outcome = outcome.expect("returned work is done");
-                self.staged(peer, transfer, Stage::Streamed(stage), command, outcome);
+                self.staged(peer, transfer, stage, command, outcome);
             }
         }
     }
@@ -173,6 +175,6 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn tick_snapshots(&mut self) {
         self.tick_sending();
         self.tick_receiving();
-        self.save_when_due();
+        self.tick_saving();
     }
 }

@@ -5,7 +5,9 @@
 //!          -> the state machine persists the snapshot -> SnapshotInstalled -> the log is reset
 //! ```
 //!
-//! Once the state machine begins to persist the snapshot, the transfer cannot be given up.
+//! Once the state machine begins to persist the snapshot, the transfer cannot be given up. For a
+//! state machine that persists nothing, that step has three parts: the staged file is verified, the
+//! state machine loads it, and the file is renamed.
 //!
 //! Invariants:
 //! 1. The consensus module learns of a snapshot only once the state machine has persisted it.
@@ -19,7 +21,6 @@ use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, Sna
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term, Timer};
 
 use super::super::{Effect, Member};
-use super::whole::WHOLE_BYTES_MAX;
 use super::work::{SnapshotWork, StageCommand, Task};
 use super::{
     BACKOFF_MAX_US, BACKOFF_MIN_US, KEEPALIVE_INTERVAL_US, QUEUED_CHUNKS_MAX, RETRY_US,
@@ -27,7 +28,8 @@ use super::{
 };
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
-use crate::machine::saved::UnsavedState;
+use crate::machine::saved::jobs::StateJob;
+use crate::machine::saved::transfer::StateStage;
 use crate::machine::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 use crate::machine::versions::supports;
 
@@ -35,8 +37,17 @@ use crate::machine::versions::supports;
 pub(super) enum Stage {
     /// In the state machine's own stage.
     Streamed(Box<dyn SnapshotStage>),
-    /// In memory, for a state machine that persists nothing.
-    Whole(Vec<u8>),
+    /// In a file of the member, for a state machine that persists nothing.
+    Whole(Box<StateStage>),
+}
+
+impl Stage {
+    pub(super) fn inner(&mut self) -> &mut dyn SnapshotStage {
+        match self {
+            Stage::Streamed(stage) => &mut **stage,
+            Stage::Whole(stage) => &mut **stage,
+        }
+    }
 }
 
 /// An incoming transfer.
@@ -323,27 +334,32 @@ impl<M: StateMachine> Member<M> {
             return self.refuse_snapshot(SnapshotRefusal::Stale);
         }
         let receiver = self.snapshots.receiver.as_mut().expect("a chunk belongs to a transfer");
-        (receiver.stage, receiver.resume) = match (kept, self.applier.offers()) {
-            (Some(kept), _) => (Some(kept.stage), Some(kept.resume)),
-            (None, SnapshotSupport::Whole) => (Some(Stage::Whole(Vec::new())), None),
-            (None, _) => (None, None),
-        };
+        (receiver.stage, receiver.resume) = kept.map(|kept| (kept.stage, kept.resume)).unzip();
         receiver.head = Some(Head { last, applied_state, record_bytes });
         let (from, transfer, has_stage) =
             (receiver.from, receiver.transfer, receiver.stage.is_some());
         self.snapshots.receive_begins(from);
-        if !has_stage {
-            let opened = move |member: &mut Self, stage| member.stage_opened(from, transfer, stage);
-            self.with_machine("stage", |applier| applier.stage(), opened);
+        if has_stage {
+            return;
         }
+        if self.applier.offers() == SnapshotSupport::Whole {
+            self.snapshots.saver.has_stage = true;
+            return self.effects.push(Effect::StateJob(StateJob::Stage));
+        }
+        let opened = move |member: &mut Self, stage| member.stage_opened(from, transfer, stage);
+        self.with_machine("stage", |applier| applier.stage().map(Stage::Streamed), opened);
     }
 
-    fn stage_opened(
-        &mut self,
-        from: NodeId,
-        transfer: u64,
-        stage: Result<Box<dyn SnapshotStage>, SnapshotError>,
-    ) {
+    /// Continues the transfer for which the runtime has created a file. No other transfer is
+    /// accepted meanwhile, even if that one is given up.
+    pub(super) fn file_stage_opened(&mut self, stage: Result<Stage, SnapshotError>) {
+        let receiving = self.snapshots.receiver.as_ref().map(|it| (it.from, it.transfer));
+        let (from, transfer) =
+            self.snapshots.returning.or(receiving).expect("a stage is opened for a transfer");
+        self.stage_opened(from, transfer, stage);
+    }
+
+    fn stage_opened(&mut self, from: NodeId, transfer: u64, stage: Result<Stage, SnapshotError>) {
         if let Err(SnapshotError::Broken(sentence)) = &stage {
             panic!("{sentence}");
         }
@@ -353,7 +369,7 @@ impl<M: StateMachine> Member<M> {
         let receiver = self.snapshots.receiver.as_mut().expect("a stage is opened for a transfer");
         match stage {
             Ok(stage) => {
-                receiver.stage = Some(Stage::Streamed(stage));
+                receiver.stage = Some(stage);
                 self.stage_next();
             }
             Err(error) => {
@@ -388,7 +404,7 @@ impl<M: StateMachine> Member<M> {
         if receiver.phase != Phase::Staging || receiver.head.is_none() {
             return;
         }
-        let Some(stage) = receiver.stage.take() else { return };
+        let Some(mut stage) = receiver.stage.take() else { return };
         let Some(chunk) = receiver.queue.pop_front() else {
             receiver.stage = Some(stage);
             return;
@@ -396,27 +412,9 @@ impl<M: StateMachine> Member<M> {
         let SnapshotChunk { number, resume, is_last, bytes, .. } = chunk;
         let command = StageCommand::Push { number, resume, is_last };
         let (peer, transfer) = (receiver.from, receiver.transfer);
-        match stage {
-            Stage::Streamed(mut stage) => {
-                stage.push(bytes);
-                let task = Task::Stage { stage, command, outcome: None };
-                self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
-            }
-            Stage::Whole(mut state) => {
-                if state.len() + bytes.len() > WHOLE_BYTES_MAX {
-                    tracing::error!(
-                        "cannot receive a snapshot: the leader's state exceeds {WHOLE_BYTES_MAX} \
-                         bytes; let the state machine offer snapshots in chunks \
-                         (SnapshotSupport::Streamed)"
-                    );
-                    receiver.head = None; // no work in progress returns the stage
-                    return self.refuse_snapshot(SnapshotRefusal::Invalid);
-                }
-                state.extend_from_slice(&bytes);
-                self.staged(peer, transfer, Stage::Whole(state), command, Ok(()));
-                self.stage_next();
-            }
-        }
+        stage.inner().push(bytes);
+        let task = Task::Stage { stage, command, outcome: None };
+        self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
     }
 
     /// Continues the transfer after its stage has carried out a command.
@@ -451,13 +449,16 @@ impl<M: StateMachine> Member<M> {
                 self.respond(from, SnapshotMessage::Staged { transfer, number });
                 self.stage_next();
             }
-            (Ok(()), StageCommand::Finish) => self.finished(),
+            (Ok(()), StageCommand::Finish) => match stage {
+                Stage::Streamed(_) => self.finished(),
+                Stage::Whole(stage) => self.load_received(stage.into_state()),
+            },
             (Err(error), _) => self.not_installed(&error),
         }
     }
 
     /// Discards all staged chunks. The old state remains, and applying continues.
-    fn not_installed(&mut self, error: &SnapshotError) {
+    pub(super) fn not_installed(&mut self, error: &SnapshotError) {
         let receiver =
             self.snapshots.receiver.as_mut().expect("work on a stage belongs to a transfer");
         receiver.phase = Phase::Staging;
@@ -526,45 +527,15 @@ impl<M: StateMachine> Member<M> {
         let record_bytes = head.record_bytes.clone();
         let (peer, transfer) = (receiver.from, receiver.transfer);
         receiver.phase = Phase::Finishing;
-        match receiver.stage.take().expect("a complete transfer holds its stage") {
-            Stage::Streamed(mut stage) => {
-                stage.finish(last.index, record_bytes);
-                let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
-                self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
-            }
-            Stage::Whole(state) => self.with_machine(
-                "load",
-                move |applier| applier.load(&state).map(|()| Bytes::from(state).into()),
-                move |member, loaded| match loaded {
-                    Ok(state) => {
-                        let (applied, record) = (last.index, record_bytes);
-                        let state = UnsavedState { applied, record, state };
-                        member.effects.push(Effect::SaveState(state));
-                    }
-                    Err(error) => member.not_installed(&error),
-                },
-            ),
-        }
-    }
-
-    /// Completes the installation if the state that was just saved is the received snapshot.
-    /// Returns whether it is.
-    pub(super) fn installed_state_saved(&mut self, applied: Index) -> bool {
-        let is_it = |receiver: &SnapshotReceiver| {
-            receiver.phase == Phase::Finishing
-                && receiver.head.as_ref().is_some_and(|head| head.last.index == applied)
-        };
-        let whole = self.applier.offers() == SnapshotSupport::Whole;
-        let is_snapshot = whole && self.snapshots.receiver.as_ref().is_some_and(is_it);
-        if is_snapshot {
-            self.finished();
-        }
-        is_snapshot
+        let mut stage = receiver.stage.take().expect("a complete transfer holds its stage");
+        stage.inner().finish(last.index, record_bytes);
+        let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
+        self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
     }
 
     /// Completes an installation that is durable: updates the applied state, and then the consensus
     /// module (invariant 1).
-    fn finished(&mut self) {
+    pub(super) fn finished(&mut self) {
         let head = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.head.as_ref());
         let state = head.expect("a finished transfer has a head").applied_state.clone();
         self.with_machine(

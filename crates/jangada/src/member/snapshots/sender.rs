@@ -19,6 +19,7 @@ use super::work::{SnapshotWork, Task};
 use super::{KEEPALIVE_INTERVAL_US, RETRY_US, TRANSFER_TIMEOUT_US, TRANSFERS_MAX, WINDOW_CHUNKS};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
+use crate::machine::saved::transfer::StateChunks;
 use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 use crate::member::Effect;
 
@@ -52,11 +53,18 @@ pub(super) struct SnapshotSender {
     keepalive_us: u64,
     /// Whether the peer has accepted, so that the state machine was asked for a view.
     is_accepted: bool,
+    /// The token after which the peer could resume, while the transfer waits for a saved state.
+    resume: Option<Bytes>,
     /// Set once there is a view.
     stream: Option<Stream>,
 }
 
 impl SnapshotSender {
+    /// Whether the peer has accepted, but there is nothing to read from yet.
+    fn awaits_view(&self) -> bool {
+        self.is_accepted && self.stream.is_none()
+    }
+
     /// Whether the peer waits for this member's state machine.
     fn is_reading(&self) -> bool {
         self.stream.as_ref().map_or(self.is_accepted, Stream::is_being_read)
@@ -82,8 +90,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// Whether the next chunk is being read, which can take long. For a state machine that persists
-    /// nothing, the first read serialises the whole state.
+    /// Whether the next chunk is being read, which can take long.
     fn is_being_read(&self) -> bool {
         self.reader.is_none() && self.chunk.is_none() && !self.is_read
     }
@@ -96,6 +103,13 @@ impl Stream {
 }
 
 impl super::SnapshotTransfers {
+    /// For a state machine that persists nothing: whether a peer needs a newer saved state.
+    pub(super) fn awaits_saved_state(&self) -> bool {
+        let saved = self.saver.file.as_ref().map(|state| state.applied);
+        let lacks = |sender: &SnapshotSender| saved.is_none_or(|saved| saved < sender.at_least);
+        self.sender.values().any(|sender| sender.awaits_view() && lacks(sender))
+    }
+
     pub(super) fn sending_next_us(&self, may_offer: bool, chunk_bytes: usize) -> Option<u64> {
         let waits = |s: &Stream| {
             s.chunk
@@ -217,6 +231,7 @@ impl<M: StateMachine> Member<M> {
                 heard_us,
                 keepalive_us,
                 is_accepted: false,
+                resume: None,
                 stream: None,
             };
             self.snapshots.sender.insert(peer, sender);
@@ -268,12 +283,36 @@ impl<M: StateMachine> Member<M> {
         if self.is_installing() {
             return self.sending_failed(peer);
         }
+        if self.applier.offers() == SnapshotSupport::Whole {
+            // `send_saved_state` continues, after a save if the present file is too old.
+            let sender = self.snapshots.sender.get_mut(&peer).expect("the peer has accepted");
+            sender.resume = resume;
+            if self.applier.applied() < sender.at_least {
+                self.sending_failed(peer);
+            }
+            return;
+        }
         self.snapshots.reading.insert((peer, transfer));
         self.with_machine(
             "snapshot",
             move |applier| applier.view(resume.as_deref()),
             move |member, view| member.begin_stream(peer, transfer, view),
         );
+    }
+
+    /// Begins to send the saved state to each peer that waits, and for which it is new enough.
+    pub(super) fn send_saved_state(&mut self) {
+        let Some(state) = &self.snapshots.saver.file else { return };
+        let mut ready = Vec::new();
+        for (peer, sender) in &self.snapshots.sender {
+            if sender.awaits_view() && sender.at_least <= state.applied && !self.is_installing() {
+                let chunks = StateChunks::new(state.clone(), sender.resume.as_deref());
+                ready.push((*peer, sender.transfer, chunks));
+            }
+        }
+        for (peer, transfer, chunks) in ready {
+            self.begin_stream(peer, transfer, Ok(Box::new(chunks)));
+        }
     }
 
     /// Begins to send a view that the state machine has opened, if it is new enough for the peer.
@@ -378,6 +417,9 @@ impl<M: StateMachine> Member<M> {
             }
             Err(error) => {
                 tracing::warn!(peer = %peer, "cannot read the next chunk of the snapshot: {error}");
+                // If this was the saved state, the next transfer saves a sound one first.
+                let last = stream.last.index;
+                self.snapshots.saver.file.take_if(|state| state.applied == last);
                 self.sending_failed(peer);
             }
         }

@@ -2,18 +2,28 @@
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use bytes::Bytes;
+
 use super::super::Member;
 use crate::machine::StateMachine;
-use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport};
+use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport, View};
 
-type View = (SnapshotSupport, Result<Box<dyn SnapshotReader>, SnapshotError>);
+/// What a backup is written from.
+pub(crate) enum BackupSource {
+    Streamed(Box<dyn SnapshotReader>),
+    /// The member's applied state, and a view. A backup does not go through a saved state, so that
+    /// it holds the newest commands, and succeeds on a member whose disk is full.
+    Whole(Bytes, View),
+}
+
+type Response = (SnapshotSupport, Result<BackupSource, SnapshotError>);
 
 /// A request of [`Handle::backup`](crate::raw::Handle::backup) for a snapshot of the state machine.
 #[derive(Debug)]
-pub struct ViewRequest(SyncSender<View>);
+pub struct ViewRequest(SyncSender<Response>);
 
 impl ViewRequest {
-    pub(crate) fn new() -> (ViewRequest, Receiver<View>) {
+    pub(crate) fn new() -> (ViewRequest, Receiver<Response>) {
         let (sender, receiver) = sync_channel(1);
         (ViewRequest(sender), receiver)
     }
@@ -29,7 +39,12 @@ impl<M: StateMachine> Member<M> {
         }
         self.with_machine(
             "snapshot",
-            |applier| applier.view(None),
+            move |applier| match support {
+                SnapshotSupport::Whole => {
+                    Ok(BackupSource::Whole(applier.state().encode(), applier.machine().view()))
+                }
+                _ => applier.view(None).map(BackupSource::Streamed),
+            },
             move |member, view| match view {
                 Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
                 _ if member.is_quarantined() => respond(Err(SnapshotError::Unavailable)),

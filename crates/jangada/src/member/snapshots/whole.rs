@@ -1,38 +1,59 @@
-//! Saves, sends and receives the whole state of a state machine that persists nothing.
+//! Decides when the whole state of a state machine that persists nothing is saved.
 //!
-//! Without a saved state, the log of such a state machine could never be purged. The member decides
-//! when to save, and the driver writes the file ([`crate::driver::SavedState::save`]).
+//! Without a saved state, the log of such a state machine could never be purged. The member takes a
+//! view, and the runtime writes it to a file while applying continues ([`StateJob`]).
+//!
+//! That file is also what a peer receives as a snapshot. A view keeps every value alive that is
+//! overwritten meanwhile, so it should last only as long as the local disk needs, and not as long
+//! as the slowest peer does.
 
-use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
 use super::super::{Effect, Member};
+use super::receiver::Stage;
 use crate::machine::StateMachine;
-use crate::machine::saved::StateSaved;
-use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport, WholeState};
+use crate::machine::saved::SavedState;
+use crate::machine::saved::jobs::{StateJob, StateJobResult, UnsavedState};
+use crate::machine::snapshot::{SnapshotError, SnapshotSupport};
 
-/// Limits a received state, because all of it is held in memory during the transfer.
-pub(super) const WHOLE_BYTES_MAX: usize = 1 << 30;
+/// The pause before a job that has found the disk full is tried again.
+const FULL_RETRY_US: u64 = 1_000_000;
 
-/// Tracks when the state must be saved next.
+/// Tracks the saved state, and when the next one is due.
 #[derive(Debug, Default)]
 pub(in crate::member) struct SnapshotSaver {
     /// The last entry that the saved state covers.
     pub(in crate::member) saved: Index,
-    saving: bool,
-    /// The bytes of entries applied since the last save began.
-    since_bytes: u64,
+    /// The saved state, unless there is none or it has turned out to be unreadable.
+    pub(super) file: Option<SavedState>,
     /// The size of the saved state.
     state_bytes: u64,
+    /// The bytes of entries applied since the last save began.
+    since_bytes: u64,
+    /// While a save is in progress: what `since_bytes` was when it began.
+    saving: Option<u64>,
+    /// When the pause after a lack of space ends.
+    pub(super) retry_us: Option<u64>,
+    /// A received state that the state machine has loaded, and that waits for the end of the pause.
+    uninstalled: Option<SavedState>,
+    /// Whether the disk may hold a file with a part of a received snapshot.
+    pub(super) has_stage: bool,
 }
 
 impl SnapshotSaver {
-    pub(in crate::member) fn new(StateSaved { applied, bytes }: StateSaved) -> SnapshotSaver {
-        SnapshotSaver { saved: applied, saving: false, since_bytes: 0, state_bytes: bytes }
+    pub(in crate::member) fn new(state: SavedState) -> SnapshotSaver {
+        let mut saver = SnapshotSaver { saved: state.applied, ..SnapshotSaver::default() };
+        saver.replace_file(state);
+        saver
     }
 
     pub(in crate::member) fn applied(&mut self, bytes: u64) {
         self.since_bytes += bytes;
+    }
+
+    fn replace_file(&mut self, state: SavedState) {
+        self.state_bytes = state.state_bytes();
+        self.file = Some(state);
     }
 }
 
@@ -45,16 +66,36 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether the state should be saved. The bytes applied since the last save must exceed the
-    /// state's size, so that saving at most doubles the disk's writes.
+    /// Whether the state should be saved. Unless a peer needs a newer file, the bytes applied since
+    /// the last save must exceed the state's size, so that saving at most doubles the disk's
+    /// writes.
     pub(in crate::member) fn is_save_due(&self) -> bool {
         let saver = &self.snapshots.saver;
         self.applier.offers() == SnapshotSupport::Whole
-            && !saver.saving
-            && saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
+            && saver.saving.is_none()
+            && saver.retry_us.is_none()
+            && (saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
+                || self.snapshots.awaits_saved_state())
     }
 
-    pub(super) fn save_when_due(&mut self) {
+    /// Begins the transfers for which there is a file now, and the jobs that are due.
+    pub(super) fn tick_saving(&mut self) {
+        if self.applier.offers() != SnapshotSupport::Whole {
+            return;
+        }
+        self.send_saved_state();
+        let (snapshots, now_us) = (&mut self.snapshots, self.now.monotonic_us);
+        if snapshots.saver.retry_us.take_if(|at_us| *at_us <= now_us).is_some()
+            && let Some(state) = snapshots.saver.uninstalled.take()
+        {
+            self.effects.push(Effect::StateJob(StateJob::Install(state)));
+        }
+        let needs_stage = snapshots.receiver.is_some()
+            || snapshots.kept.is_some()
+            || snapshots.returning.is_some();
+        if !needs_stage && std::mem::take(&mut snapshots.saver.has_stage) {
+            self.effects.push(Effect::StateJob(StateJob::Discard));
+        }
         // After a crash, the log may lack entries that are not committed and durable here.
         if self.is_save_due() && self.applier.may_persist() && !self.is_paused() {
             self.save();
@@ -62,108 +103,71 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn save(&mut self) {
+        let is_awaited = self.snapshots.awaits_saved_state();
         let saver = &mut self.snapshots.saver;
-        saver.saving = true;
-        saver.since_bytes = 0;
-        let saves = |member: &mut Member<M>, state| member.effects.push(Effect::SaveState(state));
-        self.with_machine("save", |applier| applier.unsaved(), saves);
+        saver.saving = Some(std::mem::take(&mut saver.since_bytes));
+        self.with_machine(
+            "view",
+            |applier| (applier.applied(), applier.state().encode(), applier.machine().view()),
+            move |member, (applied, record, view)| {
+                let state = UnsavedState { applied, record, view, is_awaited };
+                member.effects.push(Effect::StateJob(StateJob::Save(state)));
+            },
+        );
     }
 
-    pub(in crate::member) fn state_saved(&mut self, StateSaved { applied, bytes }: StateSaved) {
-        let saver = &mut self.snapshots.saver;
-        saver.saving = false;
-        saver.state_bytes = bytes;
-        // A snapshot counts only once the consensus module knows of it: the log may hold another
-        // entry at its index.
-        if !self.installed_state_saved(applied) {
-            self.snapshots.saver.saved = self.snapshots.saver.saved.max(applied);
+    /// Has the state machine load a received state, whose checksum is verified. Only a state that
+    /// it accepts replaces the saved one.
+    pub(super) fn load_received(&mut self, state: SavedState) {
+        self.with_machine(
+            "load",
+            move |applier| applier.load(&state).map(|()| state),
+            |member, loaded| match loaded {
+                Ok(state) => member.effects.push(Effect::StateJob(StateJob::Install(state))),
+                Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+                Err(error) => member.not_installed(&error),
+            },
+        );
+    }
+
+    pub(in crate::member) fn state_job_done(&mut self, result: StateJobResult) {
+        let (saver, retry_us) = (&mut self.snapshots.saver, self.now.monotonic_us + FULL_RETRY_US);
+        match result {
+            StateJobResult::Saved(state) => {
+                (saver.saving, saver.saved) = (None, saver.saved.max(state.applied));
+                saver.replace_file(state);
+            }
+            StateJobResult::Skipped(applied) => {
+                (saver.saving, saver.saved, saver.file) = (None, saver.saved.max(applied), None);
+            }
+            StateJobResult::NoSpaceToSave => {
+                tracing::error!("there is no space to save the state; free some on the disk");
+                saver.since_bytes += saver.saving.take().expect("a save was in progress");
+                saver.retry_us = Some(retry_us);
+            }
+            StateJobResult::ViewFailed(error) => panic!(
+                "the state machine's view cannot be written, so the member could never purge its \
+                 log again; correct the view, or the state's serialisation: {error}"
+            ),
+            StateJobResult::Stage(stage) => {
+                self.file_stage_opened(stage.map(Stage::Whole).ok_or(SnapshotError::Full));
+            }
+            // `saved` rises only once the consensus module knows of the snapshot, because the log
+            // may hold another entry at its index.
+            StateJobResult::Installed(state) => {
+                (saver.has_stage, saver.since_bytes) = (false, 0);
+                saver.replace_file(state);
+                self.finished();
+            }
+            StateJobResult::NoSpaceToInstall(state) => {
+                tracing::error!("there is no space to install a snapshot; free some on the disk");
+                (saver.uninstalled, saver.retry_us) = (Some(state), Some(retry_us));
+            }
+            StateJobResult::Discarded => {}
         }
     }
 
     pub(super) fn is_saving(&self) -> bool {
-        self.snapshots.saver.saving
-    }
-}
-
-/// Reads a whole state in chunks. The first read serialises it, away from the member's thread.
-pub(in crate::member) struct WholeReader {
-    record: Bytes,
-    state: Reading,
-    resumes: bool,
-}
-
-enum Reading {
-    /// Nothing was read yet. Holds the resume token, if there is one.
-    Unwritten(WholeState, Option<Bytes>),
-    /// The serialised state, and the position of the next chunk.
-    At(WrittenState, usize),
-}
-
-/// A state as bytes, and the checksum that identifies it in resume tokens.
-struct WrittenState {
-    state: Bytes,
-    name: u32,
-}
-
-impl WrittenState {
-    /// The position to resume at, if the token belongs to this state.
-    fn resume_position(&self, token: &[u8]) -> Option<usize> {
-        let (length, at) = token.split_first_chunk::<8>()?;
-        let (at, named) = at.split_first_chunk::<8>()?;
-        let same = u64::from_le_bytes(*length) == self.state.len() as u64
-            && named == self.name.to_le_bytes().as_slice();
-        let at = usize::try_from(u64::from_le_bytes(*at)).ok()?;
-        (same && at < self.state.len()).then_some(at)
-    }
-
-    fn token(&self, at: usize) -> Bytes {
-        let mut token = BytesMut::with_capacity(20);
-        token.put_u64_le(self.state.len() as u64);
-        token.put_u64_le(at as u64);
-        token.put_u32_le(self.name);
-        token.freeze()
-    }
-}
-
-impl WholeReader {
-    pub(in crate::member) fn new(
-        record: Bytes,
-        state: WholeState,
-        resume: Option<&[u8]>,
-    ) -> WholeReader {
-        let resume = resume.map(Bytes::copy_from_slice);
-        WholeReader { record, state: Reading::Unwritten(state, resume), resumes: false }
-    }
-}
-
-impl SnapshotReader for WholeReader {
-    fn applied_state(&self) -> Bytes {
-        self.record.clone()
-    }
-
-    fn resumes(&self) -> bool {
-        self.resumes
-    }
-
-    fn next(&mut self, bytes_max: usize) -> Result<Chunk, SnapshotError> {
-        let empty = Reading::Unwritten(WholeState::from(Bytes::new()), None);
-        let (written, at) = match std::mem::replace(&mut self.state, empty) {
-            Reading::At(written, at) => (written, at),
-            Reading::Unwritten(state, resume) => {
-                let state = state.into_bytes();
-                let written = WrittenState { name: crc32c::crc32c(&state), state };
-                let behind = resume.and_then(|token| written.resume_position(&token));
-                self.resumes = behind.is_some();
-                (written, behind.unwrap_or(0))
-            }
-        };
-        let end = written.state.len().min(at + bytes_max);
-        let chunk = Chunk {
-            bytes: written.state.slice(at..end),
-            resume: written.token(end),
-            is_last: end == written.state.len(),
-        };
-        self.state = Reading::At(written, end);
-        Ok(chunk)
+        self.snapshots.saver.saving.is_some()
     }
 }

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use jangada_raft::NodeId;
 
-use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
+use super::receiver::Stage;
+use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, StepResult};
 
 /// Work on a snapshot. The driver calls [`SnapshotWork::step`] on any thread until the work is
 /// done, and then returns it to the member.
@@ -21,7 +22,7 @@ pub(super) enum Task {
         outcome: Option<Result<Chunk, SnapshotError>>,
     },
     Stage {
-        stage: Box<dyn SnapshotStage>,
+        stage: Stage,
         command: StageCommand,
         outcome: Option<Result<(), SnapshotError>>,
     },
@@ -48,7 +49,7 @@ impl SnapshotWork {
                     Ok(StepResult::Done)
                 }
             },
-            Task::Stage { stage, outcome, .. } => match stage.step() {
+            Task::Stage { stage, outcome, .. } => match stage.inner().step() {
                 Err(SnapshotError::Broken(sentence)) => Err(sentence),
                 Err(error) => {
                     *outcome = Some(Err(error));

@@ -1,7 +1,9 @@
 //! Jangada's in-memory cluster.
 
-use jangada::raw::{ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, StateMachine};
 use jangada::ProposeError;
+use jangada::raw::{
+    ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, StateMachine,
+};
 use tokio::task::JoinHandle;
 
 use crate::MEMBERS;

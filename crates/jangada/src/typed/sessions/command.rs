@@ -13,15 +13,15 @@ impl std::fmt::Display for SessionId {
     }
 }
 
-/// A command for [`Sessions`](crate::raw::Sessions), encoded as a tag byte, little-endian words and the
-/// inner command.
+/// The payload of an entry of a typed state machine: a tag byte, little-endian words, and the
+/// application's encoded command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionCommand<'a> {
-    /// A command without a session, which is not deduplicated.
+    /// A command without a session, which is neither deduplicated nor ordered.
     Plain(&'a [u8]),
     /// Opens a session.
     Open,
-    /// A command that is applied at most once.
+    /// A command that is applied at most once, and only after all earlier ones of its session.
     Propose {
         /// The session.
         session: SessionId,
@@ -29,7 +29,7 @@ pub enum SessionCommand<'a> {
         serial: u64,
         /// The client has all replies up to this number.
         answered_up_to: u64,
-        /// The inner state machine's command.
+        /// The application's command.
         command: &'a [u8],
     },
     /// Keeps the session open.
@@ -38,7 +38,8 @@ pub enum SessionCommand<'a> {
     Close(SessionId),
 }
 
-const PLAIN: u8 = 0;
+/// The tag of [`SessionCommand::Plain`], for those who encode a command straight into its entry.
+pub(crate) const PLAIN: u8 = 0;
 const OPEN: u8 = 1;
 const PROPOSE: u8 = 2;
 const KEEP_ALIVE: u8 = 3;
@@ -80,8 +81,26 @@ impl<'a> SessionCommand<'a> {
         buffer
     }
 
+    /// The application's encoded command, if there is one.
+    #[must_use]
+    pub fn command(&self) -> Option<&'a [u8]> {
+        match *self {
+            SessionCommand::Plain(command) | SessionCommand::Propose { command, .. } => {
+                Some(command)
+            }
+            SessionCommand::Open | SessionCommand::KeepAlive(_) | SessionCommand::Close(_) => None,
+        }
+    }
+
+    /// Whether a leader with a nearly full disk must accept this. `is_essential` decides for the
+    /// application's command.
+    pub(crate) fn is_essential(&self, is_essential: impl FnOnce(&[u8]) -> bool) -> bool {
+        matches!(self, SessionCommand::Close(_)) || self.command().is_some_and(is_essential)
+    }
+
     /// Decodes a command, if it is valid.
     #[must_use]
+    #[inline]
     pub fn decode(payload: &'a [u8]) -> Option<SessionCommand<'a>> {
         let (tag, mut rest) = payload.split_first()?;
         let command = match *tag {

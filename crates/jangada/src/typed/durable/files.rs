@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::machine::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError, SnapshotReader};
+use crate::machine::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError};
 
 /// A directory that is removed on drop. Another thread removes it, because large files take long,
 /// and the member's thread drops it when a transfer fails.
@@ -52,10 +52,11 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
 
 /// Classifies a failed write: a full disk can be retried, and anything else stops the process.
 pub(super) fn not_written(error: io::Error) -> SnapshotError {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => SnapshotError::Full,
-        _ => broken(error),
-    }
+    if is_disk_full(&error) { SnapshotError::Full } else { broken(error) }
+}
+
+pub(super) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn broken(error: io::Error) -> SnapshotError {
@@ -84,7 +85,6 @@ fn list(root: &Path) -> io::Result<Vec<String>> {
 
 /// Reads a checkpoint's files as chunks.
 pub(super) struct CheckpointReader {
-    applied_state: Bytes,
     /// What is still to be read, the next path last.
     paths: Vec<String>,
     /// The partly read file, if there is one.
@@ -93,10 +93,10 @@ pub(super) struct CheckpointReader {
 }
 
 impl CheckpointReader {
-    pub(super) fn new(scratch: Scratch, applied_state: Bytes) -> io::Result<CheckpointReader> {
+    pub(super) fn new(scratch: Scratch) -> io::Result<CheckpointReader> {
         let mut paths = list(scratch.path())?;
         paths.reverse();
-        Ok(CheckpointReader { applied_state, paths, file: None, scratch })
+        Ok(CheckpointReader { paths, file: None, scratch })
     }
 
     fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
@@ -118,18 +118,9 @@ impl CheckpointReader {
         self.paths.pop();
         Ok(chunk)
     }
-}
 
-impl SnapshotReader for CheckpointReader {
-    fn applied_state(&self) -> Bytes {
-        self.applied_state.clone()
-    }
-
-    fn resumes(&self) -> bool {
-        false
-    }
-
-    fn next(&mut self, bytes_max: usize) -> Result<Chunk, SnapshotError> {
+    /// The next chunk, of about `bytes_max` bytes. The last one removes the checkpoint.
+    pub(super) fn next(&mut self, bytes_max: usize) -> Result<Chunk, SnapshotError> {
         let bytes = self.read(bytes_max).map_err(|error| {
             tracing::warn!(%error, "cannot read a checkpoint");
             SnapshotError::Unavailable
@@ -174,6 +165,11 @@ impl CheckpointWriter {
         })
     }
 
+    /// Closes the last file.
+    pub(super) fn close(&mut self) {
+        self.file = None;
+    }
+
     fn append(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
         if path.ends_with('/') {
             return fs::create_dir(self.path().join(path));
@@ -186,23 +182,17 @@ impl CheckpointWriter {
         self.file = Some((path.to_owned(), file));
         Ok(())
     }
+}
 
-    /// Makes all files and their names durable.
-    pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.file = None;
-        for path in list(self.path())? {
-            File::open(self.path().join(path))?.sync_all()?;
-        }
-        sync_directory(self.path())
+/// Makes everything in `directory` durable, and renames it durably. After a failure, a restart may
+/// find it under either name.
+pub(super) fn move_durably(directory: &Path, target: &Path) -> Result<(), SnapshotError> {
+    for path in list(directory).map_err(not_written)? {
+        File::open(directory.join(path)).and_then(|file| file.sync_all()).map_err(not_written)?;
     }
-
-    /// Renames the directory durably. After a failure, a restart may find either state.
-    pub(super) fn move_to(&mut self, target: &Path) -> Result<(), SnapshotError> {
-        // The state machine may have changed files since they were received.
-        self.sync().map_err(not_written)?;
-        fs::rename(self.path(), target).map_err(not_written)?;
-        sync_directory(target.parent().expect("a state is in a directory")).map_err(broken)
-    }
+    sync_directory(directory).map_err(not_written)?;
+    fs::rename(directory, target).map_err(not_written)?;
+    sync_directory(target.parent().expect("a state is in a directory")).map_err(broken)
 }
 
 /// Splits a chunk into its path and its bytes. `None` unless the path stays within the checkpoint's
@@ -233,7 +223,7 @@ mod tests {
             fs::write(source.path().join(path), bytes)?;
         }
         let paths = list(source.path())?;
-        let mut reader = CheckpointReader::new(source, Bytes::new())?;
+        let mut reader = CheckpointReader::new(source)?;
         let mut writer = CheckpointWriter::new(scratch(&folder, "target"));
         while let Chunk { bytes, is_last: false, .. } = reader.next(10)? {
             writer.write(&bytes)?;

@@ -1,0 +1,41 @@
+//! The future of a node's start or stop.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use crate::handle::block_on;
+
+/// The result of work that a node does on its own thread, such as starting or stopping. The work
+/// proceeds even if this is never polled.
+///
+/// Await it on any async runtime, or call [`Operation::wait`] without one. The method that returns
+/// it says what dropping it does.
+#[must_use = "await it, or call `wait`"]
+pub struct Operation<T>(Pin<Box<dyn Future<Output = T> + Send>>);
+
+impl<T> Operation<T> {
+    pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Operation<T> {
+        Operation(Box::pin(future))
+    }
+
+    /// Blocks the calling thread until the result is there.
+    pub fn wait(self) -> T {
+        // Within a task that has used up its budget, tokio's channels would wait for the scheduler,
+        // which this call blocks.
+        block_on(tokio::task::coop::unconstrained(self))
+    }
+}
+
+impl<T> Future for Operation<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+impl<T> std::fmt::Debug for Operation<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Operation").finish_non_exhaustive()
+    }
+}

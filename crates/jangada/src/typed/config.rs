@@ -1,0 +1,421 @@
+//! The configuration of a [`Node`](crate::Node), and its builder.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jangada_net::custom::PeerTransport;
+use jangada_net::{PeerListener, Security, host_port, is_secured};
+use jangada_raft::{NodeId, VOTERS_MAX};
+
+use crate::host::config::{self as raw, InitialClusterState, MemberAddress};
+use crate::log::store::LogStore;
+
+/// The shortest interval or timeout, which is the resolution of the timers.
+const TIME_MIN: Duration = Duration::from_millis(1);
+
+/// How many heartbeats fit into an election timeout unless the interval is set, as in etcd.
+const HEARTBEATS_PER_TIMEOUT: u32 = 10;
+
+/// What a request may take in addition to two election timeouts unless its timeout is set, as in
+/// etcd.
+const REQUEST_TIME: Duration = Duration::from_secs(5);
+
+/// The smallest segment of the log that frequent snapshots choose: one page.
+const SEGMENT_BYTES_MIN: u64 = 4 << 10;
+
+/// The checked configuration of a [`Node`](crate::Node).
+///
+/// ```
+/// use jangada::{Config, NodeId};
+///
+/// // The founders of a cluster all list the same members.
+/// let founder = Config::builder(NodeId(1), "data/1")
+///     .members([(NodeId(1), "10.0.0.1:7000"), (NodeId(2), "10.0.0.2:7000")])
+///     .build()?;
+///
+/// // A later member needs only its own address, and that of any member.
+/// let later = Config::builder(NodeId(3), "data/3")
+///     .address("10.0.0.3:7000")
+///     .join("10.0.0.1:7000")
+///     .build()?;
+/// # Ok::<(), jangada::ConfigError>(())
+/// ```
+#[derive(Debug)]
+pub struct Config {
+    pub(super) raw: raw::Config,
+    pub(super) start: Start,
+}
+
+/// Where a member learns the cluster ID and its first peers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Start {
+    /// From the configuration.
+    Listed,
+    /// From a running member, which must have the ID `cluster` if that is set.
+    Join { cluster: Option<u64> },
+}
+
+impl Config {
+    /// Begins the configuration of the member `id`, which must be unique in its cluster for ever.
+    ///
+    /// The member keeps its log and snapshots in `<directory>/log`, which it creates. The rest of
+    /// the directory is yours, such as `<directory>/state` for a [`Durable`](crate::Durable).
+    pub fn builder(id: NodeId, directory: impl Into<PathBuf>) -> ConfigBuilder {
+        ConfigBuilder {
+            raw: raw::Config::new(id, [], directory.into().join("log")),
+            address: None,
+            join: Vec::new(),
+            listeners: Vec::new(),
+            cluster: None,
+            election_timeout: None,
+            heartbeat_interval: None,
+            request_timeout: None,
+            snapshot_after_bytes: None,
+            retained_log_bytes: None,
+        }
+    }
+}
+
+/// Why a configuration is invalid.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigError {
+    /// Neither the founders nor a cluster to join were given.
+    #[error("no cluster is given; found one with `members`, or call `address` and `join`")]
+    NoCluster,
+    /// A member that joins has no address.
+    #[error("a member that joins needs an address of its own; call `address`")]
+    NoAddress,
+    /// The members do not include this one.
+    #[error("member {0} is not among the members; list it too, or use `address` and `join`")]
+    NotAMember(NodeId),
+    /// Two members have the same ID.
+    #[error("member {0} is listed twice; give each member its own ID")]
+    DuplicateId(NodeId),
+    /// Two members have the same address.
+    #[error("the address {0} is listed twice; give each member its own")]
+    DuplicateAddress(String),
+    /// An address cannot be used.
+    #[error("invalid address \"{address}\": {reason}")]
+    Address {
+        /// The address.
+        address: String,
+        /// What is wrong with it, and what to do.
+        reason: &'static str,
+    },
+    /// A setting is out of range, or contradicts another.
+    #[error("invalid configuration: {0}")]
+    Invalid(String),
+}
+
+/// Builds a [`Config`]. It needs either [`members`](Self::members), or [`address`](Self::address)
+/// and [`join`](Self::join). Everything else has a default.
+#[derive(Debug)]
+#[must_use = "call `build`"]
+pub struct ConfigBuilder {
+    raw: raw::Config,
+    address: Option<String>,
+    join: Vec<String>,
+    listeners: Vec<TcpListener>,
+    cluster: Option<u64>,
+    election_timeout: Option<Duration>,
+    heartbeat_interval: Option<Duration>,
+    request_timeout: Option<Duration>,
+    snapshot_after_bytes: Option<u64>,
+    retained_log_bytes: Option<u64>,
+}
+
+impl ConfigBuilder {
+    /// The founders of a new cluster, including this member, each with its `host:port`. All
+    /// founders need the same list.
+    ///
+    /// After the first start the log knows the members, so the list can stay as it is when members
+    /// are added or removed.
+    pub fn members(
+        mut self,
+        members: impl IntoIterator<Item = (NodeId, impl Into<String>)>,
+    ) -> Self {
+        let members = members.into_iter();
+        self.raw.members =
+            members.map(|(id, at)| MemberAddress { id, addresses: vec![at.into()] }).collect();
+        self
+    }
+
+    /// The `host:port` at which the other members reach this one, exactly as it is given to
+    /// [`add_member`](crate::Handle::add_member). A founder's is in [`members`](Self::members).
+    pub fn address(mut self, address: impl Into<String>) -> Self {
+        self.address = Some(address.into());
+        self
+    }
+
+    /// Joins the running cluster of the member at this address. Call it again to name more members.
+    ///
+    /// The first start waits until the cluster has [added](crate::Handle::add_member) this member,
+    /// and fetches the cluster ID and the members. Later starts need no peer, so the address may
+    /// then be out of date.
+    pub fn join(mut self, address: impl Into<String>) -> Self {
+        self.join.push(address.into());
+        self
+    }
+
+    /// Joins a running cluster over a [transport](Self::transport) of your own, which cannot fetch
+    /// what [`join`](Self::join) does. List the current members and this one, and set the
+    /// [cluster ID](Self::cluster_id) if the cluster has one.
+    pub fn join_members(
+        mut self,
+        members: impl IntoIterator<Item = (NodeId, impl Into<String>)>,
+    ) -> Self {
+        self.raw.initial_cluster_state = InitialClusterState::Join;
+        self.members(members)
+    }
+
+    /// Accepts peers on this socket, such as one on `0.0.0.0`. By default the member binds its own
+    /// address. Call it again to listen on several sockets.
+    pub fn listener(mut self, listener: TcpListener) -> Self {
+        self.listeners.push(listener);
+        self
+    }
+
+    /// The cluster ID. Members with different ones reject one another, which protects a cluster
+    /// from a wrong address. It never changes. By default a founder has 0, and a member that joins
+    /// takes that of its cluster.
+    pub fn cluster_id(mut self, cluster: u64) -> Self {
+        self.cluster = Some(cluster);
+        self
+    }
+
+    /// How long a follower waits at least for a silent leader before it campaigns. It should cover
+    /// ten round trips between the members. By default one second.
+    pub fn election_timeout(mut self, timeout: Duration) -> Self {
+        self.election_timeout = Some(timeout);
+        self
+    }
+
+    /// The interval between a leader's heartbeats: at most half the election timeout, and by
+    /// default a tenth.
+    pub fn heartbeat_interval(mut self, interval: Duration) -> Self {
+        self.heartbeat_interval = Some(interval);
+        self
+    }
+
+    /// How long a request waits for a leader, and then a proposal for its result. By default five
+    /// seconds and two election timeouts.
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = Some(timeout);
+        self
+    }
+
+    /// Leadership moves to the voter with the highest priority that is healthy and up to date. By
+    /// default 0.
+    pub fn priority(mut self, priority: u32) -> Self {
+        self.raw.options.priority = priority;
+        self
+    }
+
+    /// How many bytes of entries are applied between two snapshots of a state in memory, unless the
+    /// state itself is larger. By default 64 MiB.
+    ///
+    /// A lower value also shrinks the log's files and, by default, what the log
+    /// [retains](Self::retained_log_bytes). So a few thousand bytes make a test take, send and load
+    /// snapshots all the time. For a state on disk, also lower
+    /// [`Durable::sync_after_bytes`](crate::Durable::sync_after_bytes).
+    pub fn snapshot_after_bytes(mut self, bytes: u64) -> Self {
+        self.snapshot_after_bytes = Some(bytes);
+        self
+    }
+
+    /// How many bytes of older entries the log retains at most for a lagging member, to spare it a
+    /// snapshot. By default as many as [`snapshot_after_bytes`](Self::snapshot_after_bytes).
+    pub fn retained_log_bytes(mut self, bytes: u64) -> Self {
+        self.retained_log_bytes = Some(bytes);
+        self
+    }
+
+    /// Secures the connections between members, usually with `jangada::tls::PeerSecurity::mutual`
+    /// of the feature `tls`. Every address must then begin with `https://`.
+    pub fn tls(mut self, security: impl Security + 'static) -> Self {
+        self.raw.security = Some(Arc::new(security));
+        self
+    }
+
+    /// Keeps the log in your own storage. The directory still holds snapshots and the member's
+    /// identity, and must last as long as the store.
+    pub fn log_store(mut self, store: impl LogStore) -> Self {
+        self.raw.log_store = Some(Box::new(store));
+        self
+    }
+
+    /// Carries the messages between members over your own connections. All members must use the
+    /// same kind. The member opens no socket, and addresses are any text that it understands.
+    pub fn transport(mut self, transport: impl PeerTransport + 'static) -> Self {
+        self.raw.transport = Some(Box::new(transport));
+        self
+    }
+
+    /// Makes this member the only voter, with what its log holds, after a majority is lost for
+    /// good. Writes that only the others had are lost, and the others must never run again with
+    /// their data. Use it for one start only, and then add new members.
+    pub fn force_new_cluster(mut self) -> Self {
+        self.raw.force_new_cluster = true;
+        self
+    }
+
+    /// For [`Node::restore`](crate::Node::restore): how often any backup was restored since this
+    /// one was made. It keeps indexes and terms rising, so that no session ID or fencing token is
+    /// used twice. All members need the same number, and overestimating is safe. By default 0.
+    pub fn earlier_restores(mut self, count: u16) -> Self {
+        self.raw.earlier_restores = count;
+        self
+    }
+
+    /// Changes any setting of the lower layer. For one that has a method here, use that method.
+    pub fn advanced(mut self, change: impl FnOnce(&mut crate::raw::Config)) -> Self {
+        change(&mut self.raw);
+        self
+    }
+
+    /// Checks the settings. It touches neither the disk nor the network.
+    ///
+    /// # Errors
+    /// If a setting is missing or out of range, or contradicts another.
+    pub fn build(mut self) -> Result<Config, ConfigError> {
+        self.set_times()?;
+        self.set_sizes();
+        let start = if self.join.is_empty() { self.listed()? } else { self.joining()? };
+        self.check_addresses()?;
+        let ConfigBuilder { mut raw, listeners, cluster, .. } = self;
+        raw.cluster = cluster.unwrap_or(raw.cluster);
+        let secured = raw.security.is_some();
+        raw.listeners.extend(listeners.into_iter().map(|socket| PeerListener { socket, secured }));
+        raw.check().map_err(ConfigError::Invalid)?;
+        Ok(Config { raw, start })
+    }
+
+    fn set_times(&mut self) -> Result<(), ConfigError> {
+        let options = &mut self.raw.options;
+        let election = self.election_timeout;
+        let heartbeat = election.map(|timeout| (timeout / HEARTBEATS_PER_TIMEOUT).max(TIME_MIN));
+        let request = election.map(|it| it.saturating_mul(2).saturating_add(REQUEST_TIME));
+        let (heartbeat, request) =
+            (self.heartbeat_interval.or(heartbeat), self.request_timeout.or(request));
+        for (name, time, option) in [
+            ("election_timeout", election, &mut options.election_timeout_us),
+            ("heartbeat_interval", heartbeat, &mut options.heartbeat_interval_us),
+            ("request_timeout", request, &mut options.leader_wait_us),
+        ] {
+            let Some(time) = time else { continue };
+            if time < TIME_MIN {
+                return Err(invalid(format!(
+                    "`{name}` is {time:?}; make it at least {TIME_MIN:?}"
+                )));
+            }
+            *option = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        }
+        let election = Duration::from_micros(options.election_timeout_us);
+        let heartbeat = Duration::from_micros(options.heartbeat_interval_us);
+        if heartbeat > election / 2 {
+            return Err(invalid(format!(
+                "with an `election_timeout` of {election:?} and a `heartbeat_interval` of \
+                 {heartbeat:?}, one late heartbeat deposes the leader; make the timeout at least \
+                 twice as long as the interval"
+            )));
+        }
+        Ok(())
+    }
+
+    fn set_sizes(&mut self) {
+        let raw::Config { options, log_options, .. } = &mut self.raw;
+        if let Some(bytes) = self.retained_log_bytes.or(self.snapshot_after_bytes) {
+            options.trailing_bytes_max = bytes;
+        }
+        if let Some(bytes) = self.snapshot_after_bytes {
+            options.save_after_bytes = bytes;
+            // The log is purged in whole segments, and large ones would outlast many snapshots.
+            let segment_bytes = bytes.max(SEGMENT_BYTES_MIN);
+            log_options.segment_bytes_min = log_options.segment_bytes_min.min(segment_bytes);
+            log_options.segment_bytes_max = log_options.segment_bytes_max.min(segment_bytes);
+        }
+    }
+
+    /// Checks a member whose configuration lists its peers.
+    fn listed(&self) -> Result<Start, ConfigError> {
+        let raw::Config { id, members, initial_cluster_state, .. } = &self.raw;
+        if members.is_empty() {
+            return Err(ConfigError::NoCluster);
+        }
+        for (at, member) in members.iter().enumerate() {
+            let earlier = &members[..at];
+            if earlier.iter().any(|other| other.id == member.id) {
+                return Err(ConfigError::DuplicateId(member.id));
+            }
+            let is_taken =
+                |address: &&String| earlier.iter().any(|other| other.addresses.contains(address));
+            if let Some(address) = member.addresses.iter().find(is_taken) {
+                return Err(ConfigError::DuplicateAddress(address.clone()));
+            }
+        }
+        let own = members.iter().find(|member| member.id == *id);
+        let own = own.ok_or(ConfigError::NotAMember(*id))?;
+        if let Some(address) = self.address.as_ref().filter(|it| !own.addresses.contains(it)) {
+            let reason = "`members` lists this member at another address; make the two agree";
+            return Err(ConfigError::Address { address: address.clone(), reason });
+        }
+        if *initial_cluster_state == InitialClusterState::Bootstrap && members.len() > VOTERS_MAX {
+            let count = members.len();
+            return Err(invalid(format!("there are {count} founders; list at most {VOTERS_MAX}")));
+        }
+        Ok(Start::Listed)
+    }
+
+    /// Checks a member that joins by an address, and lists it as the only known member.
+    fn joining(&mut self) -> Result<Start, ConfigError> {
+        if !self.raw.members.is_empty() {
+            return Err(invalid(
+                "both `members` and `join` are set; a founder needs only `members`, and a later \
+                 member only `address` and `join`",
+            ));
+        }
+        if self.raw.transport.is_some() {
+            return Err(invalid(
+                "`join` needs the built-in transport; with your own, call `join_members`",
+            ));
+        }
+        let address = self.address.take().ok_or(ConfigError::NoAddress)?;
+        self.join.retain(|other| host_port(other) != host_port(&address));
+        if self.join.is_empty() {
+            let reason = "a member cannot join itself; give `join` the address of another member";
+            return Err(ConfigError::Address { address, reason });
+        }
+        self.raw.members = vec![MemberAddress { id: self.raw.id, addresses: vec![address] }];
+        self.raw.seeds.append(&mut self.join);
+        self.raw.initial_cluster_state = InitialClusterState::Join;
+        Ok(Start::Join { cluster: self.cluster })
+    }
+
+    /// Checks that the built-in transport can dial every address, and secures all or none.
+    fn check_addresses(&self) -> Result<(), ConfigError> {
+        let raw::Config { members, seeds, security, transport, .. } = &self.raw;
+        if transport.is_some() {
+            return Ok(());
+        }
+        for address in members.iter().flat_map(|member| &member.addresses).chain(seeds) {
+            let is_dialled = host_port(address).rsplit_once(':').is_some_and(|(host, port)| {
+                !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+            });
+            let reason = match (is_dialled, is_secured(address), security.is_some()) {
+                (false, ..) => "write it as host:port, with a port from 1 to 65535",
+                (true, true, false) => "an https:// address needs certificates; call `tls`",
+                (true, false, true) => "it would bypass TLS; write it as https://host:port",
+                (true, true, true) | (true, false, false) => continue,
+            };
+            return Err(ConfigError::Address { address: address.clone(), reason });
+        }
+        Ok(())
+    }
+}
+
+fn invalid(sentence: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid(sentence.into())
+}

@@ -1,0 +1,422 @@
+//! A digest of any value that is `Serialize`, by which members compare their replies and states.
+//!
+//! Two equal `HashMap`s serialise their entries in different orders, so a hash of the encoded bytes
+//! would quarantine healthy members. Here each entry is hashed alone and the hashes are added,
+//! which gives the same sum in any order, without sorting or allocating.
+//!
+//! The digests are chained into the running hash, which is stored and compared between builds. They
+//! must therefore never change.
+
+use std::fmt::{self, Write};
+
+use serde::ser::{self, Serialize, Serializer};
+
+/// A 64-bit digest of a value, equal on every platform and in every build. It reveals accidental
+/// differences, and is no defence against an attacker.
+///
+/// So that equal values agree, and compatible changes of a type keep its digests, it ignores:
+///
+/// - The order of a map's entries, and the order within a sequence. Serde presents a `HashSet` like
+///   a `Vec`, so `vec![1, 2]` and `vec![2, 1]` have the same digest. The order within tuples,
+///   arrays, strings and `serde_bytes` does count.
+/// - The names of types, the order in which fields and variants are declared, and the widths of
+///   numbers. The names of fields and variants do count.
+/// - Fields that are `None`. A new build may thus add an optional field to a reply, as long as it
+///   leaves the field empty for the commands that old builds apply, too.
+///
+/// All values whose `Serialize` fails have the same digest.
+///
+/// ```
+/// use std::collections::{BTreeMap, HashMap};
+///
+/// let stock = [("tea", 3), ("rice", 5)];
+/// assert_eq!(jangada::digest(&HashMap::from(stock)), jangada::digest(&BTreeMap::from(stock)));
+/// ```
+#[must_use]
+#[inline]
+pub fn digest(value: &(impl Serialize + ?Sized)) -> u64 {
+    value.serialize(Digester).unwrap_or(FAILED)
+}
+
+// Each kind of value starts from its own number, so that `0`, `false` and `""` differ.
+const FAILED: u64 = 1;
+const UNIT: u64 = 2;
+const NONE: u64 = 3;
+const SOME: u64 = 4;
+const BOOL: u64 = 5;
+const NATURAL: u64 = 6;
+const NEGATIVE: u64 = 7;
+const FLOAT: u64 = 8;
+const TEXT: u64 = 9;
+const BYTES: u64 = 10;
+const SEQUENCE: u64 = 11;
+const TUPLE: u64 = 12;
+const MAP: u64 = 13;
+const STRUCT: u64 = 14;
+
+/// Hashes one more word into a state, with the increment and the finaliser of SplitMix64. For a
+/// given state, no two words give the same result.
+#[inline]
+fn mix(state: u64, word: u64) -> u64 {
+    let mut mixed = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(word);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
+
+/// Hashes a number by its value, whatever its type.
+#[inline]
+fn integer(kind: u64, magnitude: u128) -> u64 {
+    let (low, high) = (mix(kind, magnitude as u64), (magnitude >> 64) as u64);
+    if high == 0 { low } else { mix(low, high) }
+}
+
+#[inline]
+fn text(text: &str) -> u64 {
+    ByteHasher::new(TEXT).write(text.as_bytes()).finish()
+}
+
+/// Hashes bytes as little-endian words, however they are split between the calls of `write`.
+struct ByteHasher {
+    state: u64,
+    /// The bytes that do not fill a word yet.
+    partial: u64,
+    length: u64,
+}
+
+impl ByteHasher {
+    #[inline]
+    fn new(kind: u64) -> ByteHasher {
+        ByteHasher { state: kind, partial: 0, length: 0 }
+    }
+
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> &mut ByteHasher {
+        let missing = (self.length.wrapping_neg() % 8) as usize;
+        let (head, rest) = bytes.split_at(missing.min(bytes.len()));
+        let (words, tail) = rest.as_chunks::<8>();
+        head.iter().for_each(|byte| self.push(*byte));
+        for word in words {
+            self.state = mix(self.state, u64::from_le_bytes(*word));
+            self.length += 8;
+        }
+        tail.iter().for_each(|byte| self.push(*byte));
+        self
+    }
+
+    #[inline]
+    fn push(&mut self, byte: u8) {
+        self.partial |= u64::from(byte) << (8 * (self.length % 8));
+        self.length += 1;
+        if self.length.is_multiple_of(8) {
+            self.state = mix(self.state, std::mem::take(&mut self.partial));
+        }
+    }
+
+    /// The partial word has at most seven bytes, so its eighth can tell how many.
+    #[inline]
+    fn finish(&self) -> u64 {
+        mix(self.state, self.partial | (self.length << 56))
+    }
+}
+
+impl Write for ByteHasher {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.write(text.as_bytes());
+        Ok(())
+    }
+}
+
+/// A serialiser whose output is the digest. It borrows `fmt::Error` as an error without content.
+struct Digester;
+
+type Digest = Result<u64, fmt::Error>;
+
+macro_rules! widen {
+    ($($method:ident($narrow:ty) => $wide:ident,)*) => { $(
+        #[inline]
+        fn $method(self, value: $narrow) -> Digest {
+            self.$wide(value.into())
+        }
+    )* };
+}
+
+impl Serializer for Digester {
+    type Ok = u64;
+    type Error = fmt::Error;
+    type SerializeSeq = Unordered;
+    type SerializeTuple = Ordered;
+    type SerializeTupleStruct = Ordered;
+    type SerializeTupleVariant = Ordered;
+    type SerializeMap = Unordered;
+    type SerializeStruct = Unordered;
+    type SerializeStructVariant = Unordered;
+
+    widen! {
+        serialize_i8(i8) => serialize_i128,
+        serialize_i16(i16) => serialize_i128,
+        serialize_i32(i32) => serialize_i128,
+        serialize_i64(i64) => serialize_i128,
+        serialize_u8(u8) => serialize_u128,
+        serialize_u16(u16) => serialize_u128,
+        serialize_u32(u32) => serialize_u128,
+        serialize_u64(u64) => serialize_u128,
+        serialize_f32(f32) => serialize_f64,
+    }
+
+    #[inline]
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    #[inline]
+    fn serialize_bool(self, value: bool) -> Digest {
+        Ok(mix(BOOL, value.into()))
+    }
+
+    #[inline]
+    fn serialize_i128(self, value: i128) -> Digest {
+        Ok(integer(if value < 0 { NEGATIVE } else { NATURAL }, value.unsigned_abs()))
+    }
+
+    #[inline]
+    fn serialize_u128(self, value: u128) -> Digest {
+        Ok(integer(NATURAL, value))
+    }
+
+    /// Processors differ in the bits of the NaN that a computation gives, so all NaNs count as one.
+    #[inline]
+    fn serialize_f64(self, value: f64) -> Digest {
+        Ok(mix(FLOAT, if value.is_nan() { u64::MAX } else { value.to_bits() }))
+    }
+
+    #[inline]
+    fn serialize_char(self, value: char) -> Digest {
+        Ok(text(value.encode_utf8(&mut [0; 4])))
+    }
+
+    #[inline]
+    fn serialize_str(self, value: &str) -> Digest {
+        Ok(text(value))
+    }
+
+    fn collect_str<T: fmt::Display + ?Sized>(self, value: &T) -> Digest {
+        let mut hasher = ByteHasher::new(TEXT);
+        write!(hasher, "{value}")?;
+        Ok(hasher.finish())
+    }
+
+    #[inline]
+    fn serialize_bytes(self, value: &[u8]) -> Digest {
+        Ok(ByteHasher::new(BYTES).write(value).finish())
+    }
+
+    #[inline]
+    fn serialize_none(self) -> Digest {
+        Ok(NONE)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Digest {
+        Ok(mix(SOME, value.serialize(self)?))
+    }
+
+    #[inline]
+    fn serialize_unit(self) -> Digest {
+        Ok(mix(UNIT, 0))
+    }
+
+    #[inline]
+    fn serialize_unit_struct(self, _: &str) -> Digest {
+        self.serialize_unit()
+    }
+
+    #[inline]
+    fn serialize_unit_variant(self, _: &str, _: u32, variant: &str) -> Digest {
+        Ok(text(variant))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Digest {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        value: &T,
+    ) -> Digest {
+        Ok(mix(text(variant), value.serialize(self)?))
+    }
+
+    #[inline]
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered, fmt::Error> {
+        Ok(Unordered::new(SEQUENCE))
+    }
+
+    #[inline]
+    fn serialize_tuple(self, _: usize) -> Result<Ordered, fmt::Error> {
+        Ok(Ordered(mix(TUPLE, 0)))
+    }
+
+    #[inline]
+    fn serialize_tuple_struct(self, _: &str, length: usize) -> Result<Ordered, fmt::Error> {
+        self.serialize_tuple(length)
+    }
+
+    #[inline]
+    fn serialize_tuple_variant(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Ordered, fmt::Error> {
+        Ok(Ordered(mix(TUPLE, text(variant))))
+    }
+
+    #[inline]
+    fn serialize_map(self, _: Option<usize>) -> Result<Unordered, fmt::Error> {
+        Ok(Unordered::new(MAP))
+    }
+
+    #[inline]
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Unordered, fmt::Error> {
+        Ok(Unordered::new(STRUCT))
+    }
+
+    #[inline]
+    fn serialize_struct_variant(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Unordered, fmt::Error> {
+        Ok(Unordered::new(mix(STRUCT, text(variant))))
+    }
+}
+
+/// Chains the elements of a tuple, so that their order counts.
+struct Ordered(u64);
+
+macro_rules! chain_elements {
+    ($($kind:ident::$method:ident,)*) => { $(
+        impl ser::$kind for Ordered {
+            type Ok = u64;
+            type Error = fmt::Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
+                self.0 = mix(self.0, value.serialize(Digester)?);
+                Ok(())
+            }
+
+            #[inline]
+            fn end(self) -> Digest {
+                Ok(self.0)
+            }
+        }
+    )* };
+}
+
+chain_elements! {
+    SerializeTuple::serialize_element,
+    SerializeTupleStruct::serialize_field,
+    SerializeTupleVariant::serialize_field,
+}
+
+/// Adds up elements, entries or fields, so that their order does not count. Unlike an exclusive or,
+/// a sum does not let two equal elements cancel out.
+struct Unordered {
+    kind: u64,
+    sum: u64,
+    /// The digest of the key whose value comes next.
+    key: u64,
+}
+
+impl Unordered {
+    #[inline]
+    fn new(kind: u64) -> Unordered {
+        Unordered { kind, sum: 0, key: 0 }
+    }
+
+    /// Hashes a key and its value together, so that it counts which key has which value.
+    #[inline]
+    fn add(&mut self, key: u64, value: u64) {
+        self.sum = self.sum.wrapping_add(mix(key, value));
+    }
+
+    #[inline]
+    fn finish(self) -> Digest {
+        Ok(mix(self.kind, self.sum))
+    }
+}
+
+impl ser::SerializeSeq for Unordered {
+    type Ok = u64;
+    type Error = fmt::Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
+        self.add(SEQUENCE, value.serialize(Digester)?);
+        Ok(())
+    }
+
+    #[inline]
+    fn end(self) -> Digest {
+        self.finish()
+    }
+}
+
+impl ser::SerializeMap for Unordered {
+    type Ok = u64;
+    type Error = fmt::Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> fmt::Result {
+        self.key = key.serialize(Digester)?;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
+        self.add(self.key, value.serialize(Digester)?);
+        Ok(())
+    }
+
+    #[inline]
+    fn end(self) -> Digest {
+        self.finish()
+    }
+}
+
+macro_rules! add_fields {
+    ($($kind:ident,)*) => { $(
+        impl ser::$kind for Unordered {
+            type Ok = u64;
+            type Error = fmt::Error;
+
+            fn serialize_field<T>(&mut self, name: &'static str, value: &T) -> fmt::Result
+            where
+                T: Serialize + ?Sized,
+            {
+                let value = value.serialize(Digester)?;
+                if value != NONE {
+                    self.add(text(name), value);
+                }
+                Ok(())
+            }
+
+            #[inline]
+            fn end(self) -> Digest {
+                self.finish()
+            }
+        }
+    )* };
+}
+
+add_fields! {
+    SerializeStruct,
+    SerializeStructVariant,
+}
+
+#[cfg(test)]
+#[path = "digest_tests.rs"]
+mod tests;

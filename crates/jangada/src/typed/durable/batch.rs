@@ -1,0 +1,168 @@
+//! A batch of commands, and the records that must be stored with its effects.
+
+use std::cell::{Cell, OnceCell};
+use std::fmt;
+
+use super::StorageError;
+use super::observer::{Observer, Step};
+use super::records::{ChangedRow, MARK_KEY, Mark};
+use crate::typed::machine::{Context, Replicated};
+
+/// The application's function that applies one command.
+type Execute<'a, C, R> = dyn FnMut(C, &Context) -> Result<R, StorageError> + 'a;
+
+/// Runs the commands of a batch through that function.
+pub(super) type Run<'a, C, R> =
+    Box<dyn FnOnce(&mut Execute<'_, C, R>) -> Result<Changes, StorageError> + 'a>;
+
+/// What the commands of a batch have changed in the library's rows.
+pub(super) struct Changes {
+    pub(super) mark: Mark,
+    pub(super) sessions: Vec<ChangedRow>,
+}
+
+/// Committed commands that a [`DurableStateMachine`](super::DurableStateMachine) applies in one
+/// transaction. There may be none, because entries without a command also advance the mark.
+#[must_use = "call `apply` on the batch"]
+pub struct Batch<'a, D: Replicated> {
+    run: Run<'a, D::Command, D::Reply>,
+    progress: &'a Progress,
+}
+
+impl<'a, D: Replicated> Batch<'a, D> {
+    pub(super) fn new(run: Run<'a, D::Command, D::Reply>, progress: &'a Progress) -> Self {
+        Batch { run, progress }
+    }
+
+    /// Calls `apply` for each command in order, and returns the records to store in the same
+    /// transaction. Each command must see the effects of all earlier ones. A command that its
+    /// session has applied before is skipped.
+    ///
+    /// # Errors
+    /// The first error of `apply`, which must mean that the storage has failed. Return it, and the
+    /// member stops. Report an invalid command in its reply instead.
+    pub fn apply(
+        self,
+        mut apply: impl FnMut(D::Command, &Context) -> Result<D::Reply, StorageError>,
+    ) -> Result<Records<'a>, StorageError> {
+        let Batch { run, progress } = self;
+        let Changes { mark, mut sessions } = run(&mut |command, context| {
+            progress.observer.notify(Step::Command);
+            apply(command, context)
+        })?;
+        sessions.push((MARK_KEY, Some(mark.encode())));
+        let (_, rows) = progress.outcome.get_or_init(|| (mark, sessions));
+        progress.observer.notify(Step::CommandsDone);
+        Ok(Records { rows: rows.iter(), progress })
+    }
+}
+
+/// The library's rows that a batch has changed: the sessions that it has used or ended, and the
+/// mark. Store all of them in the batch's transaction.
+#[must_use = "store every record in the transaction of the batch"]
+pub struct Records<'a> {
+    rows: std::slice::Iter<'a, ChangedRow>,
+    progress: &'a Progress,
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = Record<'a>;
+
+    fn next(&mut self) -> Option<Record<'a>> {
+        let row = self.rows.next()?;
+        Some(Record { row, is_read: Cell::new(false), progress: self.progress })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.rows.size_hint()
+    }
+}
+
+impl ExactSizeIterator for Records<'_> {}
+
+impl Drop for Records<'_> {
+    fn drop(&mut self) {
+        // The simulator's observer may panic, and a second panic would abort the process.
+        if !std::thread::panicking() {
+            self.progress.observer.notify(Step::RecordsDropped);
+        }
+    }
+}
+
+/// A row of the library to write or to delete. Keep these rows apart from your own, in a table of
+/// their own or under a prefix.
+#[must_use = "store the record in the transaction of the batch"]
+pub struct Record<'a> {
+    row: &'a ChangedRow,
+    is_read: Cell<bool>,
+    progress: &'a Progress,
+}
+
+impl<'a> Record<'a> {
+    /// The row's key. It is at most `i64::MAX`, so it fits an integer column of SQL.
+    #[must_use]
+    pub fn key(&self) -> u64 {
+        self.progress.observer.notify(Step::RecordKey);
+        self.row.0
+    }
+
+    /// The opaque bytes that replace the row's value, or `None` if the row must be deleted.
+    #[must_use]
+    pub fn value(&self) -> Option<&'a [u8]> {
+        self.progress.observer.notify(Step::RecordValue);
+        if !self.is_read.replace(true) {
+            self.progress.records_read.set(self.progress.records_read.get() + 1);
+        }
+        self.row.1.as_deref()
+    }
+}
+
+/// How far the state machine has come with a batch. The types cannot force it to use the batch and
+/// every record, so this is checked once its `apply` has returned.
+pub(super) struct Progress {
+    observer: Observer,
+    /// The mark and all records, once the commands are applied.
+    outcome: OnceCell<(Mark, Vec<ChangedRow>)>,
+    records_read: Cell<usize>,
+}
+
+impl Progress {
+    pub(super) fn new(observer: Observer) -> Progress {
+        Progress { observer, outcome: OnceCell::new(), records_read: Cell::new(0) }
+    }
+
+    /// The batch's mark, if the state machine has applied the batch and read all records.
+    pub(super) fn into_mark(self) -> Result<Mark, StorageError> {
+        let (mark, rows) = self.outcome.into_inner().ok_or(
+            "it has returned `Ok` without applying its batch; call `batch.apply`, and return that \
+             call's error if it has one",
+        )?;
+        let (read, count) = (self.records_read.get(), rows.len());
+        if read < count {
+            return Err(format!(
+                "it has read only {read} of the {count} records that `batch.apply` has returned; \
+                 store every record in the same transaction as the effects of the commands"
+            )
+            .into());
+        }
+        Ok(mark)
+    }
+}
+
+impl<D: Replicated> fmt::Debug for Batch<'_, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Records<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Records").field("left", &self.rows.len()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Record<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record").field("key", &self.row.0).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,202 @@
+//! Sends and receives the snapshots of a durable state machine.
+//!
+//! Both kinds of view travel as a *checkpoint*, the contents of a scratch directory:
+//!
+//! | name | holds |
+//! |---|---|
+//! | `files` | the copy of [`DurableView::Files`]; on the receiver, what becomes its state |
+//! | `stream` | what a [`DurableView::Stream`] has written |
+//!
+//! A stream could be sent while it is written. But a slow receiver would then keep a read
+//! transaction open for the whole transfer, and most engines cannot reuse space meanwhile.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use jangada_raft::Index;
+
+use super::batch::Changes;
+use super::files::{self, CheckpointReader, CheckpointWriter, Scratch};
+use super::observer::Step;
+use super::opener::Opener;
+use super::records::{Mark, decode_sessions};
+use super::{DurableStateMachine, DurableView, StorageError};
+use crate::machine::BatchEnd;
+use crate::machine::snapshot::{
+    Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View,
+};
+
+const FILES: &str = "files";
+const STREAM: &str = "stream";
+
+/// The buffer between a stream and its file, so that small rows need no system call each.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Reads a view as chunks. A stream is written at the first read, which runs outside the state
+/// machine's thread.
+pub(super) struct Reader {
+    applied_state: Bytes,
+    /// The view, until the first read.
+    unwritten: Option<(DurableView, Scratch)>,
+    checkpoint: Option<CheckpointReader>,
+}
+
+impl Reader {
+    /// Takes a view of `machine`, whose last batch has ended with `applied_state`.
+    pub(super) fn new<D: DurableStateMachine>(
+        machine: &mut D,
+        scratch: Scratch,
+        applied_state: Bytes,
+    ) -> Result<Reader, StorageError> {
+        let copy = scratch.path().join(FILES);
+        fs::create_dir(&copy)?;
+        let view = machine.view(&copy)?;
+        Ok(Reader { applied_state, unwritten: Some((view, scratch)), checkpoint: None })
+    }
+}
+
+impl SnapshotReader for Reader {
+    fn applied_state(&self) -> Bytes {
+        self.applied_state.clone()
+    }
+
+    /// Two checkpoints need not have any bytes in common.
+    fn resumes(&self) -> bool {
+        false
+    }
+
+    fn next(&mut self, bytes_max: usize) -> Result<Chunk, SnapshotError> {
+        if let Some((view, scratch)) = self.unwritten.take() {
+            let written = match view {
+                DurableView::Stream(view) => write_stream(view, scratch.path()),
+                DurableView::Files => Ok(()),
+            };
+            let checkpoint = written.and_then(|()| CheckpointReader::new(scratch));
+            if let Err(error) = &checkpoint {
+                tracing::warn!(%error, "cannot write the state machine's view");
+            }
+            self.checkpoint = checkpoint.ok();
+        }
+        self.checkpoint.as_mut().ok_or(SnapshotError::Unavailable)?.next(bytes_max)
+    }
+}
+
+fn write_stream(view: View, scratch: &Path) -> io::Result<()> {
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, File::create_new(scratch.join(STREAM))?);
+    view.write_to(&mut file)?;
+    file.flush()?;
+    // The view may have kept files of its own there.
+    fs::remove_dir_all(scratch.join(FILES))
+}
+
+/// Receives a checkpoint. All work is left to `step`, which runs outside the member's thread.
+pub(super) struct Stage<D> {
+    files: CheckpointWriter,
+    opener: Opener<D>,
+    /// Where the state goes once it is complete.
+    target: PathBuf,
+    command: Option<StageCommand>,
+}
+
+enum StageCommand {
+    Push(Bytes),
+    /// `announced` is the applied state that the sender has claimed for the checkpoint. A backup
+    /// then gets the one of its new cluster, `restored`.
+    Finish {
+        announced: Bytes,
+        restored: Option<BatchEnd>,
+    },
+}
+
+impl<D: DurableStateMachine> Stage<D> {
+    pub(super) fn new(scratch: Scratch, opener: Opener<D>, target: PathBuf) -> Stage<D> {
+        Stage { files: CheckpointWriter::new(scratch), opener, target, command: None }
+    }
+
+    /// Opens and checks the received state before it replaces the present one, so that an unusable
+    /// snapshot does no harm.
+    fn prepare(&self, announced: &Bytes, restored: Option<BatchEnd>) -> Result<(), StorageError> {
+        let mut machine = self.open_received()?;
+        let rows = self.opener.records(&machine)?;
+        let mark = rows.mark.ok_or(
+            "it has no mark; `view` must include the records, `load` must store them, and a copy \
+             must have the file names that the state machine opens",
+        )?;
+        if mark.end.applied_state != *announced {
+            return Err(format!(
+                "its own mark, of entry {}, is not the one that its sender has announced, so it is \
+                 probably a stale copy; `view` must capture every transaction up to its call, also \
+                 those that are not synced, and no later one",
+                mark.end.applied
+            )
+            .into());
+        }
+        decode_sessions::<D>(rows.sessions)?;
+        if let Some(end) = restored {
+            let changes = Changes { mark: Mark { end, ..mark }, sessions: Vec::new() };
+            let mark = self.opener.apply(&mut machine, Box::new(|_| Ok(changes)))?;
+            self.opener.verify(&machine, &mark)?;
+        }
+        self.opener.sync(&mut machine)
+    }
+
+    /// Opens the received copy, or loads the received stream into a new state machine.
+    fn open_received(&self) -> Result<D, StorageError> {
+        let (directory, stream) = (self.files.path().join(FILES), self.files.path().join(STREAM));
+        if !stream.try_exists()? {
+            return self.opener.open(&directory);
+        }
+        fs::create_dir(&directory)?;
+        let mut machine = self.opener.open(&directory)?;
+        // Loading would otherwise overwrite the running state.
+        if self.opener.records(&machine)?.mark.is_some() {
+            return Err("the state machine has records although it was opened in an empty \
+                        directory; keep all its files in the directory that it is given"
+                .into());
+        }
+        self.opener.observer.notify(Step::Load);
+        machine.load(&mut BufReader::with_capacity(BUFFER_BYTES, File::open(&stream)?))?;
+        fs::remove_file(stream)?;
+        Ok(machine)
+    }
+}
+
+impl<D: DurableStateMachine> SnapshotStage for Stage<D> {
+    fn push(&mut self, chunk: Bytes) {
+        self.command = Some(StageCommand::Push(chunk));
+    }
+
+    fn finish(&mut self, _: Index, applied_state: Bytes) {
+        self.command = Some(StageCommand::Finish { announced: applied_state, restored: None });
+    }
+
+    fn finish_restore(&mut self, backed_up: Bytes, applied: Index, applied_state: Bytes) {
+        let restored = Some(BatchEnd { applied, applied_state });
+        self.command = Some(StageCommand::Finish { announced: backed_up, restored });
+    }
+
+    fn step(&mut self) -> Result<StepResult, SnapshotError> {
+        match self.command.take() {
+            Some(StageCommand::Push(chunk)) => self.files.write(&chunk)?,
+            Some(StageCommand::Finish { announced, restored }) => {
+                self.files.close();
+                self.prepare(&announced, restored).map_err(|error| rejected(&*error))?;
+                files::move_durably(&self.files.path().join(FILES), &self.target)?;
+                files::remove(self.files.path());
+            }
+            None => {}
+        }
+        Ok(StepResult::Done)
+    }
+}
+
+/// Classifies the failure of a received state: a full disk does not make the snapshot invalid.
+fn rejected(error: &(dyn std::error::Error + 'static)) -> SnapshotError {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    match causes.any(|cause| cause.downcast_ref().is_some_and(files::is_disk_full)) {
+        true => SnapshotError::Full,
+        false => SnapshotError::Invalid(error.to_string()),
+    }
+}

@@ -1,0 +1,241 @@
+//! Runs a durable state machine as the storage of a replica.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use jangada_entry::HEADER_BYTES;
+use jangada_raft::Index;
+use jangada_wal::{Disk, FileDisk};
+
+use super::batch::{Changes, Run};
+use super::files::{self, Scratch};
+use super::observer::Step;
+use super::opener::Opener;
+use super::records::{Mark, RowChecksums, StoredRows, decode_sessions};
+use super::snapshots::{Reader, Stage};
+use super::{Durable, DurableStateMachine, StorageError};
+use crate::machine::BatchEnd;
+use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport};
+use crate::typed::replica::{Commands, IntoReplica, Replica, Results, Storage};
+use crate::typed::sessions::SessionTable;
+
+const STATE: &str = "state-";
+const SCRATCH: &str = "scratch-";
+
+impl<D: DurableStateMachine> IntoReplica for Durable<D> {
+    type Machine = D;
+
+    fn into_replica(self) -> Result<Replica<D>, StorageError> {
+        let Durable { directory, opener, sync_after_bytes } = self;
+        let directory = FileDisk::open(directory)?;
+        let generation = remove_leftovers(directory.path())?;
+        std::fs::create_dir_all(state_path(directory.path(), generation))?;
+        directory.sync_directory()?;
+        let (state, sessions) = State::open(&opener, directory.path(), generation)?;
+        let verified = BTreeSet::new();
+        Ok(Replica::new(OnDisk { state, opener, directory, sync_after_bytes, verified }, sessions))
+    }
+}
+
+/// A running durable state machine.
+struct OnDisk<D> {
+    state: State<D>,
+    opener: Opener<D>,
+    /// Holds the directory's lock, so it is dropped after the state machine.
+    directory: FileDisk,
+    sync_after_bytes: u64,
+    /// The kinds of records that the state machine has been seen to store since the start.
+    verified: BTreeSet<RecordKind>,
+}
+
+/// What a record asks of the state machine. Reading the records back costs as much as the sessions
+/// are large, so it is done only at each sync and after the first record of each kind. A state
+/// machine that ignores one kind is thus stopped before any reply depends on it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RecordKind {
+    InsertMark,
+    ReplaceMark,
+    InsertSession,
+    ReplaceSession,
+    DeleteSession,
+}
+
+/// The state machine in one directory `state-N`, and what is known of its records.
+struct State<D> {
+    machine: D,
+    /// The `N` of that directory.
+    generation: u64,
+    /// The mark of the last transaction.
+    mark: Option<Mark>,
+    checksums: RowChecksums,
+    /// The last entry that a sync has made durable.
+    synced: Index,
+    /// The bytes of entries applied since then.
+    unsynced_bytes: u64,
+}
+
+impl<D: DurableStateMachine> State<D> {
+    /// Opens the state machine, and returns it with its sessions. It is synced before its mark
+    /// counts, because the commits of a killed process may be only in the page cache (invariant 2).
+    fn open(
+        opener: &Opener<D>,
+        directory: &Path,
+        generation: u64,
+    ) -> Result<(State<D>, SessionTable), StorageError> {
+        let path = state_path(directory, generation);
+        let mut machine = opener.open(&path)?;
+        opener.sync(&mut machine)?;
+        files::sync_directory(&path)?;
+        let StoredRows { mark, sessions, checksums } = opener.records(&machine)?;
+        let synced = mark.as_ref().map_or(Index(0), |mark| mark.end.applied);
+        let state = State { machine, generation, mark, checksums, synced, unsynced_bytes: 0 };
+        Ok((state, decode_sessions::<D>(sessions)?))
+    }
+}
+
+impl<D: DurableStateMachine> OnDisk<D> {
+    /// Creates a directory for a checkpoint. Its name is random, since an earlier member in this
+    /// process may still be removing its own.
+    fn scratch(&self) -> io::Result<Scratch> {
+        let number = getrandom::u64().map_err(io::Error::other)?;
+        Scratch::create(self.directory.path().join(format!("{SCRATCH}{number}")))
+    }
+}
+
+impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
+    fn machine(&self) -> &D {
+        &self.state.machine
+    }
+
+    fn apply(&mut self, _: Commands<'_, D>, _: &mut Results<D>) {
+        panic!("a durable state machine takes only whole batches; pass the call `apply_batch` on");
+    }
+
+    fn apply_batch(
+        &mut self,
+        mut commands: Commands<'_, D>,
+        results: &mut Results<D>,
+        finish: &mut dyn FnMut(&mut Results<D>) -> BatchEnd,
+    ) {
+        let OnDisk { state, opener, verified, .. } = self;
+        let payloads = commands.entries().iter().map(|entry| entry.payload().len() as u64);
+        state.unsynced_bytes += payloads.sum::<u64>();
+        let before = state.mark.as_ref().map(|mark| mark.end.applied);
+        let kind = before.map_or(RecordKind::InsertMark, |_| RecordKind::ReplaceMark);
+        let mut has_new_kind = verified.insert(kind);
+
+        let checksums = &mut state.checksums;
+        let run: Run<'_, D::Command, D::Reply> = Box::new(|execute| {
+            commands.apply(results, execute)?;
+            let sessions = commands.sessions.take_changed();
+            for (key, value) in &sessions {
+                let kind = match (checksums.contains(*key), value) {
+                    (false, Some(_)) => RecordKind::InsertSession,
+                    (true, Some(_)) => RecordKind::ReplaceSession,
+                    (true, None) => RecordKind::DeleteSession,
+                    // The session has begun and ended within this batch.
+                    (false, None) => continue,
+                };
+                has_new_kind |= verified.insert(kind);
+                checksums.set(*key, value.as_deref());
+            }
+            let mark = Mark { end: finish(results), sessions_checksum: checksums.sum() };
+            Ok(Changes { mark, sessions })
+        });
+        let mark = or_stop("apply", opener.apply(&mut state.machine, run));
+
+        let entries = mark.end.applied.0 - before.unwrap_or_default().0;
+        state.unsynced_bytes += entries * HEADER_BYTES as u64;
+        let is_sync_due = before.is_none() || state.unsynced_bytes >= self.sync_after_bytes;
+        if is_sync_due {
+            or_stop("sync", opener.sync(&mut state.machine));
+            (state.synced, state.unsynced_bytes) = (mark.end.applied, 0);
+        }
+        if is_sync_due || has_new_kind {
+            or_stop("records", opener.verify(&state.machine, &mark));
+        }
+        state.mark = Some(mark);
+    }
+
+    fn checksum(&self, command_version: u16) -> Option<u64> {
+        self.opener.observer.notify(Step::Checksum);
+        or_stop("checksum", self.state.machine.checksum(command_version))
+    }
+
+    fn snapshots(&self) -> SnapshotSupport {
+        SnapshotSupport::Streamed
+    }
+
+    fn commits_each_batch(&self) -> bool {
+        true
+    }
+
+    fn recovered(&self) -> Option<Bytes> {
+        self.state.mark.as_ref().map(|mark| mark.end.applied_state.clone())
+    }
+
+    fn durable_index(&self) -> Index {
+        self.state.synced
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
+        let applied_state = self.recovered().ok_or(SnapshotError::Unavailable)?;
+        let reader = self.scratch().map_err(StorageError::from).and_then(|scratch| {
+            self.opener.observer.notify(Step::View);
+            Reader::new(&mut self.state.machine, scratch, applied_state)
+        });
+        match reader {
+            Ok(reader) => Ok(Box::new(reader)),
+            Err(error) => {
+                tracing::warn!(%error, "the state machine cannot make a view");
+                Err(SnapshotError::Unavailable)
+            }
+        }
+    }
+
+    fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
+        let scratch = self.scratch().map_err(files::not_written)?;
+        let target = state_path(self.directory.path(), self.state.generation + 1);
+        Ok(Box::new(Stage::new(scratch, self.opener.clone(), target)))
+    }
+
+    fn installed(&mut self) -> SessionTable {
+        let (directory, old) = (self.directory.path(), self.state.generation);
+        let (state, sessions) = or_stop("open", State::open(&self.opener, directory, old + 1));
+        assert!(
+            state.mark.is_some(),
+            "the state machine has lost an installed snapshot when it was opened again; its `sync` \
+             must make durable what `load` has written"
+        );
+        self.state = state;
+        files::remove(&state_path(directory, old));
+        sessions
+    }
+}
+
+/// Stops the member with a panic if the storage has failed.
+fn or_stop<T>(method: &str, result: Result<T, StorageError>) -> T {
+    result.unwrap_or_else(|error| panic!("the state machine's `{method}` has failed: {error}"))
+}
+
+fn state_path(directory: &Path, generation: u64) -> PathBuf {
+    directory.join(format!("{STATE}{generation}"))
+}
+
+/// Removes what a crash has left over, and returns the newest generation of the state.
+fn remove_leftovers(directory: &Path) -> io::Result<u64> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    let number = |name: &str, prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
+    let newest = names.iter().filter_map(|name| number(name, STATE)).max().unwrap_or(1);
+    for name in &names {
+        if number(name, SCRATCH).is_some() || number(name, STATE).is_some_and(|n| n < newest) {
+            files::remove(&directory.join(name));
+        }
+    }
+    Ok(newest)
+}

@@ -1,0 +1,243 @@
+//! The handle through which an application proposes and reads, in its own types.
+
+use std::future::Future;
+use std::io::{self, Write};
+use std::num::NonZeroUsize;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::{BufMut, BytesMut};
+use jangada_entry::EntryBuilder;
+use jangada_raft::{Index, NodeId, Term};
+
+use crate::handle::admin::ResponseFuture;
+use crate::handle::backup::{BackupError, BackupSummary};
+use crate::handle::queries::{ReadContext, ReadLevel};
+use crate::handle::readers::ReaderKind;
+use crate::handle::{self as raw, block_on};
+use crate::member::{ProposeError, TransferError};
+use crate::typed::encoding::{COMMAND_BYTES_TYPICAL, encode_command};
+use crate::typed::machine::Replicated;
+use crate::typed::replica::Replica;
+use crate::typed::sessions::{PLAIN, SessionReply};
+use crate::typed::status::Status;
+
+/// A query in flight, which resolves with its result or a [`ReadError`](crate::ReadError). Dropping
+/// it cancels the query unless that has begun.
+pub type Read<S, T> = raw::queries::Read<Replica<S>, T>;
+
+/// A [`Handle::read_barrier`] in flight.
+pub type ReadBarrier<S> = raw::ReadBarrier<Replica<S>>;
+
+/// Runs queries on readers of type `R`. See [`Handle::readers`].
+pub type Readers<S, R> = raw::readers::Readers<Replica<S>, R>;
+
+/// Watches the leader and the term for changes. See [`Handle::leadership`].
+pub type LeadershipWatch<S> = raw::leadership::LeadershipWatch<Replica<S>>;
+
+/// A handle to a running member. It is cheap to clone, and works from any thread.
+///
+/// Any member accepts any request, and forwards it to the leader if it must. A request is in flight
+/// from the call on. Await its future on any async runtime, or call `wait` on it to block.
+pub struct Handle<S: Replicated> {
+    raw: raw::Handle<Replica<S>>,
+}
+
+impl<S: Replicated> Clone for Handle<S> {
+    fn clone(&self) -> Self {
+        Handle { raw: self.raw.clone() }
+    }
+}
+
+/// For a member that was started through the lower layer, such as one on your own event loop.
+impl<S: Replicated> From<raw::Handle<Replica<S>>> for Handle<S> {
+    fn from(raw: raw::Handle<Replica<S>>) -> Handle<S> {
+        Handle { raw }
+    }
+}
+
+impl<S: Replicated> Handle<S> {
+    /// Proposes a command. The future resolves with the reply once the command is durable on a
+    /// majority and *this* member has applied it.
+    ///
+    /// The command is applied at most once. After [`ProposeError::InDoubt`] or
+    /// [`ProposeError::Stopped`] you cannot know whether it was, so proposing it again may apply it
+    /// twice. A [`Session`](crate::Session) retries safely, and keeps commands in order.
+    pub fn propose(&self, command: S::Command) -> Proposed<S> {
+        let version = S::command_version(&command);
+        Proposed(plain_entry::<S>(&command).map(|entry| self.raw.propose_buffer(entry, version)))
+    }
+
+    /// As [`Handle::propose`], but fails with [`ProposeError::NoLeader`] unless this member leads
+    /// in `term`. Use it for a decision that only the leader of that term may take
+    /// ([`Leadership::fencing_token`](crate::Leadership::fencing_token)).
+    pub fn propose_in_term(&self, command: S::Command, term: Term) -> Proposed<S> {
+        let version = S::command_version(&command);
+        let propose = |entry| self.raw.propose_in_term(entry, version, term);
+        Proposed(plain_entry::<S>(&command).map(propose))
+    }
+
+    /// Runs a query on a state that includes every write acknowledged before this call, by any
+    /// member ([`ReadLevel::Linearizable`]). See [`Handle::read_at`].
+    pub fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Read<S, T> {
+        self.raw.read(|replica| query(replica.machine()))
+    }
+
+    /// Runs a query on the state machine, once this member has reached `level`.
+    ///
+    /// The query runs on the state machine's thread, and nothing is applied on this member until it
+    /// returns. It must therefore not wait for a proposal or another query. Give long queries a
+    /// reader ([`Handle::readers`]). A panic of the query resumes in the caller that waits for the
+    /// result.
+    pub fn read_at<T: Send + 'static>(
+        &self,
+        level: ReadLevel,
+        query: impl FnOnce(&S, ReadContext) -> T + Send + 'static,
+    ) -> Read<S, T> {
+        self.raw.read_at(level, |replica, context| query(replica.machine(), context))
+    }
+
+    /// Waits until this member has applied every entry committed before this call. If the state
+    /// machine shares its state with other threads, their reads are then linearizable (thesis
+    /// §6.4).
+    pub fn read_barrier(&self) -> ReadBarrier<S> {
+        self.raw.read_barrier()
+    }
+
+    /// Starts threads for queries that must not delay writes. Each runs one query at a time on its
+    /// own *reader*, such as a clone of a copy-on-write map or a database connection.
+    ///
+    /// `open` creates a reader. It runs like a query of [`Handle::read_at`], so keep it short.
+    ///
+    /// # Errors
+    /// If the operating system refuses a thread.
+    pub fn readers<R: Send + 'static>(
+        &self,
+        kind: ReaderKind,
+        threads: NonZeroUsize,
+        open: impl Fn(&S) -> R + Send + Sync + 'static,
+    ) -> io::Result<Readers<S, R>> {
+        self.raw.readers(kind, threads, move |replica| open(replica.machine()))
+    }
+
+    /// The last applied entry. It covers every proposal that has succeeded here, so a client can
+    /// read its own writes on another member with [`ReadLevel::AtLeast`].
+    #[must_use]
+    pub fn applied_index(&self) -> Index {
+        self.raw.applied_index()
+    }
+
+    /// Writes a backup for [`Node::restore`](crate::Node::restore), sessions included. It needs a
+    /// quorum, and holds every command acknowledged before this call.
+    ///
+    /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
+    /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
+    pub fn backup(
+        &self,
+        to: impl Write + Send + 'static,
+    ) -> ResponseFuture<Result<BackupSummary, BackupError>> {
+        self.raw.backup(to)
+    }
+
+    /// As [`Handle::backup`], but without a quorum, so the state may be old.
+    pub fn backup_local(
+        &self,
+        to: impl Write + Send + 'static,
+    ) -> ResponseFuture<Result<BackupSummary, BackupError>> {
+        self.raw.backup_local(to)
+    }
+
+    /// Watches the leader and the term for changes, for work that only one member should do.
+    ///
+    /// A new leader may not have applied all earlier commands, so use a linearizable read before
+    /// you act on its state.
+    #[must_use]
+    pub fn leadership(&self) -> LeadershipWatch<S> {
+        self.raw.leadership()
+    }
+
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
+    /// leader. Proposals wait for at most an election timeout meanwhile.
+    pub fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> ResponseFuture<Result<NodeId, TransferError>> {
+        self.raw.transfer_leadership(to)
+    }
+
+    /// The state of this member.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.raw.with_status(Status::of)
+    }
+
+    /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that every member
+    /// supports, as of the last applied entry. It begins at 1 and only rises.
+    #[must_use]
+    pub fn command_version(&self) -> u16 {
+        self.raw.command_version()
+    }
+
+    /// Asks the member to stop, without waiting for it. Requests in flight fail, and may or may not
+    /// take effect.
+    pub fn stop(&self) {
+        self.raw.stop();
+    }
+
+    /// Whether the member has stopped.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.raw.is_stopped()
+    }
+
+    /// The same member in the lower layer, for its full status and for changing several members at
+    /// once. Do not propose through it: a command that cannot be decoded stops every member.
+    #[must_use]
+    pub fn raw(&self) -> &raw::Handle<Replica<S>> {
+        &self.raw
+    }
+}
+
+/// Encodes a command without a session, straight into the buffer that becomes its entry.
+fn plain_entry<S: Replicated>(command: &S::Command) -> Result<BytesMut, ProposeError> {
+    let mut entry = EntryBuilder::buffer(COMMAND_BYTES_TYPICAL);
+    entry.put_u8(PLAIN);
+    encode_command(command, &mut entry)?;
+    Ok(entry)
+}
+
+/// A proposal in flight. Await it or drop it: a future that is kept without being polled holds the
+/// slots of all later proposals, and after a million of them the member is
+/// [busy](ProposeError::Busy).
+///
+/// # Cancel safety
+/// Dropping this leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
+/// timeout, await `&mut proposed`.
+pub struct Proposed<S: Replicated>(Result<raw::Proposed<Replica<S>>, ProposeError>);
+
+impl<S: Replicated> Proposed<S> {
+    /// Blocks until the proposal has its result.
+    ///
+    /// # Errors
+    /// As the future.
+    pub fn wait(self) -> Result<S::Reply, ProposeError> {
+        block_on(self)
+    }
+}
+
+impl<S: Replicated> Future for Proposed<S> {
+    type Output = Result<S::Reply, ProposeError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.0 {
+            Ok(proposed) => Pin::new(proposed).poll(context).map_ok(|reply| match reply {
+                SessionReply::Applied(reply) => reply,
+                _ => unreachable!("a command without a session is always applied"),
+            }),
+            Err(error) => Poll::Ready(Err(*error)),
+        }
+    }
+}

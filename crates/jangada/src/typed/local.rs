@@ -1,0 +1,57 @@
+//! A whole cluster in one process.
+
+use jangada_entry::CONFIGURATION_MEMBERS_MAX;
+use jangada_raft::NodeId;
+
+use crate::driver::local;
+use crate::member::{Options, StartError};
+use crate::typed::handle::Handle;
+use crate::typed::machine::Replicated;
+use crate::typed::replica::{IntoReplica, Replica};
+
+/// A cluster within this process, with its logs in memory, for tests and first steps. Dropping it,
+/// or stopping one member ([`Handle::stop`]), stops all members.
+pub struct LocalCluster<S: Replicated> {
+    handles: Vec<Handle<S>>,
+    _members: local::LocalCluster<Replica<S>>,
+}
+
+impl<S: Replicated> LocalCluster<S> {
+    /// Starts `size` members, numbered from 1. `machine` creates the state machine of each.
+    ///
+    /// # Errors
+    /// If `size` is not from 1 to 256, or a durable state machine cannot be opened or is not empty.
+    pub fn start<R: IntoReplica<Machine = S>>(
+        size: u64,
+        machine: impl FnMut(NodeId) -> R,
+    ) -> Result<LocalCluster<S>, StartError> {
+        LocalCluster::start_with(size, Options::default(), machine)
+    }
+
+    /// As [`LocalCluster::start`], with other timeouts or limits.
+    ///
+    /// # Errors
+    /// Also if the options are invalid.
+    pub fn start_with<R: IntoReplica<Machine = S>>(
+        size: u64,
+        options: Options,
+        mut machine: impl FnMut(NodeId) -> R,
+    ) -> Result<LocalCluster<S>, StartError> {
+        // The lower layer rejects a size above the limit before it asks for a state machine.
+        let mut replicas = (1..=size.min(CONFIGURATION_MEMBERS_MAX as u64))
+            .map(|id| machine(NodeId(id)).into_replica())
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| StartError::Storage(error.to_string()))?
+            .into_iter();
+        let next = |_| replicas.next().expect("each member has a state machine");
+        let members = local::LocalCluster::start(size, options, next)?;
+        let handles = members.handles().iter().cloned().map(Handle::from).collect();
+        Ok(LocalCluster { handles, _members: members })
+    }
+
+    /// The members' handles, ordered by ID.
+    #[must_use]
+    pub fn handles(&self) -> &[Handle<S>] {
+        &self.handles
+    }
+}

@@ -1,0 +1,243 @@
+//! The traits that an application implements.
+
+use std::io::{self, BufReader, BufWriter, Write};
+use std::time::{Duration, SystemTime};
+
+use jangada_entry::Header;
+use jangada_raft::{Index, Term};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::machine::snapshot::View;
+use crate::machine::{CHECKSUM_INTERVAL, Placement};
+use crate::typed::digest::digest;
+use crate::typed::encoding;
+use crate::typed::sessions::SessionLimits;
+
+/// The buffer through which a state is written or read. Serde moves a few bytes at a time, and at
+/// this size the calls behind the buffer cost next to nothing.
+pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
+
+/// A deterministic state machine (§2) that keeps its state in memory. For a state on disk,
+/// implement [`DurableStateMachine`](crate::DurableStateMachine) instead.
+///
+/// Every member applies the same commands in the same order, and must reach the same state and the
+/// same replies. So [`StateMachine::apply`] must not depend on a clock, on randomness, or on the
+/// order in which a `HashMap` iterates. The time is in its [`Context`]. Members compare the
+/// [`digest`] of each reply, and one that differs from the majority is quarantined until a snapshot
+/// has replaced its state.
+///
+/// The library writes the state to snapshots, so that it can purge the log. Derive `Clone`,
+/// `Serialize` and `Deserialize` for that, or implement [`Snapshot`].
+///
+/// # Encoding
+///
+/// Commands, stored replies and the state are encoded as MessagePack, with the names of fields and
+/// variants. You may therefore reorder them, or add a field with `#[serde(default)]`, and still
+/// read the logs and snapshots of earlier builds. You may not rename them. Also note:
+///
+/// - MessagePack has only one null, so `Some(None)` and `Some(())` are decoded as `None`. Use an
+///   enum where that difference matters.
+/// - Serde encodes a `Vec<u8>` number by number. For large values, `serde_bytes` or `bytes::Bytes`
+///   is smaller and faster.
+pub trait StateMachine: Snapshot + Send + 'static {
+    /// What clients propose. Each member applies its own decoded copy, even the proposing one.
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+
+    /// What the proposing client gets back. A session stores it, in case the client asks again.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The newest version of commands that this build can apply, from 1 to 256. It must still apply
+    /// all earlier versions.
+    ///
+    /// During a rolling upgrade, an old member would stop at a command that it cannot decode, and
+    /// would ignore a field that it does not know. So when you add a command or change its effect,
+    /// raise this number, and return it from [`StateMachine::command_version`] for that command.
+    /// The command is then refused until every member supports it. From then on, members can no
+    /// longer be downgraded.
+    const COMMAND_VERSION: u16 = 1;
+
+    /// The limits on sessions and their stored replies. They must never change in a cluster.
+    const SESSION_LIMITS: SessionLimits = SessionLimits::DEFAULT;
+
+    /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
+    /// cluster.
+    const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
+
+    /// The thread on which commands are applied and queries run. By default the state machine has
+    /// its own, so a slow call does not hold up Raft.
+    const PLACEMENT: Placement = Placement::Worker;
+
+    /// Applies a committed command.
+    ///
+    /// A panic stops the member, and every other member that applies the command. So report an
+    /// invalid command in the reply.
+    fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Reply;
+
+    /// The [`StateMachine::COMMAND_VERSION`] that a member needs to apply this command.
+    fn command_version(_command: &Self::Command) -> u16 {
+        1
+    }
+
+    /// Whether the leader must accept this command although its disk is nearly full, because the
+    /// command frees space.
+    fn is_essential(_command: &Self::Command) -> bool {
+        false
+    }
+
+    /// A checksum of the whole state, such as `Some(jangada::digest(self))`, which members compare
+    /// every [`StateMachine::CHECKSUM_INTERVAL`] entries. It reveals differences that have not
+    /// shown in a reply. Nothing is applied meanwhile, so there is none by default.
+    ///
+    /// Equal states must give equal checksums in every build. To add or change one later, raise
+    /// [`StateMachine::COMMAND_VERSION`], and keep the old result while `command_version` is lower.
+    fn checksum(&self, _command_version: u16) -> Option<u64> {
+        None
+    }
+}
+
+/// The commands and replies of a state machine, wherever it keeps its state.
+///
+/// Every [`StateMachine`] has this trait already, and its items mean the same there. Implement it
+/// only for a [`DurableStateMachine`](crate::DurableStateMachine).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a state machine",
+    note = "for a state in memory, implement `jangada::StateMachine`",
+    note = "for a state on disk, implement `jangada::Replicated` and `jangada::DurableStateMachine`"
+)]
+pub trait Replicated: Send + 'static {
+    /// See [`StateMachine::Command`].
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+
+    /// See [`StateMachine::Reply`].
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// See [`StateMachine::COMMAND_VERSION`].
+    const COMMAND_VERSION: u16 = 1;
+
+    /// See [`StateMachine::SESSION_LIMITS`].
+    const SESSION_LIMITS: SessionLimits = SessionLimits::DEFAULT;
+
+    /// See [`StateMachine::CHECKSUM_INTERVAL`].
+    const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
+
+    /// See [`StateMachine::command_version`].
+    fn command_version(_command: &Self::Command) -> u16 {
+        1
+    }
+
+    /// See [`StateMachine::is_essential`].
+    fn is_essential(_command: &Self::Command) -> bool {
+        false
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: StateMachine> Replicated for S {
+    type Command = <S as StateMachine>::Command;
+    type Reply = <S as StateMachine>::Reply;
+
+    const COMMAND_VERSION: u16 = <S as StateMachine>::COMMAND_VERSION;
+    const SESSION_LIMITS: SessionLimits = <S as StateMachine>::SESSION_LIMITS;
+    const CHECKSUM_INTERVAL: u64 = <S as StateMachine>::CHECKSUM_INTERVAL;
+
+    fn command_version(command: &Self::Command) -> u16 {
+        <S as StateMachine>::command_version(command)
+    }
+
+    fn is_essential(command: &Self::Command) -> bool {
+        <S as StateMachine>::is_essential(command)
+    }
+}
+
+/// What the log knows about a command. It is the same on every member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Context {
+    /// The index of the command's entry. It rises with every command, so it can serve as an ID or a
+    /// fencing token.
+    pub index: Index,
+    /// The term of the leader that appended the entry.
+    pub term: Term,
+    /// The cluster time, in whole milliseconds: the leader's clock when it appended the entry,
+    /// except that it never goes back.
+    pub time: SystemTime,
+    /// What [`StateMachine::command_version`] returned in the build that proposed the command.
+    pub version: u16,
+}
+
+impl Context {
+    /// A context in term 1 and with version 1, for calling `apply` in a unit test.
+    #[must_use]
+    pub fn new(index: Index, time: SystemTime) -> Context {
+        Context { index, term: Term(1), time, version: 1 }
+    }
+
+    #[inline]
+    pub(crate) fn of(header: &Header) -> Context {
+        Context {
+            index: header.log_id.index,
+            term: header.log_id.term,
+            time: SystemTime::UNIX_EPOCH + Duration::from_millis(header.time_ms),
+            version: header.version,
+        }
+    }
+}
+
+/// How the state of a [`StateMachine`] gets into a snapshot (§7) and back.
+///
+/// Every type that is `Clone`, `Serialize` and `Deserialize` has this trait. Its view is a clone,
+/// which another thread serialises while commands are applied to the original. Note:
+///
+/// - Nothing is applied during the clone, and the clone stays in memory until it is written. A
+///   large state should therefore be copy-on-write: a persistent collection, or shards in `Arc`s
+///   that you change with `Arc::make_mut`.
+/// - A clone must not change with its original, as one that shares an `Arc<Mutex<_>>` does.
+/// - Loading replaces the whole value, so fields with `#[serde(skip)]` return to their defaults. If
+///   the state holds a channel or a setting of this process, implement the trait yourself, on a
+///   type that is not `Serialize`.
+#[diagnostic::on_unimplemented(
+    message = "the state `{Self}` cannot be written to a snapshot",
+    label = "needs `Clone`, `Serialize` and `Deserialize`",
+    note = "add `#[derive(Clone, serde::Serialize, serde::Deserialize)]` to `{Self}`, or \
+            implement `jangada::Snapshot` for it"
+)]
+pub trait Snapshot {
+    /// A view of the present state, which another thread writes later. Nothing is applied until
+    /// this returns, so keep it cheap.
+    fn view(&self) -> View;
+
+    /// Replaces the state with what a view has written, on any member and in any earlier build.
+    /// `input` is buffered, and ends where the view's output ended.
+    ///
+    /// # Errors
+    /// If the input fails or is invalid. The previous state must then remain.
+    fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()>;
+
+    /// A digest of the whole state, by which the simulator compares members.
+    #[doc(hidden)]
+    fn state_digest(&self) -> Option<u64> {
+        None
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Snapshot for T {
+    fn view(&self) -> View {
+        let state = self.clone();
+        View::new(move |output| {
+            let mut output = BufWriter::with_capacity(STREAM_BUFFER_BYTES, output);
+            encoding::write(&state, &mut output)?;
+            output.flush()
+        })
+    }
+
+    fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
+        *self = encoding::read_to_end(BufReader::with_capacity(STREAM_BUFFER_BYTES, input))?;
+        Ok(())
+    }
+
+    fn state_digest(&self) -> Option<u64> {
+        Some(digest(self))
+    }
+}

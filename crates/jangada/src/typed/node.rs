@@ -1,0 +1,212 @@
+//! One member of a networked cluster, and the handle's methods that change the members.
+
+use std::io::Read;
+
+use jangada_raft::NodeId;
+
+use super::config::{Config, Start};
+use super::handle::Handle;
+use super::machine::Replicated;
+use super::replica::{IntoReplica, Replica};
+use crate::driver::network::{self, Metrics, NodeError, NodeExit};
+use crate::handle::admin::ResponseFuture;
+use crate::handle::members::{ClusterMember, MemberError};
+use crate::handle::operation::Operation;
+
+/// One member of a networked cluster, with its log on disk and threads of its own.
+///
+/// Its futures work with any async runtime and never block it. Without a runtime, call
+/// [`wait`](Operation::wait) on them.
+///
+/// Dropping a node stops it, and blocks until its files are closed. In async code, await
+/// [`Node::stop`] instead.
+pub struct Node<S: Replicated> {
+    raw: network::Node<Replica<S>>,
+    handle: Handle<S>,
+}
+
+impl<S: Replicated> Node<S> {
+    /// Starts a member. `machine` is a [`StateMachine`](crate::StateMachine) in its initial state,
+    /// or a [`Durable`](crate::Durable). The same call serves the first start and all later ones.
+    ///
+    /// Resolves once the log is recovered, without waiting for a leader. At the first start of a
+    /// member that [joins](crate::ConfigBuilder::join), it first waits until the cluster has
+    /// [added](Handle::add_member) the member, for as long as that takes, and logs why it waits.
+    ///
+    /// # Errors
+    /// If the directory, the address or the state machine cannot be opened, or they do not belong
+    /// to this member: see [`NodeError`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future ends the start. One that waits to be added holds neither the directory
+    /// nor the address. One that is recovering its log finishes that in the background first.
+    pub fn start(
+        config: Config,
+        machine: impl IntoReplica<Machine = S>,
+    ) -> Operation<Result<Node<S>, NodeError>> {
+        let Config { mut raw, start } = config;
+        Node::wrap(network::Node::launch(move |is_cancelled| {
+            if let Start::Join { cluster } = start {
+                network::join(&mut raw, cluster, is_cancelled)?;
+            }
+            network::lock_directory(&mut raw)?;
+            network::open(raw, open_machine(machine)?)
+        }))
+    }
+
+    /// Restores a [backup](Handle::backup) for one founder of a new cluster, and starts it. Its
+    /// directory and `machine` must be empty. Later starts use [`Node::start`].
+    ///
+    /// Restore the same backup on every member. Give the new cluster another
+    /// [cluster ID](crate::ConfigBuilder::cluster_id) than the old one, so that it rejects old
+    /// members that have survived. Indexes and terms continue far above those of the old cluster.
+    ///
+    /// # Errors
+    /// [`NodeError::Restore`], or as [`Node::start`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future restores nothing if the backup has not been read to its end.
+    pub fn restore(
+        config: Config,
+        backup: impl Read + Send + 'static,
+        machine: impl IntoReplica<Machine = S>,
+    ) -> Operation<Result<Node<S>, NodeError>> {
+        let mut raw = config.raw;
+        Node::wrap(network::Node::launch(move |is_cancelled| {
+            network::lock_directory(&mut raw)?;
+            network::open_restored(raw, backup, open_machine(machine)?, is_cancelled)
+        }))
+    }
+
+    /// The handle that proposes and reads. Give a clone to each task or thread.
+    #[must_use]
+    pub fn handle(&self) -> &Handle<S> {
+        &self.handle
+    }
+
+    /// The current metrics.
+    #[must_use]
+    pub fn metrics(&self) -> Metrics {
+        self.raw.metrics()
+    }
+
+    /// Resolves once the node has stopped, and says why. Any number of tasks may wait, and the
+    /// future does not borrow the node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future affects nothing else, so it can be a branch of a `select!`.
+    pub fn stopped(&self) -> Operation<NodeExit> {
+        self.raw.stopped()
+    }
+
+    /// Stops the node. Resolves once its log is closed and its state machine is dropped, so that it
+    /// can be started again. A running batch or query finishes first, and other requests fail.
+    ///
+    /// # Errors
+    /// If the node has stopped by itself, unless that was because of its removal.
+    ///
+    /// # Cancel safety
+    /// The node stops even if the future is dropped.
+    pub fn stop(self) -> Operation<Result<(), NodeExit>> {
+        self.raw.stop()
+    }
+
+    fn wrap(
+        starting: Operation<Result<network::Node<Replica<S>>, NodeError>>,
+    ) -> Operation<Result<Node<S>, NodeError>> {
+        Operation::new(async move {
+            let raw = starting.await?;
+            Ok(Node { handle: Handle::from(raw.handle().clone()), raw })
+        })
+    }
+}
+
+impl<S: Replicated> std::fmt::Debug for Node<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").finish_non_exhaustive()
+    }
+}
+
+fn open_machine<I: IntoReplica>(machine: I) -> Result<Replica<I::Machine>, NodeError> {
+    machine.into_replica().map_err(NodeError::Storage)
+}
+
+/// Membership. Any member accepts a change, and it is under way from the call on. Each call may be
+/// repeated safely, outlasts a change of leader, and waits for other changes that are in progress.
+impl<S: Replicated> Handle<S> {
+    /// The members, ordered by ID, as far as this member has applied the log. Await
+    /// [`Handle::read_barrier`] first if you need every completed change.
+    #[must_use]
+    pub fn members(&self) -> Vec<ClusterMember> {
+        self.raw().members()
+    }
+
+    /// Adds a voter, or promotes a learner. Resolves once it votes in a committed configuration.
+    ///
+    /// The new member votes only when it has caught up, so start it, with
+    /// [`join`](crate::ConfigBuilder::join), before you await this. If it never starts, this never
+    /// resolves. The member then stays [joining](crate::MemberRole::Joining) and counts for no
+    /// quorum, until it starts or you [remove](Handle::remove_member) it.
+    ///
+    /// # Errors
+    /// If the ID or the address is in use, or the ID was removed before: see [`MemberError`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not cancel the change.
+    pub fn add_member(
+        &self,
+        id: NodeId,
+        address: impl Into<String>,
+    ) -> ResponseFuture<Result<(), MemberError>> {
+        self.raw().add_member(id, address)
+    }
+
+    /// Adds a learner: a member that has the whole state and serves clients, but does not vote.
+    /// Resolves once it is listed in a committed configuration, even if it has not started.
+    ///
+    /// # Errors
+    /// As [`Handle::add_member`], and if the member is a voter.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not cancel the change.
+    pub fn add_learner(
+        &self,
+        id: NodeId,
+        address: impl Into<String>,
+    ) -> ResponseFuture<Result<(), MemberError>> {
+        self.raw().add_learner(id, address)
+    }
+
+    /// Removes a member, which may be this one or the leader. Resolves once a committed
+    /// configuration no longer lists it. Its node then [stops](Node::stopped), and its ID cannot be
+    /// used again.
+    ///
+    /// The removal of a voter waits while another member is joining, since that may be meant to
+    /// replace it.
+    ///
+    /// # Errors
+    /// If the member is unknown or the last voter, or if too few of the other voters run to form a
+    /// majority: see [`MemberError`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the removal only while that waits for a joining member.
+    pub fn remove_member(&self, id: NodeId) -> ResponseFuture<Result<(), MemberError>> {
+        self.raw().remove_member(id)
+    }
+
+    /// Lists a member at a new address. Only a [transport](crate::ConfigBuilder::transport) of your
+    /// own needs this: with the built-in one, a member that restarts elsewhere tells its peers.
+    ///
+    /// # Errors
+    /// If the member is unknown, or the address is in use: see [`MemberError`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not cancel the change.
+    pub fn update_member(
+        &self,
+        id: NodeId,
+        address: impl Into<String>,
+    ) -> ResponseFuture<Result<(), MemberError>> {
+        self.raw().update_member(id, address)
+    }
+}

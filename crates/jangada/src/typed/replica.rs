@@ -1,0 +1,288 @@
+//! The one adapter between an application's state machine and the lower layer.
+//!
+//! A [`Replica`] takes each entry out of its session's envelope, decodes the command, has it
+//! applied and computes the digest of the reply. Where the state lies is the business of a
+//! [`Storage`].
+//!
+//! Invariants:
+//! 1. The sessions are stored with the state, in the same snapshot or transaction.
+//! 2. No committed command is skipped. One that this build cannot decode stops the member.
+
+use std::io;
+
+use bytes::{Bytes, BytesMut};
+use jangada_entry::Entry;
+use jangada_raft::Index;
+
+use crate::machine::snapshot::{
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, View,
+};
+use crate::machine::{self as raw, ApplyResult, BatchEnd, Placement};
+use crate::member::ProposeError;
+use crate::typed::durable::StorageError;
+use crate::typed::encoding;
+use crate::typed::machine::{Context, Replicated};
+use crate::typed::sessions::{SessionCommand, SessionReply, SessionTable};
+
+/// The results of the entries of a batch.
+pub(crate) type Results<S> = Vec<ApplyResult<SessionReply<<S as Replicated>::Reply>>>;
+
+/// What a member can run: any [`StateMachine`](crate::StateMachine), or a
+/// [`Durable`](crate::Durable).
+#[diagnostic::on_unimplemented(
+    message = "a member cannot run `{Self}`",
+    note = "for a state in memory, implement `jangada::StateMachine`",
+    note = "for a `DurableStateMachine`, pass `jangada::Durable::new(directory, open)`"
+)]
+pub trait IntoReplica: Send + 'static {
+    /// The application's type, which queries receive.
+    type Machine: Replicated;
+
+    /// Opens the state. The library calls this when it starts a member.
+    ///
+    /// # Errors
+    /// If the storage fails, or the limits on sessions leave no room for one.
+    fn into_replica(self) -> Result<Replica<Self::Machine>, StorageError>;
+}
+
+/// An application's state machine with its sessions, as a [`raw::StateMachine`].
+pub struct Replica<S: Replicated> {
+    storage: Box<dyn Storage<S>>,
+    sessions: SessionTable,
+}
+
+/// Where a replica keeps its state: in memory, or in the application's own storage. The methods
+/// mean what they mean in [`raw::StateMachine`], except that the sessions go with the state
+/// (invariant 1).
+pub(crate) trait Storage<S: Replicated>: Send {
+    fn machine(&self) -> &S;
+
+    fn apply(&mut self, commands: Commands<'_, S>, results: &mut Results<S>);
+
+    /// `finish` must be called once.
+    fn apply_batch(
+        &mut self,
+        commands: Commands<'_, S>,
+        results: &mut Results<S>,
+        finish: &mut dyn FnMut(&mut Results<S>) -> BatchEnd,
+    ) {
+        self.apply(commands, results);
+        finish(results);
+    }
+
+    fn checksum(&self, command_version: u16) -> Option<u64>;
+
+    fn snapshots(&self) -> SnapshotSupport;
+
+    fn placement(&self) -> Placement {
+        Placement::Worker
+    }
+
+    fn state_digest(&self) -> Option<u64> {
+        None
+    }
+
+    // For a state in memory.
+
+    fn view(&self, _sessions: &SessionTable) -> View {
+        unreachable!("only a state in memory has whole snapshots")
+    }
+
+    /// Replaces the state, and returns the sessions that belong to the new one.
+    fn load(&mut self, _input: &mut dyn io::Read) -> Result<SessionTable, SnapshotError> {
+        unreachable!("only a state in memory has whole snapshots")
+    }
+
+    // For a durable state.
+
+    fn commits_each_batch(&self) -> bool {
+        false
+    }
+
+    fn recovered(&self) -> Option<Bytes> {
+        None
+    }
+
+    fn durable_index(&self) -> Index {
+        Index(0)
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
+        Err(SnapshotError::Unavailable)
+    }
+
+    fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
+        Err(SnapshotError::Unavailable)
+    }
+
+    /// Switches to the staged state, and returns the sessions that belong to it.
+    fn installed(&mut self) -> SessionTable {
+        unreachable!("only a durable state has a stage")
+    }
+}
+
+/// The commands of one batch, still in their envelopes.
+pub(crate) struct Commands<'a, S> {
+    entries: &'a [Entry],
+    /// After [`Commands::apply`], the storage takes the changed rows from here.
+    pub(crate) sessions: &'a mut SessionTable,
+    machine: std::marker::PhantomData<fn(S)>,
+}
+
+impl<'a, S: Replicated> Commands<'a, S> {
+    fn new(entries: &'a [Entry], sessions: &'a mut SessionTable) -> Commands<'a, S> {
+        Commands { entries, sessions, machine: std::marker::PhantomData }
+    }
+
+    pub(crate) fn entries(&self) -> &'a [Entry] {
+        self.entries
+    }
+
+    /// Pushes one result for each entry. `apply` receives the commands that the sessions let
+    /// through, one at a time, and its first error ends the batch.
+    pub(crate) fn apply<E>(
+        &mut self,
+        results: &mut Results<S>,
+        mut apply: impl FnMut(S::Command, &Context) -> Result<S::Reply, E>,
+    ) -> Result<(), E> {
+        results.reserve(self.entries.len());
+        for entry in self.entries {
+            results.push(self.sessions.apply(entry, |command| {
+                let context = Context::of(&entry.header());
+                let command = encoding::decode(command);
+                apply(command.unwrap_or_else(|error| undecodable::<S>(&context, &error)), &context)
+            })?);
+        }
+        Ok(())
+    }
+}
+
+/// Stops the member, because skipping the command would make its state differ (invariant 2).
+#[cold]
+fn undecodable<S: Replicated>(context: &Context, error: &dyn std::error::Error) -> ! {
+    panic!(
+        "cannot decode the command of entry {} as `{}`: {error}. A build with other commands has \
+         proposed it, so start this member with a build that knows the command; no data is lost. \
+         For a rolling upgrade, give new commands a higher `command_version` and raise \
+         `COMMAND_VERSION`, so that they are refused until all members know them",
+        context.index,
+        std::any::type_name::<S::Command>(),
+    )
+}
+
+impl<S: Replicated> Replica<S> {
+    pub(crate) fn new(storage: impl Storage<S> + 'static, sessions: SessionTable) -> Replica<S> {
+        Replica { storage: Box::new(storage), sessions }
+    }
+
+    /// The application's state machine.
+    #[must_use]
+    pub fn machine(&self) -> &S {
+        self.storage.machine()
+    }
+
+    /// The sessions, as of the last applied entry.
+    #[must_use]
+    pub fn sessions(&self) -> &SessionTable {
+        &self.sessions
+    }
+
+    /// The [`digest`](crate::digest) of the whole state, if it lies in memory and is `Serialize`.
+    #[must_use]
+    pub fn state_digest(&self) -> Option<u64> {
+        self.storage.state_digest()
+    }
+
+    /// Encodes a command as a handle does, for a [`SessionCommand`].
+    ///
+    /// # Errors
+    /// [`ProposeError::Unencodable`] if the command cannot be encoded and decoded again.
+    pub fn encode_command(command: &S::Command) -> Result<Bytes, ProposeError> {
+        let mut buffer = BytesMut::new();
+        encoding::encode_command(command, &mut buffer)?;
+        Ok(buffer.freeze())
+    }
+
+    /// Decodes what [`Replica::encode_command`] has written; `None` for other bytes.
+    #[must_use]
+    pub fn decode_command(bytes: &[u8]) -> Option<S::Command> {
+        encoding::decode(bytes).ok()
+    }
+}
+
+impl<S: Replicated> raw::StateMachine for Replica<S> {
+    type Reply = SessionReply<S::Reply>;
+
+    const COMMAND_VERSION: u16 = S::COMMAND_VERSION;
+    const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
+
+    fn placement(&self) -> Placement {
+        self.storage.placement()
+    }
+
+    fn apply(&mut self, commands: &[Entry], results: &mut Results<S>) {
+        self.storage.apply(Commands::new(commands, &mut self.sessions), results);
+    }
+
+    fn apply_batch(
+        &mut self,
+        commands: &[Entry],
+        results: &mut Results<S>,
+        finish: impl FnOnce(&mut Results<S>) -> BatchEnd,
+    ) {
+        let mut finish = Some(finish);
+        let mut finish_once =
+            |results: &mut Results<S>| finish.take().expect("a batch ends once")(results);
+        let commands = Commands::new(commands, &mut self.sessions);
+        self.storage.apply_batch(commands, results, &mut finish_once);
+    }
+
+    fn commits_each_batch(&self) -> bool {
+        self.storage.commits_each_batch()
+    }
+
+    /// The digests of the entries already cover the sessions.
+    fn checksum(&self, command_version: u16) -> Option<u64> {
+        self.storage.checksum(command_version)
+    }
+
+    fn recovered(&self) -> Option<Bytes> {
+        self.storage.recovered()
+    }
+
+    fn is_essential(&self, _version: u16, command: &[u8]) -> bool {
+        let is_essential =
+            |command: &[u8]| encoding::decode(command).is_ok_and(|it| S::is_essential(&it));
+        SessionCommand::decode(command).is_some_and(|command| command.is_essential(is_essential))
+    }
+
+    fn durable_index(&self) -> Index {
+        self.storage.durable_index()
+    }
+
+    fn snapshots(&self) -> SnapshotSupport {
+        self.storage.snapshots()
+    }
+
+    fn view(&self) -> View {
+        self.storage.view(&self.sessions)
+    }
+
+    fn load(&mut self, input: &mut dyn io::Read) -> Result<(), SnapshotError> {
+        self.sessions = self.storage.load(input)?;
+        Ok(())
+    }
+
+    /// Never resumes, because two views of an application's storage need have no bytes in common.
+    fn snapshot(&mut self, _: Option<&[u8]>) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
+        self.storage.snapshot()
+    }
+
+    fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
+        self.storage.stage()
+    }
+
+    fn installed(&mut self) {
+        self.sessions = self.storage.installed();
+    }
+}

@@ -1,0 +1,84 @@
+//! The limits that keep the table of sessions bounded.
+
+use std::time::Duration;
+
+use crate::machine::applied_state::mix;
+
+/// What a session counts towards [`SessionLimits::table_bytes_max`] without its replies: roughly
+/// its memory, including the indexes of the table.
+pub(super) const SESSION_BYTES: usize = 160;
+
+/// What a stored reply counts in addition to its own bytes: its pointer and its allocation.
+pub(super) const REPLY_BYTES: usize = 32;
+
+/// The limits of a state machine's sessions. They decide which commands are applied, so they must
+/// be the same on every member, for the whole life of the cluster.
+///
+/// ```
+/// use jangada::SessionLimits;
+/// use std::time::Duration;
+///
+/// const SESSION_LIMITS: SessionLimits =
+///     SessionLimits { timeout: Duration::from_secs(600), ..SessionLimits::DEFAULT };
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionLimits {
+    /// The most open sessions. Beyond that, the least recently used one ends. By default 65,536.
+    pub sessions_max: usize,
+    /// The most commands that a session has in flight, and so the most replies that are stored for
+    /// it. Further commands wait in the client. By default 512.
+    pub in_flight_max: usize,
+    /// The most bytes of one session's stored replies. A reply that does not fit is still returned,
+    /// but if it is lost on its way, the client gets
+    /// [`SessionError::ReplyLost`](crate::SessionError::ReplyLost). By default 1 MiB.
+    pub session_bytes_max: usize,
+    /// The most bytes of memory for all sessions, counting 160 for each session and 32 for each
+    /// reply besides its own. Beyond that, the least recently used sessions end. By default 64 MiB.
+    pub table_bytes_max: usize,
+    /// How long an unused session lasts, in cluster time. By default an hour. A leader whose clock
+    /// is that far ahead can end all sessions if it has seen no entry since its start.
+    pub timeout: Duration,
+}
+
+impl SessionLimits {
+    /// The default limits.
+    pub const DEFAULT: SessionLimits = SessionLimits {
+        // A session for each connection of a large service. Idle, they fill a sixth of the table.
+        sessions_max: 1 << 16,
+        // Enough for one client to fill the batches of a log.
+        in_flight_max: 512,
+        // Replies of 2 KiB with all commands in flight. A durable state machine writes this much
+        // for a session that a batch has changed.
+        session_bytes_max: 1 << 20,
+        // A snapshot copies the table while nothing is applied, so it must not be much larger.
+        table_bytes_max: 64 << 20,
+        // As in LogCabin. An hour is longer than any interruption that a client should outlive.
+        timeout: Duration::from_secs(3600),
+    };
+
+    /// Whether the table can hold one session of the largest size, and a row can encode it.
+    pub(super) fn has_room_for_one_session(&self) -> bool {
+        let replies =
+            self.in_flight_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
+        let largest = SESSION_BYTES as u128 + replies;
+        let is_positive = self.sessions_max > 0 && self.in_flight_max > 0 && self.timeout_ms() > 0;
+        is_positive && largest <= self.table_bytes_max as u128 && largest < u128::from(u32::MAX)
+    }
+
+    pub(super) fn timeout_ms(&self) -> u64 {
+        u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// A hash of the limits. It is stored with each session, so that a change is detected.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let counts =
+            [self.sessions_max, self.in_flight_max, self.session_bytes_max, self.table_bytes_max];
+        counts.into_iter().fold(self.timeout_ms(), |hash, count| mix(hash, count as u64))
+    }
+}
+
+impl Default for SessionLimits {
+    fn default() -> SessionLimits {
+        SessionLimits::DEFAULT
+    }
+}

@@ -1,0 +1,157 @@
+//! One open session with its stored replies, and its encoding as a row.
+//!
+//! All numbers are little-endian:
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 2 | version |
+//! | 8 | fingerprint of the limits |
+//! | 8 | cluster time of the last use, in milliseconds |
+//! | 8 | index of the last use |
+//! | 8 | the serial number up to which replies were dropped |
+//! | 4 | number of replies, which belong to the following serial numbers |
+//! | 4 + n | for each reply, its length and its bytes; the length is all ones if it was not kept |
+
+use std::collections::VecDeque;
+
+use bytes::BufMut;
+use jangada_raft::Index;
+
+use super::command::word;
+use super::error::SessionTableError;
+use super::limits::{REPLY_BYTES, SESSION_BYTES, SessionLimits};
+
+const VERSION: u16 = 1;
+
+/// The encoded size of a row without replies.
+const FIXED_BYTES: usize = 2 + 4 * 8 + 4;
+
+/// The length that marks a reply that was not kept.
+const NOT_KEPT: u32 = u32::MAX;
+
+/// The capacity that a session's queue of replies may keep however few it holds, so that a client
+/// with a few commands in flight causes no reallocation.
+const SPARE_REPLIES: usize = 8;
+
+/// The encoded reply to an applied command; `None` if it was too large to keep.
+pub(super) type Stored = Option<Box<[u8]>>;
+
+/// The last entry that used a session. Cluster time never decreases, so this sorts as the log does.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct LastUse {
+    pub(super) time_ms: u64,
+    pub(super) index: Index,
+}
+
+/// An open session.
+#[derive(Debug)]
+pub(super) struct Row {
+    pub(super) last_use: LastUse,
+    /// Whether the state machine's storage holds a version of this row.
+    pub(super) is_stored: bool,
+    /// The replies up to this serial number were dropped.
+    dropped_up_to: u64,
+    /// The replies to all later commands that were applied, in order.
+    replies: VecDeque<Stored>,
+    /// The bytes of the replies alone.
+    reply_bytes: usize,
+}
+
+impl Row {
+    pub(super) fn new(last_use: LastUse) -> Row {
+        let replies = VecDeque::new();
+        Row { last_use, is_stored: false, dropped_up_to: 0, replies, reply_bytes: 0 }
+    }
+
+    /// What the session counts towards [`SessionLimits::table_bytes_max`].
+    pub(super) fn bytes(&self) -> usize {
+        SESSION_BYTES + self.replies.len() * REPLY_BYTES + self.reply_bytes
+    }
+
+    /// The serial number of the only command that may be applied now.
+    pub(super) fn next_serial(&self) -> u64 {
+        self.dropped_up_to + self.replies.len() as u64 + 1
+    }
+
+    /// The reply to an applied command, unless it was dropped.
+    pub(super) fn reply(&self, serial: u64) -> Option<&Stored> {
+        self.replies.get(usize::try_from(serial.checked_sub(self.dropped_up_to + 1)?).ok()?)
+    }
+
+    /// Drops the replies up to `serial`.
+    pub(super) fn drop_replies(&mut self, serial: u64) {
+        while self.dropped_up_to < serial
+            && let Some(reply) = self.replies.pop_front()
+        {
+            self.dropped_up_to += 1;
+            self.reply_bytes -= reply.map_or(0, |bytes| bytes.len());
+        }
+        // The limits count replies, so a session must not keep the memory of an earlier burst.
+        if self.replies.capacity() > 4 * self.replies.len() + SPARE_REPLIES {
+            self.replies.shrink_to(2 * self.replies.len());
+        }
+    }
+
+    /// Records that the next command was applied, and keeps its reply if there is room.
+    pub(super) fn push(&mut self, reply: Stored, limits: &SessionLimits) {
+        // A client sends a command only once it has the reply that is this far behind.
+        self.drop_replies(self.next_serial().saturating_sub(limits.in_flight_max as u64));
+        let room = limits.session_bytes_max - self.reply_bytes;
+        let reply = reply.filter(|bytes| bytes.len() <= room);
+        self.reply_bytes += reply.as_ref().map_or(0, |bytes| bytes.len());
+        self.replies.push_back(reply);
+    }
+
+    pub(super) fn encode(&self, limits: &SessionLimits) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(FIXED_BYTES + 4 * self.replies.len() + self.reply_bytes);
+        bytes.put_u16_le(VERSION);
+        bytes.put_u64_le(limits.fingerprint());
+        bytes.put_u64_le(self.last_use.time_ms);
+        bytes.put_u64_le(self.last_use.index.0);
+        bytes.put_u64_le(self.dropped_up_to);
+        bytes.put_u32_le(self.replies.len() as u32);
+        for reply in &self.replies {
+            bytes.put_u32_le(reply.as_ref().map_or(NOT_KEPT, |reply| reply.len() as u32));
+            bytes.extend_from_slice(reply.as_deref().unwrap_or_default());
+        }
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8], limits: &SessionLimits) -> Result<Row, SessionTableError> {
+        let corrupted = SessionTableError::Corrupted;
+        let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(corrupted)?;
+        let version = u16::from_le_bytes(*version);
+        if version != VERSION {
+            return Err(SessionTableError::Version(version));
+        }
+        if word(&mut rest).ok_or(corrupted)? != limits.fingerprint() {
+            return Err(SessionTableError::ChangedLimits);
+        }
+        let is_within_limits = |row: &Row| {
+            row.replies.len() <= limits.in_flight_max && row.reply_bytes <= limits.session_bytes_max
+        };
+        Row::decode_fields(rest).filter(is_within_limits).ok_or(corrupted)
+    }
+
+    fn decode_fields(mut rest: &[u8]) -> Option<Row> {
+        let last_use = LastUse { time_ms: word(&mut rest)?, index: Index(word(&mut rest)?) };
+        // No session gets that far, and the serial numbers after it could overflow.
+        let dropped_up_to = word(&mut rest).filter(|serial| *serial < u64::MAX / 2)?;
+        let mut row = Row { is_stored: true, dropped_up_to, ..Row::new(last_use) };
+        for _ in 0..half_word(&mut rest)? {
+            let reply = match half_word(&mut rest)? {
+                NOT_KEPT => None,
+                length => Some(rest.split_off(..length as usize)?),
+            };
+            row.reply_bytes += reply.map_or(0, <[u8]>::len);
+            row.replies.push_back(reply.map(Box::from));
+        }
+        rest.is_empty().then_some(row)
+    }
+}
+
+fn half_word(rest: &mut &[u8]) -> Option<u32> {
+    let (half, after) = rest.split_first_chunk::<4>()?;
+    *rest = after;
+    Some(u32::from_le_bytes(*half))
+}

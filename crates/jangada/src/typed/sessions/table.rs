@@ -1,0 +1,331 @@
+//! The replicated side of sessions: which command is next, and the stored replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jangada_entry::Entry;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::command::{SessionCommand, SessionId};
+use super::error::SessionTableError;
+use super::limits::SessionLimits;
+use super::row::{LastUse, Row, Stored};
+use crate::machine::ApplyResult;
+use crate::machine::applied_state::mix;
+use crate::typed::digest::digest;
+use crate::typed::encoding;
+
+/// The result of a [`SessionCommand`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[must_use = "a refused command was not applied"]
+pub enum SessionReply<R> {
+    /// The session with this ID is open.
+    Opened(SessionId),
+    /// The state machine's reply, which may be a stored one.
+    Applied(R),
+    /// The session remains open.
+    KeptAlive,
+    /// The session is closed.
+    Closed,
+    /// This entry applied nothing.
+    Refused(SessionRefusal),
+}
+
+impl<R> SessionReply<R> {
+    pub(super) fn into_opened(self) -> SessionId {
+        let SessionReply::Opened(session) = self else { unreachable!("no session is refused") };
+        session
+    }
+
+    pub(super) fn into_applied(self) -> R {
+        let SessionReply::Applied(reply) = self else { unreachable!("a command has its reply") };
+        reply
+    }
+}
+
+/// Why an entry applied nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum SessionRefusal {
+    /// The session has expired, was closed, or never existed.
+    Unknown,
+    /// The command was applied before, and the client has acknowledged its reply.
+    Answered,
+    /// An earlier command of the session has not been applied.
+    Ahead,
+    /// The command was applied before, but its reply exceeded [`SessionLimits::session_bytes_max`].
+    NotKept,
+    /// The bytes are not a [`SessionCommand`].
+    Unreadable,
+}
+
+/// The open sessions of a state machine. It never exceeds its [`SessionLimits`].
+#[derive(Debug)]
+pub struct SessionTable {
+    limits: SessionLimits,
+    rows: BTreeMap<SessionId, Row>,
+    /// The sessions in the order of their last use, the least recently used one first.
+    by_use: BTreeSet<(LastUse, SessionId)>,
+    /// The sessions whose rows differ from those in storage. A session that ends before it was ever
+    /// stored leaves the set, so the set stays bounded even if nobody takes it.
+    changed: BTreeSet<SessionId>,
+    /// The sum of [`Row::bytes`].
+    bytes: usize,
+    /// A digest of the sessions that the present entry has ended; 0 if there are none.
+    ended: u64,
+}
+
+/// What to do with a command of a session.
+enum Verdict {
+    /// The command is the next one.
+    Apply,
+    /// The command was applied before, with this reply.
+    Repeated(Stored),
+    Refuse(SessionRefusal),
+}
+
+impl SessionTable {
+    /// A table without sessions. Fails if the limits leave no room for one.
+    pub(crate) fn new(limits: SessionLimits) -> Result<SessionTable, SessionTableError> {
+        if !limits.has_room_for_one_session() {
+            return Err(SessionTableError::InvalidLimits);
+        }
+        let (rows, by_use, changed) = Default::default();
+        Ok(SessionTable { limits, rows, by_use, changed, bytes: 0, ended: 0 })
+    }
+
+    /// Rebuilds a table from its [rows](SessionTable::rows), in any order. None counts as changed.
+    pub(crate) fn from_rows(
+        limits: SessionLimits,
+        rows: impl IntoIterator<Item = (u64, impl AsRef<[u8]>)>,
+    ) -> Result<SessionTable, SessionTableError> {
+        let mut table = SessionTable::new(limits)?;
+        for (key, bytes) in rows {
+            let session = SessionId(key);
+            let row = Row::decode(bytes.as_ref(), &limits)?;
+            if key == 0 || table.is_open(session) {
+                return Err(SessionTableError::Corrupted);
+            }
+            table.insert(session, row);
+            if table.is_over_limits() {
+                return Err(SessionTableError::Corrupted);
+            }
+        }
+        Ok(table)
+    }
+
+    /// How many sessions are open.
+    #[must_use]
+    pub fn open_sessions(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// What the sessions count towards [`SessionLimits::table_bytes_max`].
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether the session is open.
+    #[must_use]
+    pub fn is_open(&self, session: SessionId) -> bool {
+        self.rows.contains_key(&session)
+    }
+
+    /// Every session's ID, which is never 0, and its encoded row, in the order of the IDs.
+    pub(crate) fn rows(&self) -> Vec<(u64, Vec<u8>)> {
+        self.rows.iter().map(|(session, row)| (session.0, row.encode(&self.limits))).collect()
+    }
+
+    /// The rows that have changed since the last call, with `None` for a session that has ended.
+    pub(crate) fn take_changed(&mut self) -> Vec<(u64, Option<Vec<u8>>)> {
+        let changed = std::mem::take(&mut self.changed).into_iter().map(|session| {
+            let encoded = self.rows.get_mut(&session).map(|row| {
+                row.is_stored = true;
+                row.encode(&self.limits)
+            });
+            (session.0, encoded)
+        });
+        changed.collect()
+    }
+
+    /// Ends idle sessions, and carries out the entry's [`SessionCommand`]. `apply` receives the
+    /// application's encoded command, if that is to be applied.
+    ///
+    /// The digest covers the reply and every change of the table, so members whose tables differ
+    /// are detected. After an error of `apply`, the member must stop.
+    #[inline]
+    pub(crate) fn apply<R: Serialize + DeserializeOwned, E>(
+        &mut self,
+        entry: &Entry,
+        apply: impl FnOnce(&[u8]) -> Result<R, E>,
+    ) -> Result<ApplyResult<SessionReply<R>>, E> {
+        let header = entry.header();
+        let now = LastUse { time_ms: header.time_ms, index: header.log_id.index };
+        if !self.rows.is_empty() {
+            self.expire(now.time_ms);
+        }
+        let mut result = match SessionCommand::decode(entry.payload()) {
+            Some(SessionCommand::Plain(command)) => applied(apply(command)?),
+            Some(SessionCommand::Propose { session, serial, answered_up_to, command }) => {
+                let result = match self.judge(session, serial, answered_up_to, now) {
+                    Verdict::Apply => {
+                        let reply = apply(command)?;
+                        self.store(session, encode_reply(&reply));
+                        applied(reply)
+                    }
+                    Verdict::Repeated(stored) => repeated(stored),
+                    Verdict::Refuse(refusal) => refused(refusal),
+                };
+                ApplyResult { digest: mix(result.digest, mix(session.0, serial)), ..result }
+            }
+            Some(SessionCommand::Open) => {
+                let reply = SessionReply::Opened(self.open(now));
+                ApplyResult { reply, digest: self.limits.fingerprint() }
+            }
+            Some(SessionCommand::KeepAlive(session)) => match self.touch(session, now) {
+                Some(_) => ApplyResult { reply: SessionReply::KeptAlive, digest: session.0 },
+                None => refused(SessionRefusal::Unknown),
+            },
+            Some(SessionCommand::Close(session)) if self.is_open(session) => {
+                self.end(session);
+                ApplyResult { reply: SessionReply::Closed, digest: session.0 }
+            }
+            Some(SessionCommand::Close(_)) => refused(SessionRefusal::Unknown),
+            None => refused(SessionRefusal::Unreadable),
+        };
+        if self.ended != 0 {
+            result.digest = mix(result.digest, std::mem::take(&mut self.ended));
+        }
+        Ok(result)
+    }
+
+    /// Drops the replies that the client has acknowledged, and decides on the command `serial`
+    /// (invariant 1).
+    fn judge(
+        &mut self,
+        session: SessionId,
+        serial: u64,
+        answered_up_to: u64,
+        now: LastUse,
+    ) -> Verdict {
+        let Some(row) = self.touch(session, now) else {
+            return Verdict::Refuse(SessionRefusal::Unknown);
+        };
+        // A client with the wrong numbers may still need the replies that it acknowledges here.
+        if serial > row.next_serial() {
+            return Verdict::Refuse(SessionRefusal::Ahead);
+        }
+        let bytes_before = row.bytes();
+        row.drop_replies(answered_up_to);
+        let verdict = match row.reply(serial) {
+            Some(stored) => Verdict::Repeated(stored.clone()),
+            None if serial < row.next_serial() => Verdict::Refuse(SessionRefusal::Answered),
+            None => Verdict::Apply,
+        };
+        let freed = bytes_before - row.bytes();
+        self.bytes -= freed;
+        verdict
+    }
+
+    /// Stores the reply to a session's next command.
+    fn store(&mut self, session: SessionId, reply: Stored) {
+        let row = self.rows.get_mut(&session).expect("the session of an applied command is open");
+        self.bytes -= row.bytes();
+        row.push(reply, &self.limits);
+        self.bytes += row.bytes();
+        self.evict_to_fit();
+    }
+
+    fn open(&mut self, now: LastUse) -> SessionId {
+        let session = SessionId(now.index.0);
+        self.insert(session, Row::new(now));
+        self.changed.insert(session);
+        self.evict_to_fit();
+        session
+    }
+
+    fn insert(&mut self, session: SessionId, row: Row) {
+        self.bytes += row.bytes();
+        self.by_use.insert((row.last_use, session));
+        let before = self.rows.insert(session, row);
+        assert!(before.is_none(), "an entry opens one session");
+    }
+
+    /// Records a use of a session, if it is open.
+    fn touch(&mut self, session: SessionId, now: LastUse) -> Option<&mut Row> {
+        let row = self.rows.get_mut(&session)?;
+        self.by_use.remove(&(row.last_use, session));
+        self.by_use.insert((now, session));
+        self.changed.insert(session);
+        row.last_use = now;
+        Some(row)
+    }
+
+    /// Ends the sessions that have been idle for too long at this cluster time.
+    fn expire(&mut self, now_ms: u64) {
+        while let Some(&(last_use, session)) = self.by_use.first()
+            && now_ms.saturating_sub(last_use.time_ms) >= self.limits.timeout_ms()
+        {
+            self.end(session);
+        }
+    }
+
+    fn is_over_limits(&self) -> bool {
+        self.rows.len() > self.limits.sessions_max || self.bytes > self.limits.table_bytes_max
+    }
+
+    /// Ends the least recently used sessions until the table is within its limits. The most
+    /// recently used one always remains, since it fits alone.
+    fn evict_to_fit(&mut self) {
+        while self.is_over_limits() {
+            let (_, session) = *self.by_use.first().expect("a full table has a session");
+            self.end(session);
+        }
+    }
+
+    fn end(&mut self, session: SessionId) {
+        let row = self.rows.remove(&session).expect("only an open session ends");
+        let was_listed = self.by_use.remove(&(row.last_use, session));
+        assert!(was_listed, "every session is listed by its last use");
+        self.bytes -= row.bytes();
+        self.ended = mix(self.ended, session.0);
+        if row.is_stored {
+            self.changed.insert(session);
+        } else {
+            self.changed.remove(&session);
+        }
+    }
+}
+
+/// A reply that cannot be encoded is treated like one that is too large: it is not kept.
+fn encode_reply(reply: &impl Serialize) -> Stored {
+    let mut bytes = Vec::new();
+    encoding::write(reply, &mut bytes).ok()?;
+    Some(bytes.into())
+}
+
+/// The digest comes from the reply and not from its encoding, in which the order of a hash map
+/// differs between members.
+#[inline]
+fn applied<R: Serialize>(reply: R) -> ApplyResult<SessionReply<R>> {
+    ApplyResult { digest: digest(&reply), reply: SessionReply::Applied(reply) }
+}
+
+/// The reply's digest went into the running hash when the command was applied. It is left out here,
+/// because a member with another build may decode the stored reply differently, or not at all.
+fn repeated<R: DeserializeOwned>(stored: Stored) -> ApplyResult<SessionReply<R>> {
+    let Some(bytes) = stored else { return refused(SessionRefusal::NotKept) };
+    let reply = match encoding::decode(&bytes) {
+        Ok(reply) => SessionReply::Applied(reply),
+        Err(_) => SessionReply::Refused(SessionRefusal::NotKept),
+    };
+    ApplyResult { reply, digest: u64::MAX }
+}
+
+fn refused<R>(refusal: SessionRefusal) -> ApplyResult<SessionReply<R>> {
+    ApplyResult { reply: SessionReply::Refused(refusal), digest: refusal as u64 }
+}
+
+#[cfg(test)]
+#[path = "table_tests.rs"]
+mod tests;

@@ -1,0 +1,62 @@
+//! What a member tells an application about itself.
+
+use std::time::Duration;
+
+use jangada_raft::{Index, NodeId, RoleKind, Term};
+
+use crate::handle::queries::ReadContext;
+use crate::member;
+
+/// The state of one member, after its last step. [`Handle::raw`](crate::Handle::raw) has more.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// The member's current term.
+    pub term: Term,
+    /// That term's leader, if this member knows it.
+    pub leader: Option<NodeId>,
+    /// Whether that is this member. It may have been deposed without knowing it.
+    pub is_leader: bool,
+    /// The time since this member last heard from a leader. On a leader: since a quorum last
+    /// responded. `None` before any leader is known.
+    pub leader_contact_age: Option<Duration>,
+    /// The last entry of its log, which may not be committed.
+    pub last: Index,
+    /// The highest index that it knows to be committed.
+    pub commit: Index,
+    /// The last entry that it has applied.
+    pub applied: Index,
+    /// The last entry that it has purged from its log.
+    pub purged: Index,
+    /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that all members
+    /// support.
+    pub command_version: u16,
+    /// How many snapshots it has sent since it started.
+    pub snapshots_sent: u64,
+    /// How many snapshots it has installed since it started.
+    pub snapshots_installed: u64,
+    /// Whether it serves nothing, because its state differs from the majority's.
+    pub is_quarantined: bool,
+    /// Whether the disk of its log is short of space.
+    pub is_disk_full: bool,
+}
+
+impl Status {
+    pub(crate) fn of(status: &member::Status) -> Status {
+        Status {
+            term: status.soft_state.term,
+            leader: status.soft_state.leader,
+            is_leader: status.soft_state.role == RoleKind::Leader,
+            leader_contact_age: ReadContext::of(status).leader_contact_age,
+            last: status.last,
+            commit: status.commit,
+            applied: status.applied_state.applied.index,
+            purged: status.last_purged.index,
+            command_version: status.applied_state.versions().commands,
+            snapshots_sent: status.snapshots_sent,
+            snapshots_installed: status.snapshots_installed,
+            is_quarantined: status.quarantine.is_some(),
+            is_disk_full: status.log_full,
+        }
+    }
+}
