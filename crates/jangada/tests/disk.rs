@@ -154,7 +154,7 @@ fn a_member_with_a_stalled_disk_does_not_campaign() {
 }
 
 fn no_quorum(quorum_is_full: bool) -> Event {
-    Event::SpaceReported(SpaceReport { machine_is_full: false, quorum_is_full })
+    Event::SpaceReported(SpaceReport { quorum_is_full, ..SpaceReport::default() })
 }
 
 #[test]

@@ -94,8 +94,10 @@ fn a_preferred_member_that_lags_is_passed_over() {
 
 #[test]
 fn a_preferred_member_that_lacks_space_or_is_stopping_does_not_get_leadership() {
-    let full = SpaceReport { machine_is_full: true, quorum_is_full: false };
-    for event in [Event::SpaceReported(full), Event::LeaveLeadership] {
+    let disk = SpaceReport { machine_is_full: true, ..SpaceReport::default() };
+    let memory = SpaceReport { memory_is_full: true, ..SpaceReport::default() };
+    let full = [disk, memory].map(Event::SpaceReported);
+    for event in full.into_iter().chain([Event::LeaveLeadership]) {
         let (mut cluster, [first, _, preferred]) = with_priorities([0, 0, 1]);
         cluster.push(preferred, event);
         cluster.pass(20 * TIMEOUT_US);

@@ -81,8 +81,8 @@ pub enum BackupError {
 type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;
 
 impl<M: StateMachine> Handle<M> {
-    /// Writes a backup for [`restore`](crate::raw::restore), on any member, sessions included. It needs
-    /// a quorum, and holds every command acknowledged before this call, unless a custom
+    /// Writes a backup for [`restore`](crate::raw::restore), on any member, sessions included. It
+    /// needs a quorum, and holds every command acknowledged before this call, unless a custom
     /// [`StateMachine::snapshot`] returns an older state.
     ///
     /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,

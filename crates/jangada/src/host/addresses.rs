@@ -172,8 +172,9 @@ impl OwnAddresses {
             advertised = self.advertised.join(","),
             listed = self.listed.join(","),
             "the member list has other addresses for this member and takes precedence over its \
-             flags; if they are wrong, such as those of a clone, correct them (jangada member \
-             update); otherwise start it with the listed addresses"
+             configuration; if they are wrong, such as those of a clone, correct them with \
+             `update_member` (in the server, jangada member update); otherwise start it with the \
+             listed addresses"
         );
     }
 

@@ -42,7 +42,7 @@ impl View {
     ///
     /// `write` must return the errors of that writer: the member then tries again with a new view
     /// if its disk was full. Any other error, and a panic, stop the member, because it could never
-    /// purge its log again.
+    /// purge its log again. Only the view of a durable state machine is retried after any error.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> View {
         View(Box::new(write))
     }

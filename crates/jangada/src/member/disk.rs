@@ -143,6 +143,10 @@ impl<M: StateMachine> Member<M> {
         self.disk.is_full || self.disk.report.machine_is_full
     }
 
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.disk.report.memory_is_full
+    }
+
     /// Gives up on forwarded commands early, because a full follower may never apply them.
     pub(super) fn mark_in_doubt_if_full(&mut self) {
         if self.lacks_space() && !self.leads() {

@@ -157,8 +157,12 @@ pub enum Event {
 /// What the application knows about disk space. The member observes the log's disk itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct SpaceReport {
-    /// The state machine lacks disk space or memory, so this member avoids leading.
+    /// The state machine lacks disk space and may not apply further entries, so this member avoids
+    /// leading.
     pub machine_is_full: bool,
+    /// The state machine has reached the limit of its memory, but goes on applying entries. This
+    /// member then claims no leadership by its [priority](crate::raw::Options::priority).
+    pub memory_is_full: bool,
     /// No quorum has space, so the leader accepts only
     /// [essential](crate::raw::StateMachine::is_essential) commands. The remaining space then serves
     /// commands that free some.
@@ -337,17 +341,15 @@ pub enum StopReason {
         "member {0} was removed from the cluster and has stopped; if another member was forced \
          into a new cluster, KEEP this data directory until you have chosen one history, since it \
          may hold writes that the forced member lacks; otherwise, to bring this host back, empty \
-         its data directory, add it as a new member (jangada member add) and start it with the \
-         initial cluster state \"existing\""
+         its data directory, add it as a new member, under a new ID, and let it join the cluster"
     )]
     Removed(NodeId),
     /// Its data directory has been replaced.
     #[error(
         "member {id} lost its data directory: member {witness} knows it by another incarnation \
          ID, and what it voted and acknowledged then is gone, so it must not come back as the \
-         same member; remove it (jangada member remove {id}), add it as a new member (jangada \
-         member add) and start it with an empty data directory and the initial cluster state \
-         \"existing\""
+         same member; remove member {id}, add this host as a new member, under a new ID, and let \
+         it join the cluster with an empty data directory"
     )]
     Wiped {
         /// This member.
@@ -360,8 +362,8 @@ pub enum StopReason {
         "member {id} runs on a clone of its data directory and has stopped: member {witness} has \
          met another process of it that runs at the same time; keep this directory until the \
          cluster is healthy without it, and check that the member list has the addresses of the \
-         other process; if that is gone too, replace the member (jangada member remove {id}), or, \
-         without a majority, start one member with --force-new-cluster"
+         other process; if that is gone too, remove member {id} and add a new one, or, without a \
+         majority, force a new cluster on one member"
     )]
     ClonedDirectory {
         /// This member.
@@ -417,11 +419,12 @@ pub enum ProposeError {
     /// The command is larger than an entry may be.
     #[error("the command is larger than an entry may be; it was not applied")]
     TooLarge,
-    /// The command's `Serialize` has failed, or its `Deserialize` rejects what that has written. No
-    /// member could have applied it. Serde's reason is logged at the level `debug`.
+    /// The command's `Serialize` has failed, its `Deserialize` rejects what that has written, or it
+    /// is nested more than 256 levels deep. Serde's reason is logged at the level `debug`.
     #[error(
         "the command cannot be encoded and decoded again; it was not applied, make the \
-         `Serialize` and `Deserialize` of its type agree (serde's reason is in the debug log)"
+         `Serialize` and `Deserialize` of its type agree, and nest at most 256 levels (serde's \
+         reason is in the debug log)"
     )]
     Unencodable,
     /// Not every member supports the command's version.

@@ -175,6 +175,12 @@ impl<M: StateMachine> Member<M> {
             && !self.claims.is_backed_off(from, now_us)
             && self.may_yield()
         {
+            tracing::info!(
+                to = %from,
+                priority,
+                own_priority = self.options.priority,
+                "transferring leadership to a member with a higher priority"
+            );
             self.claims.target = Some(from);
             self.input(Input::TransferLeadership { to: Some(from) });
         }
@@ -188,6 +194,11 @@ impl<M: StateMachine> Member<M> {
     /// Backs off from the claimant, if the aborted transfer was to one.
     pub(super) fn claimed_transfer_aborted(&mut self) {
         if let Some(target) = self.claims.target.take() {
+            tracing::warn!(
+                member = %target,
+                "the member with a higher priority has not taken leadership; it is passed over for \
+                 a while"
+            );
             self.back_off(target);
         }
     }
@@ -212,6 +223,7 @@ impl<M: StateMachine> Member<M> {
             && self.raft.recovering().is_none()
             && !self.is_repairing()
             && !self.lacks_space()
+            && !self.lacks_memory()
             && !self.applier.is_write_stalled()
             && !self.claims.is_leaving
     }

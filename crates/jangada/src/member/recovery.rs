@@ -64,9 +64,9 @@ impl std::fmt::Display for RecoveryReport {
                 "this member cannot recover, because the others elect no leader without its vote; \
                  start the members that are down; if that leaves no majority of members that are \
                  not recovering, stop all members, keep every data directory, and start one with \
-                 --force-new-cluster: choose the member whose last entry has the highest term, and \
-                 then the highest index, even if it is recovering; writes that only the others \
-                 hold are then lost"
+                 `force_new_cluster` (in the server, --force-new-cluster): choose the member whose \
+                 last entry has the highest term, and then the highest index, even if it is \
+                 recovering; writes that only the others hold are then lost"
             }
             RecoveryReport::Recovered => "this member has recovered, and votes again",
         })

@@ -151,9 +151,20 @@ impl<M: StateMachine> Member<M> {
     ///
     /// # Errors
     /// If the two do not match, or an option is invalid.
-    pub fn new(now: Now, start: MemberStart, mut machine: M) -> Result<Member<M>, StartError> {
+    pub fn new(now: Now, start: MemberStart, machine: M) -> Result<Member<M>, StartError> {
+        Member::with_state(now, start, machine, false)
+    }
+
+    /// As [`Member::new`]. `is_loaded` says that the state machine holds the saved state already,
+    /// as it does after a restore. Loading that again would need memory for two copies.
+    pub(crate) fn with_state(
+        now: Now,
+        start: MemberStart,
+        mut machine: M,
+        is_loaded: bool,
+    ) -> Result<Member<M>, StartError> {
         let options = start.options.checked()?;
-        let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref())?;
+        let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref(), is_loaded)?;
         let applied = applied_state.applied.index;
         let needed = check(&start, &applied_state, machine.snapshots())?;
         let metadata = MemberMetadata::decode(&start.metadata)?;
@@ -226,13 +237,16 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
-/// Loads the saved state if there is one, and returns the applied state to start from.
+/// Loads the saved state if that is still needed, and returns the applied state to start from.
 fn recovered<M: StateMachine>(
     machine: &mut M,
     saved: Option<&SavedState>,
+    is_loaded: bool,
 ) -> Result<(AppliedState, SnapshotSaver), StartError> {
     if let (SnapshotSupport::Whole, Some(saved)) = (machine.snapshots(), saved) {
-        saved.read_with(|input| machine.load(input)).map_err(StartError::Saved)?;
+        if !is_loaded {
+            saved.read_with(|input| machine.load(input)).map_err(StartError::Saved)?;
+        }
         let saver = SnapshotSaver::new(saved.clone());
         return Ok((AppliedState::decode(&saved.record)?, saver));
     }

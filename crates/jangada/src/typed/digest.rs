@@ -22,7 +22,8 @@ use serde::ser::{self, Serialize, Serializer};
 /// - The names of types, the order in which fields and variants are declared, and the widths of
 ///   numbers. The names of fields and variants do count.
 /// - Fields that are `None`. A new build may thus add an optional field to a reply, as long as it
-///   leaves the field empty for the commands that old builds apply, too.
+///   leaves the field empty for the commands that old builds apply, too, and
+///   [skips it](crate::StateMachine#encoding) while it is empty.
 ///
 /// All values whose `Serialize` fails have the same digest.
 ///

@@ -8,15 +8,21 @@
 use std::io::{self, Read, Write};
 
 use bytes::{BufMut, BytesMut};
+use rmp_serde::Deserializer;
 use rmp_serde::decode::Error as ReadError;
 use rmp_serde::encode::Error as WriteError;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 
 use crate::member::ProposeError;
 
 /// Room for a typical command behind its header, so that encoding it allocates once.
 pub(crate) const COMMAND_BYTES_TYPICAL: usize = 128;
+
+/// The deepest nesting of a command. Decoding is recursive, and a command that fits the stack of
+/// the proposing thread could overflow that of every member, again after each restart. This is
+/// twice what `serde_json` accepts, and fits the 2 MiB of a thread even without optimisation.
+const COMMAND_DEPTH_MAX: usize = 256;
 
 /// Appends the encoded value to `buffer`. It fails only if the value's `Serialize` does.
 #[inline]
@@ -41,7 +47,19 @@ pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
 ) -> Result<(), ProposeError> {
     let start = buffer.len();
     encode(command, buffer).map_err(|error| unencodable::<C>(&error))?;
-    decode::<C>(&buffer[start..]).map(drop).map_err(|error| unencodable::<C>(&error))
+    let bytes = &buffer[start..];
+    // Each level takes at least a byte, so a short command cannot be too deep.
+    if bytes.len() > COMMAND_DEPTH_MAX {
+        check_depth(bytes).map_err(|error| unencodable::<C>(&error))?;
+    }
+    decode::<C>(bytes).map(drop).map_err(|error| unencodable::<C>(&error))
+}
+
+/// Walks the bytes without their type, because the decoder does not count the levels of an enum.
+fn check_depth(bytes: &[u8]) -> Result<(), ReadError> {
+    let mut decoder = Deserializer::from_read_ref(bytes);
+    decoder.set_max_depth(COMMAND_DEPTH_MAX + 1); // the first depth that it refuses
+    IgnoredAny::deserialize(&mut decoder).map(|IgnoredAny| ())
 }
 
 /// Serde's reason may quote a part of the command, so it is logged only on request.
@@ -62,8 +80,13 @@ pub(crate) fn write(value: &impl Serialize, output: &mut impl Write) -> io::Resu
 }
 
 /// Reads the one value that a stream holds. The stream should be buffered.
+///
+/// The encoder writes any depth, and the log is purged once a state is written. So the decoder must
+/// not refuse that state at its default limit of 1,024 levels.
 pub(crate) fn read_to_end<T: DeserializeOwned>(mut input: impl Read) -> io::Result<T> {
-    let value = rmp_serde::from_read(&mut input).map_err(|error| match error {
+    let mut decoder = Deserializer::new(&mut input);
+    decoder.set_max_depth(usize::MAX);
+    let value = T::deserialize(&mut decoder).map_err(|error| match error {
         ReadError::InvalidMarkerRead(error) | ReadError::InvalidDataRead(error) => error,
         other => io::Error::new(io::ErrorKind::InvalidData, other),
     })?;
@@ -75,8 +98,6 @@ pub(crate) fn read_to_end<T: DeserializeOwned>(mut input: impl Read) -> io::Resu
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-
     use super::*;
 
     #[derive(Serialize, Deserialize, PartialEq, Debug)]
@@ -129,6 +150,33 @@ mod tests {
         assert_eq!(read_to_end::<Command>(&bytes[..]).unwrap(), add());
         assert!((0..bytes.len()).all(|end| read_to_end::<Command>(&bytes[..end]).is_err()));
         assert!(read_to_end::<Command>(&[&bytes[..], b"x"].concat()[..]).is_err());
+    }
+
+    #[test]
+    fn a_command_that_is_nested_too_deeply_is_refused() {
+        #[derive(Serialize, Deserialize)]
+        enum Condition {
+            True,
+            Not(Box<Condition>),
+        }
+        let propose = |depth: usize| {
+            let command = (0..depth).fold(Condition::True, |it, _| Condition::Not(Box::new(it)));
+            encode_command(&command, &mut BytesMut::new())
+        };
+        assert_eq!(propose(COMMAND_DEPTH_MAX), Ok(()));
+        assert_eq!(propose(COMMAND_DEPTH_MAX + 1), Err(ProposeError::Unencodable));
+    }
+
+    #[test]
+    fn a_deeply_nested_state_is_read_again() {
+        #[derive(Serialize, Deserialize)]
+        struct Tree(Vec<Tree>);
+        let write_and_read = || {
+            let bytes = encoded(&(0..1500).fold(Tree(Vec::new()), |tree, _| Tree(vec![tree])));
+            assert_eq!(encoded(&read_to_end::<Tree>(&bytes[..]).unwrap()), bytes);
+        };
+        let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(write_and_read);
+        thread.unwrap().join().unwrap();
     }
 
     #[test]

@@ -11,6 +11,10 @@ use crate::typed::replica::{IntoReplica, Replica};
 
 /// A cluster within this process, with its logs in memory, for tests and first steps. Dropping it,
 /// or stopping one member ([`Handle::stop`]), stops all members.
+///
+/// If the state machine runs [inline](crate::StateMachine::PLACEMENT), a lone client runs the
+/// members itself, within its call to propose or read. Hold no lock there that the state machine, a
+/// query or a waker takes.
 pub struct LocalCluster<S: Replicated> {
     handles: Vec<Handle<S>>,
     _members: local::LocalCluster<Replica<S>>,

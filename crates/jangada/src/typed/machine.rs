@@ -40,6 +40,14 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 ///   enum where that difference matters.
 /// - Serde encodes a `Vec<u8>` number by number. For large values, `serde_bytes` or `bytes::Bytes`
 ///   is smaller and faster.
+/// - Serde is recursive. A command with more than 256 levels of collections, structs and variants
+///   is refused as [`Unencodable`](crate::ProposeError::Unencodable). A state must fit the stack
+///   of the thread that loads it, so if clients decide how deep a tree grows, limit that in `apply`
+///   or keep the nodes in a flat map.
+/// - The size of a stored reply decides when sessions are evicted, so it must be the same in every
+///   build. Give a new field of a reply the type `Option` and
+///   `#[serde(skip_serializing_if = "Option::is_none")]`, and fill it only for commands of a new
+///   [version](StateMachine::COMMAND_VERSION).
 pub trait StateMachine: Snapshot + Send + 'static {
     /// What clients propose. Each member applies its own decoded copy, even the proposing one.
     type Command: Serialize + DeserializeOwned + Send + 'static;

@@ -39,7 +39,10 @@ impl<S: Replicated> Node<S> {
     ///
     /// # Cancel safety
     /// Dropping the future ends the start. One that waits to be added holds neither the directory
-    /// nor the address. One that is recovering its log finishes that in the background first.
+    /// nor the address. One that is opening its state machine or recovering its log finishes that
+    /// in the background first, and keeps the directory locked for so long. Another start then
+    /// fails with [`NodeError::Log`], which names this process as the owner. To start again at
+    /// once, await the first start and [stop](Node::stop) its node, instead of dropping it.
     pub fn start(
         config: Config,
         machine: impl IntoReplica<Machine = S>,
@@ -65,7 +68,8 @@ impl<S: Replicated> Node<S> {
     /// [`NodeError::Restore`], or as [`Node::start`].
     ///
     /// # Cancel safety
-    /// Dropping the future restores nothing if the backup has not been read to its end.
+    /// Dropping the future restores nothing if the backup has not been read to its end. The
+    /// directory is released in the background, as after a dropped [start](Node::start).
     pub fn restore(
         config: Config,
         backup: impl Read + Send + 'static,

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use jangada::raw::{BatchEnd, SnapshotError, SnapshotReader, StateMachine, restore};
 use jangada::replica::{Replica, Step};
-use jangada::{Durable, DurableStateMachine, Index, IntoReplica, Node, NodeExit, NodeId};
+use jangada::{Durable, DurableStateMachine, Index, IntoReplica, Node, NodeExit, NodeId, Session};
 
 use crate::backups::backup;
 use crate::machines::{
@@ -49,6 +49,8 @@ fn check_snapshots<M: Summing>() {
     let mut nodes = cluster.start_all::<M>();
     for loses_state in [false, true] {
         drop(nodes.pop());
+        let missed = session(&nodes[0]);
+        let reply = missed.propose("missed".into()).wait().expect("the session lasts");
         purge(&nodes);
         if loses_state {
             std::fs::remove_dir_all(cluster.state_directory(3)).expect("a sound disk");
@@ -56,6 +58,13 @@ fn check_snapshots<M: Summing>() {
         nodes.push(cluster.start(3));
         assert_eq!(sum(&nodes[2]), sum(&nodes[0]));
         assert!(nodes[2].handle().status().snapshots_installed > 0);
+
+        // The member answers from its own sessions, and only the snapshot has brought this one.
+        let before = sum(&nodes[2]);
+        let resumed = Session::resume([nodes[2].handle().clone()], missed.id(), 1).wait();
+        let resumed = resumed.expect("the snapshot has the session");
+        assert_eq!(resumed.propose("missed".into()).wait(), Ok(reply), "it is the stored reply");
+        assert_eq!(sum(&nodes[2]), before);
     }
     let expected = session(&nodes[2]).propose("after the snapshot".into()).wait();
     drop(nodes);

@@ -205,6 +205,38 @@ fn restore_starts_a_new_cluster_from_a_backup_and_only_in_an_empty_directory() {
     assert!(matches!(restore(), Err(NodeError::Restore(RestoreError::NotEmpty))));
 }
 
+/// Counts how often it has loaded a state.
+struct Loads(u64);
+
+impl StateMachine for Loads {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): (), _: &Context) {}
+}
+
+impl jangada::Snapshot for Loads {
+    fn view(&self) -> jangada::View {
+        jangada::View::new(|_| Ok(()))
+    }
+
+    fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+        self.0 += 1;
+        Ok(())
+    }
+}
+
+#[test]
+fn a_restore_loads_the_state_only_once() {
+    let (old, new) = (Cluster::of(1), Cluster::of(1));
+    let node = Node::start(old.config(1), Loads(0)).wait().unwrap();
+    node.handle().session().wait().unwrap().propose(()).wait().unwrap();
+    let path = old.folder.path().join("backup");
+    node.handle().backup(File::create(&path).unwrap()).wait().unwrap();
+    let node = Node::restore(new.config(1), File::open(&path).unwrap(), Loads(0)).wait().unwrap();
+    assert_eq!(node.handle().read(|loads| loads.0).wait(), Ok(1));
+}
+
 #[test]
 fn a_member_joins_by_snapshot_and_all_restart_with_their_first_configurations() {
     let cluster = Cluster::of(1);

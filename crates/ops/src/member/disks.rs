@@ -202,10 +202,11 @@ impl Disks {
             self.is_cut_off.store(false, Ordering::Relaxed);
             self.leader_applied = None;
         }
-        // That flag says that the member may never apply an entry, which is not true of full
-        // memory.
-        let machine_is_full = observed.is_engine_full;
-        let mut space = SpaceReport { machine_is_full, quorum_is_full: false };
+        let mut space = SpaceReport {
+            machine_is_full: observed.is_engine_full,
+            memory_is_full: is_memory_full,
+            quorum_is_full: false,
+        };
         if observed.leads {
             self.is_cut_off.store(false, Ordering::Relaxed);
             self.reported(now, observed.own, DiskReport { shortage });

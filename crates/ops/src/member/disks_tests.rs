@@ -148,6 +148,7 @@ fn a_follower_that_is_short_of_memory_keeps_serving_while_it_lags() {
     let mut follower = Disks::default();
     let actions = follower.step(seconds(0), &short_of_memory(&three, false));
     assert_eq!((actions.report, actions.changed), (Some(MEMORY_FULL), None));
+    assert_eq!(actions.space, Some(SpaceReport { memory_is_full: true, ..SpaceReport::default() }));
     for applied in [10, 20] {
         follower.responded(MEMORY_FULL, &DiskResponse { applied, full: vec![1] }, 5);
     }

@@ -30,7 +30,7 @@ use std::time::Duration;
 use jangada::driver::runtime::{LogStatus, StateRecord};
 use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
-use jangada::raw::Options;
+use jangada::raw::{Options, StartError};
 use jangada::wal::{FileDisk, Identity, OpenError};
 use jangada::{NodeError, StopReason};
 use jangada_etcd::errors::ApiError;
@@ -66,7 +66,7 @@ pub enum RunError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     /// The library could not open or run the member.
-    #[error(transparent)]
+    #[error("{}", with_commands(.0))]
     Node(#[from] NodeError),
     /// The member cannot join the cluster.
     #[error(transparent)]
@@ -74,6 +74,25 @@ pub enum RunError {
     /// The operating system refused a resource.
     #[error("the operating system refused a resource: {0}")]
     System(#[from] std::io::Error),
+}
+
+/// The text of an error of the library. Its advice must suit any application, so this adds the
+/// server's commands and flags that carry it out.
+fn with_commands(error: &NodeError) -> String {
+    const ADD: &str = "jangada member add, then start it with --initial-cluster-state existing";
+    match error {
+        NodeError::Ended(StopReason::Removed(_)) | NodeError::Start(StartError::Removed(_)) => {
+            format!("{error} ({ADD})")
+        }
+        NodeError::Ended(StopReason::Wiped { id, .. }) => {
+            format!("{error} (jangada member remove {id}, then {ADD})")
+        }
+        NodeError::Ended(StopReason::ClonedDirectory { id, .. }) => format!(
+            "{error} (to remove it: jangada member remove {id}; to force a new cluster: start one \
+             member with --force-new-cluster)"
+        ),
+        _ => error.to_string(),
+    }
 }
 
 /// Runs a member until SIGTERM, SIGINT or its removal from the cluster.

@@ -257,9 +257,9 @@ fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
             tracing::info!("stopped");
             Ok(())
         }
-        Err(NodeError::Ended(removed @ StopReason::Removed(_))) => {
+        Err(removed @ NodeError::Ended(StopReason::Removed(_))) => {
             tracing::warn!("the member has been permanently removed from the cluster");
-            eprintln!("jangada: {removed}");
+            eprintln!("jangada: {}", RunError::Node(removed));
             Ok(())
         }
         Err(error) => Err(error.into()),

@@ -40,7 +40,7 @@ pub enum NodeError {
     /// The log belongs to another member or cluster.
     #[error(
         "the log in {} belongs to member {:x} of cluster {:x}, group {}, but this is member {:x} \
-         of cluster {:x}, group {}; start it with the flags it was created with, or give this \
+         of cluster {:x}, group {}; start it with the settings it was created with, or give this \
          member an empty data directory",
         directory.display(),
         found.member,

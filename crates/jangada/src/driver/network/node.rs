@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::error::NodeError;
 use super::metrics::{Metrics, NodeMetrics};
-use super::open::{Opened, lock_directory, open};
+use super::open::{Opened, lock_directory, open, open_with_state};
 use super::restore::restore_into;
 use crate::handle::Handle;
 use crate::handle::operation::Operation;
@@ -92,7 +92,8 @@ impl<M: StateMachine> Node<M> {
     /// See [`NodeError`].
     ///
     /// # Cancel safety
-    /// Dropping the future stops the member, which then closes its files in the background.
+    /// Dropping the future stops the member, which then closes its files in the background. Until
+    /// it has, another start in its directory fails with [`NodeError::Log`] at the lock.
     pub fn start(config: Config, machine: M) -> Operation<Result<Node<M>, NodeError>> {
         Node::launch(move |_| open(config, machine))
     }
@@ -202,7 +203,7 @@ pub(crate) fn open_restored<M: StateMachine>(
     let backup = Cancellable { input: backup, is_cancelled };
     let summary = restore_into(backup, &mut config, &mut machine).map_err(NodeError::Restore)?;
     tracing::info!(bytes = summary.bytes, index = summary.applied.index.0, "restored a backup");
-    open(config, machine)
+    open_with_state(config, machine, true)
 }
 
 /// A reader that fails once its start is cancelled.

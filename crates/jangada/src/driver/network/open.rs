@@ -87,7 +87,16 @@ impl<M: StateMachine> Opened<M> {
 ///
 /// # Errors
 /// See [`NodeError`]. Nothing on disk changes if the log belongs to another member.
-pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>, NodeError> {
+pub fn open<M: StateMachine>(config: Config, machine: M) -> Result<Opened<M>, NodeError> {
+    open_with_state(config, machine, false)
+}
+
+/// As [`open`]. `is_loaded` says that the state machine holds the saved state already.
+pub(super) fn open_with_state<M: StateMachine>(
+    mut config: Config,
+    machine: M,
+    is_loaded: bool,
+) -> Result<Opened<M>, NodeError> {
     if !config.members.iter().any(|member| member.id == config.id) {
         return Err(NodeError::NotAMember(config.id));
     }
@@ -120,7 +129,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     let clock = Clock::start();
     let boots = count_boot(&config, &record, &clock, boots_min)?;
     let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
-    let member = Member::new(clock.now(), start, machine)?;
+    let member = Member::with_state(clock.now(), start, machine, is_loaded)?;
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
         log_quarantine(quarantine);
     }

@@ -63,8 +63,8 @@ fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreE
     RestoreError::Log(Box::new(error))
 }
 
-/// Restores a [backup](crate::raw::Handle::backup) for one member of a new cluster, which consists of
-/// the members of `config`. `machine` must be empty.
+/// Restores a [backup](crate::raw::Handle::backup) for one member of a new cluster, which consists
+/// of the members of `config`. `machine` must be empty.
 ///
 /// Restore the same backup for every member, and then start each as usual. Give the new cluster
 /// another [`Config::cluster`] than the old one, so that surviving old members are rejected.

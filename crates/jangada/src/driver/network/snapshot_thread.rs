@@ -81,7 +81,7 @@ impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
                 }
                 Ok(SnapshotJob::SaveSpentSeeds(seeds)) => {
                     if let Err(error) = self.record.update(|state| state.spent_seeds = seeds) {
-                        tracing::warn!(%error, "cannot save the addresses of the flags");
+                        tracing::warn!(%error, "cannot save the configured addresses");
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}

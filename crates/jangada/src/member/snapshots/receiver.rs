@@ -500,7 +500,10 @@ impl<M: StateMachine> Member<M> {
 
     fn ask_for_snapshot(&mut self) {
         let now_us = self.now.monotonic_us;
-        let Some(at_least) = self.snapshots.needed else { return };
+        let Some(needed) = self.snapshots.needed else { return };
+        // The worker may have completed a batch since the need arose. The leader would then keep
+        // offering a saved state that this member skips, because it is older than its own.
+        let at_least = needed.max(self.applier.applied());
         let Some(leader) = self.leader().filter(|leader| *leader != self.id) else { return };
         if self.snapshots.receiver.is_none() && self.snapshots.ask_us <= now_us {
             self.send(leader, PeerMessage::Snapshot(SnapshotMessage::Wanted { at_least }));

@@ -312,12 +312,12 @@ fn applied<R: Serialize>(reply: R) -> ApplyResult<SessionReply<R>> {
 }
 
 /// The reply's digest went into the running hash when the command was applied. It is left out here,
-/// because a member with another build may decode the stored reply differently, or not at all.
+/// because a member with another build may decode the stored reply differently or not at all, or
+/// may have found it too large to keep.
 fn repeated<R: DeserializeOwned>(stored: Stored) -> ApplyResult<SessionReply<R>> {
-    let Some(bytes) = stored else { return refused(SessionRefusal::NotKept) };
-    let reply = match encoding::decode(&bytes) {
-        Ok(reply) => SessionReply::Applied(reply),
-        Err(_) => SessionReply::Refused(SessionRefusal::NotKept),
+    let reply = match stored.and_then(|bytes| encoding::decode(&bytes).ok()) {
+        Some(reply) => SessionReply::Applied(reply),
+        None => SessionReply::Refused(SessionRefusal::NotKept),
     };
     ApplyResult { reply, digest: u64::MAX }
 }

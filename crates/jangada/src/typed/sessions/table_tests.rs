@@ -157,6 +157,20 @@ fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
 }
 
 #[test]
+fn a_duplicate_has_the_same_digest_whether_or_not_its_reply_was_kept() {
+    let digests = [1, LIMITS.session_bytes_max].map(|length| {
+        let mut counter = Counter::new();
+        let session = counter.open();
+        let [_, duplicate] = [(); 2].map(|()| {
+            let entry = counter.entry(add(session, 1, 0).encode());
+            counter.apply_entry(&entry, |_| "x".repeat(length)).digest
+        });
+        duplicate
+    });
+    assert_eq!(digests[0], digests[1]);
+}
+
+#[test]
 fn bytes_that_are_no_command_are_refused() {
     let mut counter = Counter::new();
     let mut buffer = EntryBuilder::buffer(1);
