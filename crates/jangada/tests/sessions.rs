@@ -173,6 +173,8 @@ async fn pipelined_commands_keep_their_order_when_the_leader_is_busy() {
     let members = LocalMembers::open(3, options, replica).unwrap();
     let handle = Handle::from(members.handles()[0].clone());
     let members = tokio::spawn(members.run());
+    // A session that has had to wait for a leader would begin with a small window.
+    while handle.read_barrier().await.is_err() {}
     let session = handle.session().await.unwrap();
     // The members run on this thread, so they get all of these at once, and have room for a few.
     let replies: Vec<_> = (1..=200).map(|number| session.propose(Push(number))).collect();

@@ -268,7 +268,8 @@ fn a_first_start_that_ended_before_it_had_a_log_is_repeated_without_a_peer() {
     let cluster = Cluster::of(1);
     let first = cluster.start(1);
     first.handle().add_learner(NodeId(2), cluster.address(2)).wait().unwrap();
-    let failed = Node::start(cluster.config(2), Gated(mpsc::channel().1)).wait();
+    let (_, closed) = mpsc::channel();
+    let failed = Node::start(cluster.config(2), Gated(closed)).wait();
     assert!(matches!(failed, Err(NodeError::Storage(_))), "{failed:?}");
     drop(first);
 

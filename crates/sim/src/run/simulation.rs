@@ -1,12 +1,12 @@
 //! Tests your own state machine in a few lines.
 //!
-//! [`Simulation::test`] has three parts, and only the last depends on seeds:
+//! [`Simulation::test`] has three parts, and only the second depends on seeds:
 //!
 //! 1. Copies of the state machine apply the same commands without a cluster. They crash within
 //!    `apply`, exchange snapshots and run at different times. That finds most bugs, and their
 //!    causes.
-//! 2. A scripted cluster sends a snapshot to a member that was down, and then restarts all members.
-//! 3. Clusters run under the faults that their seeds draw.
+//! 2. Clusters run under the faults that their seeds draw.
+//! 3. A scripted cluster sends a snapshot to a member that was down, and then restarts all members.
 //!
 //! Each command must have the same position, reply and effect on every member, across restarts, and
 //! the members' whole states must be equal. All work must finish once faults stop.
@@ -236,8 +236,9 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     /// If a variable that selects [seeds](Simulation::seeds) is not a number.
     pub fn try_test(&self) -> Result<Calls, TestFailure> {
         self.check_alone().map_err(|failure| without_seed(&failure, failure.reason.clone()))?;
-        let scripted = self.run_script()?;
+        // Seeds come first, because their failures can be shrunk and replayed.
         let swept = self.run_seeds()?;
+        let scripted = self.run_script()?;
         let mut calls = Calls::none(match self.workload.source {
             Source::Memory(..) => calls::IN_MEMORY,
             Source::Durable(_) => calls::DURABLE,
