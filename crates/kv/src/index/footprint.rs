@@ -24,8 +24,8 @@ pub(crate) const LEASE_BYTES: u64 = 768;
 /// An older version of a key, on average. The first takes an allocation, and most others a word.
 pub(crate) const VERSION_BYTES: u64 = 8;
 
-/// The heap that an allocation of `length` bytes takes. This is the rule of glibc, which adds a
-/// word and rounds up to 16, with a minimum of 32. Other allocators come close.
+/// The heap that an allocation of `length` bytes takes. It adds a word and rounds up to 16, with a
+/// minimum of 32. mimalloc takes a little less for small blocks, and up to a fifth more for others.
 pub(super) const fn allocation(length: usize) -> u64 {
     match length {
         0 => 0,
