@@ -90,7 +90,17 @@ fn slow_readers_delay_no_list_and_no_snapshot_from_their_address() {
 fn when_slow_readers_have_all_memory_small_lists_pass_and_a_large_one_displaces_them() {
     run(LIMIT, async {
         let mut target = Target::with_client_memory(32 << 20).await;
-        fill(&mut target).await;
+        // A response holds short values in memory. Long ones count only until the engine has them.
+        for txn in 0..240 {
+            let put = |number| {
+                let (key, value) = (format!("big/{txn}/{number}").into(), vec![b'v'; 400].into());
+                let put = pb::PutRequest { key, value, ..Default::default() };
+                pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+            };
+            let success = (0..128).map(put).collect();
+            target.client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+        }
+        target.client.put_key("small/a", "1").await.unwrap();
         let mut slow = slow_reader(&target, RANGE, &list("big")).await;
         assert_eq!(target.client.range(list("small")).await.unwrap().kvs.len(), 1);
         assert_eq!(limits_that_acted(&target).await, [""; 0]);

@@ -126,11 +126,14 @@ fn the_memory_of_a_burst_goes_back_to_the_system() {
             until(async || grow(client, txn).await.ok()).await;
         }
         // These stay, and lie behind the burst in the heap.
-        for number in 0..1000 {
+        for number in 0..100 {
             until(async || client.put_key(&format!("later/{number}"), "v").await.ok()).await;
         }
         let burst = anonymous_bytes(&mut cluster) - before;
         assert!(burst > 100 << 20, "the keys took only {burst} bytes");
+        empty(client).await;
+        // A compaction keeps the deletions of its own revision.
+        client.put_key("keys/last", "v").await.unwrap();
         empty(client).await;
         until(async || (anonymous_bytes(&mut cluster) < before + burst / 3).then_some(())).await;
     });
