@@ -89,7 +89,7 @@ pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
 pub use handle::leadership::Leadership;
 pub use handle::members::{ClusterMember, MemberError, MemberRole};
-pub use handle::operation::Operation;
+pub use handle::operation::{Changed, Operation};
 pub use handle::queries::{ReadContext, ReadLevel};
 pub use handle::readers::ReaderKind;
 pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};

@@ -84,7 +84,7 @@ pub enum WalError {
 pub enum OpenError {
     /// Another process owns the log.
     #[error(
-        "the log in {} is in use by {}; stop that process first",
+        "the directory {} is in use by {}; stop that process first",
         .directory.display(),
         .pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
     )]

@@ -11,6 +11,7 @@ use jangada_entry::EntryBuilder;
 use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
+use crate::handle::operation::Changed;
 use crate::handle::{Handle, Proposed, block_on, lock};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
@@ -218,13 +219,15 @@ impl<M: StateMachine> MembershipWatch<M> {
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
-    pub async fn changed(&mut self) -> Option<Arc<Membership>> {
+    pub fn changed(&mut self) -> Changed<'_, Arc<Membership>> {
         let MembershipWatch { handle, place, seen } = self;
-        let next = std::future::poll_fn(|context| handle.poll_watch(*place, seen, context)).await;
-        if let Some(membership) = &next {
-            seen.clone_from(membership);
-        }
-        next
+        Changed::new(std::future::poll_fn(move |context| {
+            let next = handle.poll_watch(*place, seen, context);
+            if let Poll::Ready(Some(membership)) = &next {
+                seen.clone_from(membership);
+            }
+            next
+        }))
     }
 }
 

@@ -1,11 +1,12 @@
 //! A watch on who leads, for applications that do some work on one member only.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::task::{Poll, ready};
 
 use jangada_raft::{NodeId, RoleKind, Term};
 
-use crate::handle::{Handle, block_on};
+use crate::handle::Handle;
+use crate::handle::operation::Changed;
 use crate::machine::StateMachine;
 use crate::member::Status;
 
@@ -71,17 +72,14 @@ impl<M: StateMachine> LeadershipWatch<M> {
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
-    pub async fn changed(&mut self) -> Option<Leadership> {
+    pub fn changed(&mut self) -> Changed<'_, Leadership> {
         let LeadershipWatch { handle, place, seen } = self;
-        let next = |status: &Status| Some(Leadership::of(status)).filter(|it| Some(*it) != *seen);
-        let next = poll_fn(|context| handle.poll_status(*place, context, next)).await;
-        *seen = next.filter(|_| !handle.is_stopped());
-        *seen
-    }
-
-    /// As [`LeadershipWatch::changed`], but blocks the calling thread.
-    pub fn wait_changed(&mut self) -> Option<Leadership> {
-        block_on(pin!(self.changed()))
+        Changed::new(poll_fn(move |context| {
+            let find = |now: &Status| Some(Leadership::of(now)).filter(|it| Some(*it) != *seen);
+            let next = ready!(handle.poll_status(*place, context, find));
+            *seen = next.filter(|_| !handle.is_stopped());
+            Poll::Ready(*seen)
+        }))
     }
 }
 

@@ -10,6 +10,7 @@
 //! simply has a thread until it is answered.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use jangada_net::ConfigurationTag;
@@ -17,6 +18,7 @@ use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use crate::handle::admin::ResponseFuture;
 use crate::handle::{Handle, ReadError};
+use crate::host::config::is_dialable;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{Membership, members_of};
 use crate::member::{ChangeError, StopReason};
@@ -83,6 +85,9 @@ pub enum MemberError {
         /// The member that has it.
         by: NodeId,
     },
+    /// The built-in transport cannot dial this address.
+    #[error("cannot dial the address {0:?}; write it as host:port, with a port from 1 to 65535")]
+    Address(String),
     /// The member that was to be a learner votes, or is about to.
     #[error("member {0} was added as a voter; give the learner another ID")]
     IsVoter(NodeId),
@@ -205,6 +210,12 @@ impl<M: StateMachine> Handle<M> {
         goal: &Goal,
         is_abandoned: &dyn Fn() -> bool,
     ) -> Result<(), MemberError> {
+        if let Goal::Voter(address) | Goal::Learner(address) | Goal::Address(address) = goal
+            && self.shared().uses_tcp.load(Ordering::Relaxed)
+            && !is_dialable(address)
+        {
+            return Err(MemberError::Address(address.clone()));
+        }
         let mut obstructed_since = None;
         loop {
             // A removal is final, so it needs no leader to confirm it. A member that has removed

@@ -99,6 +99,8 @@ pub(crate) struct Shared<M: StateMachine> {
     /// Counts the queries in flight: each holds a reference.
     pub(crate) query_permits: Arc<()>,
     pub(crate) is_backing_up: AtomicBool,
+    /// Whether the built-in transport dials the members' addresses.
+    pub(crate) uses_tcp: AtomicBool,
     inner: Mutex<Inner<M>>,
 }
 
@@ -236,8 +238,9 @@ impl<M: StateMachine> Handle<M> {
             stopped: false,
         };
         let (caller_runs, inner) = (OnceLock::new(), Mutex::new(inner));
-        let (query_permits, is_backing_up) = Default::default();
-        let shared = Shared { boot_id, group, caller_runs, query_permits, is_backing_up, inner };
+        let (query_permits, is_backing_up, uses_tcp) = Default::default();
+        let shared =
+            Shared { boot_id, group, caller_runs, query_permits, is_backing_up, uses_tcp, inner };
         Handle { shared: Arc::new(shared) }
     }
 

@@ -1,4 +1,4 @@
-//! The future of a node's start or stop.
+//! The futures of a node's start or stop, and of a watch.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -37,5 +37,39 @@ impl<T> Future for Operation<T> {
 impl<T> std::fmt::Debug for Operation<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Operation").finish_non_exhaustive()
+    }
+}
+
+/// The next change that a watch sees. Await it on any async runtime, or call [`Changed::wait`]
+/// without one.
+///
+/// # Cancel safety
+/// Dropping this loses no change.
+#[must_use = "await it, or call `wait`"]
+pub struct Changed<'a, T>(Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>);
+
+impl<'a, T> Changed<'a, T> {
+    pub(crate) fn new(future: impl Future<Output = Option<T>> + Send + 'a) -> Changed<'a, T> {
+        Changed(Box::pin(future))
+    }
+
+    /// Blocks the calling thread until there is a change. `None` once the member has stopped.
+    #[must_use = "`None` says that the member has stopped"]
+    pub fn wait(self) -> Option<T> {
+        block_on(self)
+    }
+}
+
+impl<T> Future for Changed<'_, T> {
+    type Output = Option<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+impl<T> std::fmt::Debug for Changed<'_, T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Changed").finish_non_exhaustive()
     }
 }

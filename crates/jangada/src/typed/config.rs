@@ -401,9 +401,7 @@ impl ConfigBuilder {
             return Ok(());
         }
         for address in members.iter().flat_map(|member| &member.addresses).chain(seeds) {
-            let is_dialled = host_port(address).rsplit_once(':').is_some_and(|(host, port)| {
-                !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-            });
+            let is_dialled = raw::is_dialable(address);
             let reason = match (is_dialled, is_secured(address), security.is_some()) {
                 (false, ..) => "write it as host:port, with a port from 1 to 65535",
                 (true, true, false) => "an https:// address needs certificates; call `tls`",

@@ -37,6 +37,10 @@ impl<S: Replicated> Node<S> {
     /// If the directory, the address or the state machine cannot be opened, or they do not belong
     /// to this member: see [`NodeError`].
     ///
+    /// All members must always use the same kind of state machine. A durable one is refused where
+    /// one in memory has saved a snapshot. Any other mix-up looks like a lost state, so the start
+    /// may succeed, and the member then rejects the snapshots that it is sent.
+    ///
     /// # Cancel safety
     /// Dropping the future ends the start. One that waits to be added holds neither the directory
     /// nor the address. One that is opening its state machine or recovering its log finishes that
@@ -153,7 +157,8 @@ impl<S: Replicated> Handle<S> {
     /// quorum, until it starts or you [remove](Handle::remove_member) it.
     ///
     /// # Errors
-    /// If the ID or the address is in use, or the ID was removed before: see [`MemberError`].
+    /// If the ID or the address is in use, the ID was removed before, or the built-in transport
+    /// needs a `host:port` that the address lacks: see [`MemberError`].
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the change.

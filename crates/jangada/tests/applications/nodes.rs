@@ -323,7 +323,10 @@ fn membership_changes_reject_ids_and_addresses_that_do_not_fit() {
     for (outcome, expected) in [
         (handle.add_member(one, free), MemberError::IdInUse { id: one, address: taken.into() }),
         (handle.add_member(two, taken), address_in_use.clone()),
-        (handle.add_member(two, ""), MemberError::Invalid),
+        (handle.add_member(two, ""), MemberError::Address(String::new())),
+        (handle.add_member(two, "nonsense"), MemberError::Address("nonsense".into())),
+        (handle.add_learner(two, "host:0"), MemberError::Address("host:0".into())),
+        (handle.update_member(one, ":7000"), MemberError::Address(":7000".into())),
         (handle.add_learner(one, taken), MemberError::IsVoter(one)),
         (handle.update_member(two, free), MemberError::Unknown(two)),
         (handle.remove_member(two), MemberError::Unknown(two)),

@@ -89,7 +89,7 @@ fn the_leadership_watch_reports_a_higher_fencing_token_for_each_leader() {
         let watch = &mut watches[at];
         let token = std::thread::scope(|scope| {
             let waiting = scope.spawn(|| {
-                let mut changes = std::iter::from_fn(|| watch.wait_changed());
+                let mut changes = std::iter::from_fn(|| watch.changed().wait());
                 changes.find_map(|leadership| leadership.fencing_token())
             });
             until("it leads", || handles[0].transfer_leadership(Some(id)).wait().is_ok());
@@ -102,7 +102,7 @@ fn the_leadership_watch_reports_a_higher_fencing_token_for_each_leader() {
         assert_eq!(other.current().and_then(|it| it.fencing_token()), None);
     }
     drop(cluster);
-    assert_eq!((watches[0].current(), watches[0].wait_changed()), (None, None));
+    assert_eq!((watches[0].current(), watches[0].changed().wait()), (None, None));
 }
 
 #[test]

@@ -129,9 +129,9 @@ impl Refusal {
             sentence: format!(
                 "member {dialer} of cluster {cluster:x} dialled member {member} of cluster \
                  {own:x}; check the peer addresses, and that all members were started with the \
-                 same initial cluster and token; after a restore, every member must have been \
-                 restored from the same file; if a new member was first started without the \
-                 flags from 'member add', empty its data directory and start it with them"
+                 same founders and cluster ID or token; after a restore, every member must have \
+                 been restored from the same file; if a new member was first started as a \
+                 founder, empty its data directory and let it join"
             ),
         }
     }
@@ -165,8 +165,9 @@ impl Refusal {
             sentence: format!(
                 "member {member} does not know member {dialer}, which dialled it; add the member \
                  to the cluster, or stop it if it was removed; if it was added while member \
-                 {member} was down, restart member {member} with a current --initial-cluster, \
-                 and once with --peer-proof=false if the new member has the address of an old one"
+                 {member} was down, restart member {member} with a current member list (in \
+                 the server, --initial-cluster, and once --peer-proof=false if the new member has \
+                 the address of an old one)"
             ),
         }
     }
@@ -205,9 +206,9 @@ impl Refusal {
             code: RefusalCode::Unproven,
             sentence: format!(
                 "what runs as member {claimed} has not proven to member {witness} that it is that \
-                 member; if it is, put back the file peer-key of its log's directory; if that is lost, \
-                 start the other members with --peer-proof=false; if it is not that member, \
-                 restrict access to the peer port"
+                 member; if it is, put back the file peer-key of its log's directory; if that is \
+                 lost, replace the member (or, in the server, start the others with \
+                 --peer-proof=false); if it is not that member, restrict access to the peer port"
             ),
         }
     }

@@ -27,7 +27,7 @@ use crate::invariants::Violation;
 
 /// The invariant that is violated if a snapshot cannot be made or is refused. A real member would
 /// only try again, for ever.
-pub(crate) const INSTALLABLE: &str = "a member can install the snapshot that `view` has made";
+pub(crate) const INSTALLABLE: &str = "the rule that every snapshot from `view` can be installed";
 
 /// A member's files are imaged within one batch in this many. An image copies all files, so doing
 /// that in every batch would be slow.

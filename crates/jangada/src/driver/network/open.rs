@@ -139,6 +139,7 @@ pub(super) fn open_with_state<M: StateMachine>(
     let proof = proof(&config, &disk, &record)?;
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
     let (driver, handle) = ServingDriver::new(boot_id, config.group, member);
+    handle.shared().uses_tcp.store(config.transport.is_none(), Ordering::Relaxed);
     let carrier = match config.transport.take() {
         Some(transport) => TransportSource::Custom(transport),
         None => TransportSource::Tcp(listen(&mut config)?),

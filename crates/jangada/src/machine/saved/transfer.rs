@@ -157,7 +157,9 @@ fn rejection(error: SavedError) -> SnapshotError {
     match error {
         SavedError::Io(error) => disk_error(error),
         SavedError::Corrupted { what, .. } => SnapshotError::Invalid(format!(
-            "the received file is corrupted, or not the snapshot that was announced ({what})"
+            "the received file is corrupted, or not the snapshot that was announced ({what}); \
+             if this repeats, its sender probably has a durable state machine, whereas this member \
+             was started with one in memory"
         )),
         SavedError::Version { version, .. } => SnapshotError::Invalid(format!(
             "the received file has version {version}; upgrade this member"

@@ -153,7 +153,9 @@ impl CheckpointWriter {
         if chunk.is_empty() {
             return Ok(());
         }
-        let invalid = || SnapshotError::Invalid("it is no checkpoint".to_owned());
+        let sentence = "it is no checkpoint; it probably comes from a state machine in memory, \
+                        whereas this member was started with a durable one";
+        let invalid = || SnapshotError::Invalid(sentence.to_owned());
         let (path, bytes) = decode(chunk).ok_or_else(invalid)?;
         self.append(path, bytes).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists

@@ -24,6 +24,7 @@ use super::opener::Opener;
 use super::records::{Mark, decode_sessions};
 use super::{DurableStateMachine, DurableView, StorageError};
 use crate::machine::BatchEnd;
+use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::{
     Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View,
 };
@@ -105,7 +106,7 @@ enum StageCommand {
     /// `announced` is the applied state that the sender has claimed for the checkpoint. A backup
     /// then gets the one of its new cluster, `restored`.
     Finish {
-        announced: Bytes,
+        announced: BatchEnd,
         restored: Option<BatchEnd>,
     },
 }
@@ -117,19 +118,20 @@ impl<D: DurableStateMachine> Stage<D> {
 
     /// Opens and checks the received state before it replaces the present one, so that an unusable
     /// snapshot does no harm.
-    fn prepare(&self, announced: &Bytes, restored: Option<BatchEnd>) -> Result<(), StorageError> {
+    fn prepare(&self, claim: &BatchEnd, restored: Option<BatchEnd>) -> Result<(), StorageError> {
         let mut machine = self.open_received()?;
         let rows = self.opener.records(&machine)?;
         let mark = rows.mark.ok_or(
             "it has no mark; `view` must include the records, `load` must store them, and a copy \
              must have the file names that the state machine opens",
         )?;
-        if mark.end.applied_state != *announced {
+        if mark.end.applied_state != claim.applied_state {
+            let (own, announced) = (mark.end.applied, claim.applied);
+            let cause = if own > announced { "a view that is too new" } else { "a stale copy" };
             return Err(format!(
-                "its own mark, of entry {}, is not the one that its sender has announced, so it is \
-                 probably a stale copy; `view` must capture every transaction up to its call, also \
-                 those that are not synced, and no later one",
-                mark.end.applied
+                "its own mark, of entry {own}, is not the one that its sender has announced, of \
+                 entry {announced}, so it is probably {cause}; `view` must capture every \
+                 transaction up to its call, also those that are not synced, and no later one"
             )
             .into());
         }
@@ -168,13 +170,16 @@ impl<D: DurableStateMachine> SnapshotStage for Stage<D> {
         self.command = Some(StageCommand::Push(chunk));
     }
 
-    fn finish(&mut self, _: Index, applied_state: Bytes) {
-        self.command = Some(StageCommand::Finish { announced: applied_state, restored: None });
+    fn finish(&mut self, applied: Index, applied_state: Bytes) {
+        let announced = BatchEnd { applied, applied_state };
+        self.command = Some(StageCommand::Finish { announced, restored: None });
     }
 
     fn finish_restore(&mut self, backed_up: Bytes, applied: Index, applied_state: Bytes) {
         let restored = Some(BatchEnd { applied, applied_state });
-        self.command = Some(StageCommand::Finish { announced: backed_up, restored });
+        let applied = AppliedState::decode(&backed_up).map_or(applied, |it| it.applied.index);
+        let announced = BatchEnd { applied, applied_state: backed_up };
+        self.command = Some(StageCommand::Finish { announced, restored });
     }
 
     fn step(&mut self) -> Result<StepResult, SnapshotError> {
