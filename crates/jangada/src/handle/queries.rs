@@ -1,7 +1,8 @@
 //! Queries of the state machine: their read levels, and their futures.
 //!
 //! A query waits in a batch of reads until the member has reached its level. It then runs where the
-//! state machine runs, or on a reader ([`crate::raw::Readers`]), and responds to its client from there.
+//! state machine runs, or on a reader ([`crate::raw::Readers`]), and responds to its client from
+//! there.
 
 use std::future::Future;
 use std::marker::PhantomData;

@@ -61,7 +61,7 @@ pub(crate) const CHECKSUM_INTERVAL: u64 = 1 << 16;
 ///   purges its log.
 /// - In memory, with snapshots: [`StateMachine::snapshots`] returns [`SnapshotSupport::Whole`], and
 ///   [`StateMachine::view`] and [`StateMachine::load`] convert the state.
-/// - On disk: implement [`DurableStateMachine`](crate::raw::DurableStateMachine) instead. The other
+/// - On disk: implement [`DurableStateMachine`](crate::DurableStateMachine) instead. The other
 ///   methods here are for storage engines that commit in the background.
 ///
 /// Use no clock, randomness or hash order. Time comes from the log:

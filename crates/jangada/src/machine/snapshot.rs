@@ -17,8 +17,8 @@ use jangada_raft::Index;
 #[non_exhaustive]
 pub enum SnapshotSupport {
     /// No snapshots, so the log is never purged. This suits state machines that are rebuilt at each
-    /// start. A persistent one causes a [`crate::raw::StartupWarning`]: if its log ever loses its first
-    /// entries, no new member can catch up.
+    /// start. A persistent one causes a [`crate::raw::StartupWarning`]: if its log ever loses its
+    /// first entries, no new member can catch up.
     None,
     /// The state machine persists nothing. It hands out its whole state in
     /// [`crate::raw::StateMachine::view`], and reads it in [`crate::raw::StateMachine::load`]. The
@@ -64,12 +64,13 @@ impl std::fmt::Debug for View {
 
 /// The state as of one applied index, read in chunks.
 pub trait SnapshotReader: Send {
-    /// The member's encoded applied state: what [`crate::raw::StateMachine::end_batch`] received with
-    /// the batch that ended at this view's index.
+    /// The member's encoded applied state: what [`crate::raw::StateMachine::end_batch`] received
+    /// with the batch that ended at this view's index.
     fn applied_state(&self) -> Bytes;
 
-    /// Whether the first chunk continues after the token that [`crate::raw::StateMachine::snapshot`]
-    /// received. If not, it is the beginning of the state. Called once that chunk is read.
+    /// Whether the first chunk continues after the token that
+    /// [`crate::raw::StateMachine::snapshot`] received. If not, it is the beginning of the state.
+    /// Called once that chunk is read.
     fn resumes(&self) -> bool;
 
     /// The next chunk, of about `bytes_max` bytes. An indivisible part may exceed that, up to
