@@ -18,7 +18,6 @@ use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use crate::handle::admin::ResponseFuture;
 use crate::handle::{Handle, ReadError};
-use crate::host::config::is_dialable;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{Membership, members_of};
 use crate::member::{ChangeError, StopReason};
@@ -413,4 +412,10 @@ fn is_same(one: &str, other: &str) -> bool {
         address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/')
     }
     place(one) == place(other)
+}
+
+/// Whether `address` has the host and the port that the built-in transport needs.
+pub(crate) fn is_dialable(address: &str) -> bool {
+    let parts = jangada_net::host_port(address).rsplit_once(':');
+    parts.is_some_and(|(host, port)| !host.is_empty() && port.parse().is_ok_and(|it: u16| it > 0))
 }

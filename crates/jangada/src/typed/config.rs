@@ -9,6 +9,7 @@ use jangada_net::custom::PeerTransport;
 use jangada_net::{PeerListener, Security, host_port, is_secured};
 use jangada_raft::{NodeId, VOTERS_MAX};
 
+use crate::handle::members::is_dialable;
 use crate::host::config::{self as raw, InitialClusterState, MemberAddress};
 use crate::log::store::LogStore;
 
@@ -401,7 +402,7 @@ impl ConfigBuilder {
             return Ok(());
         }
         for address in members.iter().flat_map(|member| &member.addresses).chain(seeds) {
-            let is_dialled = raw::is_dialable(address);
+            let is_dialled = is_dialable(address);
             let reason = match (is_dialled, is_secured(address), security.is_some()) {
                 (false, ..) => "write it as host:port, with a port from 1 to 65535",
                 (true, true, false) => "an https:// address needs certificates; call `tls`",
