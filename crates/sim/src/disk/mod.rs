@@ -359,6 +359,11 @@ impl SimDisk {
         state.failed
     }
 
+    /// Whether `fault` has struck since the last [`SimDisk::take_injected`].
+    pub(crate) fn has_injected(&self, fault: Fault) -> bool {
+        lock(&self.state).injected.contains(&fault)
+    }
+
     pub(crate) fn take_injected(&self) -> Vec<Fault> {
         std::mem::take(&mut lock(&self.state).injected)
     }

@@ -62,7 +62,7 @@ use crate::bounds::Bounds;
 use crate::choices::Choices;
 use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
-use crate::faults::{FaultCounts, FaultRates};
+use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
 use crate::world::checks::CHECK_PERIOD_US;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
@@ -391,7 +391,10 @@ impl<A: Application> World<A> {
     #[must_use]
     pub fn full_disks(&self, within_us: u64) -> Vec<NodeId> {
         let was = |until_us: u64| self.now_us() <= until_us.saturating_add(within_us);
-        let full = self.nodes.values().filter(|node| node.full_until_us.is_some_and(was));
+        // The world learns of a short write only when it next counts the disk's faults.
+        let full = self.nodes.values().filter(|node| {
+            node.full_until_us.is_some_and(was) || node.disk.has_injected(Fault::WriteShort)
+        });
         full.map(|node| node.id).collect()
     }
 
