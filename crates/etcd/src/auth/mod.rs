@@ -125,6 +125,12 @@ impl Authorized {
     pub(crate) fn still_holds(self, store: &ReadHandle) -> Result<(), ApiError> {
         if store.auth_version() == self.0 { Ok(()) } else { Err(ApiError::AuthOldRevision) }
     }
+
+    /// The status for a read that has failed with `error`. That error also shows something of the
+    /// store, so it is returned only if the permission [still holds](Authorized::still_holds).
+    pub(crate) fn confirm(self, store: &ReadHandle, error: tonic::Status) -> tonic::Status {
+        self.still_holds(store).map_or_else(Into::into, |()| error)
+    }
 }
 
 impl Guard {

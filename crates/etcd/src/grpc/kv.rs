@@ -55,7 +55,7 @@ pub(crate) fn range<B: MemberApi>(
             Some(frame) => EncodedResponse::Whole(frame),
             None => {
                 let reading = Box::pin(deferred::range_response(context, &range));
-                reading.await.map_err(BuildError::of_read)?
+                reading.await.map_err(|error| authorized.confirm(store, error.of_read()))?
             }
         };
         if serializable {
@@ -354,7 +354,8 @@ async fn read_txn<B: MemberApi>(
     let store = context.api.store();
     let short = match (examined <= LONG_KEYS).then(|| txn_in_memory(store, &txn)).flatten() {
         Some(Reply { revision, result }) => {
-            let response = result.map_err(ApiError::from)?;
+            let response =
+                result.map_err(|error| authorized.confirm(store, ApiError::from(error).into()))?;
             context.share.try_room_for_response(bytes_of_response(&response)).map(|_room| {
                 count_txn(&context.metrics, &response);
                 deferred::encode_complete(response, header(&context.api, revision))
@@ -364,7 +365,10 @@ async fn read_txn<B: MemberApi>(
     };
     let response = match short {
         Some(encoded) => EncodedResponse::Whole(encoded?),
-        None => Box::pin(read_long_txn(context, txn)).await?,
+        None => {
+            let reading = Box::pin(read_long_txn(context, txn));
+            reading.await.map_err(|error| authorized.confirm(store, error))?
+        }
     };
     after_local_read(context).await?;
     authorized.still_holds(store)?;
