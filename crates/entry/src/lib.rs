@@ -4,11 +4,13 @@
 //! command is proposed. [`Entry::decode`] checks them whenever they come from a disk or a peer.
 
 mod configuration;
+mod split;
 
 pub use configuration::{
     ADDRESS_BYTES_MAX, CONFIGURATION_MEMBERS_MAX, CONFIGURATION_VERSION, ConfigurationError,
     MEMBER_ADDRESSES_MAX, decode_configuration, encode_configuration,
 };
+pub use split::{SPLIT_COMMAND_BYTES_MAX, Split};
 
 use bytes::{Bytes, BytesMut};
 use jangada_raft::{Index, LogId, Term};
@@ -32,6 +34,10 @@ pub enum EntryType {
     Configuration = 2,
     /// Raises the cluster version: [`encode_version`].
     Version = 3,
+    /// Forks a hosted group into two: [`Split`].
+    Split = 4,
+    /// Ends a hosted group; no payload.
+    Delete = 5,
 }
 
 /// Identifies a proposal in the cluster: by the boot ID of the member that received it, and a
@@ -138,6 +144,8 @@ impl EntryType {
             1 => Ok(EntryType::Command),
             2 => Ok(EntryType::Configuration),
             3 => Ok(EntryType::Version),
+            4 => Ok(EntryType::Split),
+            5 => Ok(EntryType::Delete),
             other => Err(EntryError::Kind(other)),
         }
     }

@@ -43,6 +43,8 @@
 //! - [`Node`] runs one member of a networked cluster from a [`Config`], with its log on disk.
 //!   [`LocalCluster`] runs all members in this process.
 //! - A [`Handle`] proposes, reads, writes backups and changes the members.
+//! - [`Groups`] creates, moves and splits further Raft groups on the same nodes, so that data and
+//!   throughput grow with their number.
 //! - [`StateMachine::COMMAND_VERSION`] holds new commands back during a rolling upgrade.
 //! - The crate `jangada-sim` runs your state machine under simulated faults, and reports diverging
 //!   states and lost commands.
@@ -82,6 +84,8 @@ pub mod replica;
 mod typed;
 
 pub use bytes::Bytes;
+pub use driver::host::operations::{GroupError, GroupState, GroupStatus, GroupsWatch};
+pub use driver::host::operations::{HostProblem, HostStatus};
 pub use driver::network::{LogWrites, NodeExit};
 pub use driver::network::{Metrics, NodeError, RestoreError};
 pub use handle::ReadError;
@@ -100,12 +104,14 @@ pub use log::store::{LogStore, LogWrite};
 pub use machine::Placement;
 pub use machine::snapshot::View;
 pub use member::{ChangeError, ProposeError, StartError, StopReason, TransferError};
+pub use member::{GroupId, ParseGroupIdError};
 pub use typed::config::ConfigError;
 pub use typed::config::{Config, ConfigBuilder};
 pub use typed::digest::digest;
 pub use typed::durable::{
     Batch, Durable, DurableStateMachine, DurableView, Record, Records, StorageError,
 };
+pub use typed::groups::Groups;
 pub use typed::handle::{Handle, LeadershipWatch, Proposed, Read, ReadBarrier, Readers};
 pub use typed::local::LocalCluster;
 pub use typed::machine::{Context, Replicated, Snapshot, StateMachine};
@@ -126,6 +132,7 @@ macro_rules! debug_by_name {
 }
 
 debug_by_name! {
+    crate::Groups<S: Replicated>,
     crate::Handle<S: Replicated>,
     crate::LocalCluster<S: Replicated>,
     crate::Proposed<S: Replicated>,
@@ -133,6 +140,7 @@ debug_by_name! {
     driver::MachineWork<M: raw::StateMachine>,
     driver::Member<M: raw::StateMachine>,
     driver::PendingRequests<M: raw::StateMachine>,
+    raw::Groups<M: raw::StateMachine>,
     raw::Handle<M: raw::StateMachine>,
     raw::LeaderCallStream<M: raw::StateMachine>,
     raw::LeadershipWatch<M: raw::StateMachine>,

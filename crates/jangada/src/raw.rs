@@ -32,6 +32,7 @@
 //! The layers also combine: [`IntoReplica`](crate::IntoReplica) turns a typed state machine into
 //! one of this layer, and [`crate::Handle::from`] turns its [`Handle`] into a typed one.
 
+pub use crate::driver::host::operations::Groups;
 pub use crate::driver::local::{LocalCluster, LocalMembers};
 pub use crate::driver::network::{LogWrites, Node, NodeMetrics, Opened, open, restore};
 pub use crate::handle::admin::MembershipWatch;

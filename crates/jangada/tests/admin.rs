@@ -134,6 +134,22 @@ fn a_transfer_is_answered_with_the_new_leader() {
 }
 
 #[test]
+fn a_transfer_times_out_if_the_former_leader_is_elected_again() {
+    let mut harness = Harness::leader();
+    harness.step([transfer(1, TWO)]);
+    let deadline_us = harness.now_us + 2 * Options::default().election_timeout_us;
+    // A response of a later term makes the leader step down, without naming another leader.
+    harness.step([matched(TWO, 2, 1)]);
+    harness.win();
+    assert_eq!(harness.observed, []);
+    while harness.now_us < deadline_us {
+        harness.step([matched(TWO, 3, 2)]);
+        harness.sleep();
+    }
+    assert_eq!(harness.observed, [Observed::Transferred(1, Err(TransferError::TimedOut))]);
+}
+
+#[test]
 fn a_rejected_member_stops_once_the_reason_is_certain() {
     let wiped = |by| Event::Rejected { by, reason: PeerRejection::Wiped };
     let removed = Event::Rejected { by: TWO, reason: PeerRejection::Removed };

@@ -18,6 +18,7 @@ mod forwarding;
 mod hashes;
 #[path = "histories.rs"]
 mod histories;
+mod hosted;
 mod leader_calls;
 mod local;
 mod log_repair;

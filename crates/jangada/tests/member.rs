@@ -288,6 +288,10 @@ fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() 
 
     harness.step([rejected()]);
     assert!(harness.unwritten.is_empty(), "a late rejection of the old count changes nothing");
+
+    let reason = PeerRejection::OlderImage { boots: boots + 2 };
+    harness.step([Event::Rejected { by: TWO, reason }]);
+    assert_eq!(harness.observed.last(), Some(&ROLLED_BACK), "a host must learn of each rollback");
 }
 
 /// The log is read for a peer once at a time, however often the peer's send credit changes in the

@@ -6,7 +6,7 @@
 //!
 //! The parts, from pure to impure:
 //!
-//! - [`PeerMessage`]: the messages.
+//! - [`PeerMessage`]: the messages. A [`Route`] names the Raft group of each.
 //! - [`wire`]: their codec.
 //! - [`handshake`]: identities, versions and rejections.
 //! - [`session`]: one connection as a sans-I/O component.
@@ -17,6 +17,7 @@
 mod admin;
 pub mod custom;
 pub mod handshake;
+mod host;
 mod join;
 mod message;
 mod security;
@@ -26,6 +27,7 @@ pub mod transport;
 pub mod wire;
 
 pub use admin::*;
+pub use host::{HostMessage, HostState, Route};
 pub use join::{
     MemberInfo, MemberList, MemberListError, Presence, fetch_member_list, host_port, presence,
     round_trip,

@@ -5,6 +5,7 @@ use jangada_entry::{Entry, EntryType, ProposalId};
 use jangada_raft::{AppendRequest, Index, LogId, Message, Term};
 
 use crate::admin::{AdminRequest, AdminResponse};
+use crate::host::HostMessage;
 use crate::snapshot::SnapshotMessage;
 
 /// Each class has its own TCP connection, so that its messages do not wait for those of another.
@@ -149,6 +150,8 @@ pub enum PeerMessage {
         /// The response, or why there is none.
         outcome: Result<Bytes, LeaderCallRejection>,
     },
+    /// A message for the receiving host itself, and not for one of its members.
+    Host(HostMessage),
 }
 
 /// Why a leader call was rejected.
@@ -210,7 +213,8 @@ impl PeerMessage {
         match self {
             PeerMessage::Raft(message) => message.term(),
             PeerMessage::Append { request, .. } => request.term,
-            PeerMessage::Snapshot(SnapshotMessage::Offer { term, .. }) => *term,
+            PeerMessage::Snapshot(SnapshotMessage::Offer { term, .. })
+            | PeerMessage::Host(HostMessage::Create { term, .. }) => *term,
             PeerMessage::Snapshot(SnapshotMessage::Chunk(chunk)) => {
                 chunk.meta.as_ref().map_or(chunk.term, |meta| chunk.term.max(meta.last.term))
             }
@@ -240,7 +244,8 @@ impl PeerMessage {
             | PeerMessage::ClaimDeclined { .. }
             | PeerMessage::HashRequest { .. }
             | PeerMessage::HashResponse { .. }
-            | PeerMessage::HashDiffers { .. } => ConnectionClass::Control,
+            | PeerMessage::HashDiffers { .. }
+            | PeerMessage::Host(_) => ConnectionClass::Control,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
-use crate::common::{GROUP, append, heartbeat};
+use crate::common::{GROUP, HOSTED, ROOT, append, heartbeat};
 use crate::strangers::{KEYS, script};
 use bytes::{BufMut, BytesMut};
 use jangada_net::handshake::{
@@ -12,8 +12,8 @@ use jangada_net::handshake::{
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing, PushError, READ_BYTES};
 use jangada_net::wire::{self, DecodeError};
-use jangada_net::{ConnectionClass, PeerMessage};
-use jangada_raft::NodeId;
+use jangada_net::{ConnectionClass, PeerMessage, Route, TransportLimits};
+use jangada_raft::{LogId, Message, NodeId, PreVoteRequest, Term, VoteRequest};
 use proptest::prelude::*;
 
 pub(crate) fn identity(member: u64) -> Identity {
@@ -193,8 +193,8 @@ fn feed(incoming: &mut Incoming, bytes: &[u8], received: &mut Vec<PeerMessage>) 
         let (now, later) = bytes.split_at(room.min(bytes.len()));
         buffer.put_slice(now);
         bytes = later;
-        while let Some((message, _)) = incoming.next_message().expect("messages are sound") {
-            received.push(message);
+        while let Some(frame) = incoming.next_message().expect("messages are sound") {
+            received.push(frame.message.expect("messages are sound"));
         }
     }
 }
@@ -232,15 +232,74 @@ fn a_rejected_message_leaves_no_bytes_in_the_queue() {
 #[test]
 fn a_message_of_the_wrong_connection_class_is_rejected() {
     let (_, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);
-    let encoded = wire::encode(GROUP, &heartbeat(1)).expect("the message is sound");
+    let encoded = wire::encode(ROOT, &heartbeat(1)).expect("the message is sound");
     incoming.buffer().extend_from_slice(&encoded.head);
     assert_eq!(incoming.next_message(), Err(DecodeError::ConnectionClass));
 }
 
 #[test]
+fn invalid_messages_of_a_hosted_group_are_dropped_and_later_ones_arrive() {
+    let (mut outgoing, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);
+    let entries = append(1, &[vec![1]]);
+    // The first has entries of the root group, and the second has the wrong class.
+    for (route, message) in [(HOSTED, &entries), (HOSTED, &heartbeat(1)), (ROOT, &entries)] {
+        outgoing.push_routed(route, message).expect("there is room");
+    }
+    incoming.buffer().extend_from_slice(&take(&mut outgoing, usize::MAX));
+    let frames = std::iter::from_fn(|| incoming.next_message().expect("the connection stays"));
+    let expected = [
+        (HOSTED, Err(DecodeError::Group { ours: HOSTED.group, theirs: GROUP })),
+        (HOSTED, Err(DecodeError::ConnectionClass)),
+        (ROOT, Ok(entries)),
+    ];
+    assert_eq!(frames.map(|frame| (frame.route, frame.message)).collect::<Vec<_>>(), expected);
+}
+
+/// Neither the group nor the length in such a header can be trusted.
+#[test]
+fn a_corrupt_header_of_a_hosted_group_ends_the_connection() {
+    let (_, mut incoming) = connection(ConnectionClass::Control, 1 << 20);
+    let mut head = wire::encode(HOSTED, &heartbeat(1)).expect("sound").head.to_vec();
+    head[16] ^= 1;
+    incoming.buffer().extend_from_slice(&head);
+    assert_eq!(incoming.next_message(), Err(DecodeError::Checksum));
+}
+
+#[test]
+fn a_message_of_another_root_group_ends_the_connection() {
+    let (mut outgoing, mut incoming) = connection(ConnectionClass::Control, 1 << 20);
+    outgoing.push_routed(Route::root(7), &heartbeat(1)).expect("there is room");
+    incoming.buffer().extend_from_slice(&take(&mut outgoing, usize::MAX));
+    assert_eq!(incoming.next_message(), Err(DecodeError::Group { ours: GROUP, theirs: 7 }));
+}
+
+#[test]
+fn the_default_control_queue_holds_the_heartbeats_and_votes_of_20_000_groups() {
+    let bytes_max = TransportLimits::default().control_bytes_max;
+    let (mut outgoing, mut incoming) = connection(ConnectionClass::Control, bytes_max);
+    let (term, last) = (Term(4), LogId::default());
+    let messages = [
+        heartbeat(1),
+        PeerMessage::Raft(Message::PreVoteRequest(PreVoteRequest { term, last })),
+        PeerMessage::Raft(Message::VoteRequest(VoteRequest { term, last, transfer: false })),
+    ];
+    for group in 2..20_002 {
+        for message in &messages {
+            outgoing.push_routed(Route { group, ..HOSTED }, message).expect("there is room");
+        }
+    }
+    let mut received = Vec::new();
+    while !outgoing.queue().is_empty() {
+        feed(&mut incoming, &take(&mut outgoing, 100_001), &mut received);
+    }
+    assert_eq!(received.len(), 60_000);
+    assert!(received.chunks(3).all(|of_one_group| of_one_group == messages));
+}
+
+#[test]
 fn an_impossible_length_is_refused_before_its_bytes_come() {
     let (_, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);
-    let mut head = wire::encode(GROUP, &append(1, &[])).expect("sound").head.to_vec();
+    let mut head = wire::encode(ROOT, &append(1, &[])).expect("sound").head.to_vec();
     head[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     incoming.buffer().extend_from_slice(&head[..wire::HEADER_BYTES]);
     assert_eq!(incoming.next_message(), Err(DecodeError::Length(u32::MAX)));

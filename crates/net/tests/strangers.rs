@@ -11,7 +11,7 @@ use jangada_raft::NodeId;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-use crate::common::{GROUP, append, heartbeat};
+use crate::common::{GROUP, ROOT, append, heartbeat};
 use crate::session::identity;
 
 pub(crate) static KEYS: LazyLock<[Arc<PeerKey>; 2]> =
@@ -105,7 +105,7 @@ fn seal(bytes: &mut [u8]) {
 
 fn message() -> impl Strategy<Value = Vec<u8>> {
     let whole = |message| {
-        let encoded = wire::encode(GROUP, &message).expect("the message is sound");
+        let encoded = wire::encode(ROOT, &message).expect("the message is sound");
         [&[encoded.head], &encoded.slices[..]].concat().concat()
     };
     let begun = (any::<u8>(), 0..=wire::MESSAGE_BYTES_MAX).prop_map(|(kind, length)| {

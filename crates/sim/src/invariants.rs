@@ -212,6 +212,18 @@ impl Invariants {
         Invariants { configurations: vec![(LogId::default(), first)], ..Invariants::default() }
     }
 
+    /// The observations for a new group whose log continues this one's after the entry `index`, as
+    /// after a split. Its members are new, and have no entry yet.
+    #[must_use]
+    pub fn fork(&self, index: Index) -> Invariants {
+        let entries = index.0 as usize;
+        Invariants {
+            committed: self.committed.iter().take(entries).copied().collect(),
+            hashes: self.hashes.iter().take(entries + 1).copied().collect(),
+            ..Invariants::default()
+        }
+    }
+
     /// Whether an entry is committed; `None` if that is undecided. It never will be if another term
     /// is committed at its index, or if a later term has committed entries.
     fn is_committed(&self, log_id: LogId) -> Option<bool> {
@@ -332,7 +344,7 @@ impl Invariants {
 
     /// Records that a member's disk was rolled back or cloned, so its earlier promises may no
     /// longer hold.
-    pub(crate) fn copied(&mut self, member: NodeId) {
+    pub fn copied(&mut self, member: NodeId) {
         self.copied.insert(member);
         self.corrupted(member);
     }

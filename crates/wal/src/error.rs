@@ -8,7 +8,8 @@ use jangada_raft::{Index, LogId};
 use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
 use crate::layout::Lsn;
 use crate::options::Identity;
-use crate::segment::{FORMAT_VERSION, METADATA_BYTES_MAX};
+use crate::section::METADATA_BYTES_MAX;
+use crate::segment::FORMAT_VERSION;
 
 /// Why an operation on an open log failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,12 +1,14 @@
 //! Entry points for fuzzing internal decoders, built only for `jangada-fuzz`.
 
 use bytes::Bytes;
-use jangada_raft::{Configuration, HardState, LogId, NodeId};
+use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 
-use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, BatchHeader, Summary};
-use crate::layout::{Lsn, SECTOR, sectors, u32_at};
+use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, BatchHeader, Encoder, Part};
+use crate::groups::{Groups, Tombstone};
+use crate::layout::{SECTOR, sectors, u32_at};
 use crate::options::Identity;
-use crate::segment::{HeaderFault, METADATA_BYTES_MAX, SegmentHeader};
+use crate::section::{METADATA_BYTES_MAX, Section, SectionKind};
+use crate::segment::{HeaderFault, SegmentChain, SegmentHeader};
 
 /// Decodes `bytes` as a segment header, like recovery. Returns whether it is valid.
 ///
@@ -23,7 +25,13 @@ pub fn check_segment_header(bytes: &[u8]) -> bool {
         Err(HeaderFault::Bad | HeaderFault::Format(_)) => return false,
     };
     assert!(header.encode() == bytes, "a segment's header has one encoding");
-    assert!(header.metadata.len() <= METADATA_BYTES_MAX, "metadata is bounded");
+    let mut again = Vec::new();
+    for section in header.sections() {
+        let metadata_bytes = section.metadata.as_ref().map_or(0, Bytes::len);
+        assert!(metadata_bytes <= METADATA_BYTES_MAX, "metadata is bounded");
+        section.encode(std::iter::empty(), &mut again);
+    }
+    assert!(header.sections == again, "a section has one encoding");
     let opening = header.opening();
     assert_eq!(opening.len() as u64, header.opening_bytes(), "the first batch follows the opening");
     assert_eq!(
@@ -44,20 +52,23 @@ pub fn check_batch_header(bytes: &[u8]) -> bool {
         return false;
     };
     let Some(bytes) = bytes.get(..length) else { return false };
-    let Some(mut header) = BatchHeader::decode(bytes) else { return false };
-    let again = header.clone();
-    assert!(header.encode() == bytes, "a batch's header has one encoding");
-    assert!(header == again, "encoding changes nothing");
-    assert!(header.entries.len() <= BATCH_ENTRIES_MAX, "entries are bounded");
-    assert!(header.batch_bytes() <= BATCH_BYTES_MAX, "batches are bounded");
-    assert_eq!(header.header_bytes(), length as u64);
-    let end = header.lsn.offset.checked_add(header.batch_bytes()).expect("places are bounded");
+    let Some(header) = BatchHeader::decode(bytes) else { return false };
+    let mut again = Encoder::of(&[]);
+    for listed in &header.sections {
+        again.push(&listed.section, listed.entries.iter().copied());
+        let (after, last) = (listed.section.after, listed.last());
+        let count = last.index.0.checked_sub(after.index.0).expect("indexes rise");
+        assert_eq!(count, listed.entries.len() as u64);
+        assert!(after.term <= last.term, "terms never fall");
+    }
+    assert_eq!(again.seal(&header.position, header.durable), header.crc);
+    assert!(again.bytes() == bytes, "a batch's header has one encoding");
+    assert!(header.entries() <= BATCH_ENTRIES_MAX, "entries are bounded");
+    assert!(header.sizes.batch() <= BATCH_BYTES_MAX, "batches are bounded");
+    assert_eq!(header.sizes.header, length as u64);
+    let end = header.next().lsn.offset;
     assert!(end.is_multiple_of(SECTOR as u64), "the next batch starts on a sector");
-    assert!(header.header_bytes() <= header.trailer_at(), "no sector holds header and trailer");
-    let last = header.last();
-    let count = last.index.0.checked_sub(header.after.index.0).expect("indexes rise");
-    assert_eq!(count, header.entries.len() as u64);
-    assert!(header.after.term <= last.term, "terms never fall");
+    assert!(header.sizes.header <= header.sizes.trailer_at(), "no sector holds header and trailer");
     true
 }
 
@@ -92,35 +103,20 @@ pub fn headers(
     metadata: Bytes,
     entries: &[jangada_entry::Entry],
 ) -> [Vec<u8>; 2] {
-    let hard_state = HardState { term: jangada_raft::Term(3), vote: Some(NodeId(1)) };
-    let segment = SegmentHeader {
-        salt: 11,
-        number: 2,
-        identity: Identity { cluster: 0xc, member: 1, incarnation: 9, group: 7 },
-        hard_state,
-        start: LogId::default(),
-        previous_end: 4096,
-        sequence: 5,
-        previous_crc: 77,
-        capacity: 8192,
-        configuration,
-        metadata: metadata.clone(),
-        recovering: false,
-    };
-    let lsn = Lsn { segment: 2, offset: segment.opening_bytes() };
-    let mut batch = BatchHeader {
-        salt: 11,
-        lsn,
-        sequence: 5,
-        previous_crc: 77,
-        crc: 0,
-        durable: lsn,
-        hard_state,
-        after: LogId::default(),
-        metadata: Some(metadata),
-        entries: entries.iter().map(Summary::of).collect(),
-    };
-    [segment.encode(), batch.encode()]
+    let identity = Identity { cluster: 0xc, member: 1, incarnation: 9, group: 7 };
+    let mut groups = Groups::new(identity, configuration);
+    groups.root.member.hard_state = HardState { term: Term(3), vote: Some(NodeId(1)) };
+    groups.root.member.metadata = metadata;
+    groups.tombstones.insert(8, Tombstone { member: NodeId(1 << 32 | 1), is_deleted: false });
+    let chain = SegmentChain { number: 2, previous_end: 4096, sequence: 5, previous_crc: 77 };
+    let segment = SegmentHeader { capacity: 8192, ..groups.segment_header(identity, 11, chain) };
+    let append = Section { group: 9, ..groups.root.member.append(LogId::default()) };
+    let mut batch = Encoder::of(&[
+        Part { section: groups.root.section(SectionKind::Truncate, Index(0)), entries },
+        Part { section: append, entries },
+    ]);
+    batch.seal(&segment.first(), segment.first().lsn);
+    [segment.encode(), batch.bytes().to_vec()]
 }
 
 /// The first sector, padded with zeros; `None` for empty input.

@@ -3,17 +3,20 @@
 //! Each segment is examined on its own. After corruption, the search continues with the next valid
 //! batch. Only recovery decides what a member may do with the contents.
 
-use jangada_entry::Header;
-use jangada_raft::{Configuration, HardState, Index, LogId};
+use std::collections::BTreeMap;
 
-use crate::batch::BatchHeader;
+use jangada_entry::Header;
+use jangada_raft::{Configuration, HardState, Index, LogId, NodeId};
+
+use crate::batch::{BatchHeader, Position};
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
-use crate::layout::{Lsn, SECTOR, segment_name, spare_number};
+use crate::layout::{Lsn, segment_name, spare_number};
 use crate::options::Identity;
 use crate::recover::segment_numbers;
-use crate::segment::{HeaderFault, SegmentHeader};
-use crate::verify::{BatchCheck, Expected, check_entry, record_at, segment_header, verify};
+use crate::section::{Listed, Section, SectionKind};
+use crate::segment::HeaderFault;
+use crate::verify::{Expected, check_entry, next_batch, segment_header, verify};
 use crate::window::Window;
 
 /// A finding in a log. Findings follow the order of the files.
@@ -23,12 +26,15 @@ pub enum Finding {
     Segment(SegmentFinding),
     /// A batch.
     Batch(BatchFinding),
-    /// An entry of the previous batch.
+    /// What the previous batch says about one group, or the previous segment header about a hosted
+    /// one.
+    Section(SectionFinding),
+    /// An entry of the previous section.
     Entry(EntryFinding),
     /// A corruption.
     Corruption(Corruption),
-    /// A corruption that no longer counts, because a later segment starts before it. It was
-    /// repaired, dropped or overwritten (§5.3).
+    /// A corruption that no longer counts, because what it affects was later repaired, dropped or
+    /// overwritten (§5.3).
     Dropped(Corruption),
     /// The end of a segment's batches.
     End {
@@ -44,7 +50,7 @@ pub enum Finding {
     },
 }
 
-/// A segment's header.
+/// A segment's header, with what it says about the root group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SegmentFinding {
     /// The segment's number.
@@ -64,8 +70,10 @@ pub struct SegmentFinding {
     /// The length of the current metadata in bytes.
     pub metadata_bytes: usize,
     /// Whether durable entries may be lost without a known log ID. The member then neither votes
-    /// nor counts while this is the newest segment.
+    /// nor counts.
     pub recovering: bool,
+    /// See [`Wal::has_lost`](crate::Wal::has_lost).
+    pub has_lost: bool,
 }
 
 /// A batch.
@@ -77,16 +85,39 @@ pub struct BatchFinding {
     pub bytes: u64,
     /// Its sequence number.
     pub sequence: u64,
+    /// Its number of entries.
+    pub entries: usize,
+    /// Whether both header and trailer are valid. At least one is.
+    pub mirrored: bool,
+}
+
+/// A section. Of a tombstone, only the kind, the group and the member have a meaning.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SectionFinding {
+    /// What it does.
+    pub kind: SectionKind,
+    /// Its group.
+    pub group: u64,
+    /// This host's member of that group.
+    pub member: NodeId,
     /// The term and vote in force.
     pub hard_state: HardState,
     /// The entry before its first.
     pub after: LogId,
-    /// Its number of entries.
-    pub entries: usize,
+    /// Its last entry, or `after` if it has none.
+    pub last: LogId,
     /// The length of its metadata in bytes, if it has any.
     pub metadata_bytes: Option<usize>,
-    /// Whether both header and trailer are valid. At least one is.
-    pub mirrored: bool,
+    /// Whether the member must recover.
+    pub recovering: bool,
+}
+
+impl SectionFinding {
+    fn of(section: &Section, last: LogId) -> SectionFinding {
+        let Section { kind, group, member, hard_state, recovering, after, .. } = *section;
+        let metadata_bytes = section.metadata.as_ref().map(bytes::Bytes::len);
+        SectionFinding { kind, group, member, hard_state, after, last, metadata_bytes, recovering }
+    }
 }
 
 /// An entry, as listed by its batch and by its own header.
@@ -166,15 +197,15 @@ pub struct Totals {
     pub segments: u64,
     /// Batches.
     pub batches: u64,
-    /// Entries, including those that a later segment drops.
+    /// Entries of all groups, including copies and those that were dropped later.
     pub entries: u64,
-    /// The log's last entry.
+    /// The last entry of the root group.
     pub last: LogId,
     /// Corruptions that count.
     pub corrupted: u64,
-    /// Corruptions that a later segment drops.
+    /// Corruptions that no longer count.
     pub dropped: u64,
-    /// Whether the newest segment with a valid header says that the member must recover.
+    /// Whether the member of the root group must recover.
     pub recovering: bool,
 }
 
@@ -191,107 +222,161 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
         return Err(OpenError::NoLog);
     }
     let mut totals = Totals::default();
-    let mut starts = Starts::read(disk, &numbers)?;
-    let mut count = |finding: Finding| {
-        let finding = starts.see(finding);
-        match &finding {
+    let mut place = Place::default();
+    // Finding them takes a second pass, which an intact log is spared.
+    let mut later = None;
+    walk(disk, &numbers, &mut |finding| {
+        place.follow(&finding);
+        let finding = match finding {
+            Finding::Corruption(corruption) => {
+                let later = later.get_or_insert_with(|| Replacements::read(disk, &numbers));
+                let is_dropped = later.as_ref().is_ok_and(|it| it.drop_all(&place, &corruption));
+                if is_dropped { Finding::Dropped(corruption) } else { finding }
+            }
+            other => other,
+        };
+        totals.count(&finding, place.root);
+        visit(finding);
+    })?;
+    later.transpose()?;
+    for name in names.into_iter().filter(|name| spare_number(name).is_some()) {
+        visit(Finding::Spare { name });
+    }
+    Ok(totals)
+}
+
+impl Totals {
+    fn count(&mut self, finding: &Finding, root: Option<u64>) {
+        match finding {
             Finding::Segment(segment) => {
-                totals.segments += 1;
-                totals.recovering = segment.recovering;
-                totals.last = segment.start;
+                self.segments += 1;
+                (self.last, self.recovering) = (segment.start, segment.recovering);
             }
-            Finding::Batch(batch) => {
-                totals.batches += 1;
-                totals.last = batch.after;
+            Finding::Batch(_) => self.batches += 1,
+            Finding::Section(section) => {
+                if Some(section.group) == root && section.kind != SectionKind::Copy {
+                    (self.last, self.recovering) = (section.last, section.recovering);
+                }
             }
-            Finding::Entry(entry) => {
-                totals.entries += 1;
-                totals.last = entry.log_id;
-            }
-            Finding::Corruption(_) => totals.corrupted += 1,
-            Finding::Dropped(_) => totals.dropped += 1,
+            Finding::Entry(_) => self.entries += 1,
+            Finding::Corruption(_) => self.corrupted += 1,
+            Finding::Dropped(_) => self.dropped += 1,
             Finding::End { .. } | Finding::Spare { .. } => {}
         }
-        visit(finding);
-    };
+    }
+}
+
+/// The current position in the log.
+#[derive(Default)]
+struct Place {
+    /// The number of findings so far.
+    ordinal: u64,
+    /// The root group, once a segment header has named it.
+    root: Option<u64>,
+    /// The last entry of each group that has a member.
+    last: BTreeMap<u64, Index>,
+    /// The group of each section of the current batch so far, and the entry before that section.
+    sections: Vec<(u64, Index)>,
+}
+
+impl Place {
+    fn follow(&mut self, finding: &Finding) {
+        self.ordinal += 1;
+        match finding {
+            Finding::Segment(segment) => {
+                self.root = Some(segment.identity.group);
+                self.last.insert(segment.identity.group, segment.start.index);
+            }
+            Finding::Batch(_) => self.sections.clear(),
+            Finding::Section(section) => {
+                self.sections.push((section.group, section.after.index));
+                if section.kind.is_tombstone() {
+                    self.last.remove(&section.group);
+                } else if section.kind != SectionKind::Copy {
+                    self.last.insert(section.group, section.last.index);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A section that makes earlier entries of its group unnecessary.
+struct Replacement {
+    /// Its [`Place::ordinal`].
+    ordinal: u64,
+    /// It affects the entries after this one.
+    after: Index,
+    /// The last entry of a copy. `None` if it drops all later entries.
+    last: Option<Index>,
+}
+
+/// The replacements of each group, which tell which corruptions count.
+struct Replacements(BTreeMap<u64, Vec<Replacement>>);
+
+impl Replacements {
+    fn read<D: Disk>(disk: &D, numbers: &[u64]) -> Result<Replacements, OpenError> {
+        let mut groups: BTreeMap<u64, Vec<Replacement>> = BTreeMap::new();
+        let mut ordinal = 0;
+        walk(disk, numbers, &mut |finding| {
+            ordinal += 1;
+            let (group, after, last) = match finding {
+                Finding::Segment(segment) => (segment.identity.group, segment.start.index, None),
+                Finding::Section(SectionFinding { kind, group, after, last, .. }) => match kind {
+                    SectionKind::Append => return,
+                    SectionKind::Truncate => (group, after.index, None),
+                    SectionKind::Copy => (group, after.index, Some(last.index)),
+                    SectionKind::Reset | SectionKind::Removed | SectionKind::Deleted => {
+                        (group, Index(0), None)
+                    }
+                },
+                _ => return,
+            };
+            groups.entry(group).or_default().push(Replacement { ordinal, after, last });
+        })?;
+        Ok(Replacements(groups))
+    }
+
+    /// Whether later sections replace all that a corruption at `place` may affect.
+    fn drop_all(&self, place: &Place, corruption: &Corruption) -> bool {
+        let later = |group: u64| {
+            self.0.get(&group).into_iter().flatten().filter(|it| it.ordinal > place.ordinal)
+        };
+        let is_cut = |group, index| later(group).any(|it| it.last.is_none() && it.after <= index);
+        match corruption {
+            Corruption::Entry { log_id: LogId { index, .. }, .. } => {
+                let (group, _) = place.sections.last().expect("an entry follows its section");
+                later(*group).any(|it| it.after < *index && it.last.is_none_or(|it| *index <= it))
+            }
+            Corruption::Mirror { .. } => {
+                place.sections.iter().all(|(group, after)| is_cut(*group, *after))
+            }
+            Corruption::Format { .. } => false,
+            Corruption::SegmentHeader { .. }
+            | Corruption::Truncated { .. }
+            | Corruption::Batch { .. } => match place.last.is_empty() {
+                true => !self.0.is_empty() && self.0.keys().all(|group| is_cut(*group, Index(0))),
+                false => place.last.iter().all(|(group, last)| is_cut(*group, *last)),
+            },
+        }
+    }
+}
+
+/// Calls `visit` with the findings in all segments, none of which is [`Finding::Dropped`].
+fn walk<D: Disk>(
+    disk: &D,
+    numbers: &[u64],
+    visit: &mut dyn FnMut(Finding),
+) -> Result<(), OpenError> {
     for (at, number) in numbers.iter().enumerate() {
         let next = numbers.get(at + 1).filter(|next| **next == number + 1);
         let limit = match next {
             Some(next) => previous_segment_end(disk, *next)?,
             None => None,
         };
-        inspect_segment(disk, *number, limit, &mut count)?;
+        inspect_segment(disk, *number, limit, visit)?;
     }
-    for name in names.into_iter().filter(|name| spare_number(name).is_some()) {
-        count(Finding::Spare { name });
-    }
-    Ok(totals)
-}
-
-/// The segments' starts and the current position, which tell which corruptions count.
-struct Starts {
-    /// The segments with a valid header, oldest first.
-    starts: Vec<(u64, Index)>,
-    /// The segment that is being read.
-    number: u64,
-    /// The last entry before the current position.
-    last: Index,
-    /// The last entry before the current batch.
-    before: Index,
-}
-
-impl Starts {
-    fn read<D: Disk>(disk: &D, numbers: &[u64]) -> Result<Starts, OpenError> {
-        let mut starts = Vec::new();
-        for number in numbers {
-            let file = disk.open(&segment_name(*number))?;
-            if let Ok(header) = segment_header(&mut Window::new(&file)?)
-                && header.number == *number
-            {
-                starts.push((*number, header.start.index));
-            }
-        }
-        Ok(Starts { starts, number: 0, last: Index(0), before: Index(0) })
-    }
-
-    /// Follows the position in the log, and turns a corruption into [`Finding::Dropped`] if a later
-    /// segment starts before it.
-    fn see(&mut self, finding: Finding) -> Finding {
-        let corruption = match finding {
-            Finding::Corruption(corruption) => corruption,
-            other => {
-                self.follow(&other);
-                return other;
-            }
-        };
-        let last = match corruption {
-            Corruption::SegmentHeader { number } => {
-                self.number = number;
-                self.last
-            }
-            Corruption::Entry { log_id, .. } => log_id.index.previous(),
-            Corruption::Mirror { .. } => self.before,
-            Corruption::Format { .. } => return Finding::Corruption(corruption),
-            Corruption::Truncated { .. } | Corruption::Batch { .. } => self.last,
-        };
-        let later = self.starts.iter().filter(|(number, _)| self.number < *number);
-        let dropped = later.clone().any(|(_, start)| *start <= last);
-        if dropped { Finding::Dropped(corruption) } else { Finding::Corruption(corruption) }
-    }
-
-    fn follow(&mut self, finding: &Finding) {
-        match finding {
-            Finding::Segment(segment) => {
-                self.number = segment.number;
-                self.last = segment.start.index;
-            }
-            Finding::Batch(batch) => {
-                self.before = batch.after.index;
-                self.last = Index(batch.after.index.0 + batch.entries as u64);
-            }
-            _ => {}
-        }
-    }
+    Ok(())
 }
 
 /// Where the segment before `number` ends, if `number` was started.
@@ -299,23 +384,13 @@ fn previous_segment_end<D: Disk>(disk: &D, number: u64) -> Result<Option<u64>, O
     let file = disk.open(&segment_name(number))?;
     let mut window = Window::new(&file)?;
     let Ok(header) = segment_header(&mut window) else { return Ok(None) };
-    if header.number != number {
+    if header.number() != number {
         return Ok(None);
     }
-    let check = verify(&mut window, &expected_first(&header, u64::MAX), header.capacity);
-    let begun = check.list.is_some() && check.entries.bad.is_empty();
-    Ok(begun.then_some(header.previous_end))
-}
-
-fn expected_first(header: &SegmentHeader, limit: u64) -> Expected {
-    Expected {
-        salt: header.salt,
-        lsn: Lsn { segment: header.number, offset: header.opening_bytes() },
-        sequence: header.sequence,
-        previous_crc: header.previous_crc,
-        group: header.identity.group,
-        limit,
-    }
+    let expected = Expected { position: header.first(), limit: u64::MAX };
+    let check = verify(&mut window, &expected, header.capacity);
+    let begun = check.list.is_some() && !check.entries.has_bad;
+    Ok(begun.then_some(header.chain.previous_end))
 }
 
 /// Reports one segment's header and batches. `limit` is the offset at which the next segment says
@@ -330,108 +405,75 @@ fn inspect_segment<D: Disk>(
     let mut window = Window::new(&file)?;
     let end = limit.unwrap_or(window.length()).min(window.length());
     let header = match segment_header(&mut window) {
-        Ok(header) if header.number == number => header,
+        Ok(header) if header.number() == number => header,
         Err(HeaderFault::Format(found)) => {
             visit(Finding::Corruption(Corruption::Format { number, found }));
             return Ok(());
         }
         Ok(_) | Err(HeaderFault::Bad) => {
             visit(Finding::Corruption(Corruption::SegmentHeader { number }));
-            let Some(expected) = next_batch(&mut window, number, None, 0, end) else {
-                return Ok(());
-            };
-            inspect_batches(&mut window, expected, None, limit, visit);
+            let start = Lsn { segment: number, offset: 0 };
+            if let Some(position) = next_batch(&mut window, start, None, end) {
+                inspect_batches(&mut window, Expected { position, limit: end }, 0, limit, visit);
+            }
             return Ok(());
         }
     };
+    let root = header.root();
     visit(Finding::Segment(SegmentFinding {
         number,
         file_bytes: window.length(),
         identity: header.identity,
-        hard_state: header.hard_state,
-        start: header.start,
-        previous_end: header.previous_end,
-        configuration: header.configuration.clone(),
-        metadata_bytes: header.metadata.len(),
-        recovering: header.recovering,
+        hard_state: root.hard_state,
+        start: root.after,
+        previous_end: header.chain.previous_end,
+        configuration: root.configuration().clone(),
+        metadata_bytes: root.metadata.as_ref().map_or(0, bytes::Bytes::len),
+        recovering: root.recovering,
+        has_lost: header.has_lost,
     }));
+    for section in header.sections().skip(1) {
+        visit(Finding::Section(SectionFinding::of(&section, section.after)));
+    }
     if window.length() < header.capacity {
         let lsn = Lsn { segment: number, offset: window.length() };
         visit(Finding::Corruption(Corruption::Truncated { lsn, file_bytes: header.capacity }));
     }
-    let expected = expected_first(&header, end);
-    inspect_batches(&mut window, expected, Some(header.capacity), limit, visit);
+    let first = Expected { position: header.first(), limit: end };
+    inspect_batches(&mut window, first, header.capacity, limit, visit);
     Ok(())
-}
-
-/// The expectations for the next valid batch at or after `from`, from its own header.
-fn next_batch<F: File>(
-    window: &mut Window<'_, F>,
-    number: u64,
-    known: Option<&Expected>,
-    from: u64,
-    end: u64,
-) -> Option<Expected> {
-    let mut at = from;
-    while at < end {
-        let lsn = Lsn { segment: number, offset: at };
-        let record = record_at(window, at).filter(|record| record.lsn == lsn);
-        let fits = |record: &BatchHeader| known.is_none_or(|known| record.salt == known.salt);
-        if let Some(record) = record.filter(fits) {
-            return Some(Expected {
-                salt: record.salt,
-                lsn,
-                sequence: record.sequence,
-                previous_crc: record.previous_crc,
-                // Without the segment header, the first entry has the group.
-                group: known.map_or_else(|| group_of(window, &record), |known| known.group),
-                limit: end,
-            });
-        }
-        at += SECTOR as u64;
-    }
-    None
-}
-
-fn group_of<F: File>(window: &mut Window<'_, F>, record: &BatchHeader) -> u64 {
-    let at = record.lsn.offset + record.entries_at();
-    let bytes = window.bytes(at, jangada_entry::HEADER_BYTES as u64);
-    bytes.and_then(|bytes| Header::decode(bytes).ok()).map_or(0, |header| header.group)
 }
 
 /// Reports the batches from `first` on, the corrupt ranges between them, and why they end.
 fn inspect_batches<F: File>(
     window: &mut Window<'_, F>,
     first: Expected,
-    capacity: Option<u64>,
+    capacity: u64,
     limit: Option<u64>,
     visit: &mut dyn FnMut(Finding),
 ) {
     let mut expected = first;
-    while expected.lsn.offset < expected.limit {
-        let check = verify(window, &expected, capacity.unwrap_or_default());
-        let lsn = expected.lsn;
-        if let Some((list, _)) = &check.list {
-            let torn = !check.entries.bad.is_empty() && check.blank && !check.stated;
+    while expected.position.lsn.offset < expected.limit {
+        let check = verify(window, &expected, capacity);
+        let Position { lsn, salt, .. } = expected.position;
+        if let Some(list) = &check.list {
+            let torn = check.entries.has_bad && check.blank && !check.stated;
             if torn && limit.is_none() {
                 visit(Finding::End { lsn, end: End::Torn });
                 return;
             }
-            visit_batch(window, &expected, &check, list, visit);
-            expected.lsn.offset += list.batch_bytes();
-            expected.sequence = list.sequence + 1;
-            expected.previous_crc = list.crc;
+            visit_batch(window, list, check.is_mirrored, visit);
+            expected.position = list.next();
             continue;
         }
-        let from = lsn.offset + SECTOR as u64;
-        let next = next_batch(window, lsn.segment, Some(&expected), from, expected.limit);
+        let next = next_batch(window, lsn, Some(salt), expected.limit);
         let corrupted = limit.is_some() || check.stated;
         if corrupted {
-            let until = next.as_ref().map_or(expected.limit, |next| next.lsn.offset);
+            let until = next.map_or(expected.limit, |next| next.lsn.offset);
             visit(Finding::Corruption(Corruption::Batch { lsn, until }));
         }
         match next {
-            Some(next) => expected = next,
+            Some(next) => expected.position = next,
             None => {
                 let end = match (corrupted, limit, check.blank) {
                     (_, Some(_), _) => End::Continued,
@@ -444,53 +486,42 @@ fn inspect_batches<F: File>(
         }
     }
     let end = if limit.is_some() { End::Continued } else { End::Unwritten };
-    visit(Finding::End { lsn: expected.lsn, end });
+    visit(Finding::End { lsn: expected.position.lsn, end });
 }
 
-/// Reports a batch that has a valid header or trailer, and each of its entries.
+/// Reports a batch that has a valid header or trailer, and each of its sections and entries.
 fn visit_batch<F: File>(
     window: &mut Window<'_, F>,
-    expected: &Expected,
-    check: &BatchCheck,
     list: &BatchHeader,
+    mirrored: bool,
     visit: &mut dyn FnMut(Finding),
 ) {
-    let lsn = expected.lsn;
-    let mirrored = check.header_good && check.trailer_good;
     visit(Finding::Batch(BatchFinding {
-        lsn,
-        bytes: list.batch_bytes(),
-        sequence: list.sequence,
-        hard_state: list.hard_state,
-        after: list.after,
-        entries: list.entries.len(),
-        metadata_bytes: list.metadata.as_ref().map(bytes::Bytes::len),
+        lsn: list.lsn(),
+        bytes: list.sizes.batch(),
+        sequence: list.position.sequence,
+        entries: list.entries(),
         mirrored,
     }));
-    if !mirrored {
-        visit(Finding::Corruption(Corruption::Mirror { lsn }));
-    }
-    let mut offset = lsn.offset + list.entries_at();
-    let mut index = list.after.index;
-    for summary in &list.entries {
-        index = index.next();
-        let log_id = LogId { index, term: summary.term };
-        let lsn = Lsn { segment: lsn.segment, offset };
-        let bytes = window.bytes(offset, u64::from(summary.length)).unwrap_or_default();
-        let found = check_entry(bytes, summary, index, expected.group);
-        let header = found.good();
-        let corrupted = found.is_bad();
-        visit(Finding::Entry(EntryFinding {
-            log_id,
-            lsn,
-            bytes: summary.length,
-            kind: summary.kind,
-            header,
-        }));
-        if corrupted {
-            visit(Finding::Corruption(Corruption::Entry { lsn, log_id }));
+    let mut lsn = list.entries_at();
+    for listed @ Listed { section, entries } in &list.sections {
+        visit(Finding::Section(SectionFinding::of(section, listed.last())));
+        let mut index = section.after.index;
+        for summary in entries {
+            index = index.next();
+            let log_id = LogId { index, term: summary.term };
+            let bytes = window.bytes(lsn.offset, u64::from(summary.length)).unwrap_or_default();
+            let found = check_entry(bytes, summary, index, section.group);
+            let (bytes, kind, header) = (summary.length, summary.kind, found.good());
+            visit(Finding::Entry(EntryFinding { log_id, lsn, bytes, kind, header }));
+            if found.is_bad() {
+                visit(Finding::Corruption(Corruption::Entry { lsn, log_id }));
+            }
+            lsn = lsn.plus(u64::from(summary.length));
         }
-        offset += u64::from(summary.length);
+    }
+    if !mirrored {
+        visit(Finding::Corruption(Corruption::Mirror { lsn: list.lsn() }));
     }
 }
 
@@ -499,10 +530,11 @@ impl std::fmt::Display for Finding {
         match self {
             Finding::Segment(segment) => segment.fmt(f),
             Finding::Batch(batch) => batch.fmt(f),
+            Finding::Section(section) => section.fmt(f),
             Finding::Entry(entry) => entry.fmt(f),
             Finding::Corruption(corruption) => corruption.fmt(f),
             Finding::Dropped(corruption) => {
-                write!(f, "{corruption}; dropped by a later segment")
+                write!(f, "{corruption}; repaired or dropped since")
             }
             Finding::End { lsn, end: End::Unwritten } => write!(f, "end at {lsn}"),
             Finding::End { lsn, end: End::Continued } => {
@@ -520,7 +552,7 @@ fn vote(hard_state: HardState) -> String {
     hard_state.vote.map_or_else(|| "none".to_string(), |vote| vote.to_string())
 }
 
-fn members(list: &[jangada_raft::NodeId]) -> String {
+fn members(list: &[NodeId]) -> String {
     list.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -549,21 +581,28 @@ impl std::fmt::Display for SegmentFinding {
 
 impl std::fmt::Display for BatchFinding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let BatchFinding { lsn, bytes, sequence, entries, .. } = self;
+        write!(f, "batch {sequence} at byte {} of {bytes} bytes: {entries} entries", lsn.offset)
+    }
+}
+
+impl std::fmt::Display for SectionFinding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "group {:x} member {:x}: {:?}", self.group, self.member.0, self.kind)?;
+        if self.kind.is_tombstone() {
+            return Ok(());
+        }
+        let (term, after) = (self.hard_state.term, self.after.index);
+        let entries = self.last.index.0 - after.0;
         write!(
             f,
-            "batch {} at byte {} of {} bytes: term {} vote {}, {} entries after {}",
-            self.sequence,
-            self.lsn.offset,
-            self.bytes,
-            self.hard_state.term,
-            vote(self.hard_state),
-            self.entries,
-            self.after.index
+            ", term {term}, vote {}, {entries} entries after {after}",
+            vote(self.hard_state)
         )?;
-        match self.metadata_bytes {
-            Some(bytes) => write!(f, ", {bytes} bytes of metadata"),
-            None => Ok(()),
+        if let Some(bytes) = self.metadata_bytes {
+            write!(f, ", metadata of {bytes} bytes")?;
         }
+        if self.recovering { write!(f, ", recovering") } else { Ok(()) }
     }
 }
 

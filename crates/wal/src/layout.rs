@@ -4,6 +4,9 @@
 /// during a write cannot corrupt durable bytes.
 pub(crate) const SECTOR: usize = 512;
 
+/// The end of the last batch in a segment, at most. The index in memory has offsets of 32 bits.
+pub(crate) const OFFSET_MAX: u64 = (1 << 32) - SECTOR as u64;
+
 /// Log sequence number: a byte position in the log, as segment number and offset in its file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn {
@@ -11,6 +14,13 @@ pub struct Lsn {
     pub segment: u64,
     /// The offset in the segment's file, in bytes.
     pub offset: u64,
+}
+
+impl Lsn {
+    /// The position so many bytes later in the same segment.
+    pub(crate) fn plus(self, bytes: u64) -> Lsn {
+        Lsn { segment: self.segment, offset: self.offset + bytes }
+    }
 }
 
 impl std::fmt::Display for Lsn {

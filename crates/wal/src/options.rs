@@ -1,8 +1,8 @@
 //! The identity of a log, and the sizes of its files.
 
-/// The largest setting for the size of a segment: 1 TiB. It is far above any useful size, and
-/// offsets within such a file cannot overflow.
-const SEGMENT_BYTES_MAX: u64 = 1 << 40;
+/// The largest setting for the size of a segment: 2 GiB. It is far above any useful size, and
+/// offsets within such a file fit into 32 bits.
+const SEGMENT_BYTES_MAX: u64 = 1 << 31;
 
 /// The member and cluster to which a log belongs. Every segment contains it, so that a copied,
 /// mixed or wrongly mounted directory is detected.
@@ -15,7 +15,7 @@ pub struct Identity {
     /// Random number of this data directory, drawn when the log is created. A member that returns
     /// with an empty disk has a new one, which its peers notice.
     pub incarnation: u64,
-    /// The Raft group to which the log belongs. Every entry contains it.
+    /// The Raft group, which every entry contains. For the log as a whole, this is the root group.
     pub group: u64,
 }
 
@@ -26,6 +26,10 @@ pub struct Options {
     pub segment_bytes_min: u64,
     /// Segments double up to this size in bytes.
     pub segment_bytes_max: u64,
+    /// The size in bytes above which a log with several groups asks them to persist their state,
+    /// and rewrites the entries that keep its oldest segment in use. The log exceeds this by more
+    /// than two segments only if its groups need over half of it. A log with one group ignores it.
+    pub log_bytes_max: u64,
     /// How many segments are prepared in advance. The next roll uses one. With a second one, a full
     /// disk is noticed before the log needs the space.
     pub spares: usize,
@@ -46,6 +50,9 @@ impl Default for Options {
             // Large enough for rare rolls, small enough for purging whole segments to free space
             // soon.
             segment_bytes_max: 64 << 20,
+            // A start reads the whole log, and each group saves its state about once in this many
+            // bytes.
+            log_bytes_max: 1 << 30,
             spares: 2,
             // From here on, allocation saves at least 30 % of the bytes that reach the disk. At
             // half this size it may save only an eighth (ADR 1).

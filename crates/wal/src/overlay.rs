@@ -30,7 +30,7 @@ pub struct Overlay {
     copied: u64,
 }
 
-/// The log that a part of the files would make.
+/// The log of the root group that a part of the files would make.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogSummary {
     /// The entry before the first.
@@ -121,11 +121,12 @@ fn summarise<D: Disk>(
     names: &[String],
     last_applied: &LastApplied,
 ) -> Result<LogSummary, OpenError> {
-    let state = survey_files(disk, names, Progress::LastApplied(last_applied))?.state;
+    let root = survey_files(disk, names, Progress::LastApplied(last_applied))?.groups.root;
+    let state = &root.entries;
     Ok(LogSummary {
         base: state.base,
         last: state.last_log_id(),
         configuration: state.configuration_at(state.last).clone(),
-        is_whole: !state.recovering && state.faulty().is_empty(),
+        is_whole: !root.member.recovering && state.faulty.is_empty(),
     })
 }

@@ -21,7 +21,7 @@ pub fn owner<D: Disk>(disk: &D) -> Result<Option<Identity>, OpenError> {
         let file = disk.open(&segment_name(number))?;
         let mut window = Window::new(&file)?;
         if let Ok(header) = segment_header(&mut window)
-            && header.number == number
+            && header.number() == number
         {
             return Ok(Some(header.identity));
         }
@@ -39,11 +39,11 @@ pub fn configuration_at<D: Disk>(
     last_applied: &LastApplied,
 ) -> Result<Configuration, OpenError> {
     let found = survey(disk, Progress::LastApplied(last_applied))?;
-    Ok(found.state.configuration_at(last_applied.applied.index).clone())
+    Ok(found.groups.root.entries.configuration_at(last_applied.applied.index).clone())
 }
 
-/// Whether the log was created and never used: it has no entry, no term and no vote. Its member has
-/// made no promise to the cluster. A corrupt log counts as used.
+/// Whether the log was created and never used: it has no entry, no term, no vote and no other
+/// group. Its member has made no promise to the cluster. A corrupt log counts as used.
 ///
 /// # Errors
 /// If the directory belongs to another program, or the disk fails.
@@ -52,15 +52,17 @@ pub fn is_unused<D: Disk>(disk: &D) -> Result<bool, OpenError> {
     let file = disk.open(&segment_name(newest))?;
     // Its header sums up all earlier segments, so no long log is read.
     let begins_unused = segment_header(&mut Window::new(&file)?)
-        .is_ok_and(|header| header.start == LogId::default() && !has_promised(header.hard_state));
+        .map(|header| header.root())
+        .is_ok_and(|root| root.after == LogId::default() && !has_promised(root.hard_state));
     if !begins_unused {
         return Ok(false);
     }
     let Ok(found) = survey(disk, Progress::Index(Index(0))) else { return Ok(false) };
-    let (state, report) = (&found.state, &found.report);
+    let (state, member) = (&found.groups.root.entries, &found.groups.root.member);
+    let report = &found.report;
     let is_empty = state.base == LogId::default() && state.last == Index(0);
-    let is_sound = !state.recovering && report.lost.is_none() && report.purged.is_none();
-    Ok(is_empty && is_sound && !has_promised(state.hard_state))
+    let is_sound = !member.recovering && report.lost.is_none() && report.purged.is_none();
+    Ok(is_empty && is_sound && !has_promised(member.hard_state) && !found.groups.is_shared())
 }
 
 fn has_promised(hard_state: HardState) -> bool {

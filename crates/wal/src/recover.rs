@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, Index, LogId, LogIdRange};
 
-use crate::batch::BatchHeader;
+use crate::batch::Position;
 use crate::disk::Disk;
 use crate::error::OpenError;
+use crate::groups::Groups;
 use crate::last_applied::LastApplied;
 use crate::layout::{Lsn, SECTOR, segment_name, segment_number, spare_number};
 use crate::options::Identity;
 use crate::reader::Reader;
 use crate::segment::{HeaderFault, SegmentHeader};
-use crate::state::LogState;
 use crate::verify::segment_header;
 use crate::window::Window;
 
-/// The contents of a log when it was opened.
+/// The contents of one member's log when it was opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
     /// The member and cluster to which the log belongs.
@@ -41,6 +41,9 @@ pub struct Recovered {
     /// member neither votes nor counts until it again holds the entries of a leader. Then it calls
     /// [`crate::Wal::end_recovering`].
     pub recovering: bool,
+    /// The highest index at which the log has ended when the member ended a recovery; 0 if it never
+    /// has. The member may have applied the entries up to there in a life that it has forgotten.
+    pub recovered_at: Index,
     /// The findings of the recovery.
     pub report: Report,
 }
@@ -140,48 +143,45 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// A segment in use, and the part of the log that it holds.
-#[derive(Clone, Debug)]
+/// A segment in use.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentLocation {
     pub(crate) number: u64,
-    /// The entry before its first; [`SegmentLocation::NOWHERE`] if none of its entries count.
-    pub(crate) start: LogId,
     /// The end of its last batch.
     pub(crate) end: u64,
 }
 
-impl SegmentLocation {
-    /// The start of a segment without entries that count. The segment stays, so that the segment
-    /// numbers have no gap, until all earlier ones are released.
-    const NOWHERE: LogId = LogId { index: Index(u64::MAX), term: jangada_raft::Term(0) };
-
-    /// A segment without entries that count.
-    pub(crate) fn void(number: u64) -> SegmentLocation {
-        SegmentLocation { number, start: SegmentLocation::NOWHERE, end: 0 }
-    }
+/// The last batch of a log. It may be readable and yet not durable, if the process ended before or
+/// during its sync.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LastBatch {
+    /// It is complete, and can be written again.
+    Intact(Position),
+    /// It is partly corrupt, so it cannot be written again.
+    Faulty,
+    /// A gap follows it, so it is known to be durable.
+    Durable,
 }
 
 /// The result of reading a log: all that opening it needs, before any file has changed.
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) identity: Identity,
-    pub(crate) state: LogState,
+    pub(crate) groups: Groups,
     /// The segments in use, oldest first; at least one.
     pub(crate) segments: Vec<SegmentLocation>,
     /// The newest segment that counts.
     pub(crate) newest: SegmentProbe,
-    /// Whether the newest batch is partly corrupt, so that it cannot be copied.
-    pub(crate) last_is_faulty: bool,
-    /// The newest accepted batch, if it is the log's last. Later records state that all other
-    /// batches are durable.
-    pub(crate) last_batch: Option<BatchHeader>,
-    /// The sequence number and the previous CRC for the next batch.
-    pub(crate) sequence: u64,
-    pub(crate) crc: u32,
+    pub(crate) last_batch: LastBatch,
+    /// Where another batch would follow.
+    pub(crate) next: Position,
+    /// The position to report for lost copies of entries: the last gap, or else the log's start.
+    pub(crate) loss: Lsn,
     /// Files that do not count: left over from a purge, or never started.
     pub(crate) leftovers: Vec<String>,
     /// The highest number in the name of a spare, so that new names are unused.
     pub(crate) spare_number: u64,
+    /// The findings about the log as a whole, and about its root group.
     pub(crate) report: Report,
 }
 
@@ -256,7 +256,7 @@ pub(crate) fn survey_files<D: Disk>(
     let mut reader = Reader::begin(probes, progress)?;
     reader.drop_unstarted_segment(disk, &mut leftovers)?;
     reader.walk(disk)?;
-    Ok(reader.finish(leftovers, spare_number))
+    reader.finish(leftovers, spare_number)
 }
 
 /// The newest segment numbers without a gap. Segments before a gap are left over from a purge. If
@@ -285,7 +285,7 @@ impl SegmentProbe {
     pub(crate) fn read<D: Disk>(disk: &D, number: u64) -> Result<SegmentProbe, OpenError> {
         let file = disk.open(&segment_name(number))?;
         let header = match segment_header(&mut Window::new(&file)?) {
-            Ok(header) if header.number == number => Some(header),
+            Ok(header) if header.number() == number => Some(header),
             Ok(_) | Err(HeaderFault::Bad) => None,
             Err(HeaderFault::Format(found)) => return Err(OpenError::Format { found }),
         };

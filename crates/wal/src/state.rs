@@ -1,93 +1,52 @@
-//! The in-memory state of the log. It has one item per batch and one per term, but none per entry.
+//! The entries of one group as the log knows them in memory. It has one item per term and one per
+//! place on disk, but none per entry.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-use jangada_raft::{Configuration, HardState, Index, LogId, LogIdRange, Term, TermStart};
+use jangada_raft::{Configuration, Index, LogId, LogIdRange, Term, TermStart};
 
-use crate::batch::BatchHeader;
+use crate::layout::Lsn;
+use crate::locations::Locations;
+use crate::recover::Lost;
+use crate::section::Summary;
 
-/// Where the entries of one batch are on disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct BatchLocation {
-    /// The first entry of the batch, even if the log no longer has it.
-    pub(crate) first: Index,
-    /// The last entry of the batch that is still in the log.
-    pub(crate) last: Index,
-    pub(crate) segment: u64,
-    /// The offset of a valid copy of the batch header.
-    pub(crate) list_at: u64,
-    pub(crate) header_bytes: u32,
-    /// The offset of the first entry in the segment's file.
-    pub(crate) entries_at: u64,
-    pub(crate) entries_bytes: u64,
+/// A corrupt entry that awaits repair.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fault {
+    /// What its replacement must match.
+    pub(crate) summary: Summary,
+    /// Its batch, and the entry before its section.
+    pub(crate) batch: Lost,
 }
 
-/// What the log holds, and where: enough to answer any query about log IDs without reading.
-#[derive(Clone, Debug)]
+/// What a log holds, and where: enough to answer any query about log IDs without reading.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LogState {
     /// The entry before the log's first.
     pub(crate) base: LogId,
     pub(crate) last: Index,
     /// Where terms start after the base.
     term_starts: VecDeque<TermStart>,
-    /// The batches that still have entries in the log, oldest first.
-    pub(crate) batches: VecDeque<BatchLocation>,
+    pub(crate) locations: Locations,
     /// The configuration in force at the base.
-    base_configuration: Configuration,
+    pub(crate) base_configuration: Configuration,
     /// The configuration entries after the base, in order.
-    configurations: VecDeque<(Index, Configuration)>,
-    /// The entries whose payloads are corrupt and await repair, in order.
-    faulty: VecDeque<Index>,
-    pub(crate) hard_state: HardState,
-    pub(crate) metadata: Bytes,
-    /// Durable entries may be lost without a known log ID.
-    pub(crate) recovering: bool,
+    pub(crate) configurations: VecDeque<(Index, Configuration)>,
+    pub(crate) faulty: BTreeMap<Index, Fault>,
 }
 
 impl LogState {
-    pub(crate) fn new(
-        base: LogId,
-        configuration: Configuration,
-        hard_state: HardState,
-        metadata: Bytes,
-    ) -> LogState {
-        LogState {
-            base,
-            last: base.index,
-            term_starts: VecDeque::new(),
-            batches: VecDeque::new(),
-            base_configuration: configuration,
-            configurations: VecDeque::new(),
-            faulty: VecDeque::new(),
-            hard_state,
-            metadata,
-            recovering: false,
-        }
-    }
-
-    /// Drops all entries and starts after `base`. Term, vote and metadata stay.
-    pub(crate) fn reset(&mut self, base: LogId, configuration: Configuration) {
-        self.base = base;
-        self.last = base.index;
-        self.term_starts.clear();
-        self.batches.clear();
-        self.base_configuration = configuration;
-        self.configurations.clear();
-        self.faulty.clear();
-    }
-
-    /// Marks entries as corrupt. Must be called in index order.
-    pub(crate) fn keep_faulty(&mut self, bad: &[LogId]) {
-        self.faulty.extend(bad.iter().map(|log_id| log_id.index));
-    }
-
-    pub(crate) fn faulty(&self) -> &VecDeque<Index> {
-        &self.faulty
+    /// A log without entries that starts after `base`.
+    pub(crate) fn new(base: LogId, base_configuration: Configuration) -> LogState {
+        LogState { base, last: base.index, base_configuration, ..LogState::default() }
     }
 
     pub(crate) fn first_faulty_from(&self, from: Index) -> Option<Index> {
-        self.faulty.get(self.faulty.partition_point(|index| *index < from)).copied()
+        self.faulty.range(from..).next().map(|(index, _)| *index)
+    }
+
+    pub(crate) fn faulty_log_ids(&self) -> Vec<LogId> {
+        self.faulty.keys().map(|index| self.log_id_at(*index)).collect()
     }
 
     /// Covers the base, too; `None` outside the log.
@@ -114,7 +73,8 @@ impl LogState {
     }
 
     pub(crate) fn last_log_id(&self) -> LogId {
-        self.log_id_at(self.last)
+        let term = self.term_starts.back().map_or(self.base.term, |start| start.term);
+        LogId { index: self.last, term }
     }
 
     /// The configuration in force once the log has the entry at `index` (§6).
@@ -128,94 +88,80 @@ impl LogState {
 
     /// Drops the entries after `after`, which must be in the log or be the base.
     pub(crate) fn truncate(&mut self, after: Index) {
-        assert!(self.base.index <= after && after <= self.last, "log invariant 4");
+        assert!(self.base.index <= after && after <= self.last, "log invariant 2");
         self.last = after;
         while self.term_starts.back().is_some_and(|start| after < start.first) {
             self.term_starts.pop_back();
         }
-        while self.batches.back().is_some_and(|batch| after < batch.first) {
-            self.batches.pop_back();
-        }
-        if let Some(batch) = self.batches.back_mut() {
-            batch.last = batch.last.min(after);
-        }
         while self.configurations.back().is_some_and(|(at, _)| after < *at) {
             self.configurations.pop_back();
         }
-        while self.faulty.back().is_some_and(|index| after < *index) {
-            self.faulty.pop_back();
-        }
+        self.locations.truncate(after);
+        self.faulty.split_off(&after.next());
     }
 
-    /// Adds a batch that follows the last entry. `list_at` is the offset of a valid copy of its
-    /// header.
-    pub(crate) fn append(
-        &mut self,
-        header: &BatchHeader,
-        list_at: u64,
-        configurations: Vec<(Index, Configuration)>,
-    ) {
-        assert!(header.after == self.last_log_id(), "log invariant 2");
-        self.hard_state = header.hard_state;
-        if let Some(metadata) = &header.metadata {
-            self.metadata = metadata.clone();
-        }
-        if header.entries.is_empty() {
-            return;
-        }
-        let mut term = header.after.term;
-        let mut index = header.after.index;
-        for summary in &header.entries {
-            index = index.next();
-            assert!(term <= summary.term, "log invariant 2");
-            if term < summary.term || self.term_starts.is_empty() {
-                self.term_starts.push_back(TermStart { term: summary.term, first: index });
+    /// Adds entries after the last one. They are adjacent from `at` on, and there is at least one.
+    /// The caller adds their configurations.
+    pub(crate) fn append(&mut self, at: Lsn, entries: impl Iterator<Item = Summary>) {
+        let mut newest = self.term_starts.back().map(|start| start.term);
+        let (after, base_term) = (self.last, self.base.term);
+        let lengths = entries.map(|Summary { term, length, .. }| {
+            self.last = self.last.next();
+            if newest != Some(term) {
+                assert!(newest.unwrap_or(base_term) <= term, "log invariant 2");
+                self.term_starts.push_back(TermStart { term, first: self.last });
+                newest = Some(term);
             }
-            term = summary.term;
-        }
-        self.batches.push_back(BatchLocation {
-            first: header.after.index.next(),
-            last: index,
-            segment: header.lsn.segment,
-            list_at,
-            header_bytes: u32::try_from(header.header_bytes()).expect("headers are bounded"),
-            entries_at: header.lsn.offset + header.entries_at(),
-            entries_bytes: header.entries_bytes(),
+            length
         });
-        self.last = index;
-        self.configurations.extend(configurations);
+        self.locations.push(after, at, lengths);
     }
 
-    /// Purges the entries up to `base`, which must be in the log.
-    pub(crate) fn advance_base(&mut self, base: LogId) {
-        assert!(self.term_at(base.index) == Some(base.term), "the new base lies within the log");
-        self.base_configuration = self.configuration_at(base.index).clone();
-        while self.configurations.front().is_some_and(|(at, _)| *at <= base.index) {
-            self.configurations.pop_front();
+    /// Makes the log begin earlier, with the entries of `front`, which ends at this log's base.
+    pub(crate) fn prepend(&mut self, front: LogState) {
+        assert!(front.last_log_id() == self.base, "log invariant 2");
+        let rest = std::mem::replace(self, front);
+        let newest = self.term_starts.back().map(|start| start.term);
+        self.term_starts.extend(rest.term_starts.iter().filter(|it| Some(it.term) != newest));
+        self.last = rest.last;
+        self.locations.append(rest.locations);
+        self.configurations.extend(rest.configurations);
+        self.faulty.extend(rest.faulty);
+    }
+
+    /// Notes intact copies of the entries after `after`, which are adjacent from `at` on. There is
+    /// at least one.
+    pub(crate) fn relocate(
+        &mut self,
+        after: Index,
+        at: Lsn,
+        entries: impl ExactSizeIterator<Item = Summary>,
+    ) {
+        let last = Index(after.0 + entries.len() as u64);
+        assert!(self.base.index <= after && last <= self.last, "log invariant 4");
+        self.locations.replace(after, at, entries.map(|summary| summary.length));
+        while let Some(index) = self.first_faulty_from(after.next()).filter(|it| *it <= last) {
+            self.faulty.remove(&index);
         }
-        while self.faulty.front().is_some_and(|index| *index <= base.index) {
-            self.faulty.pop_front();
+    }
+
+    /// Purges the entries up to `index`, which must be in the log or be the base.
+    pub(crate) fn advance_base(&mut self, index: Index) {
+        let base = self.log_id_at(index);
+        while self.configurations.front().is_some_and(|(at, _)| *at <= index) {
+            (_, self.base_configuration) = self.configurations.pop_front().expect("it was seen");
         }
-        while self.batches.front().is_some_and(|batch| batch.last <= base.index) {
-            self.batches.pop_front();
-        }
-        while self.term_starts.len() > 1 && self.term_starts[1].first <= base.index.next() {
+        self.faulty = self.faulty.split_off(&index.next());
+        self.locations.purge(index);
+        while self.term_starts.len() > 1 && self.term_starts[1].first <= index.next() {
             self.term_starts.pop_front();
         }
-        if self.last == base.index {
+        if self.last == index {
             self.term_starts.clear();
         } else if let Some(start) = self.term_starts.front_mut() {
-            start.first = start.first.max(base.index.next());
+            start.first = start.first.max(index.next());
         }
         self.base = base;
-    }
-
-    pub(crate) fn base_configuration(&self) -> &Configuration {
-        &self.base_configuration
-    }
-
-    pub(crate) fn configurations(&self) -> impl Iterator<Item = &(Index, Configuration)> {
-        self.configurations.iter()
     }
 
     pub(crate) fn range(&self) -> LogIdRange {
@@ -226,10 +172,5 @@ impl LogState {
             first_term: first.term,
             term_starts: self.term_starts.iter().skip(1).copied().collect(),
         }
-    }
-
-    pub(crate) fn batches_from(&self, from: Index) -> impl Iterator<Item = &BatchLocation> {
-        let first = self.batches.partition_point(|batch| batch.last < from);
-        self.batches.range(first..)
     }
 }

@@ -4,20 +4,17 @@
 use jangada_entry::{EntryError, HEADER_BYTES, Header, decode_configuration};
 use jangada_raft::{Configuration, Index, LogId};
 
-use crate::batch::{BatchHeader, Summary};
+use crate::batch::{BatchHeader, Position};
 use crate::disk::File;
 use crate::layout::{Lsn, SECTOR, sectors, u32_at};
+use crate::section::{Listed, Summary};
 use crate::segment::{HEADER_SECTORS_MAX, HeaderFault, SegmentHeader};
 use crate::window::Window;
 
 /// What a batch must contain to belong to its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
-    pub(crate) salt: u64,
-    pub(crate) lsn: Lsn,
-    pub(crate) sequence: u64,
-    pub(crate) previous_crc: u32,
-    pub(crate) group: u64,
+    pub(crate) position: Position,
     /// Where the segment's batches end.
     pub(crate) limit: u64,
 }
@@ -25,10 +22,10 @@ pub(crate) struct Expected {
 /// What was found where a batch was expected.
 #[derive(Debug)]
 pub(crate) struct BatchCheck {
-    pub(crate) header_good: bool,
-    pub(crate) trailer_good: bool,
-    /// A valid copy of the header, if there is one, and its offset.
-    pub(crate) list: Option<(BatchHeader, u64)>,
+    /// A valid copy of the header, if there is one.
+    pub(crate) list: Option<BatchHeader>,
+    /// Whether both header and trailer are valid.
+    pub(crate) is_mirrored: bool,
     pub(crate) entries: EntryChecks,
     /// Whether a whole sector of the invalid part is zeros, and so was never written.
     pub(crate) blank: bool,
@@ -40,15 +37,22 @@ pub(crate) struct BatchCheck {
 /// The results of verifying a batch's entries.
 #[derive(Debug, Default)]
 pub(crate) struct EntryChecks {
-    /// The corrupt entries, in order.
-    pub(crate) bad: Vec<LogId>,
-    /// Whether a corrupt entry is a configuration.
-    pub(crate) configuration_bad: bool,
+    /// One for each section.
+    pub(crate) sections: Vec<SectionCheck>,
+    /// Whether any entry is corrupt.
+    pub(crate) has_bad: bool,
     /// A valid entry that this version does not understand, with the number of its type.
     pub(crate) unknown: Option<(Index, u8)>,
-    pub(crate) configurations: Vec<(Index, Configuration)>,
     /// Whether a whole sector of a corrupt entry is zeros.
     blank: bool,
+}
+
+/// The results of verifying a section's entries.
+#[derive(Debug, Default)]
+pub(crate) struct SectionCheck {
+    /// The positions of the corrupt entries in the section's list, in order.
+    pub(crate) bad: Vec<usize>,
+    pub(crate) configurations: Vec<(Index, Configuration)>,
 }
 
 /// The result of verifying one entry.
@@ -74,16 +78,12 @@ impl Found {
 
 impl Expected {
     fn fits(&self, header: &BatchHeader) -> bool {
-        header.salt == self.salt
-            && header.lsn == self.lsn
-            && header.sequence == self.sequence
-            && header.previous_crc == self.previous_crc
-            && header.lsn.offset + header.batch_bytes() <= self.limit
+        header.position == self.position && header.next().lsn.offset <= self.limit
     }
 }
 
 /// The valid batch header at `offset`, whether or not it belongs there.
-pub(crate) fn record_at<F: File>(window: &mut Window<'_, F>, offset: u64) -> Option<BatchHeader> {
+fn record_at<F: File>(window: &mut Window<'_, F>, offset: u64) -> Option<BatchHeader> {
     let bytes = BatchHeader::peek(window.sector(offset)?)?;
     BatchHeader::decode(window.bytes(offset, bytes as u64)?)
 }
@@ -93,7 +93,7 @@ pub(crate) fn segment_header<F: File>(
     window: &mut Window<'_, F>,
 ) -> Result<SegmentHeader, HeaderFault> {
     let mut fault = HeaderFault::Bad;
-    for sector in 0..=HEADER_SECTORS_MAX {
+    for sector in 0..=HEADER_SECTORS_MAX.min(window.length() / SECTOR as u64) {
         let offset = sector * SECTOR as u64;
         let Some(bytes) = window.sector(offset).and_then(SegmentHeader::peek) else { continue };
         let belongs = offset == 0 || sectors(bytes as u64) == offset;
@@ -114,79 +114,71 @@ pub(crate) fn verify<F: File>(
     expected: &Expected,
     capacity: u64,
 ) -> BatchCheck {
-    let offset = expected.lsn.offset;
+    let offset = expected.position.lsn.offset;
     let header = record_at(window, offset).filter(|header| expected.fits(header));
     if let Some(header) = header {
-        let trailer = record_at(window, offset + header.trailer_at());
-        let trailer_good = trailer.as_ref() == Some(&header);
-        let entries = check_entries(window, &header, expected.group);
-        let stated =
-            !entries.bad.is_empty() && (window.length() < capacity || scan(window, expected).1);
+        let entries = check_entries(window, &header);
+        let is_mirrored = record_at(window, header.trailer_at()).as_ref() == Some(&header);
+        let stated = entries.has_bad && (window.length() < capacity || scan(window, expected).1);
         let blank = entries.blank;
-        let list = Some((header, offset));
-        return BatchCheck { header_good: true, trailer_good, list, entries, blank, stated };
+        return BatchCheck { list: Some(header), is_mirrored, entries, blank, stated };
     }
     let (trailer, stated) = scan(window, expected);
     let stated = stated || window.length() < capacity;
-    let Some((header, at)) = trailer else {
-        let blank = window.is_blank(offset);
-        let entries = EntryChecks::default();
-        let (header_good, trailer_good) = (false, false);
-        return BatchCheck { header_good, trailer_good, list: None, entries, blank, stated };
-    };
-    let entries = check_entries(window, &header, expected.group);
-    let blank = entries.blank;
-    let list = Some((header, at));
-    BatchCheck { header_good: false, trailer_good: true, list, entries, blank, stated }
+    let entries = trailer.as_ref().map(|list| check_entries(window, list)).unwrap_or_default();
+    let blank = if trailer.is_some() { entries.blank } else { window.is_blank(offset) };
+    BatchCheck { list: trailer, is_mirrored: false, entries, blank, stated }
 }
 
 /// Searches the rest of the file for the trailer of the expected batch, and for a later batch that
 /// states that this position was durable.
-fn scan<F: File>(
-    window: &mut Window<'_, F>,
-    expected: &Expected,
-) -> (Option<(BatchHeader, u64)>, bool) {
+fn scan<F: File>(window: &mut Window<'_, F>, expected: &Expected) -> (Option<BatchHeader>, bool) {
+    let Position { salt, lsn, .. } = expected.position;
     let mut trailer = None;
-    let mut at = expected.lsn.offset + SECTOR as u64;
-    while at < window.length() {
-        // Compares the salt first, so that payloads cannot slow down the search.
-        let ours =
-            window.sector(at).is_some_and(|sector| BatchHeader::salt(sector) == expected.salt);
-        let record = if ours { record_at(window, at) } else { None };
-        if let Some(record) = record.filter(|record| record.lsn.segment == expected.lsn.segment) {
-            // A copy of a batch inside a payload is at neither of its two positions.
-            let is_trailer = at == record.lsn.offset + record.trailer_at();
-            if expected.lsn < record.durable && (is_trailer || at == record.lsn.offset) {
-                return (trailer, true);
-            }
-            if is_trailer && expected.fits(&record) {
-                trailer = Some((record, at));
-            }
+    for at in (lsn.offset + SECTOR as u64..window.length()).step_by(SECTOR) {
+        let Some(record) = own_record_at(window, Lsn { offset: at, ..lsn }, Some(salt)) else {
+            continue;
+        };
+        if lsn < record.durable {
+            return (trailer, true);
         }
-        at += SECTOR as u64;
+        if expected.fits(&record) {
+            trailer = Some(record);
+        }
     }
     (trailer, false)
 }
 
-/// Visits every valid header and trailer of a batch in the segment's file that is at its own
-/// position. If the segment's salt is known, they must have it.
-pub(crate) fn records<F: File>(
+/// The valid header or trailer at `lsn`, if that is where it says it is. A copy of a batch inside a
+/// payload is at neither of its two positions. If the segment's salt is known, it must have it.
+fn own_record_at<F: File>(
     window: &mut Window<'_, F>,
-    number: u64,
+    lsn: Lsn,
     salt: Option<u64>,
-    visit: &mut dyn FnMut(&BatchHeader),
-) {
-    let mut at = 0;
-    while at < window.length() {
-        if let Some(record) = record_at(window, at)
-            && record.lsn.segment == number
-            && (at == record.lsn.offset || at == record.lsn.offset + record.trailer_at())
-            && salt.is_none_or(|salt| record.salt == salt)
-        {
-            visit(&record);
-        }
-        at += SECTOR as u64;
+) -> Option<BatchHeader> {
+    // Compares the salt first, so that payloads cannot slow down a search.
+    let found = BatchHeader::salt(window.sector(lsn.offset)?);
+    if salt.is_some_and(|salt| salt != found) {
+        return None;
     }
+    record_at(window, lsn.offset).filter(|record| {
+        let is_trailer = record.lsn().segment == lsn.segment && record.trailer_at() == lsn.offset;
+        record.lsn() == lsn || is_trailer
+    })
+}
+
+/// The first batch that begins after `gap` and ends by `limit`, and has a valid header or trailer.
+pub(crate) fn next_batch<F: File>(
+    window: &mut Window<'_, F>,
+    gap: Lsn,
+    salt: Option<u64>,
+    limit: u64,
+) -> Option<Position> {
+    (gap.offset + SECTOR as u64..limit.min(window.length()))
+        .step_by(SECTOR)
+        .filter_map(|offset| own_record_at(window, Lsn { offset, ..gap }, salt))
+        .find(|record| gap < record.lsn() && record.next().lsn.offset <= limit)
+        .map(|record| record.position)
 }
 
 /// Whether a segment with a lost header was ever started, so that the loss is corruption.
@@ -201,7 +193,7 @@ pub(crate) fn was_started<F: File>(window: &mut Window<'_, F>, number: u64) -> b
     let mut at = 0;
     while at < window.length() {
         if let Some(record) = record_at(window, at)
-            && record.lsn == (Lsn { segment: number, offset: at })
+            && record.lsn() == (Lsn { segment: number, offset: at })
             && (!header_torn || record.durable.segment == number)
         {
             return true;
@@ -212,36 +204,36 @@ pub(crate) fn was_started<F: File>(window: &mut Window<'_, F>, number: u64) -> b
 }
 
 /// Verifies each entry that `header` lists, and decodes the configurations among them.
-fn check_entries<F: File>(
-    window: &mut Window<'_, F>,
-    header: &BatchHeader,
-    group: u64,
-) -> EntryChecks {
-    let mut entries = EntryChecks::default();
-    let mut at = header.lsn.offset + header.entries_at();
-    let mut index = header.after.index;
-    for summary in &header.entries {
-        index = index.next();
-        let length = u64::from(summary.length);
-        let bytes = window.bytes(at, length).unwrap_or_default();
-        match check_entry(bytes, summary, index, group) {
-            Found::Good(_) if summary.is_configuration() => {
-                match decode_configuration(&bytes[HEADER_BYTES..]) {
-                    Ok(configuration) => entries.configurations.push((index, configuration)),
-                    Err(_) => entries.unknown = entries.unknown.or(Some((index, summary.kind))),
+fn check_entries<F: File>(window: &mut Window<'_, F>, header: &BatchHeader) -> EntryChecks {
+    let mut checks = EntryChecks::default();
+    let mut at = header.entries_at().offset;
+    for Listed { section, entries } in &header.sections {
+        let mut check = SectionCheck::default();
+        let mut index = section.after.index;
+        for (position, summary) in entries.iter().enumerate() {
+            index = index.next();
+            let length = u64::from(summary.length);
+            let bytes = window.bytes(at, length).unwrap_or_default();
+            match check_entry(bytes, summary, index, section.group) {
+                Found::Good(_) if summary.is_configuration() => {
+                    match decode_configuration(&bytes[HEADER_BYTES..]) {
+                        Ok(configuration) => check.configurations.push((index, configuration)),
+                        Err(_) => checks.unknown = checks.unknown.or(Some((index, summary.kind))),
+                    }
+                }
+                Found::Good(_) => {}
+                Found::Unknown(kind) => checks.unknown = checks.unknown.or(Some((index, kind))),
+                Found::Bad => {
+                    check.bad.push(position);
+                    checks.has_bad = true;
+                    checks.blank |= any_blank(window, at, at + length);
                 }
             }
-            Found::Good(_) => {}
-            Found::Unknown(kind) => entries.unknown = entries.unknown.or(Some((index, kind))),
-            Found::Bad => {
-                entries.bad.push(LogId { index, term: summary.term });
-                entries.configuration_bad |= summary.is_configuration();
-                entries.blank |= any_blank(window, at, at + length);
-            }
+            at += length;
         }
-        at += length;
+        checks.sections.push(check);
     }
-    entries
+    checks
 }
 
 fn any_blank<F: File>(window: &mut Window<'_, F>, start: u64, end: u64) -> bool {

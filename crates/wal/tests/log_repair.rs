@@ -258,3 +258,27 @@ fn the_retained_bytes_start_at_a_batch_boundary() {
     assert_eq!(wal.index_keeping(7 * size), Index(14));
     assert_eq!(wal.index_keeping(u64::MAX), Index(0));
 }
+
+#[test]
+fn a_truncation_to_a_lost_entry_does_not_hide_the_loss() {
+    let (state, entries) = log();
+    let disk = FaultDisk::new(state);
+    let (mut wal, _) = open(&disk, 2, &last_applied(4, 1));
+    let (hard_state, replacement) = (vote(2, 3), [command(8, 2, 300)]);
+    let batch = Batch { hard_state, metadata: None, after: Index(7), entries: &replacement };
+    wal.append(&batch).expect("works");
+    drop(wal);
+    let mut state = disk.state();
+    let (name, _, headers) = places(&state, 7);
+    for header in headers {
+        state.contents(&name)[header + 20] ^= 1;
+    }
+    let disk = FaultDisk::new(state);
+    for seed in 3..5 {
+        let (wal, recovered) = open(&disk, seed, &last_applied(4, 1));
+        assert!(recovered.recovering);
+        assert_eq!(recovered.hard_state, hard_state);
+        assert_eq!(recovered.range.last_log_id(), log_id(6, 1));
+        assert_eq!(wal.read(Index(1), Index(6), u64::MAX).expect("sound"), entries[..6]);
+    }
+}

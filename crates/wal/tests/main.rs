@@ -8,6 +8,7 @@ mod support;
 mod allocation;
 mod corruption;
 mod crash;
+mod groups;
 mod log;
 mod log_repair;
 mod old_bytes;

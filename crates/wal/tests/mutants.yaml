@@ -18,7 +18,7 @@ mutants:
   - file: crates/wal/src/reader.rs
     before: |
       blank: check.blank,
-      stated: check.stated || next.is_some() || certain,
+      stated: check.stated || certain,
     after: |
       blank: true,
       stated: false,
@@ -55,22 +55,22 @@ mutants:
   bug: Entries read back after a crash are not synced before they count
   seen: "etcd #14098"
   edits:
-  - file: crates/wal/src/wal/roll.rs
+  - file: crates/wal/src/wal/open.rs
     before: |
       file.sync()?;
-      let name = segment_name(beginning.number);
-    after: let name = segment_name(beginning.number);
+      let name = segment_name(chain.number);
+    after: let name = segment_name(chain.number);
 
 - name: recovered_tail_has_no_durable_name
   bug: The segment begun at start has no durable name
   seen: "etcd #6368"
   edits:
-  - file: crates/wal/src/wal/roll.rs
+  - file: crates/wal/src/wal/open.rs
     before: |
       disk.rename(&spare.name, &name)?;
       disk.sync_directory()?;
     after: disk.rename(&spare.name, &name)?;
-  - file: crates/wal/src/wal/roll.rs
+  - file: crates/wal/src/wal/open.rs
     before: wal.disk.sync_directory()?;
     after: ""
 
@@ -78,9 +78,9 @@ mutants:
   bug: Corrupt entries are truncated although the state machine needs them
   seen: FAST 2018
   edits:
-  - file: crates/wal/src/reader.rs
-    before: applied >= limit.map_or(list.last().index, |limit| limit.min(list.last().index))
-    after: "true"
+  - file: crates/wal/src/replay.rs
+    before: self.entries.faulty.range(..=applied).next_back()
+    after: self.entries.faulty.iter().next_back()
 
 - name: torn_write_counts_as_corruption
   bug: A batch torn by a power failure stops the member as corruption
@@ -95,19 +95,21 @@ mutants:
   seen: "etcd #11918 in kind"
   edits:
   - file: crates/wal/src/reader.rs
-    before: check.list.is_some() && check.entries.bad.is_empty()
-    after: check.list.is_some()
+    before: "entries: !check.entries.has_bad,"
+    after: "entries: true,"
 
 - name: newest_vote_is_not_recovered
   bug: Recovery takes term and vote from the segment, not from its last batch
   seen: classic
   edits:
-  - file: crates/wal/src/reader.rs
-    before: self.state.append(&list, list_at, configurations);
+  - file: crates/wal/src/replay.rs
+    before: self.member.update(section);
     after: |
-      let before = self.state.hard_state;
-      self.state.append(&list, list_at, configurations);
-      self.state.hard_state = before;
+      let before = self.member.hard_state;
+      self.member.update(section);
+      if section.kind == SectionKind::Append {
+          self.member.hard_state = before;
+      }
 
 - name: old_bytes_of_a_recycled_segment_pass
   bug: Old batches of a recycled segment pass as new ones
@@ -115,18 +117,13 @@ mutants:
   finders: [recycled segments, crash points, tally world, store world]
   edits:
   - file: crates/wal/src/verify.rs
-    before: |
-      header.salt == self.salt
-          && header.lsn == self.lsn
-          && header.sequence == self.sequence
-          && header.previous_crc == self.previous_crc
-          && header.lsn.offset + header.batch_bytes() <= self.limit
-    after: header.lsn.offset == self.lsn.offset
+    before: header.position == self.position && header.next().lsn.offset <= self.limit
+    after: header.lsn().offset == self.position.lsn.offset
 
 - name: released_segment_is_overwritten_at_once
   bug: A segment is overwritten before its release is durable
   edits:
-  - file: crates/wal/src/wal/roll.rs
+  - file: crates/wal/src/wal/open.rs
     before: |
       disk.sync_directory()?;
       let bytes = segment_bytes.max(needed);
@@ -136,38 +133,47 @@ mutants:
   bug: The old log is released before the log that is reset to a snapshot is durable
   seen: "etcd #10219"
   edits:
-  - file: crates/wal/src/wal/reset.rs
+  - file: crates/wal/src/wal/hosted.rs
     before: |
       self.sync()?;
-      self.release_first(self.segments.len() - 1)?;
-    after: self.release_first(self.segments.len() - 1)?;
+      if let [Change::Append { reset: Some(_), .. }] = changes {
+          self.release_unneeded()?;
+      }
+    after: |
+      if let [Change::Append { reset: Some(_), .. }] = changes {
+          self.release_unneeded()?;
+      }
+      self.sync()?;
 
 - name: lost_entries_leave_no_mark
   bug: A member that lost a part of its log still votes and counts in quorums
   seen: FAST 2018
   finders: [corruption points, crash points]
   edits:
-  - file: crates/wal/src/reader.rs
-    before: self.state.recovering = true;
-    after: self.state.recovering = false;
+  - file: crates/wal/src/groups.rs
+    before: self.member.recovering = true;
+    after: self.member.recovering = false;
 
 - name: recovering_mark_ends_with_its_segment
   bug: A member forgets that it has to recover before it has recovered
   finders: [corruption points, crash points]
   edits:
   - file: crates/wal/src/wal/roll.rs
-    before: segment.hard_state = batch.hard_state;
+    before: let chain = SegmentChain::instead_of(&self.next);
     after: |
-      segment.recovering = false;
-      segment.hard_state = batch.hard_state;
+      let chain = SegmentChain::instead_of(&self.next);
+      self.groups.root.member.recovering = false;
+  - file: crates/wal/src/groups.rs
+    before: self.recovering = section.recovering;
+    after: self.recovering = section.recovering && (self.recovering || section.base.is_some());
 
 - name: lost_vote_is_given_again
   bug: A vote that may be lost is given again in the same term
   seen: FAST 2018
   finders: [corruption points, crash points]
   edits:
-  - file: crates/wal/src/reader.rs
-    before: self.state.hard_state.vote.get_or_insert(NodeId(self.identity.member));
+  - file: crates/wal/src/groups.rs
+    before: self.member.hard_state.vote.get_or_insert(self.member.id);
     after: ""
 
 - name: any_entry_repairs
@@ -176,14 +182,42 @@ mutants:
   finders: [corruption points, crash points]
   edits:
   - file: crates/wal/src/wal/repair.rs
-    before: Summary::of(entry) != self.summary_of(log_id.index)?
+    before: Summary::of(entry) != fault.summary
     after: "false"
 
-- name: repaired_tail_is_named_before_it_is_durable
-  bug: The segment that replaces a corrupt tail gets its name before it is durable
+- name: repair_is_acknowledged_before_it_is_durable
+  bug: An entry counts as repaired before its replacement is durable
   edits:
   - file: crates/wal/src/wal/repair.rs
-    before: |
-      file.sync()?;
-      self.disk.rename(&spare.name, &segment_name(beginning.number))?;
-    after: self.disk.rename(&spare.name, &segment_name(beginning.number))?;
+    before: self.append_parts(&[Part { section, entries }])?;
+    after: |
+      self.write_parts(super::BatchPriority::Essential, &[Part { section, entries }])?;
+      self.pending = super::Pending::Nothing;
+
+- name: interrupted_rewrite_loses_entries
+  bug: Recovery takes rewritten entries for new ones, and drops the entries after them
+  seen: "raft-engine #288"
+  edits:
+  - file: crates/wal/src/replay.rs
+    before: self.copies.push(found);
+    after: |
+      self.join(&found.listed.section, None);
+      found.append_to(&mut self.fragments.last_mut().expect("it was joined").entries);
+
+- name: segment_is_released_before_its_copies_are_durable
+  bug: A segment is released before the entries that were rewritten from it are durable
+  edits:
+  - file: crates/wal/src/wal/reclaim.rs
+    before: Ok(()) => self.sync().map(|()| true),
+    after: |
+      Ok(()) => {
+          self.pending = super::Pending::Nothing;
+          Ok(true)
+      }
+
+- name: tombstone_ends_with_its_segment
+  bug: A removed member is forgotten when the segment with its tombstone is released
+  edits:
+  - file: crates/wal/src/groups.rs
+    before: .chain(tombstones)
+    after: .chain(tombstones.take(0))

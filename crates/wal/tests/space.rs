@@ -186,7 +186,7 @@ fn a_corrupted_log_can_be_repaired_after_a_full_disk() {
     assert!(matches!(wal.truncate_faulty(), Err(WalError::Full)));
     assert!(!wal.is_recovering());
     disk.break_with(Fault::Full(u64::MAX));
-    assert_eq!(wal.repair(&[]).expect("it is tried again with what has come"), 0);
+    assert_eq!(wal.repair(std::slice::from_ref(&entry)).expect("there is space again"), 0);
     assert!(wal.faulty().is_empty());
     assert_eq!(wal.read(Index(3), Index(3), 1).expect("sound"), [entry]);
 }

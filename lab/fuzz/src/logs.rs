@@ -40,10 +40,6 @@ pub(crate) struct Moment {
 pub(crate) struct History {
     /// After each batch.
     pub(crate) moments: Vec<Moment>,
-    /// For each batch, the log as its segment's header describes it: truncated and with the
-    /// metadata, but without the batch's entries. A crash in the middle of the batch leaves this
-    /// state.
-    pub(crate) beginnings: Vec<Moment>,
 }
 
 impl History {
@@ -93,7 +89,7 @@ const OVERWRITTEN: [Plan; 7] = [
     (9, 12, 5, 700),
 ];
 
-/// Writes the planned batches to a log in memory, and records its state around each.
+/// Writes the planned batches to a log in memory, and records its state after each.
 fn history(plans: &[Plan]) -> History {
     let disk = MemoryDisk::new();
     let identity = Identity { cluster: 0xc, member: 1, incarnation: 9, group: GROUP };
@@ -109,17 +105,9 @@ fn history(plans: &[Plan]) -> History {
         entries: frames.clone(),
         disk: disk.snapshot(),
     }];
-    let mut beginnings = Vec::new();
     for (at, (after, last, term, payload_bytes)) in plans.iter().copied().enumerate() {
         frames.truncate(after as usize);
         let hard_state = HardState { term: Term(term), vote: Some(NodeId(1)) };
-        beginnings.push(Moment {
-            hard_state,
-            note: note.clone(),
-            configuration: configuration.clone(),
-            entries: frames.clone(),
-            disk: disk.snapshot(),
-        });
         let mut entries = Vec::new();
         for index in after + 1..=last {
             entries.push(if at == 0 && index == 2 {
@@ -148,7 +136,7 @@ fn history(plans: &[Plan]) -> History {
             disk: disk.snapshot(),
         });
     }
-    History { moments, beginnings }
+    History { moments }
 }
 
 /// A payload that no other entry has, without a zero in it.

@@ -3,7 +3,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, HEADER_BYTES, NUMBER_MAX};
-use jangada_net::{AdminResponse, ForwardRefusal, PeerMessage, Proposal};
+use jangada_net::{
+    AdminResponse, ForwardRefusal, HostMessage, HostState, PeerMessage, Proposal, Route,
+};
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Heartbeat, HeartbeatResponse, Index, LogId,
     LogIdRange, Message, PreVoteRequest, PreVoteResponse, ReadRound, Term, VoteRequest,
@@ -30,8 +32,12 @@ pub fn check(data: &[u8]) {
 }
 
 pub(crate) fn whole(message: &PeerMessage) -> Bytes {
+    routed(Route::root(GROUP), message)
+}
+
+fn routed(route: Route, message: &PeerMessage) -> Bytes {
     let size = wire::measure(message).expect("the message is sound");
-    let encoded = wire::encode(GROUP, message).expect("the message is sound");
+    let encoded = wire::encode(route, message).expect("the message is sound");
     let mut out = BytesMut::from(&encoded.head[..]);
     encoded.slices.iter().for_each(|slice| out.extend_from_slice(slice));
     assert_eq!(out.len(), size.total(), "a message is as long as was measured");
@@ -40,16 +46,17 @@ pub(crate) fn whole(message: &PeerMessage) -> Bytes {
 
 /// Whatever decodes encodes to the same bytes.
 fn decode(bytes: Bytes) {
-    match wire::decode(GROUP, bytes.clone()) {
-        Ok(message) => {
-            assert_eq!(whole(&message), bytes, "a message has one encoding");
+    match wire::decode(bytes.clone()) {
+        Ok((route, message)) => {
+            assert_eq!(routed(route, &message), bytes, "a message has one encoding");
             assert_eq!(wire::Header::decode(&bytes).map(|h| h.length as usize), Ok(bytes.len()));
             bounded(&message);
         }
         Err(error) => {
             check_error_message(&error);
             if let DecodeError::Group { ours, theirs } = error {
-                assert!(ours == GROUP && theirs != GROUP, "only another group is refused as one");
+                let group = wire::Header::decode(&bytes).expect("the header is valid").route.group;
+                assert!(ours == group && theirs != group, "only another group is refused as one");
             }
         }
     }
@@ -92,7 +99,12 @@ fn bounded(message: &PeerMessage) {
             index.0 <= NUMBER_MAX
         }
         PeerMessage::EntriesRequest { first, last } => first.index.0.max(last.0) <= NUMBER_MAX,
-        PeerMessage::EntriesResponse { .. }
+        PeerMessage::Host(HostMessage::Create { term, split }) => {
+            term.0 <= NUMBER_MAX && split.is_none_or(|(_, index)| index.0 <= NUMBER_MAX)
+        }
+        PeerMessage::Host(HostMessage::Present { applied }) => applied.0 <= NUMBER_MAX,
+        PeerMessage::Host(_)
+        | PeerMessage::EntriesResponse { .. }
         | PeerMessage::Snapshot(_)
         | PeerMessage::AdminRequest { .. }
         | PeerMessage::AdminResponse { .. }
@@ -108,33 +120,38 @@ fn bounded(message: &PeerMessage) {
 /// Whatever is encoded decodes to the same value.
 fn check_round_trip(message: &PeerMessage) {
     let bytes = whole(message);
-    let decoded = wire::decode(GROUP, bytes.clone()).expect("what was encoded decodes");
-    assert_eq!(decoded, *message, "wire invariant 1");
+    let decoded = wire::decode(bytes.clone()).expect("what was encoded decodes");
+    assert_eq!(decoded, (Route::root(GROUP), message.clone()), "wire invariant 1");
     let cut = bytes.slice(..bytes.len() - 1);
-    assert_eq!(wire::decode(GROUP, cut), Err(DecodeError::Short), "a message is whole or refused");
+    assert_eq!(wire::decode(cut), Err(DecodeError::Short), "a message is whole or refused");
 }
 
 /// Corrects lengths, group and checksums, also those of the entries and proposals in it.
 pub(crate) fn seal(bytes: &mut [u8]) {
+    seal_for(GROUP, bytes);
+}
+
+/// As [`seal`], for a message of any group.
+pub(crate) fn seal_for(group: u64, bytes: &mut [u8]) {
     if bytes.len() < HEADER_BYTES {
         return;
     }
     let length = u32::try_from(bytes.len()).expect("inputs are small");
     bytes[..4].copy_from_slice(&length.to_le_bytes());
     bytes[5..8].fill(0);
-    bytes[8..16].copy_from_slice(&GROUP.to_le_bytes());
+    bytes[8..16].copy_from_slice(&group.to_le_bytes());
     let rest = bytes.len() - HEADER_BYTES;
-    let fixed = u32::from_le_bytes([bytes[16], bytes[17], bytes[18], bytes[19]]) as usize;
+    let fixed = u32::from_le_bytes([bytes[24], bytes[25], bytes[26], bytes[27]]) as usize;
     let fixed = fixed.min(rest);
-    bytes[16..20].copy_from_slice(&(fixed as u32).to_le_bytes());
+    bytes[24..28].copy_from_slice(&(fixed as u32).to_le_bytes());
     let (head, payloads) = bytes.split_at_mut(HEADER_BYTES + fixed);
     match head[4] {
         5 => crate::entry::seal(payloads),
         9 => seal_proposals(&mut head[HEADER_BYTES..], payloads),
         _ => {}
     }
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&head[..20]), &head[HEADER_BYTES..]);
-    head[20..24].copy_from_slice(&crc.to_le_bytes());
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&head[..28]), &head[HEADER_BYTES..]);
+    head[28..32].copy_from_slice(&crc.to_le_bytes());
 }
 
 fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
@@ -151,7 +168,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
 /// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
-    match input.byte() % 20 {
+    match input.byte() % 21 {
         0 => {
             let (term, last) = (Term(input.small()), log_id(input));
             raft(Message::PreVoteRequest(PreVoteRequest { term, last }))
@@ -214,10 +231,31 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
             applied: Index(input.small()),
         },
         19 => PeerMessage::ClaimDeclined { term: Term(input.small()) },
+        20 => PeerMessage::Host(host_message(input)),
         _ => {
             let (first, last) = (log_id(input), Index(input.small()));
             PeerMessage::EntriesRequest { first, last }
         }
+    }
+}
+
+fn host_message(input: &mut Input<'_>) -> HostMessage {
+    match input.byte() % 7 {
+        0 => HostMessage::State(HostState {
+            level: input.word(),
+            is_full: input.byte() & 1 == 1,
+            members: u32::from(input.word()),
+            leaders: u32::from(input.word()),
+        }),
+        1 => HostMessage::Unknown,
+        2 => HostMessage::Create {
+            term: Term(input.small()),
+            split: (input.byte() & 1 == 1).then(|| (input.number(), Index(input.small()))),
+        },
+        3 => HostMessage::Probe,
+        4 => HostMessage::Present { applied: Index(input.small()) },
+        5 => HostMessage::Removed,
+        _ => HostMessage::Deleted,
     }
 }
 
@@ -267,7 +305,7 @@ fn append(input: &mut Input<'_>) -> PeerMessage {
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut combined = BytesMut::new();
     let mut seeds = Vec::new();
-    for kind in 0..15_u8 {
+    for kind in 0..21_u8 {
         let mut told = BytesMut::new();
         told.put_u8(kind);
         (0..40_u8).for_each(|at| told.put_u8(at.wrapping_mul(13) ^ kind));

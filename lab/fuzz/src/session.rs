@@ -14,7 +14,7 @@ use jangada_net::{ConnectionClass, MemberList, PeerMessage, wire};
 use jangada_raft::NodeId;
 
 use crate::entry::GROUP;
-use crate::peer_message::{message, seal};
+use crate::peer_message::{message, seal, seal_for};
 use crate::{Input, check_error_message};
 
 /// The limit of a send queue; small, so that short inputs fill it.
@@ -285,7 +285,9 @@ fn messages_from_stranger(data: &[u8]) {
     };
     let mut sealed = data.to_vec();
     seal(&mut sealed);
-    for bytes in [data, &sealed] {
+    let mut hosted = data.to_vec();
+    seal_for(GROUP + 1, &mut hosted);
+    for bytes in [data, &sealed, &hosted] {
         let (mut outgoing, mut incoming) = connection(class);
         let mut taken = 0;
         let mut left = bytes;
@@ -317,10 +319,18 @@ fn next_messages(
     class: ConnectionClass,
     taken: &mut usize,
 ) -> Result<(), wire::DecodeError> {
-    while let Some((message, size)) = incoming.next_message()? {
-        assert_eq!(message.class(), class, "a message keeps its lane");
-        assert_eq!(wire::measure(&message).map(wire::Size::total), Ok(size));
-        *taken += size;
+    while let Some(frame) = incoming.next_message()? {
+        match &frame.message {
+            Ok(message) => {
+                assert_eq!(message.class(), class, "a message keeps its lane");
+                assert_eq!(wire::measure(message).map(wire::Size::total), Ok(frame.bytes));
+            }
+            Err(error) => {
+                assert_ne!(frame.route.group, GROUP, "only hosted groups drop messages");
+                check_error_message(error);
+            }
+        }
+        *taken += frame.bytes;
     }
     Ok(())
 }
@@ -349,8 +359,8 @@ fn conversation(data: &[u8]) {
         let count = 1 + usize::from(input.word() % 700);
         let piece = Bytes::from(take(&mut outgoing, count));
         incoming.buffer().extend_from_slice(&piece);
-        while let Some((message, _)) = incoming.next_message().expect("messages are sound") {
-            assert_eq!(Some(message), sent.pop_front(), "session invariant 1");
+        while let Some(frame) = incoming.next_message().expect("messages are sound") {
+            assert_eq!(frame.message.map(Some), Ok(sent.pop_front()), "session invariant 1");
         }
     }
     assert!(sent.is_empty(), "session invariant 1");

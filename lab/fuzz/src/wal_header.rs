@@ -37,7 +37,7 @@ fn either(bytes: &mut [u8]) {
 fn fit(bytes: &mut [u8]) -> bool {
     let Ok(length) = u32::try_from(bytes.len()) else { return false };
     let at = match bytes {
-        [b'j', b'b', b'a', b't', ..] => 56,
+        [b'j', b'b', b'a', b't', ..] => 44,
         [b'j', b'a', b'n', b'g', ..] => 12,
         _ => return false,
     };

@@ -127,21 +127,21 @@ fn dump(disk: &MemoryDisk, history: &History) {
                 seen.recovering = segment.recovering;
                 seen.last = segment.start;
             }
-            Finding::Batch(batch) => {
-                seen.batches += 1;
-                seen.last = batch.after;
+            Finding::Batch(_) => seen.batches += 1,
+            Finding::Section(section) if seen.segments > 0 => {
+                seen.recovering = section.recovering;
+                seen.last = section.last;
             }
             Finding::Corruption(_) => seen.corrupted += 1,
             Finding::Dropped(_) => seen.dropped += 1,
             Finding::Entry(entry) => {
                 seen.entries += 1;
-                seen.last = entry.log_id;
                 if let Some(header) = entry.header {
                     let written = history.written(header.log_id);
                     assert_eq!(written.map(Entry::header), Some(header), "no entry is invented");
                 }
             }
-            Finding::End { .. } | Finding::Spare { .. } => {}
+            Finding::Section(_) | Finding::End { .. } | Finding::Spare { .. } => {}
         }
     });
     match totals {
@@ -166,7 +166,7 @@ fn check_matches_history(history: &History, recovered: &Recovered, wal: &Wal<Mem
         let written = history.written(entry.log_id());
         assert!(written == Some(entry), "no entry is invented: {entry:?}");
     }
-    let fits = history.moments.iter().chain(&history.beginnings).any(|moment| {
+    let fits = history.moments.iter().any(|moment| {
         let held = moment.entries.get(base.index.0 as usize..);
         let at_base = base.index.0.checked_sub(1).map(|at| moment.entries.get(at as usize));
         let base_term = at_base.map(|entry| entry.map(|entry| entry.log_id()));

@@ -43,8 +43,8 @@ pub fn check(data: &[u8]) {
     if let Err(error) = looked {
         check_error_message(&error);
     }
-    // The summary of an entry takes 24 bytes, and its corruption is reported after it.
-    assert!(findings <= 16 + bytes / 12, "a dump is bounded by the log: {findings} of {bytes}");
+    // The summary of an entry takes 21 bytes, and its corruption is reported after it.
+    assert!(findings <= 16 + bytes / 10, "a dump is bounded by the log: {findings} of {bytes}");
     let before = folder(&disk);
     match Wal::open(disk.clone(), options(2), applied) {
         Ok((wal, recovered)) => {

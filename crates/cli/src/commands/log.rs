@@ -3,7 +3,9 @@
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use jangada_wal::inspect::{BatchFinding, Corruption, End, EntryFinding, Finding, SegmentFinding};
+use jangada_wal::inspect::{
+    BatchFinding, Corruption, End, EntryFinding, Finding, SectionFinding, SegmentFinding,
+};
 use jangada_wal::{FileDisk, Lsn, inspect};
 use serde_json::{Value, json};
 
@@ -115,10 +117,11 @@ fn finding_text(finding: &Finding) -> String {
     match finding {
         Finding::Segment(segment) => segment_text(segment),
         Finding::Batch(batch) => batch_text(batch),
+        Finding::Section(section) => format!("    {section}"),
         Finding::Entry(entry) => entry_text(entry),
         Finding::Corruption(corruption) => format!("CORRUPT: {}", corruption_text(corruption)),
         Finding::Dropped(corruption) => {
-            format!("corrupt, and dropped by a later segment: {}", corruption_text(corruption))
+            format!("corrupt, and repaired or dropped since: {}", corruption_text(corruption))
         }
         Finding::End { lsn, end } => format!("  {}: {}", place_text(lsn), end_text(*end)),
         Finding::Spare { name } => format!("spare file {name}"),
@@ -151,15 +154,11 @@ fn segment_text(segment: &SegmentFinding) -> String {
 
 fn batch_text(batch: &BatchFinding) -> String {
     format!(
-        "  batch {} at {}: {} bytes, term {}, vote {}, {} entries after {}{}{}",
+        "  batch {} at {}: {} bytes, {} entries{}",
         batch.sequence,
         place_text(&batch.lsn),
         batch.bytes,
-        batch.hard_state.term,
-        batch.hard_state.vote.map_or("none".to_owned(), |vote| vote.to_string()),
         batch.entries,
-        batch.after.index,
-        batch.metadata_bytes.map_or(String::new(), |bytes| format!(", metadata of {bytes} bytes")),
         if batch.mirrored { "" } else { ", one of its two headers is corrupt" }
     )
 }
@@ -170,7 +169,7 @@ fn entry_text(entry: &EntryFinding) -> String {
         .as_ref()
         .map_or_else(|| format!("kind {}", entry.kind), |header| format!("{:?}", header.kind));
     format!(
-        "    entry {} term {} {kind}, {} bytes",
+        "      entry {} term {} {kind}, {} bytes",
         entry.log_id.index, entry.log_id.term, entry.bytes
     )
 }
@@ -206,6 +205,20 @@ fn place_json(lsn: &Lsn) -> Value {
     json!({"segment": lsn.segment, "offset": lsn.offset})
 }
 
+fn section_json(section: &SectionFinding) -> Value {
+    json!({"section": {
+        "kind": format!("{:?}", section.kind).to_lowercase(),
+        "group": format!("{:016x}", section.group),
+        "member": section.member.to_string(),
+        "term": section.hard_state.term.0,
+        "vote": section.hard_state.vote.map(|vote| vote.to_string()),
+        "after_index": section.after.index.0,
+        "last_index": section.last.index.0,
+        "note_bytes": section.metadata_bytes,
+        "recovering": section.recovering,
+    }})
+}
+
 fn finding_json(finding: &Finding) -> Value {
     match finding {
         Finding::Segment(segment) => json!({"segment": {
@@ -217,18 +230,16 @@ fn finding_json(finding: &Finding) -> Value {
             "start_term": segment.start.term.0,
             "note_bytes": segment.metadata_bytes,
             "recovering": segment.recovering,
+            "has_lost": segment.has_lost,
         }}),
         Finding::Batch(batch) => json!({"batch": {
             "place": place_json(&batch.lsn),
             "bytes": batch.bytes,
             "sequence": batch.sequence,
-            "term": batch.hard_state.term.0,
-            "vote": batch.hard_state.vote.map(|vote| vote.to_string()),
-            "after_index": batch.after.index.0,
             "entries": batch.entries,
-            "note_bytes": batch.metadata_bytes,
             "mirrored": batch.mirrored,
         }}),
+        Finding::Section(section) => section_json(section),
         Finding::Entry(entry) => json!({"entry": {
             "index": entry.log_id.index.0,
             "term": entry.log_id.term.0,

@@ -20,7 +20,9 @@ use jangada_wal::MemoryDisk;
 
 use crate::driver::Io;
 use crate::driver::clock::Clock;
-use crate::driver::serving::ServingDriver;
+use crate::driver::job::Job;
+use crate::driver::pool::{Pool, Workers};
+use crate::driver::serving::{ServingDriver, ServingIo};
 use crate::handle::{CallerRuns, Handle, Inbox, Unpark, lock};
 use crate::log::{Log, MemoryLog};
 use crate::machine::StateMachine;
@@ -40,7 +42,8 @@ use crate::member::{
 /// machine, a query or a waker takes.
 pub struct LocalCluster<M: StateMachine> {
     handles: Vec<Handle<M>>,
-    threads: Vec<JoinHandle<()>>,
+    /// The loop's thread and the workers. `None` once they have been joined.
+    threads: Option<(JoinHandle<()>, Pool)>,
 }
 
 impl<M: StateMachine> LocalCluster<M> {
@@ -54,14 +57,14 @@ impl<M: StateMachine> LocalCluster<M> {
         options: Options,
         machine: impl FnMut(NodeId) -> M,
     ) -> Result<LocalCluster<M>, StartError> {
-        let LocalMembers { cluster, handles, workers } =
+        let LocalMembers { cluster, handles, pool } =
             LocalMembers::open(members, options, machine)?;
-        let lender = Lender::open(cluster, &handles, &workers);
+        let lender = Lender::open(cluster, &handles);
         let thread = std::thread::Builder::new()
             .name("jangada-local".into())
             .spawn(move || run_on_this_thread(&lender.0))
             .expect("the host can start a thread");
-        Ok(LocalCluster { handles, threads: std::iter::once(thread).chain(workers).collect() })
+        Ok(LocalCluster { handles, threads: Some((thread, pool)) })
     }
 
     /// The members' handles, ordered by ID.
@@ -74,10 +77,9 @@ impl<M: StateMachine> LocalCluster<M> {
 impl<M: StateMachine> Drop for LocalCluster<M> {
     fn drop(&mut self) {
         self.handles.iter().for_each(Handle::stop);
-        for thread in self.threads.drain(..) {
-            let panicked = thread.join().is_err();
-            assert!(!panicked || std::thread::panicking(), "the members' thread has panicked");
-        }
+        let Some((thread, pool)) = self.threads.take() else { return };
+        let panicked = thread.join().and(pool.join()).is_err();
+        assert!(!panicked || std::thread::panicking(), "the members' thread has panicked");
     }
 }
 
@@ -112,7 +114,7 @@ impl<M: StateMachine> Drop for LocalCluster<M> {
 pub struct LocalMembers<M: StateMachine> {
     handles: Vec<Handle<M>>,
     cluster: Cluster<M>,
-    workers: Vec<JoinHandle<()>>,
+    pool: Pool,
 }
 
 impl<M: StateMachine> LocalMembers<M> {
@@ -134,7 +136,8 @@ impl<M: StateMachine> LocalMembers<M> {
         let ids: Vec<NodeId> = (1..=members).map(NodeId).collect();
         let mut nodes = Vec::new();
         let mut handles = Vec::new();
-        let mut workers = Vec::new();
+        let pool = Pool::new();
+        let mut has_workers = false;
         for id in &ids {
             let start = MemberStart {
                 id: *id,
@@ -155,7 +158,7 @@ impl<M: StateMachine> LocalMembers<M> {
             };
             let member = Member::new(clock.now(), start, machine(*id))?.writing_at_once();
             let (mut driver, handle) = ServingDriver::new(id.0, 0, member);
-            workers.extend(driver.start_worker().expect("the host can start a thread"));
+            has_workers |= driver.use_worker();
             for peer in ids.iter().filter(|peer| *peer != id) {
                 let (incarnation, level) = (peer.0, Versions::of::<M>().encode());
                 driver.push(Event::HandshakeCompleted { peer: *peer, incarnation, level });
@@ -165,8 +168,12 @@ impl<M: StateMachine> LocalMembers<M> {
             nodes.push(LocalNode { driver, log, states, works, own, next_us: 0 });
             handles.push(handle);
         }
+        if has_workers {
+            pool.start().expect("the host can start a thread");
+        }
         let cluster = Cluster {
             nodes,
+            workers: has_workers.then(|| pool.workers()),
             clock,
             sent: Vec::new(),
             collected: 0,
@@ -174,7 +181,7 @@ impl<M: StateMachine> LocalMembers<M> {
             armed_us: 0,
             panic: None,
         };
-        Ok(LocalMembers { handles, cluster, workers })
+        Ok(LocalMembers { handles, cluster, pool })
     }
 
     /// The members' handles, ordered by ID.
@@ -189,7 +196,7 @@ impl<M: StateMachine> LocalMembers<M> {
     /// # Panics
     /// Without a tokio runtime that has timers.
     pub async fn run(self) {
-        let hold = Lender::open(self.cluster, &self.handles, &self.workers);
+        let hold = Lender::open(self.cluster, &self.handles);
         let lender = &hold.0;
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -246,14 +253,11 @@ impl<M: StateMachine> Drop for ClusterGuard<M> {
 impl<M: StateMachine> Lender<M> {
     /// Wraps the cluster. It is lent only if there are no workers, because a client could otherwise
     /// not finish its request itself.
-    fn open(
-        cluster: Cluster<M>,
-        handles: &[Handle<M>],
-        workers: &[JoinHandle<()>],
-    ) -> ClusterGuard<M> {
+    fn open(cluster: Cluster<M>, handles: &[Handle<M>]) -> ClusterGuard<M> {
+        let is_lent = cluster.workers.is_none();
         let (cluster, is_wanted) = (Mutex::new(cluster), AtomicBool::new(false));
         let lender = Arc::new(Lender { cluster, is_wanted });
-        for handle in handles.iter().filter(|_| workers.is_empty()) {
+        for handle in handles.iter().filter(|_| is_lent) {
             let lent: Weak<Lender<M>> = Arc::downgrade(&lender);
             handle.shared().lend(lent);
         }
@@ -296,14 +300,14 @@ impl<M: StateMachine> LocalNode<M> {
         self.driver.has_events() || self.next_us <= now.monotonic_us
     }
 
-    fn step(&mut self, now: Now, sent: &mut Vec<Envelope>) -> Round {
+    fn step(&mut self, now: Now, sent: &mut Vec<Envelope>, workers: Option<&Workers>) -> Round {
         if !self.is_due(now) {
             return Round::Idle;
         }
         self.work(now.monotonic_us);
         let id = self.id();
         let LocalNode { driver, log, states, works, own, .. } = self;
-        let answered = driver.step(now, &mut Memory { id, log, states, works, own, sent });
+        let answered = driver.step(now, &mut Memory { id, log, states, works, own, sent, workers });
         own.drain(..).for_each(|event| driver.push(event));
         self.update_next_step();
         if answered { Round::Answered } else { Round::Progressed }
@@ -346,6 +350,14 @@ struct Memory<'a> {
     works: &'a mut VecDeque<(u64, SnapshotWork)>,
     own: &'a mut Vec<Event>,
     sent: &'a mut Vec<Envelope>,
+    workers: Option<&'a Workers>,
+}
+
+impl ServingIo for Memory<'_> {
+    /// Each member here belongs to a root group, so its job never waits for that of another.
+    fn run(&mut self, job: Job) {
+        self.workers.expect("a member that has jobs has workers").run(job);
+    }
 }
 
 const NO_DISK: &str = "a log in memory does not fail";
@@ -437,6 +449,8 @@ enum Round {
 /// All members, and the messages between them.
 struct Cluster<M: StateMachine> {
     nodes: Vec<LocalNode<M>>,
+    /// `None` if all state machines run inline.
+    workers: Option<Workers>,
     clock: Clock,
     sent: Vec<Envelope>,
     /// The most events that one member had when the loop last found any.
@@ -557,7 +571,7 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Runs a member if it has work, and delivers its messages.
     fn step(&mut self, at: usize, now: Now) -> Round {
-        let round = self.nodes[at].step(now, &mut self.sent);
+        let round = self.nodes[at].step(now, &mut self.sent, self.workers.as_ref());
         for (to, event) in self.sent.drain(..) {
             if let Some(node) = self.nodes.iter_mut().find(|node| node.id() == to) {
                 node.driver.push(event);

@@ -4,27 +4,46 @@
 //! loop over them, the simulator would test an order that no server runs. So there is only
 //! [`Driver::step`]. The networked runtime, the in-process runtime, the simulator and the tests all
 //! call it, and differ in their [`Process`] and its [`Io`]. A runtime of your own does the same.
+//!
+//! A process with many groups has a [`Host`] above that. It owns the drivers of all members, and
+//! shares one log, one set of connections and one pool of workers among them ([`HostIo`]).
 
 mod clock;
+pub(crate) mod host;
 mod io;
+mod job;
 pub(crate) mod local;
 pub(crate) mod network;
 pub(crate) mod pending_requests;
+mod pool;
+mod restore;
 mod serving;
 mod worker;
 
 // The typed layer imports this module, so `Replica` and the sessions are in `jangada::replica`.
+pub use host::{
+    Factory, GroupsStart, Host, HostCounts, HostEvent, HostIo, HostStart, Internal, Machines,
+    Mailbox, MemberState, Readiness, SharedHost, StartedHost, member_name, parse_member_name,
+};
 pub use io::{Io, Process, Response};
+pub use job::Job;
 
 pub use crate::driver::pending_requests::PendingRequests;
+pub use crate::log::requests::{HostedGroups, LogRequest, LogResponse, OpenedLog, Origin};
+pub use crate::log::shared::SharedLog;
 pub use crate::log::{Log, MemoryLog, last_time_ms};
 pub use crate::machine::applied_state::{
     AppliedState, MetadataError, PeerIncarnations, REMOVED_MAX,
 };
+pub use crate::machine::group_history::{GroupHistory, LastSplit, PendingSplit};
 pub use crate::machine::saved::SavedState;
 pub use crate::machine::saved::jobs::{StateJob, StateJobResult, UnsavedState};
 pub use crate::machine::saved::transfer::StateStage;
 pub use crate::member::metadata::MemberMetadata;
+pub use crate::member::{
+    AwaitedSplit, Budgets, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, Place,
+    SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,
+};
 pub use crate::member::{
     Bound, Effect, Event, LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member,
     MemberStart, Now, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch, RecoveryReport,

@@ -67,6 +67,11 @@ impl<M: StateMachine> PendingRequests<M> {
         }
     }
 
+    pub(crate) fn shrink_buffers(&mut self) {
+        self.answers.proposals.shrink_to_fit();
+        self.shared.shrink_buffers();
+    }
+
     pub(crate) fn shared(&self) -> &Arc<Shared<M>> {
         &self.shared
     }

@@ -1,17 +1,27 @@
-//! What the networked and the in-process runtime add to a [`Driver`]: clients that hold a
-//! [`Handle`], and a thread for the state machine. The simulator has its own clients and worker,
-//! because it decides when each of them runs.
+//! What a host and the in-process runtime add to a [`Driver`]: clients that hold a [`Handle`], and
+//! jobs that run the state machine on a worker.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
-use std::thread::JoinHandle;
 
+use super::job::Job;
 use super::pending_requests::PendingRequests;
 use super::worker::Worker;
 use super::{Driver, Io, Process, Response};
 use crate::handle::{Handle, Inbox, Shared};
 use crate::machine::{Placement, StateMachine};
-use crate::member::{Event, Member, Now, StopReason};
+use crate::member::{Effect, Event, GroupId, Member, Now, StopReason};
+
+/// What a [`ServingDriver`] needs in addition to the [`Io`] of its member.
+pub(crate) trait ServingIo: Io {
+    /// Passes a job with the state machine to a worker.
+    fn run(&mut self, job: Job);
+    /// Receives the [`Member`]: see [`Process::inspect_member`].
+    fn inspect_member(&mut self, _member: &dyn Any) {}
+    /// Receives each [`Effect`] before it is carried out.
+    fn inspect_effect(&mut self, _effect: &dyn Any) {}
+}
 
 /// A driver with its clients' requests and its worker.
 pub(crate) struct ServingDriver<M: StateMachine> {
@@ -39,21 +49,32 @@ impl<M: StateMachine> ServingDriver<M> {
     ) -> (ServingDriver<M>, Handle<M>) {
         let (pending, handle) = PendingRequests::new(boot_id, group, member.status());
         handle.shared().confirm_startup();
+        if let Some(budgets) = member.budgets() {
+            handle.shared().share_budgets(budgets.clone());
+        }
         member.set_waker(Arc::new(PrefetchWaker(handle.shared().clone())).into());
         let driver = Driver::new(member);
         (ServingDriver { driver, pending, worker: None, stop_reason: None }, handle)
     }
 
-    /// Starts a worker unless the state machine runs inline. The worker's thread outlives the
-    /// driver, and may hold the state machine until it ends.
-    pub(crate) fn start_worker(&mut self) -> std::io::Result<Option<JoinHandle<()>>> {
-        if self.driver.member.machine().placement() == Placement::Inline {
-            return Ok(None);
+    /// From now on the state machine runs in jobs, unless it runs inline. Returns whether it does.
+    /// A job outlives the driver, and may hold the state machine until it ends.
+    pub(crate) fn use_worker(&mut self) -> bool {
+        let member = &mut self.driver.member;
+        if member.machine().placement() == Placement::Inline {
+            return false;
         }
-        let (worker, thread) = Worker::start(self.pending.shared().clone())?;
-        self.driver.member.use_worker();
-        self.worker = Some(worker);
-        Ok(Some(thread))
+        let shared = self.pending.shared().clone();
+        let is_hosted = member.budgets().is_some();
+        let group = if is_hosted { GroupId(shared.group()) } else { GroupId::ROOT };
+        member.use_worker();
+        self.worker = Some(Worker::new(group, shared));
+        true
+    }
+
+    /// As [`ServingDriver::collect`], but registers the waker in any case.
+    pub(crate) fn collect_and_watch(&mut self, waker: &Waker) -> Inbox {
+        self.pending.shared().take_and_watch(&mut self.driver.events, waker)
     }
 
     /// Takes the clients' requests. If there are none, registers the waker.
@@ -82,6 +103,32 @@ impl<M: StateMachine> ServingDriver<M> {
         &self.driver.member
     }
 
+    pub(crate) fn member_mut(&mut self) -> &mut Member<M> {
+        &mut self.driver.member
+    }
+
+    /// A further handle to the member.
+    pub(crate) fn handle(&self) -> Handle<M> {
+        Handle::of(self.pending.shared().clone())
+    }
+
+    /// Frees the buffers that a burst of requests has enlarged.
+    pub(crate) fn shrink_buffers(&mut self) {
+        self.driver.events.shrink_to_fit();
+        self.driver.effects.shrink_to_fit();
+        self.pending.shrink_buffers();
+    }
+
+    /// Fails all requests at once, although the member is dropped later. It must not be stepped
+    /// again. `reason` is what its handles show, unless the member has given one itself.
+    pub(crate) fn fail_requests(&mut self, reason: Option<StopReason>) {
+        self.pending.shared().close_because(reason);
+        if let Some(worker) = &mut self.worker {
+            // A dropped query reports the stop to its client.
+            worker.queries.clear();
+        }
+    }
+
     /// Fails all requests. Returns the member if it [needs a flush](Member::needs_flush).
     pub(crate) fn close(self) -> Option<Member<M>> {
         (self.stop_reason.is_none() && self.driver.member.needs_flush())
@@ -95,7 +142,7 @@ impl<M: StateMachine> ServingDriver<M> {
 
     /// Steps the member, and then sends its responses together. Returns whether a client received
     /// one.
-    pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
+    pub(crate) fn step(&mut self, now: Now, io: &mut impl ServingIo) -> bool {
         if let Some(worker) = &mut self.worker {
             worker.collect(&mut self.driver.member);
         }
@@ -108,7 +155,9 @@ impl<M: StateMachine> ServingDriver<M> {
             None => self.pending.answer(member.machine(), status),
             Some(worker) => {
                 self.pending.answer_later(status, &mut worker.queries);
-                worker.dispatch(member);
+                if let Some(job) = worker.dispatch(member) {
+                    io.run(job);
+                }
             }
         }
         has_answered
@@ -123,7 +172,7 @@ struct ServingProcess<'a, M: StateMachine, I> {
     has_answered: bool,
 }
 
-impl<M: StateMachine, I: Io> Process for ServingProcess<'_, M, I> {
+impl<M: StateMachine, I: ServingIo> Process for ServingProcess<'_, M, I> {
     type Machine = M;
 
     fn driver(&mut self) -> Option<&mut Driver<M>> {
@@ -140,5 +189,14 @@ impl<M: StateMachine, I: Io> Process for ServingProcess<'_, M, I> {
             _ => self.has_answered = true,
         }
         self.serving.pending.keep(response);
+    }
+
+    fn inspect_member(&mut self) {
+        self.io.inspect_member(&self.serving.driver.member);
+    }
+
+    fn admits(&mut self, effect: &Effect<M::Reply>) -> bool {
+        self.io.inspect_effect(effect);
+        true
     }
 }

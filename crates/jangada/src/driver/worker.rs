@@ -1,84 +1,108 @@
-//! A thread that runs the state machine and its queries, so that the member never waits for them.
+//! Makes the jobs that run the state machine and its queries, so that the member never waits for
+//! them.
 //!
-//! A job holds all queries that wait and then one task, so that neither starves the other.
+//! A job holds all queries that wait and then one task, so that neither starves the other. It takes
+//! the state machine along, so a member has one such job at most.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use super::job::Job;
 use crate::handle::queries::{MachineQuery, ReadContext};
-use crate::handle::{ReadError, Shared};
+use crate::handle::{ReadError, Shared, lock};
 use crate::machine::StateMachine;
-use crate::member::{Event, MachineWork, Member};
+use crate::member::{Event, GroupId, MachineWork, Member};
 
-/// The loop's side of the worker. Each channel holds one item at most: there is one state machine.
+/// The member's side of its jobs.
 pub(crate) struct Worker<M: StateMachine> {
-    jobs: mpsc::Sender<Job<M>>,
-    done: mpsc::Receiver<std::thread::Result<MachineWork<M>>>,
+    group: GroupId,
+    shared: Arc<Shared<M>>,
+    returned: Arc<Mutex<Returned<M>>>,
+    /// Whether a job has the state machine.
+    is_lent: bool,
     /// The queries that have reached their level, and wait for the state machine.
     pub(crate) queries: Vec<MachineQuery<M>>,
 }
 
-struct Job<M: StateMachine> {
-    queries: Option<(Vec<MachineQuery<M>>, ReadContext)>,
-    work: MachineWork<M>,
+/// Where a job leaves the state machine, or its panic.
+enum Returned<M: StateMachine> {
+    Nothing,
+    Done(std::thread::Result<MachineWork<M>>),
+    /// The member has closed, so the job drops the state machine.
+    Closed,
 }
 
 impl<M: StateMachine> Worker<M> {
-    /// Starts the thread. Once the worker is dropped, it ends as soon as the state machine returns.
-    pub(crate) fn start(shared: Arc<Shared<M>>) -> std::io::Result<(Worker<M>, JoinHandle<()>)> {
-        let ((jobs, queue), (results, done)) = (mpsc::channel::<Job<M>>(), mpsc::channel());
-        let run = move || {
-            for job in queue {
-                let result = catch_unwind(AssertUnwindSafe(|| job.run(&shared)));
-                let Some(result) = result.transpose() else { return };
-                match results.send(result) {
-                    Ok(()) => shared.push(Event::MachineReturned),
-                    Err(mpsc::SendError(Ok(_))) => return,
-                    Err(mpsc::SendError(Err(panic))) => resume_unwind(panic),
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("jangada-worker".into()).spawn(run)?;
-        Ok((Worker { jobs, done, queries: Vec::new() }, thread))
+    pub(crate) fn new(group: GroupId, shared: Arc<Shared<M>>) -> Worker<M> {
+        let returned = Arc::new(Mutex::new(Returned::Nothing));
+        Worker { group, shared, returned, is_lent: false, queries: Vec::new() }
     }
 
     /// Returns finished work to the member. Call before each step. A panic of the state machine
     /// resumes here.
     pub(crate) fn collect(&mut self, member: &mut Member<M>) {
-        if let Ok(result) = self.done.try_recv() {
+        if !self.is_lent {
+            return;
+        }
+        let returned = std::mem::replace(&mut *lock(&self.returned), Returned::Nothing);
+        if let Returned::Done(result) = returned {
+            self.is_lent = false;
             member.return_machine(result.unwrap_or_else(|panic| resume_unwind(panic)));
         }
     }
 
-    /// Lends the state machine to the thread, if tasks or queries wait for it. Call after each
-    /// step.
-    pub(crate) fn dispatch(&mut self, member: &mut Member<M>) {
+    /// Lends the state machine to a job, if tasks or queries wait for it. Call after each step.
+    pub(crate) fn dispatch(&mut self, member: &mut Member<M>) -> Option<Job> {
         if member.quarantine().is_some() {
             self.queries.drain(..).for_each(|query| query(Err(ReadError::Quarantined)));
         }
-        let Some(work) = member.lend_machine(self.queries.len()) else { return };
+        let work = member.lend_machine(self.queries.len())?;
         let queries = (work.admits_queries() && !self.queries.is_empty())
             .then(|| (std::mem::take(&mut self.queries), ReadContext::of(&member.status())));
-        self.jobs.send(Job { queries, work }).expect("the thread has returned the state machine");
+        self.is_lent = true;
+        let (shared, returned) = (self.shared.clone(), self.returned.clone());
+        Some(Job::new(self.group, work.name(), move || {
+            let result = catch_unwind(AssertUnwindSafe(|| run(queries, work, &shared)));
+            let Some(result) = result.transpose() else { return };
+            let mut returned = lock(&returned);
+            if let Returned::Closed = *returned {
+                drop(returned);
+                return drop(result.unwrap_or_else(|panic| resume_unwind(panic)));
+            }
+            *returned = Returned::Done(result);
+            drop(returned);
+            shared.push_unless_stopped(Event::MachineReturned);
+        }))
     }
 }
 
-impl<M: StateMachine> Job<M> {
-    /// Runs the queries and then the task. Returns `None` if the member is stopping, which need not
-    /// wait for further queries.
-    fn run(mut self, shared: &Shared<M>) -> Option<MachineWork<M>> {
-        if let Some((queries, context)) = self.queries {
-            let since = Instant::now();
-            for query in queries {
-                query(Ok((self.work.machine(), context.after(since.elapsed()))));
-                if shared.is_stopping() {
-                    return None;
-                }
+impl<M: StateMachine> Drop for Worker<M> {
+    fn drop(&mut self) {
+        let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = std::mem::replace(&mut *returned, Returned::Closed);
+        // The state machine's destructor is user code, and runs without the lock.
+        drop(returned);
+        drop(left);
+    }
+}
+
+/// Runs the queries and then the task. Returns `None` if the member is stopping, which need not
+/// wait for further queries.
+fn run<M: StateMachine>(
+    queries: Option<(Vec<MachineQuery<M>>, ReadContext)>,
+    mut work: MachineWork<M>,
+    shared: &Shared<M>,
+) -> Option<MachineWork<M>> {
+    if let Some((queries, context)) = queries {
+        let since = Instant::now();
+        for query in queries {
+            query(Ok((work.machine(), context.after(since.elapsed()))));
+            if shared.is_stopping() {
+                return None;
             }
         }
-        self.work.run();
-        Some(self.work)
     }
+    work.run();
+    Some(work)
 }

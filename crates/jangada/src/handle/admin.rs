@@ -11,6 +11,7 @@ use jangada_entry::EntryBuilder;
 use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
+use crate::handle::naming::Naming;
 use crate::handle::operation::Changed;
 use crate::handle::{Handle, Proposed, block_on, lock};
 use crate::machine::StateMachine;
@@ -58,6 +59,12 @@ impl<T> ResponseFuture<T> {
         (ResponseFuture { slot: slot.clone() }, Responder { slot })
     }
 
+    /// A response that is there from the start.
+    pub(crate) fn ready(answer: T) -> ResponseFuture<T> {
+        let slot = ResponseSlot { answer: Some(answer), waker: None };
+        ResponseFuture { slot: Arc::new(Mutex::new(slot)) }
+    }
+
     /// Blocks until the response arrives.
     #[must_use = "the answer says whether it happened"]
     pub fn wait(self) -> T {
@@ -85,7 +92,7 @@ impl<T> Future for ResponseFuture<T> {
 /// An admin request or a leader call that has no response yet.
 pub(crate) enum PendingRequest {
     Change(Responder<Result<Configuration, ChangeError>>),
-    Transfer(Responder<Result<NodeId, TransferError>>),
+    Transfer(Responder<Result<NodeId, TransferError>>, Naming),
     LeaderCall(Responder<Result<Bytes, LeaderCallError>>),
 }
 
@@ -94,7 +101,7 @@ impl PendingRequest {
     pub(crate) fn stopped(self) {
         match self {
             PendingRequest::Change(responder) => responder.answer(Err(ChangeError::Stopped)),
-            PendingRequest::Transfer(responder) => responder.answer(Err(TransferError::Stopped)),
+            PendingRequest::Transfer(responder, _) => responder.answer(Err(TransferError::Stopped)),
             PendingRequest::LeaderCall(responder) => {
                 responder.answer(Err(LeaderCallError::Stopped))
             }
@@ -122,6 +129,18 @@ impl<M: StateMachine> Handle<M> {
     pub fn change_members_if_match(
         &self,
         tag: ConfigurationTag,
+        change: MemberChange,
+    ) -> ResponseFuture<Result<Configuration, ChangeError>> {
+        if self.shared().is_hosted() {
+            return ResponseFuture::ready(Err(ChangeError::HostedGroup));
+        }
+        self.request_change(tag, change)
+    }
+
+    /// As [`Handle::change_members_if_match`], but also in a hosted group.
+    pub(crate) fn request_change(
+        &self,
+        tag: ConfigurationTag,
         mut change: MemberChange,
     ) -> ResponseFuture<Result<Configuration, ChangeError>> {
         change.voters.sort_unstable();
@@ -137,12 +156,25 @@ impl<M: StateMachine> Handle<M> {
 
     /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
     /// leader. Any member accepts the request. Proposals wait for at most an election timeout.
+    ///
+    /// In a hosted group, `to` and the result are the IDs of hosts.
     pub fn transfer_leadership(
         &self,
         to: Option<NodeId>,
     ) -> ResponseFuture<Result<NodeId, TransferError>> {
+        let naming = self.naming();
+        let member = |shown| self.with_status(|status| naming.member(shown, &status.configuration));
+        self.request_transfer(to.map(member), naming)
+    }
+
+    /// Transfers leadership to the member with the ID `to`, and names the new leader by `naming`.
+    pub(crate) fn request_transfer(
+        &self,
+        to: Option<NodeId>,
+        naming: Naming,
+    ) -> ResponseFuture<Result<NodeId, TransferError>> {
         let (response, responder) = ResponseFuture::new();
-        self.submit_request(PendingRequest::Transfer(responder), |request_id| {
+        self.submit_request(PendingRequest::Transfer(responder, naming), |request_id| {
             Event::TransferLeadership { request_id, to }
         });
         response

@@ -6,6 +6,7 @@ use std::task::{Poll, ready};
 use jangada_raft::{NodeId, RoleKind, Term};
 
 use crate::handle::Handle;
+use crate::handle::naming::Naming;
 use crate::handle::operation::Changed;
 use crate::machine::StateMachine;
 use crate::member::Status;
@@ -16,17 +17,17 @@ use crate::member::Status;
 pub struct Leadership {
     /// The member's current term.
     pub term: Term,
-    /// That term's leader, if known.
+    /// That term's leader, if known. In a hosted group: its host.
     pub leader: Option<NodeId>,
     /// Whether that is this member.
     pub is_leader: bool,
 }
 
 impl Leadership {
-    fn of(status: &Status) -> Leadership {
+    fn of(status: &Status, naming: Naming) -> Leadership {
         let state = status.soft_state;
         let is_leader = state.role == RoleKind::Leader;
-        Leadership { term: state.term, leader: state.leader, is_leader }
+        Leadership { term: state.term, leader: state.leader.map(|id| naming.show(id)), is_leader }
     }
 
     /// A token that rises with each leader: the term, if this member leads.
@@ -63,7 +64,8 @@ impl<M: StateMachine> LeadershipWatch<M> {
     /// The current leadership, which does not count as seen. `None` once the member has stopped.
     #[must_use]
     pub fn current(&self) -> Option<Leadership> {
-        let current = self.handle.with_status(Leadership::of);
+        let naming = self.handle.naming();
+        let current = self.handle.with_status(|status| Leadership::of(status, naming));
         (!self.handle.is_stopped()).then_some(current)
     }
 
@@ -74,8 +76,10 @@ impl<M: StateMachine> LeadershipWatch<M> {
     /// Dropping the future loses no change.
     pub fn changed(&mut self) -> Changed<'_, Leadership> {
         let LeadershipWatch { handle, place, seen } = self;
+        let naming = handle.naming();
         Changed::new(poll_fn(move |context| {
-            let find = |now: &Status| Some(Leadership::of(now)).filter(|it| Some(*it) != *seen);
+            let find =
+                |now: &Status| Some(Leadership::of(now, naming)).filter(|it| Some(*it) != *seen);
             let next = ready!(handle.poll_status(*place, context, find));
             *seen = next.filter(|_| !handle.is_stopped());
             Poll::Ready(*seen)

@@ -37,9 +37,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ClusterMember {
-    /// The member's ID.
+    /// The member's ID. In a hosted group: the ID of its host.
     pub id: NodeId,
-    /// The address at which its peers reach it. Empty in a cluster within one process.
+    /// The address at which its peers reach it. Empty in a hosted group, and in a cluster within
+    /// one process.
     pub address: String,
     /// Whether it votes.
     pub role: MemberRole,
@@ -117,6 +118,9 @@ pub enum MemberError {
     /// This member is stopping. The change may still take effect.
     #[error("this member is stopping; the change may still take effect, and can be repeated")]
     Stopped,
+    /// The handle belongs to a hosted group, whose members follow from its hosts.
+    #[error("this is a hosted group; change its hosts with `Groups::set_hosts`")]
+    HostedGroup,
 }
 
 /// What a call wants to be true of one member.
@@ -147,10 +151,13 @@ enum Step {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// The members as of the last applied entry, ordered by ID.
+    /// The members as of the last applied entry, ordered by ID. In a hosted group: their hosts.
     #[must_use]
     pub fn members(&self) -> Vec<ClusterMember> {
-        list(self.membership().configuration())
+        let (mut members, naming) = (list(self.membership().configuration()), self.naming());
+        members.iter_mut().for_each(|member| member.id = naming.show(member.id));
+        members.sort_unstable_by_key(|member| member.id);
+        members
     }
 
     /// Adds a voter or promotes a learner, as [`crate::Handle::add_member`] describes.
@@ -186,6 +193,9 @@ impl<M: StateMachine> Handle<M> {
     }
 
     fn pursue(&self, id: NodeId, goal: Goal) -> ResponseFuture<Result<(), MemberError>> {
+        if self.shared().is_hosted() {
+            return ResponseFuture::ready(Err(MemberError::HostedGroup));
+        }
         let (response, responder) = ResponseFuture::new();
         let handle = self.clone();
         let spawned = std::thread::Builder::new().name("jangada-members".into()).spawn(move || {
@@ -195,11 +205,10 @@ impl<M: StateMachine> Handle<M> {
             responder.answer(if is_reached { Ok(()) } else { outcome });
         });
         if spawned.is_ok() {
-            return response;
+            response
+        } else {
+            ResponseFuture::ready(Err(MemberError::Unavailable))
         }
-        let (response, responder) = ResponseFuture::new();
-        responder.answer(Err(MemberError::Unavailable));
-        response
     }
 
     /// Takes steps until the goal is reached or cannot be. Blocks the calling thread.
@@ -283,6 +292,7 @@ impl<M: StateMachine> Handle<M> {
             Err(ChangeError::Recovering) => Ok(Some(MemberError::NoQuorum)),
             Err(ChangeError::InvalidMembership) => Err(MemberError::Invalid),
             Err(ChangeError::Stopped) => Err(MemberError::Stopped),
+            Err(ChangeError::HostedGroup) => Err(MemberError::HostedGroup),
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod backup;
 pub(crate) mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod members;
+pub(crate) mod naming;
 pub(crate) mod operation;
 pub(crate) mod queries;
 pub(crate) mod readers;
@@ -34,19 +35,15 @@ use crate::handle::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::handle::spans::RequestSpan;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
+use crate::member::budgets::{Budgets, QUEUED_BYTES_MAX, Resource, Shares};
 use crate::member::{
-    ChangeError, Event, LeaderCall, LeaderCallError, LogWritten, ProposeError, ReadBatch,
-    RequestId, Status, StopReason, TransferError,
+    ChangeError, Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, Status,
+    StopReason, TransferError,
 };
 
 /// Limits the proposals in flight: far more than a server has connections, yet the ring stays in
 /// the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
-
-/// Limits the bytes of proposals that the loop has not taken yet. It takes them every few
-/// milliseconds unless an inline state machine blocks it. Clients then time out and retry, and no
-/// other limit counts the commands that they have abandoned.
-const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// Why a read was not served.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
@@ -110,6 +107,10 @@ struct Inner<M: StateMachine> {
     events: Vec<Event>,
     /// The bytes of the proposals in `events`.
     queued_bytes: usize,
+    /// Counts these bytes towards the host's budget, if the member is a hosted one that runs.
+    shares: Option<Shares>,
+    /// Whether the member belongs to a hosted group. Unlike `shares`, this outlasts the member.
+    is_hosted: bool,
     /// How many events the loop took when it last found any. Several suggest several clients.
     taken: usize,
     proposals: Ring<M::Reply>,
@@ -219,6 +220,8 @@ impl<M: StateMachine> Handle<M> {
         let inner = Inner {
             events: Vec::new(),
             queued_bytes: 0,
+            shares: None,
+            is_hosted: false,
             taken: 0,
             proposals: Ring { first: 1, slots: VecDeque::new() },
             open: None,
@@ -242,6 +245,10 @@ impl<M: StateMachine> Handle<M> {
         let shared =
             Shared { boot_id, group, caller_runs, query_permits, is_backing_up, uses_tcp, inner };
         Handle { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn of(shared: Arc<Shared<M>>) -> Handle<M> {
+        Handle { shared }
     }
 
     /// Proposes a command. The future resolves once *this* member has applied it, so a read here
@@ -313,6 +320,13 @@ impl<M: StateMachine> Handle<M> {
         let queued_bytes = inner.queued_bytes + builder.entry_bytes();
         if inner.proposals.slots.len() >= PROPOSALS_MAX || queued_bytes > QUEUED_BYTES_MAX {
             return Proposed::refused(self.shared.clone(), ProposeError::Busy);
+        }
+        let is_first = inner.queued_bytes == 0;
+        if let Some(shares) = &mut inner.shares {
+            if !is_first && queued_bytes as u64 > shares.allowance(Resource::Queued) {
+                return Proposed::refused(self.shared.clone(), ProposeError::Busy);
+            }
+            shares.set(Resource::Queued, queued_bytes as u64);
         }
         inner.queued_bytes = queued_bytes;
         let sequence = inner.proposals.push();
@@ -424,7 +438,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Ready with what `find` finds in the status, or with `None` once the member has stopped. Only
-    /// a change of membership, role, term or leader wakes the task.
+    /// a change of membership, role, term or leader wakes the task, or a step of a split.
     pub(crate) fn poll_status<T>(
         &self,
         place: u64,
@@ -462,6 +476,29 @@ impl<M: StateMachine> Handle<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
+    fn watch(&mut self, waker: &Waker) {
+        match &mut self.loop_waker {
+            Some(known) => known.clone_from(waker),
+            none => *none = Some(waker.clone()),
+        }
+    }
+
+    /// Moves the queued events, of which there is at least one, to the loop.
+    fn take_events(&mut self, events: &mut Vec<Event>) -> Inbox {
+        self.open = None; // handle invariant 2
+        self.taken = self.events.len();
+        self.queued_bytes = 0;
+        if let Some(shares) = &mut self.shares {
+            shares.set(Resource::Queued, 0);
+        }
+        if events.is_empty() {
+            std::mem::swap(events, &mut self.events);
+        } else {
+            events.append(&mut self.events);
+        }
+        Inbox::Filled
+    }
+
     /// The batch for a read at this level. Only linearizable reads share one.
     fn batch_for(&mut self, level: ReadLevel) -> Arc<Batch<M>> {
         let at_least = match level {
@@ -540,6 +577,18 @@ impl<M: StateMachine> Shared<M> {
         inner.batch_for(ReadLevel::Linearizable);
     }
 
+    /// Whether the member belongs to a hosted group.
+    pub(crate) fn is_hosted(&self) -> bool {
+        lock(&self.inner).is_hosted
+    }
+
+    /// Counts the queued proposals towards the budgets of a hosted member's host.
+    pub(crate) fn share_budgets(&self, budgets: Arc<Budgets>) {
+        let mut inner = lock(&self.inner);
+        inner.shares = Some(Shares::new(budgets));
+        inner.is_hosted = true;
+    }
+
     /// Lets clients run the members from now on.
     pub(crate) fn lend(&self, members: Weak<dyn CallerRuns>) {
         assert!(self.caller_runs.set(members).is_ok(), "members have one loop");
@@ -591,21 +640,33 @@ impl<M: StateMachine> Shared<M> {
             return Inbox::Stopping;
         }
         if inner.events.is_empty() {
-            match &mut inner.loop_waker {
-                Some(known) => known.clone_from(waker),
-                none => *none = Some(waker.clone()),
-            }
+            inner.watch(waker);
             return Inbox::Empty;
         }
-        inner.open = None; // handle invariant 2
-        inner.taken = inner.events.len();
-        inner.queued_bytes = 0;
-        if events.is_empty() {
-            std::mem::swap(events, &mut inner.events);
-        } else {
-            events.append(&mut inner.events);
+        inner.take_events(events)
+    }
+
+    /// As [`Shared::take`], but registers the waker in any case. A host does not look at a hosted
+    /// member's handles again until they wake it.
+    pub(crate) fn take_and_watch(&self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
+        let mut inner = lock(&self.inner);
+        if inner.stopping {
+            return Inbox::Stopping;
         }
-        Inbox::Filled
+        inner.watch(waker);
+        if inner.events.is_empty() { Inbox::Empty } else { inner.take_events(events) }
+    }
+
+    /// Frees the buffers that a burst of requests has enlarged.
+    pub(crate) fn shrink_buffers(&self) {
+        if let Ok(mut inner) = self.inner.lock() {
+            inner.events.shrink_to_fit();
+            inner.proposals.slots.shrink_to_fit();
+        }
+    }
+
+    pub(crate) fn group(&self) -> u64 {
+        self.group
     }
 
     /// Responds to clients, and publishes the member's status. `run` receives the queries that may
@@ -619,6 +680,7 @@ impl<M: StateMachine> Shared<M> {
         let mut wake = std::mem::take(&mut answers.wakers);
         let mut inner = lock(&self.inner);
         if status.applied_state.membership != inner.status.applied_state.membership
+            || status.applied_state.group != inner.status.applied_state.group
             || status.soft_state != inner.status.soft_state
         {
             wake.extend(inner.watches.values_mut().filter_map(Option::take));
@@ -656,6 +718,10 @@ impl<M: StateMachine> Shared<M> {
             Some((inner.end_batch(number, outcome)?, ReadContext::of(&inner.status)))
         };
         let batches: Vec<_> = answers.reads.drain(..).filter_map(ended).collect();
+        // The responses above may have queued events for the member.
+        if !inner.events.is_empty() {
+            wake.extend(inner.loop_waker.take());
+        }
         // Queries run without the lock, so that they may use a handle.
         drop(inner);
         requests.into_iter().for_each(|(request, answer)| answer.deliver(request));
@@ -685,12 +751,12 @@ impl<M: StateMachine> Shared<M> {
         lock(&self.inner).stopping
     }
 
-    /// Takes the completion of a log write after [`Shared::close`], and drops all other events.
-    pub(crate) fn take_log_written(&self) -> Option<LogWritten> {
-        lock(&self.inner).events.drain(..).find_map(|event| match event {
-            Event::LogWritten(written) => Some(written),
-            _ => None,
-        })
+    /// As [`Shared::close`]. The handles show `reason`, unless the member has given one itself.
+    pub(crate) fn close_because(&self, reason: Option<StopReason>) {
+        if let Ok(mut inner) = self.inner.lock() {
+            inner.stop_reason = inner.stop_reason.or(reason);
+        }
+        self.close();
     }
 
     /// Fails all requests that still wait, because the loop has stopped.
@@ -699,9 +765,10 @@ impl<M: StateMachine> Shared<M> {
         // This also runs during unwinding, where a second panic would abort.
         let mut inner = self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         inner.stopped = true;
+        inner.shares = None;
         inner.stopping = true;
         inner.open = None;
-        inner.events.retain(|event| matches!(event, Event::LogWritten(_)));
+        inner.events.clear();
         let end = inner.proposals.first + inner.proposals.slots.len() as u64;
         for sequence in inner.proposals.first..end {
             inner.proposals.answer(sequence, Err(ProposeError::Stopped), &mut wake);
@@ -759,8 +826,8 @@ impl Answered {
             (Answered::Change(answer), PendingRequest::Change(responder)) => {
                 responder.answer(answer)
             }
-            (Answered::Transfer(answer), PendingRequest::Transfer(responder)) => {
-                responder.answer(answer)
+            (Answered::Transfer(answer), PendingRequest::Transfer(responder, naming)) => {
+                responder.answer(answer.map(|leader| naming.show(leader)))
             }
             (Answered::LeaderCall(answer), PendingRequest::LeaderCall(responder)) => {
                 responder.answer(answer)

@@ -1,7 +1,7 @@
 //! The configuration of a networked member.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,9 @@ use jangada_wal::FileDisk;
 
 use crate::log::store::LogStore;
 use crate::member::Options;
+
+/// Limits [`Config::event_threads`]: far more than one log and one set of connections can feed.
+const EVENT_THREADS_MAX: usize = 64;
 
 /// The addresses of a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,7 +52,8 @@ pub type SyncObserver = Box<dyn Fn(Duration, u64) + Send>;
 pub struct Config {
     /// The cluster ID. Members of different clusters reject one another.
     pub cluster: u64,
-    /// The group whose log this is.
+    /// The ID of the root group, which every entry of its log carries. A host with further groups
+    /// needs 0.
     pub group: u64,
     /// This member's ID.
     pub id: NodeId,
@@ -64,6 +68,11 @@ pub struct Config {
     /// Makes this member the only voter, with the contents of its log, after a permanent quorum
     /// loss. The other members must never run again with their old data. Nothing changes for a
     /// member that is alone already.
+    ///
+    /// On a host with further groups, this forces only the root group. The other groups keep their
+    /// members and their data, but can no longer reach the hosts that were given up. Each group
+    /// that has thereby lost its quorum needs
+    /// [`force_single_member`](crate::raw::Groups::force_single_member).
     pub force_new_cluster: bool,
     /// With `force_new_cluster`: a command, of version 1, that tells the state machine that writes
     /// may be lost, for example so that it skips the numbers that they have used. It reaches the
@@ -87,7 +96,8 @@ pub struct Config {
     /// the state machine is opened.
     pub log_disk: Option<FileDisk>,
     /// Replaces the built-in log. `log_directory` then holds only saved states and the member's own
-    /// state, but must last as long as the store. `log_options` has no effect.
+    /// state, but must last as long as the store. `log_options` has no effect. A host with further
+    /// groups needs the built-in log.
     pub log_store: Option<Box<dyn LogStore>>,
     /// Carries the messages between members in place of the built-in transport. All members must
     /// use the same kind. The member then opens no socket, and addresses are any text that the
@@ -112,6 +122,16 @@ pub struct Config {
     pub log_options: jangada_wal::Options,
     /// The limits of the transport.
     pub transport_limits: TransportLimits,
+    /// Where a [host with groups](crate::raw::Node::start_with_groups) keeps their states. The
+    /// directory belongs to the library, and must not be the log's, contain it or lie within it. By
+    /// default it is the log's path followed by `-groups`.
+    pub groups_directory: Option<PathBuf>,
+    /// How many threads step the members of a host with groups, from 1 to 64. The first one also
+    /// runs the root group and the connections. By default 1.
+    pub event_threads: usize,
+    /// Whether a host with groups transfers leadership to hosts that lead fewer groups. By default
+    /// it does.
+    pub balance_leaders: bool,
 }
 
 impl std::fmt::Debug for Config {
@@ -162,6 +182,9 @@ impl Config {
             options: Options::default(),
             log_options: jangada_wal::Options::default(),
             transport_limits: TransportLimits::default(),
+            groups_directory: None,
+            event_threads: 1,
+            balance_leaders: true,
         }
     }
 
@@ -214,7 +237,60 @@ impl Config {
         if self.force_new_cluster && (self.log_store.is_some() || self.transport.is_some()) {
             return Err("`force_new_cluster` needs the built-in log and transport".to_owned());
         }
+        if !(1..=EVENT_THREADS_MAX).contains(&self.event_threads) {
+            return Err(format!(
+                "`event_threads` is {}; choose 1 to {EVENT_THREADS_MAX}",
+                self.event_threads
+            ));
+        }
         self.transport_limits.check()
+    }
+
+    /// Checks what a host with further groups needs in addition, and returns their directory.
+    pub(crate) fn check_for_groups(&self) -> Result<PathBuf, String> {
+        if self.log_store.is_some() {
+            let sentence = "a `log_store` holds the log of one group only; unset it, so that the \
+                            groups can share the built-in log";
+            return Err(sentence.to_owned());
+        }
+        if self.group != 0 {
+            return Err(format!(
+                "`group` is {}; the root group of a host with groups must be 0",
+                self.group
+            ));
+        }
+        // The ID of a hosted member has 32 bits for its host.
+        let is_host_id = |id: &NodeId| (1..=u64::from(u32::MAX)).contains(&id.0);
+        let mut ids = std::iter::once(self.id).chain(self.members.iter().map(|member| member.id));
+        if let Some(id) = ids.find(|id| !is_host_id(id)) {
+            return Err(format!(
+                "the ID {} cannot name a host with groups; use IDs from 1 to {}",
+                id.0,
+                u32::MAX
+            ));
+        }
+        let groups = match &self.groups_directory {
+            Some(directory) => directory.clone(),
+            None => beside(&self.log_directory).ok_or(
+                "the log's directory has no name from which that of the groups could follow; set \
+                 `groups_directory`",
+            )?,
+        };
+        // The log and the groups each take every file in their directory for their own.
+        let absolute = |path: &Path| {
+            std::path::absolute(path)
+                .map_err(|error| format!("cannot use the directory {path:?}: {error}"))
+        };
+        let (outer, inner) = (absolute(&groups)?, absolute(&self.log_directory)?);
+        if outer.starts_with(&inner) || inner.starts_with(&outer) {
+            return Err(format!(
+                "the groups' directory {} and the log's directory {} overlap; set \
+                 `groups_directory` to one beside the log's",
+                groups.display(),
+                self.log_directory.display()
+            ));
+        }
+        Ok(groups)
     }
 
     pub(crate) fn own_addresses(&self) -> impl Iterator<Item = &String> {
@@ -252,4 +328,12 @@ impl Config {
             InitialClusterState::Join => Configuration::default(),
         }
     }
+}
+
+/// The default directory of the groups. Its name follows from the log's, because the logs of
+/// several hosts may have the same parent.
+fn beside(log_directory: &Path) -> Option<PathBuf> {
+    let mut name = log_directory.file_name()?.to_owned();
+    name.push("-groups");
+    Some(log_directory.with_file_name(name))
 }

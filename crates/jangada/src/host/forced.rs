@@ -17,16 +17,13 @@
 
 use std::time::Duration;
 
-use jangada_entry::{
-    CONFIGURATION_VERSION, EntryBuilder, EntryType, ProposalId, encode_configuration,
-};
 use jangada_net::handshake::checksum_of;
 use jangada_net::{Presence, Security, host_port, presence};
-use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, TERM_JUMP_MAX, Term};
+use jangada_raft::{Configuration, HardState, Index, NodeId, TERM_JUMP_MAX, Term};
 use jangada_wal::{Batch, BatchPriority, Disk, Identity, Recovered, Wal, WalError};
 
 use super::addresses::OwnAddresses;
-use crate::log::last_time_ms;
+use crate::log::forced::{Decision, append_without_election};
 use crate::machine::applied_state::{AppliedState, MetadataError, members_of};
 use crate::member::metadata::MemberMetadata;
 
@@ -184,6 +181,7 @@ pub fn force_single_member<D: Disk + Clone>(
         check_gone(&recovered.configuration)?;
     }
     reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
+    let time_ms = applied_state.time_ms;
     let command = command.map(|command| Decision::Command(command.to_vec()));
     if is_alone {
         if let Some(command) = command
@@ -193,7 +191,7 @@ pub fn force_single_member<D: Disk + Clone>(
                 BatchPriority::Essential,
                 wal,
                 recovered,
-                applied_state,
+                time_ms,
                 vec![command],
             )
             .map_err(ForceError::Log)?;
@@ -210,7 +208,7 @@ pub fn force_single_member<D: Disk + Clone>(
     };
     let decisions =
         std::iter::once(Decision::Configuration(configuration)).chain(command).collect();
-    append_without_election(BatchPriority::Essential, wal, recovered, applied_state, decisions)
+    append_without_election(BatchPriority::Essential, wal, recovered, time_ms, decisions)
         .map_err(ForceError::Log)?;
     end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
     Ok(others)
@@ -303,67 +301,15 @@ pub(crate) fn move_alone<D: Disk>(
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
     let decisions = vec![Decision::Configuration(configuration)];
-    append_without_election(BatchPriority::Ordinary, wal, recovered, applied_state, decisions)
+    let time_ms = applied_state.time_ms;
+    append_without_election(BatchPriority::Ordinary, wal, recovered, time_ms, decisions)
         .map(|()| true)
-}
-
-/// An entry that a single member appends without an election.
-enum Decision {
-    Configuration(Configuration),
-    Command(Vec<u8>),
-}
-
-impl Decision {
-    /// The entry's type, the version of its payload, and the payload.
-    fn encode(&self) -> (EntryType, u16, Vec<u8>) {
-        match self {
-            Decision::Configuration(configuration) => {
-                let payload = encode_configuration(configuration);
-                (EntryType::Configuration, CONFIGURATION_VERSION, payload)
-            }
-            Decision::Command(command) => (EntryType::Command, 1, command.clone()),
-        }
-    }
-}
-
-/// Appends entries in a new term, before the member runs. They form one batch, so that a crash
-/// leaves all of them or none.
-fn append_without_election<D: Disk>(
-    priority: BatchPriority,
-    wal: &mut Wal<D>,
-    recovered: &mut Recovered,
-    applied_state: &AppliedState,
-    decisions: Vec<Decision>,
-) -> Result<(), WalError> {
-    let (own, last) = (NodeId(recovered.identity.member), recovered.range.last_log_id());
-    // No other member has ever had this term.
-    let term = Term(recovered.hard_state.term.0.max(last.term.0) + 1);
-    let time_ms = last_time_ms(wal, recovered)?.max(applied_state.time_ms);
-    let group = recovered.identity.group;
-    let entry = |(decision, index): (&Decision, u64)| {
-        let (kind, version, payload) = decision.encode();
-        let mut buffer = EntryBuilder::buffer(payload.len());
-        buffer.extend_from_slice(&payload);
-        let builder = EntryBuilder::new(buffer, kind, version, group, ProposalId::default());
-        builder.stamp(LogId { index: Index(index), term }, time_ms)
-    };
-    let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
-    let hard_state = HardState { term, vote: Some(own) };
-    let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
-    wal.append_as(priority, &batch)?;
-    recovered.hard_state = hard_state;
-    for decision in decisions {
-        recovered.range.push(term);
-        if let Decision::Configuration(configuration) = decision {
-            recovered.configurations.push((recovered.range.last, configuration.clone()));
-            recovered.configuration = configuration;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use jangada_entry::{EntryBuilder, EntryType, ProposalId};
+    use jangada_raft::LogId;
     use jangada_wal::{MemoryDisk, Options};
 
     use super::*;

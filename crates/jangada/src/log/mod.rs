@@ -1,6 +1,9 @@
 //! The log as a member sees it. [`jangada_wal::Wal`] survives a crash, and [`MemoryLog`] is for
 //! members that end with their process.
 
+pub(crate) mod forced;
+pub(crate) mod requests;
+pub(crate) mod shared;
 pub(crate) mod store;
 
 use std::collections::VecDeque;
@@ -8,7 +11,7 @@ use std::collections::VecDeque;
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
 use jangada_wal::{
-    BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch, Disk, LogReset, Recovered, Wal, WalError,
+    BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch, Change, Disk, Recovered, Wal, WalError,
 };
 
 use crate::member::entry_cache::bytes_of;
@@ -46,43 +49,12 @@ pub trait Log: Send + 'static {
 }
 
 impl<D: Disk> Log for Wal<D> {
-    /// Splits a large batch into several batches of the log. A crash in between leaves a prefix
-    /// durable, of which nothing was acknowledged.
     fn append(&mut self, batch: &LogBatch) -> Result<(), WalError> {
-        let mut rest = batch.entries.as_slice();
-        let mut metadata = batch.metadata.clone();
-        let mut after = batch.after;
-        if let Some(reset) = &batch.reset {
-            let (hard_state, metadata) = (batch.hard_state, metadata.take());
-            let (log_id, configuration) = (**reset).clone();
-            Wal::reset_to_snapshot(
-                self,
-                &LogReset { log_id, configuration, hard_state, metadata },
-            )?;
-            if rest.is_empty() {
-                return Ok(());
-            }
-        }
-        loop {
-            let (entries, later) = rest.split_at(batch_prefix_len(rest));
-            let (hard_state, metadata_now) = (batch.hard_state, metadata.take());
-            Wal::append(self, &Batch { hard_state, metadata: metadata_now, after, entries })?;
-            if later.is_empty() {
-                return Ok(());
-            }
-            after = entries.last().expect("a batch holds at least one entry").log_id().index;
-            rest = later;
-        }
+        append(self, self.identity().group, batch)
     }
 
-    fn read(&mut self, read: &LogRead) -> Result<Vec<Entry>, WalError> {
-        if read.from < self.first_index() {
-            return Ok(Vec::new());
-        }
-        match Wal::read(self, read.from, read.last, read.bytes_max) {
-            Err(WalError::Faulty { .. }) => Ok(Vec::new()),
-            read => read,
-        }
+    fn read(&mut self, request: &LogRead) -> Result<Vec<Entry>, WalError> {
+        read(self, self.identity().group, request)
     }
 
     fn purge(&mut self, purge: &LogPurge) -> Result<LogId, WalError> {
@@ -94,13 +66,60 @@ impl<D: Disk> Log for Wal<D> {
     }
 
     fn repair(&mut self, command: &RepairCommand) -> Result<RepairResult, WalError> {
-        match command {
-            RepairCommand::Repair(entries) => match Wal::repair(self, entries) {
-                Err(WalError::NotTheEntry { .. }) => Ok(RepairResult::Missing(self.faulty().len())),
-                repaired => repaired.map(RepairResult::Missing),
-            },
-            RepairCommand::GiveUp => self.truncate_faulty().map(RepairResult::GaveUp),
-            RepairCommand::EndRecovering => self.end_recovering().map(|()| RepairResult::Recovered),
+        repair(self, self.identity().group, command)
+    }
+}
+
+/// [`Log::append`] for any group. Splits a large batch into several batches of the log. A crash in
+/// between leaves a prefix durable, of which nothing was acknowledged.
+fn append<D: Disk>(wal: &mut Wal<D>, group: u64, batch: &LogBatch) -> Result<(), WalError> {
+    let mut rest = batch.entries.as_slice();
+    let (mut reset, mut metadata) = (batch.reset.as_deref(), batch.metadata.clone());
+    let (hard_state, mut after) = (batch.hard_state, batch.after);
+    loop {
+        let (entries, later) = rest.split_at(batch_prefix_len(rest));
+        let batch = Batch { hard_state, metadata: metadata.take(), after, entries };
+        wal.append_changes(&[Change::Append { group, reset: reset.take(), batch }])?;
+        if later.is_empty() {
+            return Ok(());
+        }
+        after = entries.last().expect("a batch holds at least one entry").log_id().index;
+        rest = later;
+    }
+}
+
+/// [`Log::read`] for any group.
+fn read<D: Disk>(wal: &Wal<D>, group: u64, read: &LogRead) -> Result<Vec<Entry>, WalError> {
+    let log = wal.group(group).expect("the group has a member");
+    if read.from <= log.base().index {
+        return Ok(Vec::new());
+    }
+    match log.read(read.from, read.last, read.bytes_max) {
+        Err(WalError::Faulty { .. }) => Ok(Vec::new()),
+        read => read,
+    }
+}
+
+/// [`Log::repair`] for any group.
+fn repair<D: Disk>(
+    wal: &mut Wal<D>,
+    group: u64,
+    command: &RepairCommand,
+) -> Result<RepairResult, WalError> {
+    match command {
+        RepairCommand::Repair(entries) => match wal.repair_of(group, entries) {
+            Err(WalError::NotTheEntry { .. }) => {
+                let log = wal.group(group).expect("the group has a member");
+                Ok(RepairResult::Missing(log.faulty_count()))
+            }
+            repaired => repaired.map(RepairResult::Missing),
+        },
+        RepairCommand::GiveUp => wal.truncate_faulty_of(group).map(RepairResult::GaveUp),
+        RepairCommand::EndRecovering if group == wal.identity().group => {
+            wal.end_recovering().map(|()| RepairResult::Recovered)
+        }
+        RepairCommand::EndRecovering => {
+            wal.end_recovering_of(group).map(|()| RepairResult::Recovered)
         }
     }
 }
@@ -117,12 +136,16 @@ pub(crate) fn up_to(purge: &LogPurge, trailing: Index, bytes: u64) -> Index {
 /// there is none. Corrupted entries after it bring their own time when they are repaired.
 /// # Errors
 /// If the log is broken.
+///
+/// # Panics
+/// If `recovered` is not of a member of this log.
 pub fn last_time_ms<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<u64, WalError> {
     let faulty = |index: Index| recovered.faulty.iter().any(|entry| entry.index == index);
     let range = &recovered.range;
     let whole = (range.prev.index.0 + 1..=range.last.0).rev().map(Index).find(|at| !faulty(*at));
     let Some(last) = whole else { return Ok(0) };
-    let entries = wal.read(last, last, 1)?;
+    let log = wal.group(recovered.identity.group).expect("the group has a member");
+    let entries = log.read(last, last, 1)?;
     Ok(entries.last().map_or(0, |entry| entry.header().time_ms))
 }
 

@@ -272,6 +272,7 @@ impl StoredLog {
             range,
             faulty: Vec::new(),
             recovering: false,
+            recovered_at: Index(0),
             report: Report::default(),
         };
         Ok((recovered, time_ms))

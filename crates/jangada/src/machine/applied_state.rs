@@ -10,10 +10,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{ConfigurationError, decode_configuration, encode_configuration};
 use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
+use crate::machine::group_history::{GroupHistory, LastSplit, PendingSplit};
 use crate::machine::versions::Versions;
 
 /// The version of the encoding of [`AppliedState`].
 const RECORD_VERSION: u16 = 2;
+
+/// The version of an encoding in which a [`GroupHistory`] precedes the membership.
+const HOSTED_RECORD_VERSION: u16 = 3;
+
+/// The position of the generation within the ID of a hosted member.
+pub(crate) const GENERATION_SHIFT: u32 = 32;
 
 /// The bytes of the four words that follow the version: index, term, time and hash.
 const RECORD_BYTES: usize = 32;
@@ -35,6 +42,8 @@ pub struct AppliedState {
     pub version: u16,
     /// The membership at that entry.
     pub membership: Arc<Membership>,
+    /// The changes of a hosted group as a whole. `None` before the first, and in the root group.
+    pub group: Option<Arc<GroupHistory>>,
 }
 
 /// The present and the removed members as of an applied entry.
@@ -80,6 +89,35 @@ impl Membership {
         &self.removed
     }
 
+    /// Whether the configuration lists the member in any role.
+    #[must_use]
+    pub fn lists(&self, member: NodeId) -> bool {
+        members_of(&self.configuration).any(|listed| listed == member)
+    }
+
+    /// Whether no change of members is in progress, and all members vote.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        let Configuration { outgoing, learners, pending_voters, .. } = &self.configuration;
+        outgoing.is_empty() && learners.is_empty() && pending_voters.is_empty()
+    }
+
+    /// In a hosted group: the highest generation of all present and removed members, or 0. It never
+    /// falls, because more members are remembered than a configuration can have.
+    #[must_use]
+    pub fn generation_max(&self) -> u32 {
+        let all = members_of(&self.configuration).chain(self.removed.iter().copied());
+        all.map(generation_of).max().unwrap_or(0)
+    }
+
+    /// In a hosted group: whether the member has been removed for good. Every later member gets a
+    /// generation above [`Membership::generation_max`], so one that has none and is not listed
+    /// never will be. That also holds for a member that [`Membership::removed`] has forgotten.
+    #[must_use]
+    pub fn has_removed(&self, member: NodeId) -> bool {
+        !self.lists(member) && generation_of(member) <= self.generation_max()
+    }
+
     /// The membership once `next` is applied. Members that `next` does not list count as removed.
     #[must_use]
     pub fn followed_by(&self, next: Configuration) -> Membership {
@@ -111,6 +149,12 @@ impl Membership {
         }
         Ok(Membership::of(configuration, removed))
     }
+}
+
+/// The generation of a hosted member.
+#[must_use]
+pub fn generation_of(member: NodeId) -> u32 {
+    (member.0 >> GENERATION_SHIFT) as u32
 }
 
 /// All members that the configuration lists in any role. Some may occur twice.
@@ -157,6 +201,36 @@ impl AppliedState {
         Versions::decode(self.version)
     }
 
+    /// In a hosted group: the index of the last configuration entry, or of the last split that has
+    /// taken effect; 0 if there is none.
+    #[must_use]
+    pub fn changed_at(&self) -> Index {
+        self.group.as_ref().map_or(Index(0), |group| group.changed_at)
+    }
+
+    /// The last split that has taken effect in this group, or that has created it.
+    #[must_use]
+    pub fn last_split(&self) -> Option<LastSplit> {
+        self.group.as_ref()?.last_split
+    }
+
+    /// The split that the last applied entry has begun.
+    #[must_use]
+    pub fn pending_split(&self) -> Option<&PendingSplit> {
+        self.group.as_ref()?.pending_split.as_ref()
+    }
+
+    /// Whether the last applied entry has deleted the group.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.is_deleted)
+    }
+
+    /// The history of a hosted group, in order to change it.
+    pub(crate) fn group_mut(&mut self) -> &mut GroupHistory {
+        Arc::make_mut(self.group.get_or_insert_default())
+    }
+
     /// Advances the applied state by one entry, and chains the entry's log ID and effect digest
     /// into the running hash.
     pub fn chain(&mut self, log_id: LogId, time_ms: u64, digest: u64) {
@@ -172,13 +246,20 @@ impl AppliedState {
     pub fn encode(&self) -> Bytes {
         let mut head = [0; 2 + RECORD_BYTES + 2];
         let words = [self.applied.index.0, self.applied.term.0, self.time_ms, self.hash];
-        head[..2].copy_from_slice(&RECORD_VERSION.to_le_bytes());
+        let (version, group_bytes) = match &self.group {
+            Some(group) => (HOSTED_RECORD_VERSION, group.encoded_bytes()),
+            None => (RECORD_VERSION, 0),
+        };
+        head[..2].copy_from_slice(&version.to_le_bytes());
         for (place, word) in head[2..].chunks_exact_mut(8).zip(words) {
             place.copy_from_slice(&word.to_le_bytes());
         }
         head[2 + RECORD_BYTES..].copy_from_slice(&self.version.to_le_bytes());
-        let mut bytes = Vec::with_capacity(head.len() + self.membership.bytes.len());
+        let mut bytes = Vec::with_capacity(head.len() + group_bytes + self.membership.bytes.len());
         bytes.extend_from_slice(&head);
+        if let Some(group) = &self.group {
+            group.encode(&mut bytes);
+        }
         bytes.extend_from_slice(&self.membership.bytes);
         bytes.into()
     }
@@ -190,17 +271,21 @@ impl AppliedState {
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, MetadataError> {
         let length = MetadataError::Length(bytes.len());
         let (version, body) = version_of(bytes)?;
-        if version != RECORD_VERSION {
+        if version != RECORD_VERSION && version != HOSTED_RECORD_VERSION {
             return Err(MetadataError::Version(version));
         }
         let (body, rest) = body.split_at_checked(RECORD_BYTES).ok_or(length)?;
-        let (level, rest) = rest.split_first_chunk::<2>().ok_or(length)?;
+        let (level, mut rest) = rest.split_first_chunk::<2>().ok_or(length)?;
+        let group = (version == HOSTED_RECORD_VERSION)
+            .then(|| GroupHistory::decode(&mut rest).map(Arc::new).ok_or(MetadataError::Encoding))
+            .transpose()?;
         Ok(AppliedState {
             applied: LogId { index: Index(word(body, 0)), term: Term(word(body, 1)) },
             time_ms: word(body, 2),
             hash: word(body, 3),
             version: u16::from_le_bytes(*level),
             membership: Arc::new(Membership::decode(rest)?),
+            group,
         })
     }
 }
@@ -289,6 +374,8 @@ mod tests {
         let two = Configuration::of_voters([NodeId(1), NodeId(2)]);
         let three = Membership::new(Configuration::of_voters([1, 2, 3].map(NodeId)));
         applied_state.membership = Arc::new(three.followed_by(two));
+        assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state.clone()));
+        applied_state.group_mut().changed_at = Index(1);
         assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state));
         let mut met = PeerIncarnations::default();
         met.insert(NodeId(7), 99);
@@ -307,6 +394,19 @@ mod tests {
         let membership = membership.followed_by(of(&[3, 4]));
         assert_eq!(membership.removed(), [NodeId(1), NodeId(2)]);
         assert_eq!(membership.followed_by(of(&[1, 3, 4])).removed(), [NodeId(2)]);
+    }
+
+    #[test]
+    fn a_hosted_member_counts_as_removed_even_if_the_list_has_forgotten_it() {
+        let member = |generation: u64| NodeId(generation << GENERATION_SHIFT | 7);
+        let mut membership = Membership::default();
+        assert!(!membership.has_removed(member(1)), "an empty member knows of no removal");
+        for generation in 1..=200 {
+            membership = membership.followed_by(Configuration::of_voters([member(generation)]));
+        }
+        assert!(!membership.removed().contains(&member(1)));
+        let removed = [1, 199, 200, 201].map(|it| membership.has_removed(member(it)));
+        assert_eq!((removed, membership.generation_max()), ([true, true, false, false], 200));
     }
 
     #[test]

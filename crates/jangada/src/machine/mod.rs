@@ -2,6 +2,7 @@
 //! stores with it, and the wrappers for durable storage and for sessions.
 
 pub(crate) mod applied_state;
+pub(crate) mod group_history;
 pub(crate) mod saved;
 pub(crate) mod snapshot;
 pub(crate) mod versions;
@@ -200,6 +201,14 @@ pub trait StateMachine: Send + 'static {
     fn durable_index(&self) -> Index {
         Index(0)
     }
+
+    /// Asks a state machine with [`SnapshotSupport::Streamed`] to persist all that
+    /// [`StateMachine::log_durable`] allows, and to raise its [`StateMachine::durable_index`].
+    ///
+    /// On a host with several groups, the entries of an idle group would otherwise keep old
+    /// segments of the shared log alive. A state machine that persists every batch within moments
+    /// need do nothing. One that wraps another must pass this call on.
+    fn persist(&mut self) {}
 
     /// Which snapshots the state machine supports. The value must never change.
     fn snapshots(&self) -> SnapshotSupport {

@@ -62,6 +62,9 @@ pub enum ChangeError {
     /// The member is stopping. The change may or may not happen.
     #[error("the member is stopping; the membership change may or may not take effect")]
     Stopped,
+    /// The handle belongs to a hosted group, whose members follow from its hosts.
+    #[error("this is a hosted group; change its hosts with `Groups::set_hosts`")]
+    HostedGroup,
 }
 
 /// Why leadership was not transferred.

@@ -7,6 +7,8 @@
 //! 1. Entries are applied in order, each once.
 //! 2. The state machine persists a batch only once this member's own log holds it durably, and it
 //!    is committed.
+//! 3. The command of a pending split is applied in the same batch as the entry after the split. A
+//!    state at the split's index is thus always whole, and a later one never is.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +18,9 @@ use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration, decode_v
 use jangada_raft::Index;
 
 use super::batches::is_checksum_due;
+use super::proposals::entry_builder;
 use crate::machine::applied_state::{AppliedState, Membership, mix};
+use crate::machine::group_history::GroupHistory;
 use crate::machine::saved::SavedState;
 use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport};
 use crate::machine::versions::Versions;
@@ -38,14 +42,16 @@ pub(super) struct Applier<M: StateMachine> {
     /// The last entry that is committed and durable in this member's log. The state machine may
     /// persist its state up to there (invariant 2).
     persistable: Index,
+    /// The group's ID, unless it is the root group.
+    hosted_group: Option<u64>,
 }
 
 impl<M: StateMachine> Applier<M> {
-    pub(super) fn new(mut machine: M, state: AppliedState) -> Applier<M> {
+    pub(super) fn new(mut machine: M, state: AppliedState, hosted_group: Option<u64>) -> Self {
         let applied = state.applied.index;
         machine.log_durable(applied);
         let hashes = RecentHashes::new(applied, state.hash);
-        Applier { machine, state, hashes, results: Vec::new(), persistable: applied }
+        Applier { machine, state, hashes, results: Vec::new(), persistable: applied, hosted_group }
     }
 
     pub(super) fn machine(&self) -> &M {
@@ -79,6 +85,14 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    pub(super) fn hashes_mut(&mut self) -> &mut RecentHashes {
+        &mut self.hashes
+    }
+
+    pub(super) fn free_spare_capacity(&mut self) {
+        self.results.shrink_to_fit();
+    }
+
     pub(super) fn is_write_delayed(&self) -> bool {
         self.machine.is_write_delayed() || self.is_write_stalled()
     }
@@ -102,24 +116,31 @@ impl<M: StateMachine> Applier<M> {
         entries: &[Entry],
         reply: impl FnMut(ProposalId, M::Reply),
     ) -> Vec<Change> {
-        let Applier { machine, state, hashes, results, .. } = self;
+        let Applier { machine, state, hashes, results, hosted_group, .. } = self;
         let is_due = entries.first().is_some_and(is_checksum_due::<M>);
         if is_due && let Some(checksum) = machine.checksum(state.versions().commands) {
             state.hash = mix(state.hash, checksum);
         }
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
         let only_commands: Vec<Entry>;
-        let commands = if entries.iter().all(|entry| is_command(&entry)) {
+        let completes_split = state.pending_split().is_some();
+        let commands = if !completes_split && entries.iter().all(|entry| is_command(&entry)) {
             entries
         } else {
-            only_commands = entries.iter().filter(is_command).cloned().collect();
+            let first = hosted_group.and_then(|group| split_command(state, group));
+            only_commands =
+                first.into_iter().chain(entries.iter().filter(is_command).cloned()).collect();
             &only_commands
         };
         let mut changes = None;
         machine.apply_batch(commands, results, |results| {
             assert!(results.len() == commands.len(), "one outcome for each command");
+            if completes_split && hosted_group.is_some() {
+                state.hash = mix(state.hash, results.remove(0).digest);
+                state.group_mut().pending_split = None;
+            }
             chain(state, hashes, entries, results, reply);
-            changes = Some(apply_changes(state, entries));
+            changes = Some(apply_changes(state, entries, *hosted_group));
             BatchEnd { applied: state.applied.index, applied_state: state.encode() }
         });
         changes.expect("the state machine's `apply_batch` calls `finish`")
@@ -139,6 +160,10 @@ impl<M: StateMachine> Applier<M> {
 
     pub(super) fn durable_index(&self) -> Index {
         self.machine.durable_index()
+    }
+
+    pub(super) fn persist(&mut self) {
+        self.machine.persist();
     }
 
     pub(super) fn offers(&self) -> SnapshotSupport {
@@ -205,8 +230,33 @@ fn chain<R>(
     }
 }
 
-/// Applies the entries that change the membership or the cluster version.
-fn apply_changes(state: &mut AppliedState, entries: &[Entry]) -> Vec<Change> {
+/// The command with which `group` completes the pending split, if there is one (invariant 3). It
+/// has the log ID and the time of the split entry, and no client.
+fn split_command(state: &AppliedState, group: u64) -> Option<Entry> {
+    let (command, version) = state.pending_split()?.command_of(group);
+    let builder = entry_builder(group, EntryType::Command, version, ProposalId::default(), command);
+    Some(builder.stamp(state.applied, state.time_ms))
+}
+
+/// Makes a split pending, unless the group has changed since the split was prepared. A repeated
+/// entry therefore has no effect.
+fn apply_split(state: &mut AppliedState, entry: &Entry, group: u64) {
+    let history = GroupHistory::of_split(group, entry.log_id().index, entry.payload());
+    let Some(split) = history.as_ref().and_then(|history| history.last_split) else { return };
+    let last = state.last_split().map(|last| last.new_group);
+    let is_new = ![Some(0), Some(group), last].contains(&Some(split.new_group));
+    if is_new && split.based_on == state.changed_at() && state.membership.is_settled() {
+        state.group = history.map(Arc::new);
+    }
+}
+
+/// Applies the entries that change the membership, the cluster version, or a hosted group as a
+/// whole.
+fn apply_changes(
+    state: &mut AppliedState,
+    entries: &[Entry],
+    hosted_group: Option<u64>,
+) -> Vec<Change> {
     let mut changes = Vec::new();
     for entry in entries {
         match entry.kind() {
@@ -216,13 +266,22 @@ fn apply_changes(state: &mut AppliedState, entries: &[Entry]) -> Vec<Change> {
                 let after = Arc::new(state.membership.followed_by(configuration));
                 let before = std::mem::replace(&mut state.membership, after.clone());
                 changes.push(Change::Membership { index: entry.log_id().index, before, after });
+                if hosted_group.is_some() {
+                    state.group_mut().changed_at = entry.log_id().index;
+                }
             }
             EntryType::Version => {
                 let version = decode_version(entry.payload()).expect("a version is two bytes");
                 state.version = state.versions().raised(Versions::decode(version)).encode();
                 changes.push(Change::Version(version));
             }
-            EntryType::NoOp | EntryType::Command => {}
+            EntryType::Split => {
+                if let Some(group) = hosted_group {
+                    apply_split(state, entry, group);
+                }
+            }
+            EntryType::Delete if hosted_group.is_some() => state.group_mut().is_deleted = true,
+            EntryType::NoOp | EntryType::Command | EntryType::Delete => {}
         }
     }
     changes
@@ -260,6 +319,13 @@ impl RecentHashes {
     fn extend(&mut self, later: RecentHashes) {
         later.hashes.into_iter().for_each(|hash| self.push(hash));
         self.last = later.last;
+    }
+
+    /// Drops the hashes as of the entries before `index`, and frees their memory.
+    pub(super) fn forget_before(&mut self, index: Index) {
+        let kept = usize::try_from(self.last.0.saturating_sub(index.0) + 1).unwrap_or(usize::MAX);
+        self.hashes.drain(..self.hashes.len().saturating_sub(kept));
+        self.hashes.shrink_to(2 * self.hashes.len());
     }
 
     pub(super) fn at(&self, index: Index) -> Option<u64> {

@@ -7,6 +7,8 @@
 //!    supports.
 //! 3. An entry at which the checksum is due begins a batch, so that all members checksum the same
 //!    state.
+//! 4. An entry that splits or deletes a hosted group ends its batch. Nothing is applied after a
+//!    deletion, and after a split only once that is established.
 
 use jangada_entry::{Entry, EntryType};
 use jangada_raft::Index;
@@ -22,6 +24,10 @@ impl<M: StateMachine> Member<M> {
         if !supports(self.levels.own, self.applier.state().version) {
             return applied; // invariant 2
         }
+        if self.is_hosted() && (self.applier.state().is_deleted() || self.awaited_split().is_some())
+        {
+            return applied; // invariant 4
+        }
         match self.applier.commits_each_batch() || self.is_save_due() {
             true => commit.min(self.raft.durable_index()).max(applied),
             false => commit,
@@ -34,12 +40,14 @@ pub(super) fn is_checksum_due<M: StateMachine>(entry: &Entry) -> bool {
     entry.log_id().index.0.is_multiple_of(M::CHECKSUM_INTERVAL)
 }
 
-/// How many of these entries form the next batch (invariants 2 and 3).
+/// How many of these entries form the next batch (invariants 2 to 4).
 pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
     const { assert!(M::CHECKSUM_INTERVAL > 0, "CHECKSUM_INTERVAL must be at least 1") };
     let Some(first) = entries.first() else { return 0 };
     let until_checksum = M::CHECKSUM_INTERVAL - first.log_id().index.0 % M::CHECKSUM_INTERVAL;
     let len = entries.len().min(usize::try_from(until_checksum).unwrap_or(usize::MAX));
-    let version = entries[..len].iter().position(|entry| entry.kind() == EntryType::Version);
-    version.map_or(len, |at| at + 1)
+    let ends_batch = |entry: &Entry| {
+        matches!(entry.kind(), EntryType::Version | EntryType::Split | EntryType::Delete)
+    };
+    entries[..len].iter().position(ends_batch).map_or(len, |at| at + 1)
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use jangada_raft::{Input, NodeId};
 
 use super::Member;
+use super::group::is_replaced;
 use crate::machine::StateMachine;
 
 /// The precision with which the status shows when a peer was last heard. Each update costs an
@@ -34,6 +35,10 @@ pub(super) struct Connections {
     connected: Arc<BTreeMap<NodeId, u64>>,
     /// See [`Status::heard_us`](super::Status::heard_us).
     pub(super) heard_us: Arc<BTreeMap<NodeId, u64>>,
+    /// Whether `heard_us` stays empty. With many groups, nearly every message would update it.
+    pub(super) skips_heard_us: bool,
+    /// How often `connected` was rebuilt.
+    version: u64,
     leads: bool,
     /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
     pub(super) leader_contact_us: Option<u64>,
@@ -42,6 +47,15 @@ pub(super) struct Connections {
 impl Connections {
     pub(super) fn connected(&self) -> Arc<BTreeMap<NodeId, u64>> {
         Arc::clone(&self.connected)
+    }
+
+    /// A number that changes whenever the connected peers do.
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(super) fn is_answering(&self, peer: NodeId) -> bool {
+        self.connected.contains_key(&peer)
     }
 
     pub(super) fn up(&mut self, peer: NodeId, now_us: u64) {
@@ -60,7 +74,7 @@ impl Connections {
     pub(super) fn heard(&mut self, peer: NodeId, now_us: u64) {
         let Some(connection) = self.open.get_mut(&peer) else { return };
         let is_news = connection.heard_us / HEARD_PRECISION_US != now_us / HEARD_PRECISION_US;
-        if is_news && self.leads {
+        if is_news && self.leads && !self.skips_heard_us {
             Arc::make_mut(&mut self.heard_us).insert(peer, now_us);
         }
         connection.heard_us = now_us;
@@ -91,11 +105,18 @@ impl Connections {
         let mut connected = BTreeMap::new();
         connected.extend(answering.map(|(peer, connection)| (*peer, connection.since_us)));
         self.connected = Arc::new(connected);
+        self.version += 1;
     }
 }
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn peer_up(&mut self, peer: NodeId) {
+        if self.is_hosted() {
+            // A snapshot may have hidden the removal of an earlier member on that host.
+            self.connections.open.retain(|known, _| !is_replaced(*known, peer));
+            // The peer may have restarted, and rebuilt its state.
+            self.hashes.agreed = None;
+        }
         self.connections.up(peer, self.now.monotonic_us);
         self.input(Input::PeerUp(peer));
         if self.leader() == Some(peer) {

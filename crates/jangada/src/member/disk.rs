@@ -117,7 +117,7 @@ impl<M: StateMachine> Member<M> {
         self.disk.stalled_us >= self.options.election_timeout_us
     }
 
-    fn is_only_voter(&self) -> bool {
+    pub(super) fn is_only_voter(&self) -> bool {
         let configuration = self.raft.configuration();
         configuration.voters == [self.id] && !configuration.is_joint()
     }

@@ -97,6 +97,10 @@ impl EntryCache {
         skip..skip + beyond.map_or(count, |beyond| beyond.max(1))
     }
 
+    pub(crate) fn free_spare_capacity(&mut self) {
+        self.entries.shrink_to_fit();
+    }
+
     /// Drops the oldest entries while more than `bytes_max` are held, up to `releasable`, which
     /// must be durable here.
     pub(crate) fn shrink(&mut self, bytes_max: u64, releasable: Index) {

@@ -9,6 +9,7 @@ use jangada_net::handshake::{Boot, RefusalCode};
 use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
 
+use super::group::GroupEvent;
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
     LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
@@ -152,6 +153,8 @@ pub enum Event {
     MachineReturned,
     /// The state machine has ended a [prefetch](crate::raw::StateMachine::poll_prefetch).
     Prefetched,
+    /// An event from a host with several groups.
+    Group(GroupEvent),
 }
 
 /// What the application knows about disk space. The member observes the log's disk itself.
@@ -398,6 +401,9 @@ pub enum StopReason {
         /// The highest version that this program supports.
         own: u16,
     },
+    /// Its hosted group was deleted.
+    #[error("the group was deleted, so its member has stopped")]
+    Deleted,
 }
 
 /// Why a proposal failed. The command was not applied, unless the variant says otherwise.

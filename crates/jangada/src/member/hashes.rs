@@ -69,6 +69,9 @@ pub(super) struct Hashes {
     rounds: VecDeque<Round>,
     /// When the leader requests hashes next, in monotonic microseconds.
     ask_us: u64,
+    /// On a hosted leader: the last index at which all members have agreed. It asks no more until
+    /// it has applied further entries.
+    pub(super) agreed: Option<Index>,
     /// Where the members disagree without a majority, until they agree again.
     split: Option<Index>,
     quarantine: Option<Quarantine>,
@@ -85,8 +88,8 @@ impl Hashes {
         self.split
     }
 
-    pub(super) fn next_us(&self, leads: bool, now_us: u64) -> Option<u64> {
-        leads.then_some(self.ask_us.max(now_us))
+    pub(super) fn next_us(&self, compares: bool, now_us: u64) -> Option<u64> {
+        compares.then_some(self.ask_us.max(now_us))
     }
 }
 
@@ -126,6 +129,11 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn is_quarantined(&self) -> bool {
         self.hashes.quarantine.is_some()
+    }
+
+    /// Whether this member leads, and has something to compare.
+    pub(super) fn compares_hashes(&self) -> bool {
+        self.leads() && self.hashes.agreed.is_none_or(|agreed| agreed != self.applier.applied())
     }
 
     /// Responds with this member's hash at `index`, at once or when it has applied that entry.
@@ -225,6 +233,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn forget_rounds(&mut self) {
         self.hashes.rounds.clear();
         self.hashes.requests.clear();
+        self.hashes.agreed = None;
         self.hashes.split = None;
     }
 
@@ -244,8 +253,8 @@ impl<M: StateMachine> Member<M> {
             self.close_overdue_round(index);
             self.hashes.rounds.retain(|round| round.index != index);
         }
-        if self.hashes.ask_us <= now_us {
-            self.hashes.ask_us = now_us + REQUEST_INTERVAL_US;
+        if self.hashes.ask_us <= now_us && self.compares_hashes() {
+            self.hashes.ask_us = self.timers.tick_from(now_us + REQUEST_INTERVAL_US);
             self.ask_for_hashes();
         }
     }
@@ -270,6 +279,10 @@ impl<M: StateMachine> Member<M> {
         let round = self.hashes.rounds.iter().find(|round| round.index == index);
         let answered = |member: &NodeId| round.is_some_and(|r| r.answers.contains_key(member));
         let silent: Vec<_> = members.into_iter().filter(|member| !answered(member)).collect();
+        if silent.is_empty() && self.is_hosted() {
+            // No response will come, as in a group with one member.
+            return self.compare_round(index);
+        }
         for member in silent {
             self.send(member, PeerMessage::HashRequest { index });
         }
@@ -291,7 +304,7 @@ impl<M: StateMachine> Member<M> {
     fn compare_round(&mut self, index: Index) {
         match self.verdict(index) {
             Verdict::Open => {}
-            Verdict::Equal => self.hashes.split = None,
+            Verdict::Equal => self.hashes_agree(index),
             Verdict::Split => self.hashes_split(index),
             Verdict::Diverged { right, diverged } => {
                 for member in diverged {
@@ -303,6 +316,15 @@ impl<M: StateMachine> Member<M> {
                     }
                 }
             }
+        }
+    }
+
+    fn hashes_agree(&mut self, index: Index) {
+        self.hashes.split = None;
+        if self.is_hosted() {
+            // A running hash covers all earlier entries, so their comparisons are decided too.
+            self.hashes.agreed = Some(index);
+            self.hashes.rounds.retain(|round| index < round.index);
         }
     }
 

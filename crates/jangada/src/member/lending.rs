@@ -163,6 +163,20 @@ impl<M: StateMachine> ApplierSlot<M> {
         }
     }
 
+    pub(super) fn forget_hashes_before(&mut self, index: Index) {
+        match &mut self.location {
+            Location::Here(applier) => applier.hashes_mut().forget_before(index),
+            Location::Lent(summary) => summary.hashes.forget_before(index),
+        }
+    }
+
+    pub(super) fn free_spare_capacity(&mut self) {
+        self.tasks.shrink_to_fit();
+        if let Location::Here(applier) = &mut self.location {
+            applier.free_spare_capacity();
+        }
+    }
+
     pub(super) fn is_write_delayed(&self) -> bool {
         match &self.location {
             Location::Here(applier) => applier.is_write_delayed(),
@@ -186,12 +200,15 @@ impl<M: StateMachine> ApplierSlot<M> {
         self.offers
     }
 
-    /// Whether the leader must accept this entry although space is short.
     pub(super) fn commits_each_batch(&self) -> bool {
         self.commits_each_batch
     }
 
+    /// Whether the leader must accept this entry although space is short.
     pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
+        if builder.kind() == EntryType::Split {
+            return false; // It copies the whole state.
+        }
         let machine = || self.here().expect("commands wait for the state machine").machine();
         builder.kind() != EntryType::Command
             || machine().is_essential(builder.version(), builder.payload())

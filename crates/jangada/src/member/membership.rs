@@ -74,6 +74,11 @@ impl Members {
         Members { index, ..Members::default() }
     }
 
+    /// Whether no change waits for its completion, and this member is not about to stop.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.change.is_none() && self.stops_us.is_none() && self.stop_reason.is_none()
+    }
+
     pub(super) fn next_us(&self, now_us: u64, options: &Options) -> Option<u64> {
         let departed = self.departing.values().map(|departing| departing.until_us).min();
         let late_us = |us: u64| {
@@ -112,6 +117,7 @@ impl<M: StateMachine> Member<M> {
         if wanted.voters.iter().chain(&wanted.learners).any(|id| removed.contains(id)) {
             return Err(AdminError::RemovedBefore);
         }
+        self.check_hosted_change(wanted)?;
         self.members.configured = None;
         self.input(Input::ChangeMembers(wanted.clone()));
         let log_id = match self.members.configured.take() {
@@ -323,7 +329,9 @@ impl<M: StateMachine> Member<M> {
             self.recovery.peer_boots.retain(|peer, _| !gone.contains(peer));
             self.snapshots.forget(&gone);
             gone.iter().for_each(|id| self.connections.down(*id));
-            self.queue_metadata();
+            if !self.is_hosted() {
+                self.queue_metadata();
+            }
             self.members_changed();
         }
         self.stop_if_removed();

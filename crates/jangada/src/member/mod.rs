@@ -10,18 +10,22 @@
 //! 2. Entries are applied in order, each once, and only when committed.
 //! 3. A proposal is put into a log at most once: it is held, or submitted, or forwarded, and never
 //!    moves back.
-//! 4. A peer's messages count only once this member's own log holds the peer's incarnation ID.
+//! 4. A peer's messages count only once this member's own log holds the peer's incarnation ID. For
+//!    a hosted member, the host ensures that through its root member.
 
 mod admin;
 mod applier;
 mod applying;
 mod batches;
 mod bounds;
+pub(crate) mod budgets;
 mod connections;
 mod disk;
 pub(crate) mod entry_cache;
 mod event;
+pub(crate) mod group;
 mod hashes;
+mod hosted;
 mod leader_calls;
 mod lending;
 mod log;
@@ -38,6 +42,7 @@ mod recovery;
 mod requests;
 mod sending;
 mod snapshots;
+mod split;
 mod start;
 mod status;
 mod time;
@@ -51,8 +56,13 @@ use jangada_raft::{Input, LogId, NodeId, Output, Raft, RoleKind, SoftState, Term
 
 pub use admin::{ChangeError, TransferError};
 pub use bounds::{Bound, Overshoot};
+pub use budgets::Budgets;
 pub use event::{
     Effect, Event, PeerRejection, Peers, ProposeError, RequestId, SpaceReport, StopReason,
+};
+pub use group::{
+    AwaitedSplit, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, ParseGroupIdError, Place,
+    SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,
 };
 pub use leader_calls::{LeaderCall, LeaderCallError, LeaderCaller};
 pub use lending::MachineWork;
@@ -74,6 +84,7 @@ use applying::Applying;
 use connections::Connections;
 use disk::StallDetector;
 use hashes::Hashes;
+use hosted::Hosted;
 use leader_calls::LeaderCalls;
 use lending::ApplierSlot;
 use log_repair::LogRepair;
@@ -101,6 +112,8 @@ pub struct Member<M: StateMachine> {
     options: Options,
     /// The time of the present step.
     now: Now,
+    /// `None` in the root group.
+    hosted: Option<Hosted>,
 
     raft: Raft,
     timers: Timers,
@@ -142,7 +155,7 @@ pub struct Member<M: StateMachine> {
     raft_inputs: Option<Vec<(Raft, Input)>>,
     /// A buffer for the consensus module's outputs, kept to save allocations.
     outputs: Vec<Output>,
-    /// The effects of the present step.
+    /// The effects of the present step, or those that a quiet step has left for the next.
     effects: Vec<Effect<M::Reply>>,
 }
 
@@ -157,6 +170,9 @@ impl<M: StateMachine> Member<M> {
     ) {
         assert!(self.now.monotonic_us <= now.monotonic_us, "the monotonic clock never goes back");
         self.now = now;
+        if !self.effects.is_empty() {
+            effects.append(&mut self.effects);
+        }
         std::mem::swap(&mut self.effects, effects);
         for event in events.drain(..) {
             self.event(event);
@@ -199,7 +215,10 @@ impl<M: StateMachine> Member<M> {
         self.expire_admin_requests();
         self.expire_leader_calls();
         self.expire_membership();
-        self.shrink_entry_cache();
+        match self.hosted {
+            Some(_) => self.finish_hosted_step(),
+            None => self.shrink_entry_cache(),
+        }
         std::mem::swap(&mut self.effects, effects);
     }
 
@@ -207,12 +226,22 @@ impl<M: StateMachine> Member<M> {
     /// monotonic clock.
     #[must_use]
     pub fn next_step_us(&self) -> u64 {
+        let work_us = match &self.hosted {
+            Some(hosted) if hosted.quiet_until_us > 0 => hosted.quiet_until_us,
+            _ => self.next_work_us(),
+        };
+        self.timers.next_us().map_or(work_us, |timer_us| timer_us.min(work_us))
+    }
+
+    /// The earliest deadline apart from the timers of the consensus module.
+    fn next_work_us(&self) -> u64 {
         let now_us = self.now.monotonic_us;
+        let may_offer = self.may_offer() && !self.awaits_slot();
         let parts = [
-            self.timers.next_us(),
             self.applying.next_us(self.now),
-            self.hashes.next_us(self.leads(), now_us),
-            self.snapshots.next_us(self.may_offer(), self.options.snapshot_chunk_bytes, now_us),
+            self.hashes.next_us(self.compares_hashes(), now_us),
+            self.snapshots.next_us(may_offer, self.options.snapshot_chunk_bytes, now_us),
+            self.snapshot_request_us(),
             self.disk.next_us(self.log.writer.is_writing(), &self.options),
             self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
@@ -224,7 +253,11 @@ impl<M: StateMachine> Member<M> {
             self.transfers.next_us(),
             self.members.next_us(now_us, &self.options),
         ];
-        parts.into_iter().flatten().fold(self.log.next_us(self.now), u64::min)
+        let log_us = match &self.hosted {
+            Some(hosted) if !self.log.has_unwritten() => self.hosted_next_us(hosted),
+            _ => Some(self.log.next_us(self.now)),
+        };
+        parts.into_iter().flatten().fold(log_us.unwrap_or(u64::MAX), u64::min)
     }
 
     /// This member's ID.
@@ -324,6 +357,7 @@ impl<M: StateMachine> Member<M> {
             Event::MachineReturned => self.machine_returned(),
             // Each step polls the state machine.
             Event::Prefetched => {}
+            Event::Group(event) => self.group_event(event),
             Event::View(request) => self.view_requested(request),
             Event::StateJobDone(result) => self.state_job_done(result),
             Event::Repaired(result) => self.log_repaired(result),
@@ -454,6 +488,10 @@ impl<M: StateMachine> Member<M> {
     fn stamp_own(&mut self, log_id: LogId, kind: EntryType, version: u16, payload: &[u8]) {
         let builder = entry_builder(self.group, kind, version, ProposalId::default(), payload);
         let time_ms = self.cluster_time();
+        if self.is_hosted() {
+            // Changes of members and splits wait until the followers have applied these.
+            self.replication.piggyback.mark_awaited(log_id.index);
+        }
         self.log.incoming.push(builder.stamp(log_id, time_ms));
     }
 
@@ -461,6 +499,9 @@ impl<M: StateMachine> Member<M> {
     /// one.
     fn changed(&mut self, soft_state: SoftState) {
         self.replication.forget_all();
+        if let Some(hosted) = &mut self.hosted {
+            hosted.splits.appended = None;
+        }
         self.forget_rounds();
         for (peer, number) in self.reads.start_over() {
             self.send(peer, PeerMessage::ReadIndexResponse { number, index: None });

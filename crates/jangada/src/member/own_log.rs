@@ -4,6 +4,7 @@ use jangada_entry::Entry;
 use jangada_net::PeerMessage;
 use jangada_raft::{HardState, Index, Input, LogId, RoleKind, Write};
 
+use super::budgets::Resource;
 use super::log::Writer;
 use super::proposals::UNSETTLED_BYTES_MAX;
 use super::{Effect, LogBatch, LogPurge, LogWritten, Member, Now};
@@ -27,7 +28,9 @@ pub(super) struct OwnLog {
     /// The entry before the first entry that the log retains.
     pub(super) last_purged: LogId,
     /// When the next purge is due, in monotonic microseconds.
-    purge_due_us: u64,
+    pub(super) purge_due_us: u64,
+    /// The entry that the state machine should persist, because the shared log needs space.
+    pub(super) persist_to: Option<Index>,
 }
 
 impl OwnLog {
@@ -39,11 +42,17 @@ impl OwnLog {
             incoming: Vec::new(),
             last_purged,
             purge_due_us: now.monotonic_us + PURGE_INTERVAL_US,
+            persist_to: None,
         }
     }
 
+    /// Whether a log that writes at once has a batch for the next step.
+    pub(super) fn has_unwritten(&self) -> bool {
+        self.writes_at_once && self.writer.is_busy()
+    }
+
     pub(super) fn next_us(&self, now: Now) -> u64 {
-        match self.writes_at_once && self.writer.is_busy() {
+        match self.has_unwritten() {
             true => now.monotonic_us,
             false => self.purge_due_us,
         }
@@ -126,6 +135,10 @@ impl<M: StateMachine> Member<M> {
     /// Records a purge. With a log in memory, the entries are freed at once, while they are still
     /// in the CPU cache.
     pub(super) fn log_purged(&mut self, log_id: LogId) {
+        // The shared log also purges unasked, and a snapshot may have overtaken its report.
+        if self.is_hosted() && log_id.index <= self.log.last_purged.index {
+            return;
+        }
         self.log.last_purged = log_id;
         self.raft.purge(log_id);
         if self.log.writes_at_once {
@@ -145,15 +158,23 @@ impl<M: StateMachine> Member<M> {
 
     /// The last entry that need not stay in memory. A lagging follower releases unapplied entries,
     /// too, or its memory would grow without bound.
-    fn releasable(&self) -> Index {
-        let lags =
-            self.log.entry_cache.bytes() > self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
+    pub(super) fn releasable(&self) -> Index {
+        let lags = self.log.entry_cache.bytes() > self.unsettled_bytes_max();
         let waits =
             self.is_paused() || self.is_quarantined() || self.applying.write_stall.is_some();
         let applies = !waits && !lags;
         match applies || self.raft.role() == RoleKind::Leader {
             true => self.settled(),
             false => self.raft.durable_index().min(self.raft.commit_index()),
+        }
+    }
+
+    /// The bytes of entries in memory beyond which a leader accepts no commands, and a follower
+    /// releases unapplied entries.
+    pub(super) fn unsettled_bytes_max(&self) -> u64 {
+        match &self.hosted {
+            Some(hosted) => hosted.shares.allowance(Resource::Unsettled),
+            None => self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX,
         }
     }
 
@@ -195,13 +216,39 @@ impl<M: StateMachine> Member<M> {
         })
     }
 
-    /// Purges up to the last index that the state machine has persisted, once per interval. Without
-    /// snapshots nothing is purged, since only the log can rebuild the state.
+    /// Has the applied state made durable, so that the entries up to it can be purged. A state in
+    /// memory is saved once [`OwnLog::persist_to`] is set.
+    pub(super) fn persist(&mut self) {
+        let (applied, offers) = (self.applier.applied(), self.applier.offers());
+        if offers == SnapshotSupport::None || self.is_paused() || self.is_quarantined() {
+            return;
+        }
+        // Repeated requests must not pile up behind a slow state machine.
+        let is_new = self.log.persist_to.replace(applied) != Some(applied);
+        if is_new && offers == SnapshotSupport::Streamed && self.machine_durable() < applied {
+            self.with_machine("persist", |applier| applier.persist(), |_, ()| {});
+        }
+    }
+
+    /// Purges the log once per interval, and as soon as a state that it waits for is durable.
     pub(super) fn purge_log(&mut self) {
+        if self.log.persist_to.is_some_and(|index| index <= self.machine_durable()) {
+            (self.log.persist_to, self.log.purge_due_us) = (None, self.now.monotonic_us);
+            self.hosted.iter_mut().for_each(|hosted| hosted.upkeep.purge = None);
+        }
         if self.now.monotonic_us < self.log.purge_due_us {
             return;
         }
+        if self.is_hosted() {
+            return self.do_upkeep();
+        }
         self.log.purge_due_us = self.now.monotonic_us + PURGE_INTERVAL_US;
+        self.request_purge();
+    }
+
+    /// Purges up to the last index that the state machine has persisted. Without snapshots nothing
+    /// is purged, since only the log can rebuild the state.
+    pub(super) fn request_purge(&mut self) {
         if self.applier.offers() == SnapshotSupport::None {
             return;
         }

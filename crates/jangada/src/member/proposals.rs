@@ -12,7 +12,9 @@ use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_net::{ForwardRefusal, PeerMessage, Proposal};
 use jangada_raft::{Input, LogId, LogIdRange, NodeId, RejectReason, RoleKind, Term};
 
+use super::budgets::Resource;
 use super::requests::{LeaderRequests, Pending, earliest};
+use super::split::is_group_change;
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
 
@@ -90,6 +92,11 @@ impl Proposals {
         self.requests.waiting.take_all().into_iter().map(|(submission, _)| submission).collect()
     }
 
+    pub(super) fn free_spare_capacity(&mut self) {
+        self.submissions.shrink_to_fit();
+        self.requests.waiting.free_spare_capacity();
+    }
+
     pub(super) fn next_us(&self) -> Option<u64> {
         earliest([self.requests.next_us(), self.in_doubt.next_us()])
     }
@@ -135,9 +142,12 @@ pub(super) fn entry_builder(
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn forwarded(&mut self, from: NodeId, proposals: Vec<Proposal>) {
-        // Clients propose only commands. The leader itself creates all other entries.
-        for proposal in proposals.into_iter().filter(|proposal| proposal.kind == EntryType::Command)
-        {
+        for proposal in proposals {
+            // The leader itself creates all entries but commands and changes of a hosted group.
+            let Proposal { kind, payload, .. } = &proposal;
+            if *kind != EntryType::Command && !self.accepts_change(*kind, payload) {
+                continue;
+            }
             let builder = builder_of(self.group, proposal);
             self.proposals
                 .submissions
@@ -212,15 +222,22 @@ impl<M: StateMachine> Member<M> {
     /// How many bytes a leader may accept into its log now. The limit on uncommitted entries is not
     /// enough, because other members may commit while the leader's own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
-        let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        if self.log.entry_cache.bytes() > unsettled_bytes_max || self.applier.is_write_delayed() {
+        let (cached, unsettled_bytes_max) =
+            (self.log.entry_cache.bytes(), self.unsettled_bytes_max());
+        if cached > unsettled_bytes_max || self.applier.is_write_delayed() {
             return 0;
         }
         // While space is short, the state machine decides which commands may enter the log.
         if self.has_backlog() || self.applier.is_lent() && self.refuses_for_space() {
             return 0;
         }
-        self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())
+        let uncommitted = self.raft.uncommitted_bytes();
+        let room = self.options.limits.uncommitted_bytes_max.saturating_sub(uncommitted);
+        match self.hosted {
+            // Even an exhausted budget admits one command at a time.
+            Some(_) => room.min((unsettled_bytes_max - cached).max(u64::from(cached == 0))),
+            None => room,
+        }
     }
 
     /// Whether held commands could enter the log now. Room usually comes with an event, but the end
@@ -230,12 +247,24 @@ impl<M: StateMachine> Member<M> {
             && self.leads()
             && self.raft.transfer_target().is_none()
             && self.room_bytes() > 0
+            && (!self.is_hosted() || self.oldest_held_fits())
+    }
+
+    /// Whether the room suffices for the oldest held command. A host must not spin until it does.
+    fn oldest_held_fits(&self) -> bool {
+        let oldest = self.proposals.requests.waiting.iter().next();
+        self.raft.uncommitted_bytes() == 0
+            || oldest.is_some_and(|oldest| oldest.bytes() <= self.room_bytes())
     }
 
     pub(super) fn tick_proposals(&mut self) {
         self.submit_held();
         self.raise_version();
         self.submit();
+        if let Some(no_op) = self.no_op_after_split() {
+            self.proposals.submissions.push(no_op);
+            self.submit();
+        }
     }
 
     /// Passes all commands of this step to the consensus module as one proposal.
@@ -300,6 +329,9 @@ impl<M: StateMachine> Member<M> {
             self.note_in_flight(&builder);
             if builder.proposal_id().boot_id != self.boot_id {
                 self.replication.piggyback.mark_awaited(index);
+                if let (EntryType::Split, Some(hosted)) = (builder.kind(), &mut self.hosted) {
+                    hosted.splits.appended = Some(index);
+                }
             }
             let term = range.term_at(index).expect("a log ID for every command");
             self.log.incoming.push(builder.stamp(LogId { index, term }, time_ms));
@@ -335,6 +367,7 @@ impl<M: StateMachine> Member<M> {
         for Submission { builder, from, .. } in submissions {
             let ProposalId { boot_id, sequence } = builder.proposal_id();
             match from {
+                _ if is_group_change(builder.kind()) || builder.kind() == EntryType::NoOp => {}
                 Some(peer) => refused_to.entry((peer, boot_id)).or_default().push(sequence),
                 None => self.effects.push(Effect::Reject { sequence, reason }),
             }
@@ -357,6 +390,12 @@ impl<M: StateMachine> Member<M> {
             // No client waits for a version entry.
             if builder.kind() == EntryType::Version {
                 self.levels.refused();
+                continue;
+            }
+            // No client waits for these either, and they are proposed again.
+            let is_passed_on = from.is_none() && refused != RejectReason::Busy;
+            if builder.kind() == EntryType::NoOp || is_group_change(builder.kind()) && !is_passed_on
+            {
                 continue;
             }
             let ProposalId { boot_id, sequence } = builder.proposal_id();
@@ -425,6 +464,12 @@ impl<M: StateMachine> Member<M> {
     fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
         if self.proposals.held_bytes + bytes > self.options.held_bytes_max {
+            return Some(submission);
+        }
+        if let Some(hosted) = &self.hosted
+            && self.proposals.holds_any()
+            && self.proposals.held_bytes + bytes > hosted.shares.allowance(Resource::Held)
+        {
             return Some(submission);
         }
         self.proposals.held_bytes += bytes;

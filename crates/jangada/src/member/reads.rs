@@ -224,7 +224,7 @@ impl<M: StateMachine> Member<M> {
         if self.reads.ready.is_empty() || self.is_installing() {
             return;
         }
-        let applied = self.applier.applied();
+        let Some(applied) = self.readable() else { return };
         let run = |(_, batch)| self.effects.push(Effect::ReadReady(batch));
         self.reads.ready.take_each(|(index, _), _| *index <= applied, run);
     }

@@ -43,9 +43,20 @@ impl Identities {
     pub(super) fn new(known: PeerIncarnations) -> Identities {
         Identities { known, ..Identities::default() }
     }
+
+    /// Whether the peer shows the incarnation ID that it first did.
+    fn is_verified(&self, peer: NodeId) -> bool {
+        !self.mismatched.contains(&peer) && self.known.of(peer).is_some()
+    }
 }
 
 impl<M: StateMachine> Member<M> {
+    /// The peers whose messages count, with their incarnation IDs, ordered by ID.
+    pub(crate) fn trusted_peers(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        let Identities { known, deferred, mismatched, .. } = &self.identities;
+        known.iter().filter(|(peer, _)| !deferred.contains_key(peer) && !mismatched.contains(peer))
+    }
+
     /// Checks the incarnation ID of a handshake against the first one, or persists it for a new
     /// peer.
     pub(super) fn check_incarnation(&mut self, peer: NodeId, incarnation: u64) {
@@ -87,7 +98,11 @@ impl<M: StateMachine> Member<M> {
 
     /// Checks a peer's message and passes it to the part that it concerns.
     pub(super) fn received(&mut self, from: NodeId, message: PeerMessage) {
-        if self.identities.mismatched.contains(&from) || self.identities.known.of(from).is_none() {
+        let counts = match self.hosted {
+            Some(_) => self.admits_hosted(from, &message),
+            None => self.identities.is_verified(from),
+        };
+        if !counts {
             return;
         }
         self.connections.heard(from, self.now.monotonic_us);
@@ -183,6 +198,8 @@ impl<M: StateMachine> Member<M> {
             PeerMessage::LeaderCallResponse { number, outcome, .. } => {
                 self.leader_response_arrived(RequestId(number), outcome);
             }
+            // These are for the host. One without groups has nothing to answer.
+            PeerMessage::Host(_) => {}
         }
     }
 

@@ -114,6 +114,11 @@ impl<M: StateMachine> Member<M> {
         &self.recovery.peer_boots
     }
 
+    /// Whether the member has everything that it ever acknowledged, as far as it knows.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.raft.recovering().is_none() && !self.recovery.is_rolled_back && !self.is_repairing()
+    }
+
     /// Remembers a peer's start. Otherwise a restart of all members would hide an older image.
     pub(super) fn peer_started(&mut self, peer: NodeId, boot: Boot) {
         let boots = &mut self.recovery.peer_boots;
@@ -136,10 +141,12 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Marks the disk as an older image, and begins to recover.
+    ///
+    /// It reports that even if the member is marked already. The mark may be part of the image,
+    /// from an earlier rollback from which the host's other members had recovered by then.
     pub(super) fn rolled_back(&mut self, witness: NodeId) {
-        if !std::mem::replace(&mut self.recovery.is_rolled_back, true) {
-            self.effects.push(Effect::Recovery(RecoveryReport::RolledBack { witness }));
-        }
+        self.recovery.is_rolled_back = true;
+        self.effects.push(Effect::Recovery(RecoveryReport::RolledBack { witness }));
         self.queue_metadata();
         self.recover_if_rolled_back();
     }
@@ -166,6 +173,9 @@ impl<M: StateMachine> Member<M> {
     /// Clears the marks in the log and the metadata, because the recovery is complete.
     pub(super) fn recovered(&mut self) {
         self.recovery.is_corrupted = false;
+        if let Some(hosted) = &mut self.hosted {
+            hosted.recovered_at = self.raft.last_index();
+        }
         self.effects.push(Effect::Repair(RepairCommand::EndRecovering));
         if std::mem::take(&mut self.recovery.is_rolled_back) {
             self.queue_metadata();

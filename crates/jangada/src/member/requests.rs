@@ -99,6 +99,10 @@ impl<R> Pending<R> {
         if self.is_unordered { deadlines.min() } else { deadlines.next() }
     }
 
+    pub(super) fn free_spare_capacity(&mut self) {
+        self.queue.shrink_to_fit();
+    }
+
     pub(super) fn shorten_deadlines(&mut self, to_us: u64) {
         self.queue.iter_mut().for_each(|(_, deadline_us)| *deadline_us = to_us.min(*deadline_us));
     }

@@ -38,19 +38,21 @@ impl CommitPiggyback {
         self.awaited = self.awaited.max(index);
     }
 
-    fn entries_sent(&mut self, now_us: u64) {
+    /// Records an append. The stream is steady if the last one was sent within `window_us`.
+    fn entries_sent(&mut self, now_us: u64, window_us: u64) {
         if self.entries_us < now_us {
-            self.is_steady = now_us < self.entries_us + PIGGYBACK_WAIT_US;
+            self.is_steady = now_us < self.entries_us + window_us;
             self.entries_us = now_us;
         }
     }
 
-    /// Holds back an append without entries, if it can wait for the next ones.
-    fn hold(&mut self, now_us: u64) -> bool {
+    /// Holds back an append without entries, if it can wait for the next ones. It waits until
+    /// `due_us` at most.
+    fn hold(&mut self, now_us: u64, due_us: u64) -> bool {
         if !self.is_steady || self.sent_commit < self.awaited {
             return false;
         }
-        now_us < *self.due_us.get_or_insert(now_us + PIGGYBACK_WAIT_US)
+        now_us < *self.due_us.get_or_insert(due_us)
     }
 }
 
@@ -93,8 +95,7 @@ impl<M: StateMachine> Member<M> {
             let (mut sent_entries, mut held) = (false, false);
             let mut credits = std::mem::take(&mut self.replication.credits);
             for credit in credits.drain(..) {
-                if credit.range.is_empty() && self.replication.piggyback.hold(self.now.monotonic_us)
-                {
+                if credit.range.is_empty() && self.holds_commit_back() {
                     held = true;
                 } else {
                     sent_entries |= self.send_credit(credit);
@@ -111,6 +112,14 @@ impl<M: StateMachine> Member<M> {
             }
             return;
         }
+    }
+
+    /// Whether an append without entries waits for the next ones. A host spreads its time over many
+    /// groups, so the writes of each are further apart. A hosted leader waits for the next tick.
+    fn holds_commit_back(&mut self) -> bool {
+        let now_us = self.now.monotonic_us;
+        let due_us = self.timers.tick_from(now_us + PIGGYBACK_WAIT_US);
+        self.replication.piggyback.hold(now_us, due_us)
     }
 
     /// Uses a credit, and returns whether entries were sent. If they have left the cache, it starts
@@ -156,7 +165,11 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if !entries.is_empty() {
-            self.replication.piggyback.entries_sent(self.now.monotonic_us);
+            let window_us = match self.hosted {
+                Some(_) => self.options.heartbeat_interval_us,
+                None => PIGGYBACK_WAIT_US,
+            };
+            self.replication.piggyback.entries_sent(self.now.monotonic_us, window_us);
         }
         let bytes = entries.iter().map(|entry| entry.bytes().len() as u64).sum();
         let request = credit.request(last);

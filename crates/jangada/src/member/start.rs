@@ -11,11 +11,14 @@ use super::applier::Applier;
 use super::applying::Applying;
 use super::connections::Connections;
 use super::disk::StallDetector;
+use super::group::Hosting;
 use super::hashes::Hashes;
+use super::hosted::Hosted;
 use super::leader_calls::LeaderCalls;
 use super::lending::ApplierSlot;
 use super::log_repair::LogRepair;
 use super::membership::Members;
+use super::options::UNLIMITED;
 use super::own_log::OwnLog;
 use super::priority::Claims;
 use super::proposals::Proposals;
@@ -144,6 +147,9 @@ pub enum StartError {
     /// The [`Options`] are invalid.
     #[error("the member's options: {0}")]
     Options(String),
+    /// The state machine has applied the deletion of its hosted group.
+    #[error("{}", StopReason::Deleted)]
+    Deleted,
 }
 
 impl<M: StateMachine> Member<M> {
@@ -155,13 +161,54 @@ impl<M: StateMachine> Member<M> {
         Member::with_state(now, start, machine, false)
     }
 
+    /// Starts a member of a hosted group. It ignores [`Options::stall_abort_us`], because the host
+    /// watches the log.
+    ///
+    /// # Errors
+    /// As [`Member::new`], or if the state machine has applied the group's deletion.
+    pub fn hosted(
+        now: Now,
+        start: MemberStart,
+        machine: M,
+        hosting: Hosting,
+    ) -> Result<Member<M>, StartError> {
+        Member::hosted_with_state(now, start, machine, hosting, false)
+    }
+
+    /// As [`Member::hosted`], with `is_loaded` as in [`Member::with_state`].
+    pub(crate) fn hosted_with_state(
+        now: Now,
+        mut start: MemberStart,
+        machine: M,
+        hosting: Hosting,
+        is_loaded: bool,
+    ) -> Result<Member<M>, StartError> {
+        start.options.stall_abort_us = UNLIMITED;
+        let mut member = Member::start(now, start, machine, is_loaded, Some(Hosted::new(hosting)))?;
+        member.timers.is_aligned = true;
+        member.connections.skips_heard_us = true;
+        // No handshake causes a first step, which starts the election timer.
+        member.log.purge_due_us = now.monotonic_us;
+        Ok(member)
+    }
+
     /// As [`Member::new`]. `is_loaded` says that the state machine holds the saved state already,
     /// as it does after a restore. Loading that again would need memory for two copies.
     pub(crate) fn with_state(
         now: Now,
         start: MemberStart,
+        machine: M,
+        is_loaded: bool,
+    ) -> Result<Member<M>, StartError> {
+        Member::start(now, start, machine, is_loaded, None)
+    }
+
+    fn start(
+        now: Now,
+        start: MemberStart,
         mut machine: M,
         is_loaded: bool,
+        hosted: Option<Hosted>,
     ) -> Result<Member<M>, StartError> {
         let options = start.options.checked()?;
         let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref(), is_loaded)?;
@@ -169,6 +216,12 @@ impl<M: StateMachine> Member<M> {
         let needed = check(&start, &applied_state, machine.snapshots())?;
         let metadata = MemberMetadata::decode(&start.metadata)?;
         fill_in_membership(&mut applied_state, &start);
+        // Whether a split takes effect depends on the applied membership, so that of a hosted group
+        // must never run ahead. Such a member ignores the removed ones by its log instead.
+        if hosted.is_none() {
+            anticipate_forced_removals(&mut applied_state, &start);
+        }
+        let hosted_group = hosted.as_ref().map(|_| start.group);
         let (begins, last) = (start.log.prev, start.log.last_log_id());
         let recovering =
             (start.recovering || metadata.is_rolled_back).then_some(RecoveryNonce(start.boot_id));
@@ -192,6 +245,7 @@ impl<M: StateMachine> Member<M> {
             boot_id: start.boot_id,
             options,
             now,
+            hosted,
             raft: Raft::new(raft_start),
             timers,
             time: ClusterTime::new(start.time_ms.max(applied_state.time_ms)),
@@ -215,7 +269,7 @@ impl<M: StateMachine> Member<M> {
             disk: StallDetector::new(now.monotonic_us),
             hashes: Hashes::default(),
             snapshots: SnapshotTransfers::new(saver, needed),
-            applier: ApplierSlot::new(Applier::new(machine, applied_state)),
+            applier: ApplierSlot::new(Applier::new(machine, applied_state, hosted_group)),
             raft_inputs: None,
             outputs: Vec::new(),
             effects: Vec::new(),
@@ -272,6 +326,9 @@ fn check(
     if !supports(start.level, applied_state.version) {
         return Err(StartError::Version { cluster: applied_state.version, own: start.level });
     }
+    if applied_state.is_deleted() {
+        return Err(StartError::Deleted);
+    }
     if applied_state.membership.removed().contains(&start.id) {
         return Err(StartError::Removed(start.id));
     }
@@ -309,8 +366,12 @@ fn fill_in_membership(applied_state: &mut AppliedState, start: &MemberStart) {
         let configuration = newest.map_or(&start.configuration, |(_, c)| c);
         applied_state.membership = Arc::new(Membership::new(configuration.clone()));
     }
-    // Members removed by force may run with the old majority. Reject them before the entry is
-    // applied, or this member would follow their leader.
+}
+
+/// Members removed by force may run with the old majority. This rejects them before the entry is
+/// applied, or this member would follow their leader.
+fn anticipate_forced_removals(applied_state: &mut AppliedState, start: &MemberStart) {
+    let applied = applied_state.applied.index;
     let forced = |(at, next): &&(Index, Configuration)| applied < *at && next.forced;
     for (_, next) in start.configurations.iter().filter(forced) {
         applied_state.membership = Arc::new(applied_state.membership.followed_by(next.clone()));

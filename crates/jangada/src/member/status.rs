@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState};
+use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState, Term};
 
 use super::{Member, PeerSnapshots};
 use crate::machine::StateMachine;
@@ -62,13 +62,16 @@ pub struct Status {
     /// The connected peers, and since when on the clock of `now_us`. A leader counts only peers
     /// that responded within the last election timeout.
     pub connected: Arc<BTreeMap<NodeId, u64>>,
-    /// On a leader: when each peer's last message arrived, up to 20 ms too early.
+    /// On a leader: when each peer's last message arrived, up to 20 ms too early. Empty in a hosted
+    /// group.
     pub heard_us: Arc<BTreeMap<NodeId, u64>>,
     /// When the leader's last heartbeat or entries arrived. On a leader: when a quorum last
     /// responded. `None` before a leader is known.
     pub leader_contact_us: Option<u64>,
     /// The log's last entry.
     pub last: Index,
+    /// The term of that entry.
+    pub last_term: Term,
     /// The log ID before the first retained entry.
     pub last_purged: LogId,
     /// The last index that the state machine has persisted.
@@ -125,6 +128,7 @@ impl<M: StateMachine> Member<M> {
             heard_us: Arc::clone(&self.connections.heard_us),
             leader_contact_us: self.connections.leader_contact_us,
             last: self.raft.last_index(),
+            last_term: self.raft.last_log_id().term,
             last_purged: self.log.last_purged,
             machine_durable: self.machine_durable(),
             leader_changes: self.leader_changes,

@@ -28,6 +28,10 @@ pub(super) struct Timers {
     /// The deadline of each timer in [`ALL`], if it runs.
     deadlines: [Option<u64>; ALL.len()],
     random: fastrand::Rng,
+    /// Whether the leader's periodic timers fall on the ticks that a host's groups share.
+    pub(super) is_aligned: bool,
+    /// Whether the running election timer has been shortened.
+    pub(super) is_hastened: bool,
 }
 
 const ALL: [Timer; 6] = [
@@ -50,8 +54,15 @@ impl Timers {
         election_timeout_us: u64,
         random: fastrand::Rng,
     ) -> Timers {
-        let deadlines = [None; ALL.len()];
-        Timers { heartbeat_interval_us, election_timeout_us, first: true, deadlines, random }
+        Timers {
+            heartbeat_interval_us,
+            election_timeout_us,
+            first: true,
+            deadlines: [None; ALL.len()],
+            random,
+            is_aligned: false,
+            is_hastened: false,
+        }
     }
 
     fn deadline_mut(&mut self, timer: Timer) -> &mut Option<u64> {
@@ -69,7 +80,28 @@ impl Timers {
             Timer::Election => self.random.u64(timeout..2 * timeout),
             Timer::FastElectionTimeout => self.random.u64(FAST_ELECTION_US),
         };
-        *self.deadline_mut(timer) = Some(now.monotonic_us + after);
+        self.is_hastened &= timer != Timer::Election;
+        let deadline_us = match timer {
+            Timer::Heartbeat if self.is_aligned => self.tick_from(now.monotonic_us + 1),
+            Timer::QuorumCheck => self.tick_from(now.monotonic_us + after),
+            _ => now.monotonic_us + after,
+        };
+        *self.deadline_mut(timer) = Some(deadline_us);
+    }
+
+    /// When periodic work that is due at `due_us` runs: for a hosted member, at the next multiple
+    /// of the heartbeat interval.
+    pub(super) fn tick_from(&self, due_us: u64) -> u64 {
+        if self.is_aligned { due_us.next_multiple_of(self.heartbeat_interval_us) } else { due_us }
+    }
+
+    /// Lets the election timer, if it runs, expire after one to two times `wait_us` at the latest.
+    pub(super) fn hasten_election(&mut self, now: Now, wait_us: u64) {
+        let Some(deadline_us) = *self.deadline_mut(Timer::Election) else { return };
+        let wait_us = wait_us.min(self.election_timeout_us);
+        let hastened_us = now.monotonic_us + self.random.u64(wait_us..2 * wait_us);
+        *self.deadline_mut(Timer::Election) = Some(deadline_us.min(hastened_us));
+        self.is_hastened = true;
     }
 
     /// Stops and returns the expired timer with the earliest deadline.

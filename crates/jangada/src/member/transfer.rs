@@ -71,8 +71,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Responds to the callers of transfers that have ended. Without a leader, the outcome stays
-    /// open until its deadline.
+    /// Responds to the callers of transfers that have ended. Until another member leads, the
+    /// outcome stays open, but no longer than its deadline.
     pub(super) fn settle_transfers(&mut self) {
         let is_idle =
             self.transfers.pending.is_empty() && self.transfers.leaving_leadership_us.is_none();
@@ -85,6 +85,13 @@ impl<M: StateMachine> Member<M> {
             self.left_leadership();
         }
         if self.leads() && aborted.is_empty() {
+            // A member that steps down during a transfer may win the next election itself. The
+            // consensus module has then forgotten the transfer, and reports no abort.
+            let is_overdue = |pending: &mut PendingTransfer| pending.in_doubt_us <= now_us;
+            let overdue: Vec<_> = self.transfers.pending.extract_if(.., is_overdue).collect();
+            for pending in overdue {
+                self.answer_transfer(pending, AdminResponse::Refused(AdminError::TimedOut));
+            }
             return;
         }
         let leader = self.leader();

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use jangada_entry::{EntryType, ProposalId, encode_version};
 use jangada_raft::{NodeId, Term};
 
+use super::group::is_replaced;
 use super::proposals::{Submission, entry_builder};
 use super::{Member, StopReason};
 use crate::machine::StateMachine;
@@ -31,6 +32,12 @@ pub(super) struct Levels {
 impl Levels {
     pub(super) fn new(own: u16) -> Levels {
         Levels { own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
+    }
+
+    /// Records the level of a hosted peer. One member for each host bounds the map.
+    pub(super) fn hosted_peer_reported(&mut self, peer: NodeId, level: u16) {
+        self.peers.retain(|known, _| !is_replaced(*known, peer));
+        self.peers.insert(peer, level);
     }
 
     /// Forgets the last proposal, which did not enter the log and must be made again.

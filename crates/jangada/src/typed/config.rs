@@ -61,11 +61,17 @@ pub(super) enum Start {
 impl Config {
     /// Begins the configuration of the member `id`, which must be unique in its cluster for ever.
     ///
-    /// The member keeps its log and snapshots in `<directory>/log`, which it creates. The rest of
-    /// the directory is yours, such as `<directory>/state` for a [`Durable`](crate::Durable).
+    /// The member keeps its log and snapshots in `<directory>/log`, which it creates. A
+    /// [host with groups](crate::Node::start_with_groups) also takes `<directory>/groups`. The rest
+    /// of the directory is yours, such as `<directory>/state` for a [`Durable`](crate::Durable).
     pub fn builder(id: NodeId, directory: impl Into<PathBuf>) -> ConfigBuilder {
+        let directory = directory.into();
+        let groups_directory = Some(directory.join("groups"));
         ConfigBuilder {
-            raw: raw::Config::new(id, [], directory.into().join("log")),
+            raw: raw::Config {
+                groups_directory,
+                ..raw::Config::new(id, [], directory.join("log"))
+            },
             address: None,
             join: Vec::new(),
             listeners: Vec::new(),
@@ -242,7 +248,7 @@ impl ConfigBuilder {
     }
 
     /// Keeps the log in your own storage. The directory still holds snapshots and the member's
-    /// identity, and must last as long as the store.
+    /// identity, and must last as long as the store. A host with groups needs the built-in log.
     pub fn log_store(mut self, store: impl LogStore) -> Self {
         self.raw.log_store = Some(Box::new(store));
         self
@@ -258,6 +264,10 @@ impl ConfigBuilder {
     /// Makes this member the only voter, with what its log holds, after a majority is lost for
     /// good. Writes that only the others had are lost, and the others must never run again with
     /// their data. Use it for one start only, and then add new members.
+    ///
+    /// On a host with groups, this forces only the root group. The other groups keep their members
+    /// and their data, but can no longer reach the hosts that were given up. Each group that has
+    /// thereby lost its quorum needs [`force_single_member`](crate::Groups::force_single_member).
     pub fn force_new_cluster(mut self) -> Self {
         self.raw.force_new_cluster = true;
         self
@@ -268,6 +278,37 @@ impl ConfigBuilder {
     /// used twice. All members need the same number, and overestimating is safe. By default 0.
     pub fn earlier_restores(mut self, count: u16) -> Self {
         self.raw.earlier_restores = count;
+        self
+    }
+
+    /// Where a [host with groups](crate::Node::start_with_groups) keeps their states, such as on
+    /// another disk than the log. The directory belongs to the library, and must not be the log's,
+    /// contain it or lie within it. By default `<directory>/groups`.
+    pub fn groups_directory(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.raw.groups_directory = Some(directory.into());
+        self
+    }
+
+    /// How many threads step the members of a host with groups, from 1 to 64. Each group stays on
+    /// one of them. The first one also runs the root group and the connections, so more help only
+    /// once that thread is busy all the time. By default 1.
+    pub fn event_threads(mut self, count: usize) -> Self {
+        self.raw.event_threads = count;
+        self
+    }
+
+    /// Whether a host with groups transfers leadership to hosts that lead fewer groups. Turn it off
+    /// on all hosts if your application places the leaders itself. By default it is on.
+    pub fn balance_leaders(mut self, is_on: bool) -> Self {
+        self.raw.balance_leaders = is_on;
+        self
+    }
+
+    /// The size in bytes above which a host with groups reclaims the oldest part of its log. It has
+    /// the groups there persist their states, and writes what they still need anew. A smaller log
+    /// thus costs more writes. By default 1 GiB.
+    pub fn log_bytes_max(mut self, bytes: u64) -> Self {
+        self.raw.log_options.log_bytes_max = bytes;
         self
     }
 

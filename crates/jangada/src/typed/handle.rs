@@ -130,8 +130,9 @@ impl<S: Replicated> Handle<S> {
         self.raw.applied_index()
     }
 
-    /// Writes a backup for [`Node::restore`](crate::Node::restore), sessions included. It needs a
-    /// quorum, and holds every command acknowledged before this call.
+    /// Writes a backup for [`Node::restore`](crate::Node::restore) or
+    /// [`Groups::restore`](crate::Groups::restore), sessions included. It needs a quorum, and holds
+    /// every command acknowledged before this call.
     ///
     /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
     /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
@@ -160,7 +161,8 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
-    /// leader. Proposals wait for at most an election timeout meanwhile.
+    /// leader. Proposals wait for at most an election timeout meanwhile. In a hosted group, both
+    /// are named by their hosts.
     pub fn transfer_leadership(
         &self,
         to: Option<NodeId>,
@@ -171,7 +173,8 @@ impl<S: Replicated> Handle<S> {
     /// The state of this member.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.raw.with_status(Status::of)
+        let naming = self.raw.naming();
+        self.raw.with_status(|status| Status::of(status, naming))
     }
 
     /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that every member
@@ -182,7 +185,7 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// Asks the member to stop, without waiting for it. Requests in flight fail, and may or may not
-    /// take effect.
+    /// take effect. The member of a hosted group then counts as failed until its host restarts.
     pub fn stop(&self) {
         self.raw.stop();
     }

@@ -8,6 +8,7 @@ pub(crate) mod config;
 pub(crate) mod digest;
 pub(crate) mod durable;
 pub(crate) mod encoding;
+pub(crate) mod groups;
 pub(crate) mod handle;
 pub(crate) mod local;
 pub(crate) mod machine;

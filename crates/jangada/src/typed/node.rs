@@ -1,17 +1,20 @@
 //! One member of a networked cluster, and the handle's methods that change the members.
 
 use std::io::Read;
+use std::path::Path;
 
 use jangada_raft::NodeId;
 
 use super::config::{Config, Start};
+use super::groups::Groups;
 use super::handle::Handle;
 use super::machine::Replicated;
 use super::replica::{IntoReplica, Replica};
-use crate::driver::network::{self, Metrics, NodeError, NodeExit};
+use crate::driver::network::{self, GroupMachines, Metrics, NodeError, NodeExit};
 use crate::handle::admin::ResponseFuture;
 use crate::handle::members::{ClusterMember, MemberError};
 use crate::handle::operation::Operation;
+use crate::member::GroupId;
 
 /// One member of a networked cluster, with its log on disk and threads of its own.
 ///
@@ -25,6 +28,9 @@ pub struct Node<S: Replicated> {
     handle: Handle<S>,
 }
 
+/// A host, and its groups.
+type WithGroups<S, G> = (Node<S>, Groups<G>);
+
 impl<S: Replicated> Node<S> {
     /// Starts a member. `machine` is a [`StateMachine`](crate::StateMachine) in its initial state,
     /// or a [`Durable`](crate::Durable). The same call serves the first start and all later ones.
@@ -35,7 +41,8 @@ impl<S: Replicated> Node<S> {
     ///
     /// # Errors
     /// If the directory, the address or the state machine cannot be opened, or they do not belong
-    /// to this member: see [`NodeError`].
+    /// to this member: see [`NodeError`]. A directory that holds further groups needs
+    /// [`Node::start_with_groups`].
     ///
     /// All members must always use the same kind of state machine. A durable one is refused where
     /// one in memory has saved a snapshot. Any other mix-up looks like a lost state, so the start
@@ -61,12 +68,80 @@ impl<S: Replicated> Node<S> {
         }))
     }
 
+    /// Starts a *host*: a node that runs any number of further Raft groups, which share its log,
+    /// its connections and its threads. The same call serves the first start and all later ones,
+    /// also for a host that [joins](crate::ConfigBuilder::join).
+    ///
+    /// `root` is the state machine of the *root group*, as for [`Node::start`]. Every host is a
+    /// member of it, and [`Node::handle`] leads to it. All other groups run the state machine that
+    /// `open` returns. A worker thread calls it whenever a member of a group starts on this host,
+    /// and passes a directory of that member's own, for a [`Durable`](crate::Durable). The library
+    /// removes that directory with the member. A state machine in memory ignores it.
+    ///
+    /// Resolves once the log is recovered. The groups that it holds then open in the background. If
+    /// the state machine of one fails or panics, only that member fails.
+    ///
+    /// ```no_run
+    /// # use jangada::{Config, Context, Node, NodeId, StateMachine};
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter(u64);
+    /// # impl StateMachine for Counter {
+    /// #     type Command = u64;
+    /// #     type Reply = ();
+    /// #     fn apply(&mut self, amount: u64, _: &Context) {
+    /// #         self.0 += amount;
+    /// #     }
+    /// # }
+    /// let host = NodeId(1);
+    /// let config = Config::builder(host, "data").members([(host, "10.0.0.1:7000")]).build()?;
+    /// let (node, groups) =
+    ///     Node::start_with_groups(config, Counter::default(), |_, _| Counter::default()).wait()?;
+    /// let group = groups.create(&[host]).wait()?;
+    /// groups.get(group)?.propose(1).wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Node::start`]. [`NodeError::Config`] if there is a
+    /// [log store](crate::ConfigBuilder::log_store), or if a member's ID is not from 1 to 2^32 - 1.
+    /// [`NodeError::ForeignGroups`] if the [groups'
+    /// directory](crate::ConfigBuilder::groups_directory) belongs to another log.
+    ///
+    /// # Cancel safety
+    /// As [`Node::start`].
+    pub fn start_with_groups<I: IntoReplica>(
+        config: Config,
+        root: impl IntoReplica<Machine = S>,
+        open: impl Fn(GroupId, &Path) -> I + Send + Sync + 'static,
+    ) -> Operation<Result<WithGroups<S, I::Machine>, NodeError>> {
+        let Config { mut raw, start } = config;
+        let machines = GroupMachines::new(move |group, path| open(group, path).into_replica());
+        let starting = Node::wrap(network::Node::launch(move |is_cancelled| {
+            // Before a host waits to be added, and before its directory is created.
+            raw.check_for_groups().map_err(NodeError::Config)?;
+            if let Start::Join { cluster } = start {
+                network::join(&mut raw, cluster, is_cancelled)?;
+            }
+            network::lock_directory(&mut raw)?;
+            network::open_with_groups(raw, open_machine(root)?, machines)
+        }));
+        Operation::new(async move {
+            let node = starting.await?;
+            let groups = Groups::from(node.raw.groups::<Replica<I::Machine>>());
+            Ok((node, groups))
+        })
+    }
+
     /// Restores a [backup](Handle::backup) for one founder of a new cluster, and starts it. Its
     /// directory and `machine` must be empty. Later starts use [`Node::start`].
     ///
     /// Restore the same backup on every member. Give the new cluster another
     /// [cluster ID](crate::ConfigBuilder::cluster_id) than the old one, so that it rejects old
     /// members that have survived. Indexes and terms continue far above those of the old cluster.
+    ///
+    /// A backup holds one group, so this restores only the root group of a cluster with groups.
+    /// Stop the node afterwards, start it with [`Node::start_with_groups`], and restore each
+    /// further group with [`Groups::restore`].
     ///
     /// # Errors
     /// [`NodeError::Restore`], or as [`Node::start`].
@@ -107,8 +182,8 @@ impl<S: Replicated> Node<S> {
         self.raw.stopped()
     }
 
-    /// Stops the node. Resolves once its log is closed and its state machine is dropped, so that it
-    /// can be started again. A running batch or query finishes first, and other requests fail.
+    /// Stops the node. Resolves once its log is closed and its state machines are dropped, so that
+    /// it can be started again. A running batch or query finishes first, and other requests fail.
     ///
     /// # Errors
     /// If the node has stopped by itself, unless that was because of its removal.
@@ -141,6 +216,7 @@ fn open_machine<I: IntoReplica>(machine: I) -> Result<Replica<I::Machine>, NodeE
 
 /// Membership. Any member accepts a change, and it is under way from the call on. Each call may be
 /// repeated safely, outlasts a change of leader, and waits for other changes that are in progress.
+/// In a hosted group each fails: use [`Groups::set_hosts`](crate::Groups::set_hosts) there.
 impl<S: Replicated> Handle<S> {
     /// The members, ordered by ID, as far as this member has applied the log. Await
     /// [`Handle::read_barrier`] first if you need every completed change.

@@ -49,6 +49,8 @@ pub trait IntoReplica: Send + 'static {
 pub struct Replica<S: Replicated> {
     storage: Box<dyn Storage<S>>,
     sessions: SessionTable,
+    /// Overrides where the state machine asks to run.
+    placement: Option<Placement>,
 }
 
 /// Where a replica keeps its state: in memory, or in the application's own storage. The methods
@@ -106,6 +108,8 @@ pub(crate) trait Storage<S: Replicated>: Send {
     fn durable_index(&self) -> Index {
         Index(0)
     }
+
+    fn persist(&mut self) {}
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
         Err(SnapshotError::Unavailable)
@@ -172,7 +176,15 @@ fn undecodable<S: Replicated>(context: &Context, error: &dyn std::error::Error) 
 
 impl<S: Replicated> Replica<S> {
     pub(crate) fn new(storage: impl Storage<S> + 'static, sessions: SessionTable) -> Replica<S> {
-        Replica { storage: Box::new(storage), sessions }
+        Replica { storage: Box::new(storage), sessions, placement: None }
+    }
+
+    /// Lets a state machine in memory run elsewhere than it asks to. The simulator tests both
+    /// placements with one type that way, and so compiles the member only once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_placement(self, placement: Placement) -> Replica<S> {
+        Replica { placement: Some(placement), ..self }
     }
 
     /// The application's state machine.
@@ -217,7 +229,7 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
     const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
 
     fn placement(&self) -> Placement {
-        self.storage.placement()
+        self.placement.unwrap_or_else(|| self.storage.placement())
     }
 
     fn apply(&mut self, commands: &[Entry], results: &mut Results<S>) {
@@ -258,6 +270,10 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
 
     fn durable_index(&self) -> Index {
         self.storage.durable_index()
+    }
+
+    fn persist(&mut self) {
+        self.storage.persist();
     }
 
     fn snapshots(&self) -> SnapshotSupport {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jangada_raft::{Index, NodeId, RoleKind, Term};
 
+use crate::handle::naming::Naming;
 use crate::handle::queries::ReadContext;
 use crate::member;
 
@@ -13,7 +14,7 @@ use crate::member;
 pub struct Status {
     /// The member's current term.
     pub term: Term,
-    /// That term's leader, if this member knows it.
+    /// That term's leader, if this member knows it. In a hosted group: its host.
     pub leader: Option<NodeId>,
     /// Whether that is this member. It may have been deposed without knowing it.
     pub is_leader: bool,
@@ -22,6 +23,9 @@ pub struct Status {
     pub leader_contact_age: Option<Duration>,
     /// The last entry of its log, which may not be committed.
     pub last: Index,
+    /// The term of that entry. Of two logs, the one with the higher `last_term` is more up to date,
+    /// and `last` decides between equal terms (Raft paper §5.4.1).
+    pub last_term: Term,
     /// The highest index that it knows to be committed.
     pub commit: Index,
     /// The last entry that it has applied.
@@ -42,13 +46,14 @@ pub struct Status {
 }
 
 impl Status {
-    pub(crate) fn of(status: &member::Status) -> Status {
+    pub(crate) fn of(status: &member::Status, naming: Naming) -> Status {
         Status {
             term: status.soft_state.term,
-            leader: status.soft_state.leader,
+            leader: status.soft_state.leader.map(|id| naming.show(id)),
             is_leader: status.soft_state.role == RoleKind::Leader,
             leader_contact_age: ReadContext::of(status).leader_contact_age,
             last: status.last,
+            last_term: status.last_term,
             commit: status.commit,
             applied: status.applied_state.applied.index,
             purged: status.last_purged.index,

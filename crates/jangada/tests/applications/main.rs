@@ -4,6 +4,8 @@ mod backups;
 mod checksums;
 mod durable;
 mod from_openraft;
+mod groups;
+mod groups_page;
 mod large_state;
 mod machines;
 mod nodes;

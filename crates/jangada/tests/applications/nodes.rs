@@ -1,4 +1,4 @@
-//! The configuration, start and stop of a node, joining, and membership changes.
+//! The configuration, start and stop of a node or a host, joining, and membership changes.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use jangada::MemberRole::{Joining, Learner, Voter};
 use jangada::replica::Replica;
 use jangada::{
-    Config, ConfigBuilder, ConfigError, Context, IntoReplica, MemberError, MemberRole, Node,
-    NodeError, NodeExit, NodeId, RestoreError, StateMachine, StorageError,
+    Config, ConfigBuilder, ConfigError, Context, GroupId, Groups, IntoReplica, MemberError,
+    MemberRole, Node, NodeError, NodeExit, NodeId, RestoreError, StateMachine, StorageError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -135,6 +135,7 @@ fn build_rejects_missing_and_contradictory_settings() {
         (founder(&[(1, "a:1"), (2, "a:1")]), "a:1 is listed twice"),
         (founder(&[(1, "a:0")]), "a port from 1"),
         (founder(&[(1, "https://a:1")]), "call `tls`"),
+        (alone().event_threads(0), "`event_threads` is 0; choose 1 to 64"),
         (alone().request_timeout(Duration::ZERO), "`request_timeout` is 0ns"),
         (alone().heartbeat_interval(millis(600)), "`election_timeout` of 1s"),
     ] {
@@ -388,4 +389,107 @@ fn remove_member_refuses_to_leave_the_cluster_without_a_running_majority() {
     assert_eq!(handle.remove_member(NodeId(2)).wait(), Err(MemberError::NoQuorum));
     assert_eq!(handle.remove_member(NodeId(3)).wait(), Ok(()));
     assert_eq!(add(&nodes[1], 1), 1);
+}
+
+type Host = (Node<Counter>, Groups<Counter>);
+
+fn start_host(builder: ConfigBuilder) -> Result<Host, NodeError> {
+    Node::start_with_groups(builder.build().unwrap(), Counter::default(), |_, _| Counter::default())
+        .wait()
+}
+
+/// The counter of a group, once its member here has opened.
+fn count_of(groups: &Groups<Counter>, id: GroupId) -> u64 {
+    until("the group opens", || groups.get(id).is_ok());
+    groups.get(id).unwrap().read(|counter| counter.0).wait().unwrap()
+}
+
+/// Leaves a stopped host 1 with one group, whose counter is 5 and was saved.
+fn stopped_host(cluster: &Cluster) -> GroupId {
+    let (node, groups) = start_host(cluster.builder(1).snapshot_after_bytes(1)).unwrap();
+    let id = groups.create(&[NodeId(1)]).wait().unwrap();
+    assert_eq!(groups.get(id).unwrap().propose(5).wait(), Ok(5));
+    let files = || std::fs::read_dir(cluster.folder.path().join("1/groups")).unwrap().flatten();
+    until("the state is saved", || {
+        groups.get(id).unwrap().propose(0).wait().unwrap();
+        files().any(|file| file.file_name().to_string_lossy().contains("state-0"))
+    });
+    node.stop().wait().unwrap();
+    // A handle that outlives its node keeps no directory locked.
+    start_host(cluster.builder(1)).unwrap().0.stop().wait().unwrap();
+    assert!(groups.create(&[NodeId(1)]).wait().is_err());
+    id
+}
+
+#[test]
+fn a_start_without_groups_refuses_a_log_that_holds_some() {
+    let cluster = Cluster::of(1);
+    let id = stopped_host(&cluster);
+    let error = Node::start(cluster.config(1), Counter::default()).wait().unwrap_err();
+    assert!(matches!(error, NodeError::HasGroups { members: 1, .. }), "{error}");
+    assert!(error.to_string().contains("start_with_groups"), "{error}");
+
+    // Forcing the root group leaves the others as they are.
+    let (_node, groups) = start_host(cluster.builder(1).force_new_cluster()).unwrap();
+    assert_eq!(count_of(&groups, id), 5);
+}
+
+#[test]
+fn a_new_log_leaves_the_groups_of_another_log_alone() {
+    let cluster = Cluster::of(1);
+    let id = stopped_host(&cluster);
+    let [log, away] = ["1/log", "1/away"].map(|name| cluster.folder.path().join(name));
+    std::fs::rename(&log, &away).unwrap();
+    let error = start_host(cluster.builder(1)).map(drop).unwrap_err();
+    assert!(matches!(error, NodeError::ForeignGroups { .. }), "{error}");
+
+    std::fs::remove_dir_all(&log).unwrap();
+    std::fs::rename(&away, &log).unwrap();
+    let (_node, groups) = start_host(cluster.builder(1)).unwrap();
+    assert_eq!(count_of(&groups, id), 5);
+}
+
+#[test]
+fn a_host_with_groups_rejects_unsuitable_settings_before_it_creates_anything() {
+    let cluster = Cluster::of(1);
+    let data = cluster.folder.path().join("1");
+    let named = |id| Config::builder(NodeId(id), &data).members([(NodeId(id), "a:1")]);
+    for (builder, expected) in [
+        (named(0), "the ID 0 cannot name a host"),
+        (named(1 << 32), "use IDs from 1 to 4294967295"),
+        (Config::builder(NodeId(0), &data).address("a:1").join("b:1"), "the ID 0"),
+        (named(1).advanced(|raw| raw.group = 3), "`group` is 3"),
+        (named(1).groups_directory(&data), "overlap"),
+        (named(1).groups_directory(data.join("log")), "overlap"),
+        (named(1).groups_directory(data.join("log/groups")), "overlap"),
+    ] {
+        let error = start_host(builder).map(drop).expect_err(expected);
+        assert!(matches!(&error, NodeError::Config(text) if text.contains(expected)), "{error}");
+        assert!(!data.exists());
+    }
+}
+
+#[test]
+fn a_host_joins_and_its_metrics_sum_up_the_groups_of_all_event_threads() {
+    let cluster = Cluster::of(1);
+    let builder = |id| cluster.builder(id).event_threads(3).balance_leaders(false);
+    let (first, groups) = start_host(builder(1)).unwrap();
+    let added = first.handle().add_member(NodeId(2), cluster.address(2));
+    let (second, _) = start_host(builder(2)).unwrap();
+    added.wait().unwrap();
+    until("host 2 is up", || groups.hosts().iter().any(|host| host.id.0 == 2 && host.is_up));
+    let created: Vec<_> = (0..6).map(|_| groups.create(&[NodeId(1), NodeId(2)])).collect();
+    for group in created {
+        assert_eq!(groups.get(group.wait().unwrap()).unwrap().propose(1).wait(), Ok(1));
+    }
+    until("the metrics show every member, and one leader for each group", || {
+        let [one, two] = [&first, &second].map(Node::metrics);
+        (one.hosted_members, two.hosted_members, one.hosted_leaders + two.hosted_leaders)
+            == (6, 6, 6)
+    });
+    let metrics = second.metrics();
+    assert!(metrics.hosted_failed == 0 && metrics.workers > 0, "{metrics:?}");
+    assert!(metrics.to_prometheus().contains("\njangada_raft_hosted_members 6\n"));
+    second.stop().wait().unwrap();
+    first.stop().wait().unwrap();
 }

@@ -1,6 +1,7 @@
 //! A custom log and transport, TLS, metrics and spans.
 
 mod doubles;
+mod groups;
 mod shutdown;
 mod spans;
 

@@ -9,9 +9,9 @@ use jangada_entry::{ADDRESS_BYTES_MAX, MEMBER_ADDRESSES_MAX};
 use jangada_raft::NodeId;
 
 use super::{DeliverError, Own};
-use crate::PeerMessage;
 use crate::handshake::RefusalCode;
-use crate::wire::{self, DecodeError, EncodeError, NEWEST_VERSION, OLDEST_VERSION};
+use crate::wire::{self, DecodeError, EncodeError, Frame, NEWEST_VERSION, OLDEST_VERSION};
+use crate::{ConnectionClass, PeerMessage, Route};
 
 /// The size of an envelope's header in bytes.
 pub(super) const HEADER_BYTES: usize = 68;
@@ -29,7 +29,7 @@ const WIPED: u8 = 6;
 
 /// What an envelope says about its place between two members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Route {
+pub(super) struct Hop {
     pub(super) version: u16,
     pub(super) to: NodeId,
     /// The sender's random ID of its link to the receiver.
@@ -40,7 +40,7 @@ pub(super) struct Route {
     pub(super) number: u64,
 }
 
-/// A decoded envelope: its sender, its route and its content.
+/// A decoded envelope: its sender, its hop and its content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Envelope {
     pub(super) from: NodeId,
@@ -48,14 +48,16 @@ pub(super) struct Envelope {
     pub(super) level: u16,
     /// The newest protocol version that the sender supports.
     pub(super) newest: u16,
-    pub(super) route: Route,
+    pub(super) hop: Hop,
     pub(super) body: Body,
 }
 
 /// The content of an envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Body {
-    Message(PeerMessage),
+    /// The envelope names the class, so that even an invalid message uses up its sequence number.
+    /// A gap would count as a broken connection for all groups.
+    Message(ConnectionClass, Frame),
     /// Asks for a pong. It has the sender's addresses, for a receiver whose log does not list the
     /// sender yet.
     Ping(Vec<String>),
@@ -76,14 +78,14 @@ pub(super) struct Progress {
 }
 
 /// Starts an envelope with its header. [`seal`] fills in the checksum.
-fn header(own: &Own, route: Route, kind: u8, class: u8, body_bytes: usize) -> BytesMut {
+fn header(own: &Own, hop: Hop, kind: u8, class: u8, body_bytes: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
     out.put_u32_le(0);
-    out.put_u16_le(route.version);
+    out.put_u16_le(hop.version);
     out.put_u16_le(NEWEST_VERSION);
     out.put_u16_le(own.level);
     out.put_slice(&[kind, class]);
-    let Route { to, link_id, to_link_id, number, .. } = route;
+    let Hop { to, link_id, to_link_id, number, .. } = hop;
     for word in [own.cluster, own.member.0, to.0, own.incarnation, link_id, to_link_id, number] {
         out.put_u64_le(word);
     }
@@ -95,32 +97,33 @@ fn seal(out: &mut BytesMut) {
     out[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Encodes an envelope around a message, in the protocol version of `route`.
+/// Encodes an envelope around a message, in the protocol version of `hop`.
 pub(super) fn encode_message(
     own: &Own,
+    hop: Hop,
     route: Route,
     message: &PeerMessage,
 ) -> Result<Bytes, EncodeError> {
     let size = wire::measure(message)?;
-    let mut out = header(own, route, MESSAGE, 0, size.total());
+    let mut out = header(own, hop, MESSAGE, message.class() as u8, size.total());
     seal(&mut out);
-    wire::encode_head(own.group, message, size, &mut out);
-    wire::put_in_version(route.version, &mut out[HEADER_BYTES..]);
+    wire::encode_head(route, message, size, &mut out);
+    wire::put_in_version(hop.version, &mut out[HEADER_BYTES..]);
     wire::payloads(message).for_each(|payload| out.put_slice(payload));
     Ok(out.freeze())
 }
 
 /// Encodes any body but a message.
-pub(super) fn encode(own: &Own, route: Route, body: &Body) -> Bytes {
+pub(super) fn encode(own: &Own, hop: Hop, body: &Body) -> Bytes {
     let (kind, class) = match body {
         Body::Ping(_) => (PING, 0),
         Body::Pong(_) => (PONG, 0),
         Body::Marker(class) => (MARKER, *class),
         Body::Refusal(RefusalCode::Removed) => (REMOVED, 0),
         Body::Refusal(RefusalCode::Wiped) => (WIPED, 0),
-        Body::Refusal(_) | Body::Message(_) => unreachable!("links encode no other body here"),
+        Body::Refusal(_) | Body::Message(..) => unreachable!("links encode no other body here"),
     };
-    let mut out = header(own, route, kind, class, 0);
+    let mut out = header(own, hop, kind, class, 0);
     match body {
         Body::Ping(addresses) => {
             for address in addresses {
@@ -165,7 +168,7 @@ impl Envelope {
         bytes.advance(HEADER_BYTES);
         let body = match kind {
             MESSAGE if bytes.len() < wire::HEADER_BYTES => return Err(DecodeError::Short.into()),
-            MESSAGE => Body::Message(wire::decode_as(version, own.group, bytes)?),
+            MESSAGE => message(own, version, class, bytes)?,
             PING => Body::Ping(addresses(&bytes)?),
             PONG => Body::Pong(progress(&bytes)?),
             MARKER if class < 3 => Body::Marker(class),
@@ -174,9 +177,20 @@ impl Envelope {
             WIPED => Body::Refusal(RefusalCode::Wiped),
             unknown => return Err(DecodeError::Kind(unknown).into()),
         };
-        let route = Route { version, to, link_id, to_link_id, number };
-        Ok(Envelope { from, incarnation, level, newest, route, body })
+        let hop = Hop { version, to, link_id, to_link_id, number };
+        Ok(Envelope { from, incarnation, level, newest, hop, body })
     }
+}
+
+/// Decodes the body of an envelope with a message of the class with this number.
+fn message(own: &Own, version: u16, class: u8, bytes: Bytes) -> Result<Body, DecodeError> {
+    let class = *ConnectionClass::ALL.get(usize::from(class)).ok_or(DecodeError::Choice(class))?;
+    let mut bytes = BytesMut::from(bytes);
+    wire::take_from_version(version, &mut bytes)?;
+    let header = wire::Header::verify(&bytes)?;
+    let head = bytes.split_to(header.head_bytes());
+    let frame = wire::decode_frame(own.group, class, &header, &head, bytes.freeze())?;
+    Ok(Body::Message(class, frame))
 }
 
 /// Decodes the body of a ping: addresses, each after its length.

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{NodeId, Term};
 
-use super::envelope::{self, Body, Envelope, Progress, Route};
+use super::envelope::{self, Body, Envelope, Hop, Progress};
 use super::{Arrival, Own, PeerTransport};
 use crate::ConnectionClass::{self, Control, Entries, Snapshots};
 use crate::handshake::RefusalCode;
-use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
-use crate::{DownReason, Peer, PeerMessage, PeerStats, SendError, TransportEvent};
+use crate::wire::{Frame, NEWEST_VERSION, OLDEST_VERSION};
+use crate::{DownReason, Peer, PeerMessage, PeerStats, Route, SendError, TransportEvent};
 
 /// Limits the peers that this member's log does not list yet. A lagging member must accept them,
 /// since one of them may lead (thesis §4.1). Few members are added while one lags.
@@ -35,7 +35,7 @@ pub(super) struct Links {
     removed: Vec<NodeId>,
     /// The incarnation that each listed peer first reported.
     pub(super) incarnations: BTreeMap<NodeId, u64>,
-    /// The highest accepted term. A message with a higher one is dropped.
+    /// The highest accepted term of the root group. A message with a higher one is dropped.
     pub(super) term_max: Term,
     /// Events that the owner has not taken yet.
     events: Vec<TransportEvent>,
@@ -83,23 +83,23 @@ impl Link {
         }
     }
 
-    fn route(&self, number: u64) -> Route {
+    fn hop(&self, number: u64) -> Hop {
         let (version, to) = (self.version, self.peer.id);
-        Route { version, to, link_id: self.id, to_link_id: self.peer_id, number }
+        Hop { version, to, link_id: self.id, to_link_id: self.peer_id, number }
     }
 
     /// A full queue loses the ping, and the next tick sends another.
     fn ping(&mut self, own: &Own, addresses: &[String], transport: &mut dyn PeerTransport) {
         self.ping_last += 1;
         // The peer may have been restarted with a program that lacks the negotiated version.
-        let route = Route { version: OLDEST_VERSION, ..self.route(self.ping_last) };
-        let ping = envelope::encode(own, route, &Body::Ping(addresses.to_vec()));
+        let hop = Hop { version: OLDEST_VERSION, ..self.hop(self.ping_last) };
+        let ping = envelope::encode(own, hop, &Body::Ping(addresses.to_vec()));
         let _ = transport.send(&self.peer, Control, ping);
     }
 
     /// Whether an envelope was sent by the peer's present process, and for this one.
-    fn is_current(&self, route: Route) -> bool {
-        self.peer_id != 0 && (route.link_id, route.to_link_id) == (self.peer_id, self.id)
+    fn is_current(&self, hop: Hop) -> bool {
+        self.peer_id != 0 && (hop.link_id, hop.to_link_id) == (self.peer_id, self.id)
     }
 
     fn down(&mut self, reason: DownReason, events: &mut Vec<TransportEvent>) {
@@ -163,22 +163,27 @@ impl Links {
 
     /// Gives a message the next sequence number of its class, and passes it to the application's
     /// transport. A message that was not queued uses no number, so it leaves no gap.
-    pub(super) fn send(&mut self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
+    pub(super) fn send(
+        &mut self,
+        to: NodeId,
+        route: Route,
+        message: &PeerMessage,
+    ) -> Result<(), SendError> {
         let link = self.links.get_mut(&to).ok_or(SendError::UnknownPeer)?;
         if !link.stats.up {
             link.stats.send_failures += 1;
             return Err(SendError::NotConnected);
         }
         let class = message.class();
-        let route = link.route(link.sent[class as usize] + 1);
+        let hop = link.hop(link.sent[class as usize] + 1);
         let bytes =
-            envelope::encode_message(&self.own, route, message).map_err(SendError::Message)?;
+            envelope::encode_message(&self.own, hop, route, message).map_err(SendError::Message)?;
         let length = bytes.len() as u64;
         if self.transport.send(&link.peer, class, bytes).is_err() {
             link.stats.send_failures += 1;
             return Err(SendError::Full);
         }
-        link.sent[class as usize] = route.number;
+        link.sent[class as usize] = hop.number;
         link.stats.sent_messages += 1;
         link.stats.sent_bytes += length;
         Ok(())
@@ -198,7 +203,7 @@ impl Links {
                 let sent = link.sent[class as usize];
                 if link.stats.up && link.reported[class as usize].last < sent {
                     let marker = Body::Marker(class as u8);
-                    let marker = envelope::encode(&self.own, link.route(sent), &marker);
+                    let marker = envelope::encode(&self.own, link.hop(sent), &marker);
                     let _ = self.transport.send(&link.peer, class, marker);
                 }
             }
@@ -221,42 +226,45 @@ impl Links {
                 return link.down(reason, &mut self.events);
             }
         };
-        let Envelope { from, route, .. } = envelope;
+        let Envelope { from, hop, .. } = envelope;
         if let Some(code) = self.refusal(&envelope) {
             return self.refuse(envelope, code);
         }
         if let Body::Ping(addresses) = envelope.body {
-            return self.handle_ping(Peer { id: from, addresses }, route);
+            return self.handle_ping(Peer { id: from, addresses }, hop);
         }
         let Some(link) = self.links.get_mut(&from) else { return };
         match envelope.body {
             Body::Pong(reported) => self.handle_pong(&envelope, reported),
-            Body::Refusal(code) if route.to_link_id == link.id && !link.is_guest => {
+            Body::Refusal(code) if hop.to_link_id == link.id && !link.is_guest => {
                 link.stats.refusals += 1;
                 self.events.push(TransportEvent::Rejected { by: from, code });
             }
-            Body::Message(message) if link.is_current(route) => {
-                let received = &mut link.received[message.class() as usize];
-                if route.number <= received.last {
+            Body::Message(class, Frame { route, message, .. }) if link.is_current(hop) => {
+                let received = &mut link.received[class as usize];
+                if hop.number <= received.last {
                     return; // Repeated or overtaken.
                 }
-                received.gaps += u64::from(received.last + 1 < route.number);
-                received.last = route.number;
-                if message.term() > self.term_max {
+                received.gaps += u64::from(received.last + 1 < hop.number);
+                received.last = hop.number;
+                let is_accepted = |message: &PeerMessage| {
+                    route.group != self.own.group || message.term() <= self.term_max
+                };
+                let Some(message) = message.ok().filter(is_accepted) else {
                     link.stats.receive_failures += 1;
                     return;
-                }
+                };
                 link.stats.received_messages += 1;
                 link.stats.received_bytes += bytes as u64;
-                self.events.push(TransportEvent::Received { from, message });
+                self.events.push(TransportEvent::Received { from, route, message });
             }
-            Body::Marker(class) if link.is_current(route) => {
+            Body::Marker(class) if link.is_current(hop) => {
                 let received = &mut link.received[usize::from(class)];
-                received.gaps += u64::from(received.last < route.number);
-                received.last = received.last.max(route.number);
+                received.gaps += u64::from(received.last < hop.number);
+                received.last = received.last.max(hop.number);
             }
             // From or for an earlier process.
-            Body::Message(_) | Body::Marker(_) | Body::Refusal(_) | Body::Ping(_) => {}
+            Body::Message(..) | Body::Marker(_) | Body::Refusal(_) | Body::Ping(_) => {}
         }
     }
 
@@ -272,9 +280,9 @@ impl Links {
     /// Tells a removed or wiped peer that it is rejected. Only pings get this response, because
     /// they are few and have the sender's addresses.
     fn refuse(&mut self, envelope: Envelope, code: RefusalCode) {
-        let Envelope { from, route, body: Body::Ping(addresses), .. } = envelope else { return };
-        let route = Route { to: from, link_id: 0, to_link_id: route.link_id, ..route };
-        let refusal = envelope::encode(&self.own, route, &Body::Refusal(code));
+        let Envelope { from, hop, body: Body::Ping(addresses), .. } = envelope else { return };
+        let hop = Hop { to: from, link_id: 0, to_link_id: hop.link_id, ..hop };
+        let refusal = envelope::encode(&self.own, hop, &Body::Refusal(code));
         if let Some(link) = self.links.get_mut(&from) {
             link.stats.refusals += 1;
             if link.stats.refusals == 1 && code == RefusalCode::Wiped {
@@ -291,7 +299,7 @@ impl Links {
     }
 
     /// Responds to a ping. An unknown sender becomes a guest, if there is room for one.
-    fn handle_ping(&mut self, peer: Peer, ping: Route) {
+    fn handle_ping(&mut self, peer: Peer, ping: Hop) {
         let guests = self.links.values().filter(|link| link.is_guest).count();
         if !self.links.contains_key(&peer.id) && guests >= GUESTS_MAX {
             return;
@@ -302,24 +310,24 @@ impl Links {
         if !is_known {
             link.ping(&self.own, &self.addresses, &mut *self.transport);
         }
-        let route = Route { to: link.peer.id, link_id: link.id, to_link_id: ping.link_id, ..ping };
+        let hop = Hop { to: link.peer.id, link_id: link.id, to_link_id: ping.link_id, ..ping };
         let received = if is_known { link.received } else { Default::default() };
-        let pong = envelope::encode(&self.own, route, &Body::Pong(received));
+        let pong = envelope::encode(&self.own, hop, &Body::Pong(received));
         let _ = self.transport.send(&link.peer, Control, pong);
     }
 
     /// Handles a pong: marks the peer as up, and reports its restart and any lost messages.
     fn handle_pong(&mut self, envelope: &Envelope, reported: [Progress; 3]) {
-        let Envelope { from: peer, incarnation, level, newest, route, .. } = *envelope;
+        let Envelope { from: peer, incarnation, level, newest, hop, .. } = *envelope;
         let link = self.links.get_mut(&peer).expect("the caller has found the link");
-        let is_newest = link.pong_last < route.number && route.number <= link.ping_last;
-        if route.to_link_id != link.id || !is_newest {
+        let is_newest = link.pong_last < hop.number && hop.number <= link.ping_last;
+        if hop.to_link_id != link.id || !is_newest {
             return;
         }
-        (link.pong_last, link.unanswered) = (route.number, 0);
-        if link.peer_id != route.link_id {
+        (link.pong_last, link.unanswered) = (hop.number, 0);
+        if link.peer_id != hop.link_id {
             link.down(DownReason::Restarted, &mut self.events);
-            link.peer_id = route.link_id;
+            link.peer_id = hop.link_id;
             // Pings may overtake each other, so the earlier process may have answered a later one.
             link.pong_last = link.ping_last;
             link.version = newest.clamp(OLDEST_VERSION, NEWEST_VERSION);

@@ -2,12 +2,15 @@
 
 use std::sync::mpsc;
 
-use super::envelope::{Body, Route};
+use super::envelope::{Body, Hop};
 use super::*;
 use crate::handshake::RefusalCode;
 use crate::{DownReason, TransportEvent};
 
 const UNANSWERED_MAX: u64 = 3;
+
+const ROOT: Route = Route::root(0);
+const HOSTED: Route = Route { group: 9, from_generation: 2, to_generation: 3 };
 
 struct Outbox(mpsc::Sender<Bytes>);
 
@@ -51,7 +54,7 @@ impl End {
     /// The envelope of a message of the class `Entries`.
     fn send(&mut self, number: u64) -> Bytes {
         let message = PeerMessage::LeaderCall { boot_id: 1, number, bytes: Bytes::from("call") };
-        self.links.send(NodeId(3 - self.own.member.0), &message).expect("the peer is up");
+        self.links.send(NodeId(3 - self.own.member.0), ROOT, &message).expect("the peer is up");
         self.sent.try_recv().expect("it was sent")
     }
 
@@ -171,7 +174,7 @@ fn a_silent_peer_is_down_until_it_answers_again() {
     let down = TransportEvent::Down { peer: NodeId(2), reason: DownReason::Silent };
     assert_eq!(one.links.take_events().last(), Some(&down));
     let read = PeerMessage::ReadIndexRequest { number: 1 };
-    assert_eq!(one.links.send(NodeId(2), &read), Err(SendError::NotConnected));
+    assert_eq!(one.links.send(NodeId(2), ROOT, &read), Err(SendError::NotConnected));
     assert!(matches!(exchange(&mut one, &mut two)[0], TransportEvent::Up { .. }));
 }
 
@@ -199,26 +202,72 @@ fn an_unlisted_peer_is_a_guest_while_it_answers() {
 }
 
 #[test]
-fn a_message_above_the_highest_term_is_dropped() {
+fn only_a_root_message_above_the_highest_term_is_dropped() {
     use jangada_raft::{Heartbeat, Index, Message, ReadRound};
     let (mut one, mut two) = connected();
     two.links.take_events();
     two.links.term_max = Term(5);
-    for (term, delivered) in [(Term(6), 0), (Term(5), 1)] {
+    for (route, term, delivered) in [(ROOT, Term(6), 0), (ROOT, Term(5), 1), (HOSTED, Term(6), 1)] {
         let heartbeat = Heartbeat { term, commit: Index(0), round: ReadRound(0), recover_to: None };
         let message = PeerMessage::Raft(Message::Heartbeat(heartbeat));
-        one.links.send(NodeId(2), &message).expect("the peer is up");
+        one.links.send(NodeId(2), route, &message).expect("the peer is up");
         two.deliver(one.sent.try_recv().expect("it was sent"));
         assert_eq!(two.links.take_events().len(), delivered);
     }
 }
 
 #[test]
+fn an_invalid_message_of_a_hosted_group_is_counted_and_leaves_no_gap() {
+    let (mut one, mut two) = connected();
+    two.links.take_events();
+    let proposal = crate::Proposal {
+        kind: jangada_entry::EntryType::Command,
+        version: 1,
+        proposal_id: Default::default(),
+        payload: Bytes::from("command"),
+    };
+    let message = PeerMessage::Forward(vec![proposal]);
+    let [invalid, valid] = [(); 2].map(|()| {
+        one.links.send(NodeId(2), HOSTED, &message).expect("the peer is up");
+        one.sent.try_recv().expect("it was sent")
+    });
+    let mut invalid = invalid.to_vec();
+    *invalid.last_mut().expect("it has a payload") ^= 1;
+    two.deliver(invalid.into());
+    two.deliver(valid);
+    let received = TransportEvent::Received { from: NodeId(1), route: HOSTED, message };
+    assert_eq!(two.links.take_events(), [received]);
+    assert_eq!(two.links.stats()[0].receive_failures, 1);
+    assert_eq!(exchange(&mut one, &mut two), [], "other groups see no broken connection");
+}
+
+#[test]
+fn the_inbox_is_bounded_in_bytes_and_holds_a_burst_of_small_messages() {
+    let (mut one, two) = connected();
+    let (inbox, mut arrived) = Inbox::new(two.own);
+    let small = one.send(1);
+    for _ in 0..3 * 20_000 {
+        inbox.try_deliver(small.clone()).expect("there is room");
+    }
+    let bytes = Bytes::from(vec![0; wire::LEADER_CALL_BYTES_MAX]);
+    let call = PeerMessage::LeaderCall { boot_id: 1, number: 2, bytes };
+    one.links.send(NodeId(2), ROOT, &call).expect("the peer is up");
+    let large = one.sent.try_recv().expect("it was sent");
+    let taken = (0..100).take_while(|_| inbox.try_deliver(large.clone()).is_ok()).count();
+    assert_eq!(taken, (INBOX_BYTES_MAX - 60_000 * ARRIVAL_BYTES_MIN) / large.len());
+    assert_eq!(inbox.try_deliver(large.clone()), Err(DeliverError::Full));
+    while arrived.try_recv().is_ok() {}
+    assert_eq!(inbox.try_deliver(large.clone()), Ok(()));
+    drop(arrived);
+    assert_eq!(inbox.try_deliver(large), Err(DeliverError::Stopped));
+}
+
+#[test]
 fn truncated_changed_and_misdirected_envelopes_are_errors() {
     let (mut one, two) = connected();
-    let route = Route { version: 1, to: NodeId(2), link_id: 1, to_link_id: 2, number: 3 };
+    let hop = Hop { version: 1, to: NodeId(2), link_id: 1, to_link_id: 2, number: 3 };
     let bodies = [Body::Ping(peer(1).addresses), Body::Pong(Default::default()), Body::Marker(1)];
-    let others = bodies.iter().map(|body| envelope::encode(&one.own, route, body));
+    let others = bodies.iter().map(|body| envelope::encode(&one.own, hop, body));
     for bytes in others.collect::<Vec<_>>().into_iter().chain([one.send(1)]) {
         assert!(Envelope::decode(&two.own, bytes.clone()).is_ok());
         for at in 0..bytes.len() {
@@ -236,8 +285,8 @@ fn truncated_changed_and_misdirected_envelopes_are_errors() {
 #[test]
 fn the_envelope_has_the_documented_layout() {
     let own = Own { cluster: 1, group: 0, member: NodeId(2), incarnation: 4, level: 9 };
-    let route = Route { version: 1, to: NodeId(3), link_id: 5, to_link_id: 6, number: 7 };
-    let bytes = envelope::encode(&own, route, &Body::Marker(2));
+    let hop = Hop { version: 1, to: NodeId(3), link_id: 5, to_link_id: 6, number: 7 };
+    let bytes = envelope::encode(&own, hop, &Body::Marker(2));
     assert_eq!(bytes[..4], crc32c::crc32c(&bytes[4..]).to_le_bytes());
     assert_eq!(bytes[4..12], [1, 0, 1, 0, 9, 0, 4, 2]);
     assert_eq!(bytes[12..], (1..=7u64).flat_map(u64::to_le_bytes).collect::<Vec<_>>());

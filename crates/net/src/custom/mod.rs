@@ -20,18 +20,19 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jangada_raft::{NodeId, Term};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::MissedTickBehavior;
 
 use crate::transport::EventHandler;
 use crate::wire::{self, DecodeError};
-use crate::{ConnectionClass, Peer, PeerMessage, PeerStats, SendError, TransportConfig};
+use crate::{ConnectionClass, Peer, PeerMessage, PeerStats, Route, SendError, TransportConfig};
 use envelope::Envelope;
 use links::Links;
 
@@ -39,8 +40,13 @@ use links::Links;
 /// command or a snapshot chunk of that size makes a message so large. Most have less than 2 MiB.
 pub const MESSAGE_BYTES_MAX: usize = envelope::HEADER_BYTES + wire::MESSAGE_BYTES_MAX;
 
-/// The member empties its inbox in each iteration, so this only has to cover one burst.
-const INBOX_MESSAGES_MAX: usize = 256;
+/// The most bytes of messages in the inbox. The member empties it in each iteration, so this only
+/// has to cover one burst: a window of entries from each of a few peers.
+const INBOX_BYTES_MAX: usize = 32 << 20;
+
+/// What a small message counts in the inbox, for its decoded form. The inbox thus holds 65,536 of
+/// them, which is three for each of 20,000 groups.
+const ARRIVAL_BYTES_MIN: usize = 512;
 
 /// Moves opaque messages between members, over connections that the application owns.
 ///
@@ -87,13 +93,17 @@ pub struct QueueFull;
 #[derive(Clone, Debug)]
 pub struct Inbox {
     own: Own,
-    arrivals: mpsc::Sender<Arrival>,
+    arrivals: mpsc::UnboundedSender<(Arrival, OwnedSemaphorePermit)>,
+    /// Bounds `arrivals`, with a permit for each byte. An arrival returns its permits when the
+    /// member takes it, or stops.
+    room: Arc<Semaphore>,
 }
 
 /// This member, as its envelopes name it.
 #[derive(Clone, Copy, Debug)]
 struct Own {
     cluster: u64,
+    /// The root group.
     group: u64,
     member: NodeId,
     incarnation: u64,
@@ -109,7 +119,23 @@ enum Arrival {
     Unreachable(NodeId),
 }
 
+impl Arrival {
+    /// The bytes of the inbox that it takes. The largest messages take all of an empty inbox.
+    fn room(&self) -> u32 {
+        let bytes = match self {
+            Arrival::Envelope { bytes, .. } => *bytes,
+            Arrival::Unreachable(_) => 0,
+        };
+        u32::try_from(bytes.clamp(ARRIVAL_BYTES_MIN, INBOX_BYTES_MAX)).expect("the inbox is small")
+    }
+}
+
 impl Inbox {
+    fn new(own: Own) -> (Inbox, mpsc::UnboundedReceiver<(Arrival, OwnedSemaphorePermit)>) {
+        let (arrivals, arrived) = mpsc::unbounded_channel();
+        (Inbox { own, arrivals, room: Arc::new(Semaphore::new(INBOX_BYTES_MAX)) }, arrived)
+    }
+
     /// Verifies a message and passes it to the member. Waits while the inbox is full. If the future
     /// is dropped before it resolves, the message is lost.
     ///
@@ -117,7 +143,8 @@ impl Inbox {
     /// If the message is invalid or for another member, or the member has stopped.
     pub async fn deliver(&self, message: Bytes) -> Result<(), DeliverError> {
         let arrival = self.decode(message)?;
-        self.arrivals.send(arrival).await.map_err(|_| DeliverError::Stopped)
+        let room = Arc::clone(&self.room).acquire_many_owned(arrival.room()).await;
+        self.push(arrival, room.expect("the semaphore is never closed"))
     }
 
     /// As [`Inbox::deliver`], for callers that cannot wait.
@@ -125,17 +152,23 @@ impl Inbox {
     /// # Errors
     /// As [`Inbox::deliver`], and [`DeliverError::Full`] instead of waiting.
     pub fn try_deliver(&self, message: Bytes) -> Result<(), DeliverError> {
-        self.arrivals.try_send(self.decode(message)?).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => DeliverError::Full,
-            mpsc::error::TrySendError::Closed(_) => DeliverError::Stopped,
-        })
+        self.try_push(self.decode(message)?)
     }
 
     /// Reports that the connection to a peer broke. If that peer leads, an election begins at once
     /// instead of after the election timeout. This is an optional hint, and a wrong one is safe.
     pub fn report_unreachable(&self, peer: NodeId) {
         // If the inbox is full, the hint is lost, and unanswered pings reveal the same later.
-        let _ = self.arrivals.try_send(Arrival::Unreachable(peer));
+        let _ = self.try_push(Arrival::Unreachable(peer));
+    }
+
+    fn try_push(&self, arrival: Arrival) -> Result<(), DeliverError> {
+        let room = Arc::clone(&self.room).try_acquire_many_owned(arrival.room());
+        self.push(arrival, room.map_err(|_| DeliverError::Full)?)
+    }
+
+    fn push(&self, arrival: Arrival, room: OwnedSemaphorePermit) -> Result<(), DeliverError> {
+        self.arrivals.send((arrival, room)).map_err(|_| DeliverError::Stopped)
     }
 
     fn decode(&self, message: Bytes) -> Result<Arrival, DeliverError> {
@@ -175,6 +208,7 @@ pub enum DeliverError {
 
 /// The counterpart of [`crate::Transport`] on top of a [`PeerTransport`]. It stops when dropped.
 pub struct CustomTransport {
+    root: Route,
     links: Rc<RefCell<Links>>,
     task: AbortHandle,
 }
@@ -202,8 +236,8 @@ impl CustomTransport {
         }
         let TransportConfig { cluster, group, member, incarnation, level, .. } = config;
         let own = Own { cluster, group, member, incarnation, level };
-        let (arrivals, mut arrived) = mpsc::channel(INBOX_MESSAGES_MAX);
-        transport.start(Inbox { own, arrivals })?;
+        let (inbox, mut arrived) = Inbox::new(own);
+        transport.start(inbox)?;
         let mut ticks = tokio::time::interval(ping_interval);
         // A stalled event thread must not take its own pause for the silence of its peers.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -216,7 +250,7 @@ impl CustomTransport {
         let run = poll_fn(move |context| {
             let mut links = shared.borrow_mut();
             // tokio's budget ends this loop, so that the member runs in between.
-            while let Poll::Ready(Some(arrival)) = arrived.poll_recv(context) {
+            while let Poll::Ready(Some((arrival, _room))) = arrived.poll_recv(context) {
                 links.receive(arrival);
             }
             while ticks.poll_tick(context).is_ready() {
@@ -227,15 +261,29 @@ impl CustomTransport {
             events.into_iter().for_each(&*sink);
             Poll::<()>::Pending
         });
-        Ok(CustomTransport { links, task: tokio::task::spawn_local(run).abort_handle() })
+        let task = tokio::task::spawn_local(run).abort_handle();
+        Ok(CustomTransport { root: Route::root(group), links, task })
     }
 
-    /// Passes a message to the application's transport.
+    /// Passes a message of the root group to the application's transport.
     ///
     /// # Errors
     /// The message was not queued. A queued message may still be lost.
     pub fn send(&self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
-        self.links.borrow_mut().send(to, message)
+        self.send_routed(to, self.root, message)
+    }
+
+    /// Passes a message of any group to the application's transport.
+    ///
+    /// # Errors
+    /// The message was not queued. A queued message may still be lost.
+    pub fn send_routed(
+        &self,
+        to: NodeId,
+        route: Route,
+        message: &PeerMessage,
+    ) -> Result<(), SendError> {
+        self.links.borrow_mut().send(to, route, message)
     }
 
     /// See [`crate::Transport::expect_incarnation`].
@@ -248,7 +296,7 @@ impl CustomTransport {
         self.links.borrow_mut().set_peers(peers, removed);
     }
 
-    /// Sets the highest accepted term. A message with a higher one is dropped.
+    /// Sets the highest accepted term of the root group. A message with a higher one is dropped.
     pub fn set_accepted_term_max(&self, term: Term) {
         self.links.borrow_mut().term_max = term;
     }

@@ -18,8 +18,8 @@ use crate::handshake::{
     Advertised, Challenge, Hello, Identity, Known, PeerIdentity, PeerKey, PublicKey, Refusal,
     Reply, check_hello, check_welcome,
 };
-use crate::wire::{self, DecodeError, EncodeError};
-use crate::{ConnectionClass, PeerMessage, join};
+use crate::wire::{self, DecodeError, EncodeError, Frame};
+use crate::{ConnectionClass, PeerMessage, Route, join};
 
 pub use queue::SendQueue;
 
@@ -82,7 +82,7 @@ impl DialerProof {
 impl Outgoing {
     /// A connection to `to`, with the hello queued. `incarnation` is the first known one of that
     /// member, if any. At most `queue_bytes_max` bytes of messages are queued. `own` are this
-    /// member's addresses, for an acceptor that does not know it.
+    /// member's addresses, for an acceptor that does not know it. `group` is the root group.
     #[must_use]
     pub fn dial(
         identity: Identity,
@@ -189,15 +189,23 @@ impl Outgoing {
         self.proof.as_ref().and_then(|proof| proof.proven)
     }
 
-    /// Queues a message.
+    /// Queues a message of the root group.
     ///
     /// # Errors
     /// The message was not queued.
     pub fn push(&mut self, message: &PeerMessage) -> Result<(), PushError> {
-        let Some(peer_identity) = self.peer_identity else {
+        self.push_routed(Route::root(self.group), message)
+    }
+
+    /// Queues a message of any group.
+    ///
+    /// # Errors
+    /// The message was not queued.
+    pub fn push_routed(&mut self, route: Route, message: &PeerMessage) -> Result<(), PushError> {
+        let Some(peer_identity) = &self.peer_identity else {
             return Err(PushError::NotOpen);
         };
-        self.queue.push(peer_identity.version, self.group, message)
+        self.queue.push(peer_identity.version, route, message)
     }
 
     /// The bytes that wait to be sent.
@@ -263,7 +271,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// A connection that was accepted from any client.
+    /// A connection that was accepted from any client. `group` is the root group.
     #[must_use]
     pub fn accept(identity: Identity, group: u64) -> Incoming {
         let buffer = BytesMut::new();
@@ -368,30 +376,35 @@ impl Incoming {
         Ok(Some(checked))
     }
 
-    /// Splits the next complete message off the receive buffer, with its size in bytes. `None` when
-    /// more bytes are needed.
+    /// Takes the next complete message, of any group, from the receive buffer. `None` when more
+    /// bytes are needed.
     ///
     /// # Errors
-    /// The received bytes are no valid message. Send [`Incoming::reject_message`] and close.
+    /// The received bytes are no message, or an invalid one of the root group. Send
+    /// [`Incoming::reject_message`] and close.
     ///
     /// # Panics
     /// If the dialer has not been accepted (invariant 2).
-    pub fn next_message(&mut self) -> Result<Option<(PeerMessage, usize)>, DecodeError> {
-        let peer_identity = self.peer_identity.expect("session invariant 2");
+    pub fn next_message(&mut self) -> Result<Option<Frame>, DecodeError> {
+        let peer_identity = self.peer_identity.as_ref().expect("session invariant 2");
         if self.buffer.len() < wire::HEADER_BYTES {
             return Ok(None);
         }
         let length = wire::Header::decode(&self.buffer)?.length as usize;
-        if self.buffer.len() < length {
-            return Ok(None);
+        let Some(bytes) = self.buffer.get_mut(..length) else { return Ok(None) };
+        wire::take_from_version(peer_identity.version, bytes)?;
+        let header = wire::Header::verify(bytes)?;
+        let (root, class) = (self.group, peer_identity.class);
+        if header.head_bytes() == length {
+            // Heartbeats and acknowledgements keep none of their bytes. Decoding them in place
+            // saves the reference counts, and lets the buffer be used again.
+            let frame = wire::decode_frame(root, class, &header, bytes, Bytes::new());
+            self.buffer.advance(length);
+            return frame.map(Some);
         }
-        let mut bytes = self.buffer.split_to(length);
-        wire::take_from_version(peer_identity.version, &mut bytes)?;
-        let message = wire::decode(self.group, bytes.freeze())?;
-        if message.class() != peer_identity.class {
-            return Err(DecodeError::ConnectionClass);
-        }
-        Ok(Some((message, length)))
+        let mut payloads = self.buffer.split_to(length).freeze();
+        let head = payloads.split_to(header.head_bytes());
+        wire::decode_frame(root, class, &header, &head, payloads).map(Some)
     }
 
     /// The last bytes on a connection that received something other than a message, and the

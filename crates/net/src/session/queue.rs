@@ -7,8 +7,7 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::PushError;
-use crate::PeerMessage;
-use crate::wire;
+use crate::{PeerMessage, Route, wire};
 
 /// Up to this size, a copy is cheaper than a reference count and another slice for the kernel.
 const COPY_BYTES_MAX: usize = 1 << 10;
@@ -53,22 +52,25 @@ impl SendQueue {
         self.bytes == 0
     }
 
-    /// Appends a message of `group`, encoded in the negotiated version.
+    /// Appends a message with its route, encoded in the negotiated version.
     ///
     /// # Errors
     /// The message was not queued.
     pub fn push(
         &mut self,
         version: u16,
-        group: u64,
+        route: Route,
         message: &PeerMessage,
     ) -> Result<(), PushError> {
         let size = wire::measure(message).map_err(PushError::Message)?;
         if self.bytes > 0 && self.bytes + size.total() > self.bytes_max {
             return Err(PushError::Full);
         }
+        if self.tail.len() >= TAIL_BYTES_MAX {
+            self.close_tail();
+        }
         let start = self.tail.len();
-        wire::encode_head(group, message, size, &mut self.tail);
+        wire::encode_head(route, message, size, &mut self.tail);
         wire::put_in_version(version, &mut self.tail[start..]);
         for payload in wire::payloads(message) {
             self.push_payload(payload);

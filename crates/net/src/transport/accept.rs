@@ -15,7 +15,7 @@ use super::{TransportEvent, socket};
 use crate::Duplex;
 use crate::handshake::{Advertised, PeerIdentity, Refusal, RefusalCode};
 use crate::session::{HandshakeOutcome, Incoming};
-use crate::wire::DecodeError;
+use crate::wire::{DecodeError, Frame};
 
 /// How long the listener waits after an error, which is usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -201,23 +201,30 @@ async fn read(
     session: &mut Incoming,
     peer_identity: PeerIdentity,
 ) -> Option<(Refusal, bytes::Bytes)> {
+    let from = peer_identity.member;
     loop {
         let (mut messages, mut bytes) = (0, 0);
         let outcome = loop {
-            match session.next_message() {
-                Ok(Some((message, _))) if message.term() > shared.term_max.get() => {
-                    break Err(DecodeError::Term(message.term()));
-                }
-                Ok(Some((message, length))) => {
-                    messages += 1;
-                    bytes += length as u64;
-                    shared.emit(TransportEvent::Received { from: peer_identity.member, message });
-                }
+            let Frame { route, bytes: length, message } = match session.next_message() {
+                Ok(Some(frame)) => frame,
                 Ok(None) => break Ok(()),
                 Err(error) => break Err(error),
+            };
+            match message {
+                Ok(message)
+                    if route.group == shared.group && message.term() > shared.term_max.get() =>
+                {
+                    break Err(DecodeError::Term(message.term()));
+                }
+                Ok(message) => {
+                    messages += 1;
+                    bytes += length as u64;
+                    shared.emit(TransportEvent::Received { from, route, message });
+                }
+                Err(error) => shared.count_dropped(from, route.group, error),
             }
         };
-        shared.count_received(peer_identity.member, messages, bytes);
+        shared.count_received(from, messages, bytes);
         if let Err(error) = outcome {
             return Some(session.reject_message(error));
         }

@@ -4,15 +4,17 @@ use jangada_raft::NodeId;
 
 use crate::handshake::{Advertised, Boot, RefusalCode};
 use crate::wire::EncodeError;
-use crate::{ConnectionClass, PeerMessage};
+use crate::{ConnectionClass, PeerMessage, Route};
 
 /// An event that the transport reports to its owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransportEvent {
     /// A message arrived. Messages of one connection class keep their order.
     Received {
-        /// The member that sent it.
+        /// The host that sent it.
         from: NodeId,
+        /// Its group and members. Outside the root group, its term has not been checked.
+        route: Route,
         /// The message.
         message: PeerMessage,
     },
@@ -156,7 +158,8 @@ pub struct PeerStats {
     pub queued_bytes: usize,
     /// Messages not queued, because the connection was not open or its queue was full.
     pub send_failures: u64,
-    /// Incoming connections that ended because of an invalid message.
+    /// Invalid messages. One of the root group ends its connection, and those of other groups are
+    /// dropped.
     pub receive_failures: u64,
     /// Connections that broke.
     pub connections_lost: u64,

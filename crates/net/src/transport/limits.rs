@@ -43,8 +43,9 @@ pub struct TransportLimits {
 impl Default for TransportLimits {
     fn default() -> TransportLimits {
         TransportLimits {
-            // Thousands of control messages. More would only wait for a peer that does not read.
-            control_bytes_max: 1 << 20,
+            // A heartbeat, a pre-vote and a vote for each of 20,000 groups, which all fall due at
+            // the same moment. More would only wait for a peer that does not read.
+            control_bytes_max: 4 << 20,
             // Twice the consensus module's window of entries in flight, so that acknowledgements
             // and forwarded proposals fit, too.
             entries_bytes_max: 16 << 20,

@@ -37,7 +37,7 @@ use crate::handshake::{
     Advertised, Boot, Identity, NEWEST_VERSION, OLDEST_VERSION, PeerKey, PublicKey, Refusal,
     RefusalCode,
 };
-use crate::{MemberList, PeerListener, PeerMessage, Security};
+use crate::{MemberList, PeerListener, PeerMessage, Route, Security};
 
 pub use event::{DownReason, PeerStats, SendError, TransportEvent};
 pub use limits::TransportLimits;
@@ -63,7 +63,7 @@ pub struct Peer {
 pub struct TransportConfig {
     /// The cluster ID. Members of other clusters are rejected.
     pub cluster: u64,
-    /// The Raft group whose messages are exchanged.
+    /// The root group, of which all peers are members. Further groups share its connections.
     pub group: u64,
     /// This member's ID.
     pub member: NodeId,
@@ -173,12 +173,26 @@ impl Transport {
         Ok(Transport { handle: Rc::new(Handle { shared }) })
     }
 
-    /// Queues a message for the next [`Transport::flush`].
+    /// Queues a message of the root group for the next [`Transport::flush`].
     ///
     /// # Errors
     /// The message was not queued. A queued message may still be lost with its connection.
     pub fn send(&self, to: NodeId, message: impl Borrow<PeerMessage>) -> Result<(), SendError> {
-        self.handle.shared.send(to, message.borrow())
+        self.send_routed(to, Route::root(self.handle.shared.group), message.borrow())
+    }
+
+    /// Queues a message of any group for the next [`Transport::flush`].
+    ///
+    /// # Errors
+    /// The message was not queued, which does not affect the connection or other messages. A queued
+    /// message may still be lost with its connection.
+    pub fn send_routed(
+        &self,
+        to: NodeId,
+        route: Route,
+        message: &PeerMessage,
+    ) -> Result<(), SendError> {
+        self.handle.shared.send(to, route, message)
     }
 
     /// Writes the queued messages, as far as the sockets accept them. Call it at the end of each
@@ -236,7 +250,8 @@ impl Transport {
         self.handle.shared.set_replaced_addresses(listed);
     }
 
-    /// Disconnects peers that send a higher term. By default there is no limit.
+    /// Disconnects peers that send a higher term in the root group. By default there is no limit.
+    /// The owner checks the terms of other groups.
     pub fn set_accepted_term_max(&self, term: Term) {
         self.handle.shared.term_max.set(term);
     }

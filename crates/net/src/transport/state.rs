@@ -39,8 +39,9 @@ use crate::handshake::{
     RefusalCode,
 };
 use crate::session::{Outgoing, PushError};
+use crate::wire::DecodeError;
 use crate::{
-    ConnectionClass, MemberInfo, MemberList, PeerMessage, Security, host_port, is_secured,
+    ConnectionClass, MemberInfo, MemberList, PeerMessage, Route, Security, host_port, is_secured,
 };
 
 /// The configuration and the mutable state of one transport.
@@ -50,6 +51,7 @@ pub(super) struct Shared {
     identity: Identity,
     /// The boot count in new handshakes, which rises when this member recovers from an older image.
     boots: Cell<u32>,
+    /// The root group.
     pub(super) group: u64,
     pub(super) limits: TransportLimits,
     pub(super) security: Option<Arc<dyn Security>>,
@@ -57,7 +59,7 @@ pub(super) struct Shared {
     pub(super) key: Option<Arc<PeerKey>>,
     /// Whether a peer whose key is known must prove that key.
     is_proof_demanded: bool,
-    /// The highest accepted term. A peer that sends a higher one is disconnected.
+    /// The highest accepted term of the root group. A peer that sends a higher one is disconnected.
     pub(super) term_max: Cell<Term>,
     /// The earliest time at which the next hello from an unknown address is checked.
     next_unknown_hello: tokio::sync::Mutex<Option<Instant>>,
@@ -700,18 +702,25 @@ impl Shared {
 
     /// Queues a message on the connection of its class, and marks that connection for the next
     /// flush.
-    pub(super) fn send(&self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
+    pub(super) fn send(
+        &self,
+        to: NodeId,
+        route: Route,
+        message: &PeerMessage,
+    ) -> Result<(), SendError> {
         let class = message.class();
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let peer = state.peers.get_mut(&to).ok_or(SendError::UnknownPeer)?;
         let pushed = match &mut peer.open[class as usize] {
             None => Err(SendError::NotConnected),
-            Some(open) => open.session.push(message).map_err(SendError::from).map(|()| {
-                if !std::mem::replace(&mut open.dirty, true) {
-                    state.dirty.push((to, class));
-                }
-            }),
+            Some(open) => {
+                open.session.push_routed(route, message).map_err(SendError::from).map(|()| {
+                    if !std::mem::replace(&mut open.dirty, true) {
+                        state.dirty.push((to, class));
+                    }
+                })
+            }
         };
         match pushed {
             Ok(()) => peer.stats.sent_messages += 1,
@@ -1110,6 +1119,26 @@ impl Shared {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&from) {
             peer.stats.received_messages += messages;
             peer.stats.received_bytes += bytes;
+        }
+    }
+
+    /// Counts an invalid message outside the root group, and reports it unless another one was
+    /// reported recently.
+    pub(super) fn count_dropped(&self, from: NodeId, group: u64, error: DecodeError) {
+        let is_new = {
+            let mut state = self.state.borrow_mut();
+            if let Some(peer) = state.peers.get_mut(&from) {
+                peer.stats.receive_failures += 1;
+            }
+            let key = RefusalKey { peer: Some(from), by: By::Us, code: RefusalCode::Malformed };
+            state.refusals.should_report(key, Instant::now())
+        };
+        if is_new {
+            let sentence = format!(
+                "dropped an invalid message of member {from} for group {group:016x}: {error}; \
+                 check that both run compatible versions, and the peer's memory and network"
+            );
+            self.emit(TransportEvent::Refused { peer: Some(from), is_outgoing: false, sentence });
         }
     }
 

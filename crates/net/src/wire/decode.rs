@@ -10,10 +10,10 @@ use jangada_raft::{
 
 use super::encode::LogIdCursor;
 use super::{
-    DecodeError, ENTRIES_MAX, FIXED_BYTES_MAX, HEADER_BYTES, MESSAGE_BYTES_MAX, NUMBER_MAX,
-    PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, kind, snapshot,
+    CRC_OFFSET, DecodeError, ENTRIES_MAX, FIXED_BYTES_MAX, HEADER_BYTES, MESSAGE_BYTES_MAX,
+    NUMBER_MAX, PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, host, kind, snapshot,
 };
-use crate::{ForwardRefusal, PeerMessage, Proposal};
+use crate::{ConnectionClass, ForwardRefusal, PeerMessage, Proposal, Route};
 
 /// A decoded message header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,8 +22,8 @@ pub struct Header {
     pub length: u32,
     /// The number of its type.
     pub kind: u8,
-    /// The Raft group of the message.
-    pub group: u64,
+    /// The Raft group of the message, and its two members.
+    pub route: Route,
     /// The length of the fixed part in bytes.
     pub fixed: u32,
     /// CRC-32C of the header, up to this field, and the fixed part.
@@ -47,45 +47,104 @@ impl Header {
         }
         let kind = fields.u8()?;
         fields.zero(3)?;
-        let group = fields.u64()?;
+        let route = Route {
+            group: fields.u64()?,
+            from_generation: fields.u32()?,
+            to_generation: fields.u32()?,
+        };
         let fixed = fields.u32()?;
         let crc = fields.u32()?;
         if fixed as usize > FIXED_BYTES_MAX || (length as usize) < HEADER_BYTES + fixed as usize {
             return Err(DecodeError::FixedLength(fixed));
         }
-        Ok(Header { length, kind, group, fixed, crc })
+        Ok(Header { length, kind, route, fixed, crc })
+    }
+
+    /// Decodes the header of one complete message, and verifies its length and its checksum.
+    pub(crate) fn verify(message: &[u8]) -> Result<Header, DecodeError> {
+        let header = Header::decode(message)?;
+        if message.len() < header.length as usize {
+            return Err(DecodeError::Short);
+        }
+        if message.len() > header.length as usize {
+            return Err(DecodeError::Long);
+        }
+        if head_crc(&message[..header.head_bytes()]) != header.crc {
+            return Err(DecodeError::Checksum);
+        }
+        Ok(header)
+    }
+
+    /// The size of the header and the fixed part together, which is where the payloads begin.
+    pub(crate) fn head_bytes(&self) -> usize {
+        HEADER_BYTES + self.fixed as usize
     }
 }
 
 /// CRC-32C of a header, except for the checksum field, and of the fixed part after it.
 pub(super) fn head_crc(head: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&head[..HEADER_BYTES - 4]), &head[HEADER_BYTES..])
+    crc32c::crc32c_append(crc32c::crc32c(&head[..CRC_OFFSET]), &head[HEADER_BYTES..])
 }
 
-/// Decodes and verifies one complete message of `group`, including its header. Entries and
+/// A received message whose header has a valid checksum, so that its group and its end are known.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Frame {
+    /// The route in its header.
+    pub route: Route,
+    /// Its size in bytes, including the header.
+    pub bytes: usize,
+    /// The message, or why it must be dropped. The latter happens only outside the root group.
+    pub message: Result<PeerMessage, DecodeError>,
+}
+
+/// Decodes and verifies one complete message of any group, including its header. Entries and
 /// proposals share the memory of `bytes`.
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn decode(group: u64, mut bytes: Bytes) -> Result<PeerMessage, DecodeError> {
-    let header = Header::decode(&bytes)?;
-    let fixed_end = HEADER_BYTES + header.fixed as usize;
-    if bytes.len() < header.length as usize {
-        return Err(DecodeError::Short);
+pub fn decode(bytes: Bytes) -> Result<(Route, PeerMessage), DecodeError> {
+    let header = Header::verify(&bytes)?;
+    let (head, payloads) = (&bytes[..header.head_bytes()], bytes.slice(header.head_bytes()..));
+    Ok((header.route, decode_parts(&header, head, payloads)?))
+}
+
+/// Decodes a message for a host whose root group is `root`. `header` is the result of
+/// [`Header::verify`], `head` are the bytes of header and fixed part, and `class` is the class on
+/// which the message has arrived.
+///
+/// All groups share a connection, so one group's invalid message must not end it for the others.
+/// Only an invalid message of the root group is therefore an error. So is a message of another
+/// root group, which shows that the peer was started with different settings.
+pub(crate) fn decode_frame(
+    root: u64,
+    class: ConnectionClass,
+    header: &Header,
+    head: &[u8],
+    payloads: Bytes,
+) -> Result<Frame, DecodeError> {
+    let route = header.route;
+    if route.group != root && route == Route::root(route.group) {
+        return Err(DecodeError::Group { ours: root, theirs: route.group });
     }
-    if (header.length as usize) < bytes.len() {
-        return Err(DecodeError::Long);
+    let mut message = decode_parts(header, head, payloads);
+    if message.as_ref().is_ok_and(|message| message.class() != class) {
+        message = Err(DecodeError::ConnectionClass);
     }
-    if head_crc(&bytes[..fixed_end]) != header.crc {
-        return Err(DecodeError::Checksum);
+    match message {
+        Err(error) if route.group == root => Err(error),
+        message => Ok(Frame { route, bytes: header.length as usize, message }),
     }
-    if header.group != group {
-        return Err(DecodeError::Group { ours: group, theirs: header.group });
-    }
-    let head = bytes.split_to(fixed_end);
+}
+
+/// Decodes what follows a verified header. No byte may be left over.
+fn decode_parts(
+    header: &Header,
+    head: &[u8],
+    mut payloads: Bytes,
+) -> Result<PeerMessage, DecodeError> {
     let mut fields = Fields(&head[HEADER_BYTES..]);
-    let message = decode_body(header.kind, group, &mut fields, &mut bytes)?;
-    if !fields.0.is_empty() || !bytes.is_empty() {
+    let message = decode_body(header.kind, header.route.group, &mut fields, &mut payloads)?;
+    if !fields.is_empty() || !payloads.is_empty() {
         return Err(DecodeError::Long);
     }
     Ok(message)
@@ -166,6 +225,9 @@ fn decode_body(
             return Ok(PeerMessage::LeadershipClaim { term, priority, applied });
         }
         kind::CLAIM_DECLINED => return Ok(PeerMessage::ClaimDeclined { term: fields.term()? }),
+        kind::HOST_STATE..=kind::HOST_DELETED => {
+            return Ok(PeerMessage::Host(host::decode(kind, fields)?));
+        }
         other => return Err(DecodeError::Kind(other)),
     };
     Ok(PeerMessage::Raft(message))
@@ -352,7 +414,7 @@ impl Fields<'_> {
         Ok(self.take::<1>()?[0])
     }
 
-    fn u16(&mut self) -> Result<u16, DecodeError> {
+    pub(super) fn u16(&mut self) -> Result<u16, DecodeError> {
         Ok(u16::from_le_bytes(self.take()?))
     }
 
@@ -362,6 +424,10 @@ impl Fields<'_> {
 
     pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_le_bytes(self.take()?))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn rest(&mut self) -> &[u8] {
@@ -418,12 +484,17 @@ impl Fields<'_> {
         Ok(Some(RecoveryNonce(self.u64()?)))
     }
 
+    /// One byte that is 0 or 1.
+    pub(super) fn bool(&mut self) -> Result<bool, DecodeError> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(DecodeError::Choice(other)),
+        }
+    }
+
     fn flag(&mut self) -> Result<bool, DecodeError> {
-        let flag = match self.u8()? {
-            0 => false,
-            1 => true,
-            other => return Err(DecodeError::Choice(other)),
-        };
+        let flag = self.bool()?;
         self.zero(7)?;
         Ok(flag)
     }

@@ -7,10 +7,10 @@ use jangada_raft::{
 };
 
 use super::{
-    APPEND_BYTES, ENTRIES_MAX, EncodeError, HEADER_BYTES, PAYLOAD_BYTES_MAX, PROPOSAL_BYTES,
-    PROPOSALS_MAX, TERM_START_BYTES, kind, payloads, snapshot,
+    APPEND_BYTES, CRC_OFFSET, ENTRIES_MAX, EncodeError, HEADER_BYTES, PAYLOAD_BYTES_MAX,
+    PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, host, kind, payloads, snapshot,
 };
-use crate::{PeerMessage, Proposal};
+use crate::{PeerMessage, Proposal, Route};
 
 /// An encoded message: `head`, followed by all `slices`.
 #[derive(Clone, Debug)]
@@ -38,14 +38,14 @@ impl Size {
     }
 }
 
-/// Encodes a message for `group`.
+/// Encodes a message with its route.
 ///
 /// # Errors
 /// The message exceeds a limit or contradicts itself.
-pub fn encode(group: u64, message: &PeerMessage) -> Result<Encoded, EncodeError> {
+pub fn encode(route: Route, message: &PeerMessage) -> Result<Encoded, EncodeError> {
     let size = measure(message)?;
     let mut head = BytesMut::with_capacity(HEADER_BYTES + size.fixed);
-    encode_head(group, message, size, &mut head);
+    encode_head(route, message, size, &mut head);
     Ok(Encoded { head: head.freeze(), slices: payloads(message).cloned().collect() })
 }
 
@@ -89,6 +89,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::LeaderCall { .. } | PeerMessage::LeaderCallResponse { .. } => {
             super::leader_call::fixed_bytes(message)?
         }
+        PeerMessage::Host(message) => host::fixed_bytes(message),
     };
     let payload = payloads(message).map(Bytes::len).sum();
     if payload > PAYLOAD_BYTES_MAX {
@@ -102,18 +103,19 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
 ///
 /// # Panics
 /// If `size` does not belong to the message.
-pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut BytesMut) {
+pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut BytesMut) {
     let start = out.len();
     let length = u32::try_from(size.total()).expect("messages are bounded by measure");
     let fixed = u32::try_from(size.fixed).expect("messages are bounded by measure");
     out.reserve(HEADER_BYTES + size.fixed);
-    out.put_u32_le(length);
-    out.put_u8(kind_of(message));
-    out.put_u8(0);
-    out.put_u16_le(0);
-    out.put_u64_le(group);
-    out.put_u32_le(fixed);
-    out.put_u32_le(0);
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(&length.to_le_bytes());
+    header[4] = kind_of(message);
+    header[8..16].copy_from_slice(&route.group.to_le_bytes());
+    header[16..20].copy_from_slice(&route.from_generation.to_le_bytes());
+    header[20..24].copy_from_slice(&route.to_generation.to_le_bytes());
+    header[24..28].copy_from_slice(&fixed.to_le_bytes());
+    out.extend_from_slice(&header);
     match message {
         PeerMessage::Raft(message) => put_raft(message, out),
         PeerMessage::Append { request, .. } => put_append(request, out),
@@ -160,10 +162,11 @@ pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut Byte
         PeerMessage::LeaderCall { .. } | PeerMessage::LeaderCallResponse { .. } => {
             super::leader_call::put(message, out);
         }
+        PeerMessage::Host(message) => host::put(message, out),
     }
     assert_eq!(out.len() - start, HEADER_BYTES + size.fixed, "wire invariant 1");
     let crc = super::decode::head_crc(&out[start..]);
-    out[start + 20..start + 24].copy_from_slice(&crc.to_le_bytes());
+    out[start + CRC_OFFSET..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 fn kind_of(message: &PeerMessage) -> u8 {
@@ -193,6 +196,7 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::AdminResponse { .. } => kind::ADMIN_RESPONSE,
         PeerMessage::LeaderCall { .. } => kind::LEADER_CALL,
         PeerMessage::LeaderCallResponse { .. } => kind::LEADER_CALL_RESPONSE,
+        PeerMessage::Host(message) => host::kind_of(message),
     }
 }
 

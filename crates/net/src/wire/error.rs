@@ -30,7 +30,8 @@ pub enum EncodeError {
 }
 
 /// Why bytes are not a valid message of this version. The connection is then closed, because the
-/// bytes that follow cannot be trusted.
+/// bytes that follow cannot be trusted, unless the message is a [`Frame`](super::Frame) of a group
+/// other than the root group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -55,12 +56,12 @@ pub enum DecodeError {
     /// A flag or a reserved byte is set that this version does not use.
     #[error("the message sets bits that this version does not know")]
     Reserved,
-    /// The message belongs to another group.
+    /// The message belongs to another root group, or has entries of another group than its own.
     #[error("the message is for group {theirs}, and this member serves group {ours}")]
     Group {
-        /// The group of this member.
+        /// The expected group.
         ours: u64,
-        /// The group of the message.
+        /// The group that was found.
         theirs: u64,
     },
     /// An index, term or number above [`super::NUMBER_MAX`].

@@ -14,6 +14,7 @@ mod admin;
 mod decode;
 mod encode;
 mod error;
+mod host;
 mod leader_call;
 mod snapshot;
 mod versions;
@@ -24,7 +25,8 @@ use jangada_entry::ENTRY_BYTES_MAX;
 use crate::PeerMessage;
 
 pub use admin::{MEMBERSHIP_BYTES_MAX, fits};
-pub use decode::{Header, decode};
+pub(crate) use decode::decode_frame;
+pub use decode::{Frame, Header, decode};
 pub use encode::{Encoded, Size, encode, encode_head, measure};
 pub use error::{DecodeError, EncodeError};
 pub use leader_call::LEADER_CALL_BYTES_MAX;
@@ -34,7 +36,10 @@ pub use versions::{NEWEST_VERSION, OLDEST_VERSION, decode_as, encode_as};
 pub(crate) use versions::{put_in_version, take_from_version};
 
 /// The size of a message's header in bytes.
-pub const HEADER_BYTES: usize = 24;
+pub const HEADER_BYTES: usize = 32;
+
+/// Where the checksum begins. It is the header's last field.
+const CRC_OFFSET: usize = HEADER_BYTES - 4;
 
 /// The most bytes of payloads in one message. One entry of the maximum size fits, and the appends
 /// of the consensus module are far smaller.
@@ -107,6 +112,13 @@ mod kind {
     pub(super) const LEADER_CALL_RESPONSE: u8 = 30;
     pub(super) const LEADERSHIP_CLAIM: u8 = 31;
     pub(super) const CLAIM_DECLINED: u8 = 32;
+    pub(super) const HOST_STATE: u8 = 33;
+    pub(super) const HOST_UNKNOWN: u8 = 34;
+    pub(super) const HOST_CREATE: u8 = 35;
+    pub(super) const HOST_PROBE: u8 = 36;
+    pub(super) const HOST_PRESENT: u8 = 37;
+    pub(super) const HOST_REMOVED: u8 = 38;
+    pub(super) const HOST_DELETED: u8 = 39;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

@@ -7,7 +7,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{DecodeError, EncodeError, HEADER_BYTES, decode, encode};
-use crate::PeerMessage;
+use crate::{PeerMessage, Route};
 
 /// The oldest protocol version that this build supports.
 pub const OLDEST_VERSION: u16 = 1;
@@ -23,8 +23,8 @@ pub const NEXT_VERSION: u16 = NEWEST_VERSION + 1;
 ///
 /// # Errors
 /// The message exceeds a limit or contradicts itself.
-pub fn encode_as(version: u16, group: u64, message: &PeerMessage) -> Result<Bytes, EncodeError> {
-    let encoded = encode(group, message)?;
+pub fn encode_as(version: u16, route: Route, message: &PeerMessage) -> Result<Bytes, EncodeError> {
+    let encoded = encode(route, message)?;
     let mut bytes = BytesMut::from(&encoded.head[..]);
     put_in_version(version, &mut bytes);
     encoded.slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
@@ -35,10 +35,10 @@ pub fn encode_as(version: u16, group: u64, message: &PeerMessage) -> Result<Byte
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn decode_as(version: u16, group: u64, bytes: Bytes) -> Result<PeerMessage, DecodeError> {
+pub fn decode_as(version: u16, bytes: Bytes) -> Result<(Route, PeerMessage), DecodeError> {
     let mut bytes = BytesMut::from(bytes);
     take_from_version(version, &mut bytes)?;
-    decode(group, bytes.freeze())
+    decode(bytes.freeze())
 }
 
 /// Converts header and fixed part from the newest version to `version`.
@@ -62,6 +62,7 @@ pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), 
 
 #[cfg(any(test, feature = "next-wire"))]
 mod next {
+    use super::super::CRC_OFFSET;
     use super::super::decode::head_crc;
     use super::{DecodeError, HEADER_BYTES};
 
@@ -73,7 +74,7 @@ mod next {
         head[4] ^= KIND_BIT;
         head[8..16].reverse();
         let crc = head_crc(head);
-        head[20..24].copy_from_slice(&crc.to_le_bytes());
+        head[CRC_OFFSET..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     }
 
     pub(super) fn take(message: &mut [u8]) -> Result<(), DecodeError> {
@@ -81,8 +82,8 @@ mod next {
             return Err(DecodeError::Short);
         };
         let kind = header[4];
-        let fixed = u32::from_le_bytes([header[16], header[17], header[18], header[19]]) as usize;
-        let crc = [header[20], header[21], header[22], header[23]];
+        let fixed = u32::from_le_bytes([header[24], header[25], header[26], header[27]]) as usize;
+        let crc = [header[28], header[29], header[30], header[31]];
         let head = message.get_mut(..HEADER_BYTES + fixed).ok_or(DecodeError::Short)?;
         // The conversion computes a new checksum, so corruption must be detected before.
         if head_crc(head).to_le_bytes() != crc {
@@ -105,8 +106,10 @@ mod tests {
     use crate::ConnectionClass;
     use crate::handshake::{Advertised, Identity, Known};
     use crate::session::{HandshakeOutcome, Incoming, Outgoing};
+    use crate::wire::Frame;
 
     const GROUP: u64 = 0x0102;
+    const ROUTE: Route = Route::root(GROUP);
 
     fn heartbeat() -> PeerMessage {
         let (term, commit, round) = (Term(3), Index(9), ReadRound(4));
@@ -151,7 +154,7 @@ mod tests {
         let bytes = take(&mut outgoing);
         incoming.buffer().put_slice(&bytes);
         let arrived = incoming.next_message().expect("it is a message").expect("it is whole");
-        assert_eq!(arrived, (heartbeat(), bytes.len()));
+        assert_eq!(arrived, Frame { route: ROUTE, bytes: bytes.len(), message: Ok(heartbeat()) });
         (peer_identity.version, bytes)
     }
 
@@ -172,20 +175,20 @@ mod tests {
         assert_eq!(spoken(new, old), (old, plain.clone()));
         let (version, other) = spoken(new, new);
         assert_eq!((version, other.len()), (new, plain.len()));
-        assert!(decode(GROUP, other.clone().into()).is_err());
-        assert!(decode_as(new, GROUP, plain.into()).is_err());
-        assert_eq!(decode_as(new, GROUP, other.clone().into()), Ok(heartbeat()));
-        assert_eq!(encode_as(new, GROUP, &heartbeat()), Ok(other.into()));
+        assert!(decode(other.clone().into()).is_err());
+        assert!(decode_as(new, plain.into()).is_err());
+        assert_eq!(decode_as(new, other.clone().into()), Ok((ROUTE, heartbeat())));
+        assert_eq!(encode_as(new, ROUTE, &heartbeat()), Ok(other.into()));
     }
 
     #[test]
     fn corruption_is_detected_in_both_versions() {
         for version in [NEWEST_VERSION, NEXT_VERSION] {
-            let bytes = encode_as(version, GROUP, &heartbeat()).expect("the message is valid");
+            let bytes = encode_as(version, ROUTE, &heartbeat()).expect("the message is valid");
             for at in 0..bytes.len() {
                 let mut corrupted = bytes.to_vec();
                 corrupted[at] ^= 1;
-                assert!(decode_as(version, GROUP, corrupted.into()).is_err(), "{version} {at}");
+                assert!(decode_as(version, corrupted.into()).is_err(), "{version} {at}");
             }
         }
     }

@@ -5,7 +5,7 @@ use jangada_net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, Pee
 use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId};
 use proptest::prelude::*;
 
-use super::{GROUP, raw, whole, words};
+use super::{GROUP, decode, raw, whole, words};
 
 /// Sorted IDs without duplicates.
 fn ids() -> impl Strategy<Value = Vec<NodeId>> {
@@ -78,7 +78,7 @@ fn malformed_admin_messages_are_rejected() {
         (raw(16, &words(&[1, 1, 1, 5, 5]), &[]), DecodeError::Long),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(wire::decode(GROUP, bytes), Err(expected), "{expected}");
+        assert_eq!(decode(bytes), Err(expected), "{expected}");
     }
 }
 
@@ -113,5 +113,5 @@ fn encode_and_decode_reject_an_oversized_membership() {
     let bytes = whole(GROUP, &answer);
     let configuration = &bytes[wire::HEADER_BYTES + 32..];
     let fixed = [&words(&[1, 1, 0])[..], configuration].concat();
-    assert_eq!(wire::decode(GROUP, raw(15, &fixed, &[])), Err(DecodeError::Membership));
+    assert_eq!(decode(raw(15, &fixed, &[])), Err(DecodeError::Membership));
 }

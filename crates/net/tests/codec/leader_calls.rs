@@ -5,7 +5,7 @@ use jangada_net::wire::{self, DecodeError, EncodeError, LEADER_CALL_BYTES_MAX};
 use jangada_net::{LeaderCallRejection, PeerMessage};
 use proptest::prelude::*;
 
-use super::{GROUP, raw, words};
+use super::{decode, raw, words};
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
@@ -37,7 +37,7 @@ fn malformed_leader_calls_are_rejected() {
         (raw(29, &vec![0; 17 + LEADER_CALL_BYTES_MAX], &[]), DecodeError::Long),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(wire::decode(GROUP, bytes), Err(expected), "{expected}");
+        assert_eq!(decode(bytes), Err(expected), "{expected}");
     }
     let bytes = Bytes::from(vec![0; LEADER_CALL_BYTES_MAX + 1]);
     let long = PeerMessage::LeaderCall { boot_id: 1, number: 1, bytes: bytes.clone() };

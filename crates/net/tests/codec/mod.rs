@@ -1,6 +1,7 @@
 //! The codec: encoded messages decode to themselves, corrupt ones are rejected, and nothing panics.
 
 mod admin;
+mod hosts;
 mod leader_calls;
 
 use crate::common::{GROUP, append, frame, heartbeat};
@@ -8,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{Entry, EntryBuilder, EntryError, EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, EncodeError};
 use jangada_net::{
-    ForwardRefusal, PeerMessage, Proposal, SnapshotChunk, SnapshotMessage, SnapshotMeta,
+    ForwardRefusal, PeerMessage, Proposal, Route, SnapshotChunk, SnapshotMessage, SnapshotMeta,
     SnapshotRefusal,
 };
 use jangada_raft::{
@@ -18,8 +19,16 @@ use jangada_raft::{
 };
 use proptest::prelude::*;
 
+fn decode(bytes: Bytes) -> Result<PeerMessage, DecodeError> {
+    wire::decode(bytes).map(|(_, message)| message)
+}
+
 fn whole(group: u64, message: &PeerMessage) -> Bytes {
-    let encoded = wire::encode(group, message).expect("the message is sound");
+    routed(Route::root(group), message)
+}
+
+fn routed(route: Route, message: &PeerMessage) -> Bytes {
+    let encoded = wire::encode(route, message).expect("the message is sound");
     let mut out = BytesMut::from(&encoded.head[..]);
     encoded.slices.iter().for_each(|slice| out.extend_from_slice(slice));
     out.freeze()
@@ -28,10 +37,10 @@ fn whole(group: u64, message: &PeerMessage) -> Bytes {
 /// The same bytes with a changed fixed part and a corrected checksum.
 fn reseal(message: &[u8], change: impl FnOnce(&mut [u8])) -> Bytes {
     let mut bytes = message.to_vec();
-    let fixed = u32::from_le_bytes(bytes[16..20].try_into().expect("four bytes")) as usize;
+    let fixed = u32::from_le_bytes(bytes[24..28].try_into().expect("four bytes")) as usize;
     change(&mut bytes);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..20]), &bytes[24..24 + fixed]);
-    bytes[20..24].copy_from_slice(&crc.to_le_bytes());
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..28]), &bytes[32..32 + fixed]);
+    bytes[28..32].copy_from_slice(&crc.to_le_bytes());
     bytes.into()
 }
 
@@ -71,7 +80,7 @@ prop_compose! {
 
 prop_compose! {
     fn proposal()(
-        kind in 0..3_u8,
+        kind in 0..6_u8,
         version in any::<u16>(),
         incarnation in any::<u64>(),
         sequence in any::<u64>(),
@@ -177,6 +186,7 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
         1 => (any::<u64>(), prop::option::of(0..1_u64 << 62)).prop_map(|(number, index)| {
             PeerMessage::ReadIndexResponse { number, index: index.map(Index) }
         }),
+        3 => hosts::host_message(),
         2 => admin::ask(),
         2 => admin::answer(),
         2 => leader_calls::leader_call(),
@@ -205,10 +215,14 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
 proptest! {
     /// Wire invariant 1.
     #[test]
-    fn encoded_messages_decode_to_themselves(message in any_message()) {
-        let bytes = whole(GROUP, &message);
+    fn encoded_messages_decode_to_themselves(
+        message in any_message(),
+        (from_generation, to_generation) in any::<(u32, u32)>(),
+    ) {
+        let route = Route { group: GROUP, from_generation, to_generation };
+        let bytes = routed(route, &message);
         prop_assert_eq!(bytes.len(), wire::measure(&message).expect("sound").total());
-        prop_assert_eq!(wire::decode(GROUP, bytes), Ok(message));
+        prop_assert_eq!(wire::decode(bytes), Ok((route, message)));
     }
 
     /// Together, the checksums cover every byte.
@@ -221,17 +235,17 @@ proptest! {
         let mut bytes = whole(GROUP, &message).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
-        prop_assert!(wire::decode(GROUP, bytes.into()).is_err());
+        prop_assert!(decode(bytes.into()).is_err());
     }
 
     #[test]
     fn truncated_messages_are_rejected(message in any_message(), at in any::<prop::sample::Index>()) {
         let bytes = whole(GROUP, &message);
         let cut = bytes.slice(..at.index(bytes.len()));
-        prop_assert_eq!(wire::decode(GROUP, cut), Err(DecodeError::Short));
+        prop_assert_eq!(decode(cut), Err(DecodeError::Short));
         let mut longer = bytes.to_vec();
         longer.push(0);
-        prop_assert_eq!(wire::decode(GROUP, longer.into()), Err(DecodeError::Long));
+        prop_assert_eq!(decode(longer.into()), Err(DecodeError::Long));
     }
 
     /// Wire invariant 2. With a corrected checksum, every field must pass its own check. A message
@@ -246,31 +260,31 @@ proptest! {
         let hostile = reseal(&bytes, |bytes| {
             for (at, value) in changes {
                 // The lengths stay unchanged. Truncated messages and random bytes test them.
-                let at = 4 + at.index(20 + fixed);
-                if !(16..24).contains(&at) {
+                let at = 4 + at.index(28 + fixed);
+                if !(24..32).contains(&at) {
                     bytes[at] = value;
                 }
             }
         });
-        if let Ok(message) = wire::decode(GROUP, hostile.clone()) {
-            prop_assert_eq!(whole(GROUP, &message), hostile);
+        if let Ok((route, message)) = wire::decode(hostile.clone()) {
+            prop_assert_eq!(routed(route, &message), hostile);
         }
     }
 
     #[test]
     fn random_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let refused = wire::decode(GROUP, bytes.clone().into()).is_err();
+        let refused = decode(bytes.clone().into()).is_err();
         prop_assert!(refused, "{bytes:?}");
     }
 
     #[test]
     fn random_fixed_parts_do_not_panic(
-        kind in 0..32_u8,
+        kind in 0..41_u8,
         fixed in prop::collection::vec(any::<u8>(), 0..200),
         payload in prop::collection::vec(any::<u8>(), 0..200),
     ) {
         let bytes = raw(kind, &fixed, &payload);
-        if let Ok(message) = wire::decode(GROUP, bytes.clone()) {
+        if let Ok(message) = decode(bytes.clone()) {
             prop_assert_eq!(whole(GROUP, &message), bytes);
         }
     }
@@ -284,6 +298,7 @@ fn raw(kind: u8, fixed: &[u8], payload: &[u8]) -> Bytes {
     bytes.put_u8(kind);
     bytes.put_bytes(0, 3);
     bytes.put_u64_le(GROUP);
+    bytes.put_bytes(0, 8);
     bytes.put_u32_le(u32::try_from(fixed.len()).expect("small"));
     bytes.put_u32_le(0);
     bytes.extend_from_slice(fixed);
@@ -299,7 +314,7 @@ fn words(words: &[u64]) -> Vec<u8> {
 fn decode_does_not_copy_entries() {
     let bytes = whole(GROUP, &append(4, &[vec![1; 2000], vec![2; 3000]]));
     let memory = bytes.as_ptr_range();
-    let Ok(PeerMessage::Append { entries, .. }) = wire::decode(GROUP, bytes.clone()) else {
+    let Ok(PeerMessage::Append { entries, .. }) = decode(bytes.clone()) else {
         panic!("the message is sound");
     };
     for entry in entries {
@@ -311,7 +326,7 @@ fn decode_does_not_copy_entries() {
 fn encode_does_not_copy_entries() {
     let message = append(4, &[vec![1; 10], vec![2; 3000]]);
     let PeerMessage::Append { entries, .. } = &message else { panic!("it is an append") };
-    let encoded = wire::encode(GROUP, &message).expect("the message is sound");
+    let encoded = wire::encode(Route::root(GROUP), &message).expect("the message is sound");
     assert_eq!(encoded.slices.len(), 2);
     for (entry, slice) in entries.iter().zip(&encoded.slices) {
         assert_eq!(entry.bytes().as_ptr(), slice.as_ptr(), "an entry was copied");
@@ -332,13 +347,14 @@ fn malformed_messages_get_specific_errors() {
     let cases = [
         (beat.slice(..20), DecodeError::Short),
         (plain(&beat, 0, 3), DecodeError::Length(3)),
-        (plain(&beat, 3, 0x7F), DecodeError::Length(0x7F00_0030)),
-        (plain(&beat, 18, 0xFF), DecodeError::FixedLength(0x00FF_0018)),
-        (plain(&beat, 30, 9), DecodeError::Checksum),
+        (plain(&beat, 3, 0x7F), DecodeError::Length(0x7F00_0038)),
+        (plain(&beat, 26, 0xFF), DecodeError::FixedLength(0x00FF_0018)),
+        (plain(&beat, 38, 9), DecodeError::Checksum),
+        (plain(&beat, 16, 9), DecodeError::Checksum),
         (at(&beat, 4, 99), DecodeError::Kind(99)),
         (at(&beat, 5, 1), DecodeError::Reserved),
         (at(&beat, 6, 1), DecodeError::Reserved),
-        (at(&beat, 8, 9), DecodeError::Group { ours: GROUP, theirs: 9 }),
+        (at(&two, 8, 9), DecodeError::Group { ours: 9, theirs: GROUP }),
         (raw(7, &words(&[1, number, 1]), &[]), DecodeError::Number(number)),
         (raw(7, &words(&[1, 1]), &[]), DecodeError::Short),
         (raw(7, &words(&[1, 1, 1, 1]), &[]), DecodeError::Short),
@@ -369,7 +385,7 @@ fn malformed_messages_get_specific_errors() {
         (plain(&two, two.len() - 1, 7), DecodeError::Entry(EntryError::PayloadChecksum)),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(wire::decode(GROUP, bytes), Err(expected), "{expected}");
+        assert_eq!(decode(bytes), Err(expected), "{expected}");
         let sentence = expected.to_string();
         assert!(sentence.is_ascii() && sentence.len() > 10, "{sentence}");
     }
@@ -393,19 +409,19 @@ fn encode_and_decode_reject_entries_with_wrong_log_ids() {
     };
     let bytes = whole(GROUP, &sound);
     let renamed = reseal(&bytes, |bytes| {
-        bytes[40..48].copy_from_slice(&moved.range.prev.index.0.to_le_bytes());
-        bytes[56..64].copy_from_slice(&moved.range.last.0.to_le_bytes());
+        bytes[48..56].copy_from_slice(&moved.range.prev.index.0.to_le_bytes());
+        bytes[64..72].copy_from_slice(&moved.range.last.0.to_le_bytes());
     });
     let log_id = |index| LogId { index: Index(index), term: Term(3) };
     let (expected, found) = (log_id(6), log_id(5));
-    assert_eq!(wire::decode(GROUP, renamed), Err(DecodeError::LogId { expected, found }));
+    assert_eq!(decode(renamed), Err(DecodeError::LogId { expected, found }));
 }
 
 #[test]
 fn entries_of_another_group_are_refused() {
     let bytes = whole(2, &append(4, &[vec![1]]));
     let theirs = DecodeError::Group { ours: 2, theirs: GROUP };
-    assert_eq!(wire::decode(2, bytes), Err(theirs));
+    assert_eq!(decode(bytes), Err(theirs));
 }
 
 #[test]
@@ -448,26 +464,29 @@ fn the_largest_messages_round_trip() {
     let request = AppendRequest { term, range, commit: Index(0), configurations: Vec::new() };
     let message = PeerMessage::Append { request, entries };
     assert!(wire::measure(&message).expect("within limits").fixed <= wire::FIXED_BYTES_MAX);
-    assert_eq!(wire::decode(GROUP, whole(GROUP, &message)), Ok(message));
+    assert_eq!(decode(whole(GROUP, &message)), Ok(message));
 
     let room = jangada_entry::ENTRY_BYTES_MAX - jangada_entry::HEADER_BYTES;
     let message = append(0, &[vec![3; room]]);
-    assert_eq!(wire::decode(GROUP, whole(GROUP, &message)), Ok(message));
+    assert_eq!(decode(whole(GROUP, &message)), Ok(message));
 }
 
 /// The bytes from `docs/internals/wire-format.md`. A change here breaks running clusters.
 #[test]
 fn the_bytes_are_the_documented_ones() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let route = Route { group: 0x0102, from_generation: 4, to_generation: 5 };
     assert_eq!(
-        hex(&whole(0x0102, &heartbeat(0x0A0B))),
-        "30000000\
+        hex(&routed(route, &heartbeat(0x0A0B))),
+        "38000000\
          07\
          00\
          0000\
          0201000000000000\
+         04000000\
+         05000000\
          18000000\
-         3bedf2af\
+         60d70a4e\
          0300000000000000\
          0900000000000000\
          0b0a000000000000"
@@ -476,13 +495,15 @@ fn the_bytes_are_the_documented_ones() {
     let entry = frame(5, &[0xEE; 3]);
     assert_eq!(
         hex(&whole(GROUP, &message)),
-        "93000000\
+        "9b000000\
          05\
          00\
          0000\
          0100000000000000\
+         00000000\
+         00000000\
          38000000\
-         a6fd4f81\
+         029f4b65\
          0300000000000000\
          0400000000000000\
          0400000000000000\

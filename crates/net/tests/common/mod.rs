@@ -1,10 +1,16 @@
 //! Messages for the tests.
 
 use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada_net::PeerMessage;
+use jangada_net::{PeerMessage, Route};
 use jangada_raft::{AppendRequest, Heartbeat, Index, LogId, LogIdRange, Message, ReadRound, Term};
 
 pub(crate) const GROUP: u64 = 1;
+
+/// The route within the root group.
+pub(crate) const ROOT: Route = Route::root(GROUP);
+
+/// A route within another group.
+pub(crate) const HOSTED: Route = Route { group: 9, from_generation: 2, to_generation: 3 };
 
 pub(crate) fn heartbeat(round: u64) -> PeerMessage {
     let (term, commit) = (Term(3), Index(9));

@@ -1,6 +1,7 @@
 //! Transports on loopback: order, loss and return of peers, proxies, rejections and limits.
 
 mod dynamic;
+mod groups;
 mod hostile;
 mod keys;
 

@@ -122,7 +122,7 @@ impl Member {
     pub(crate) fn received(&self, peer: u64, class: ConnectionClass) -> Vec<PeerMessage> {
         let events = self.events.borrow();
         let messages = events.iter().filter_map(|event| match event {
-            TransportEvent::Received { from, message } if from.0 == peer => Some(message),
+            TransportEvent::Received { from, message, .. } if from.0 == peer => Some(message),
             _ => None,
         });
         messages.filter(|message| message.class() == class).cloned().collect()

@@ -387,6 +387,9 @@ fn node_config(
         },
         log_options: jangada::wal::Options::default(),
         transport_limits: TransportLimits::default(),
+        groups_directory: None,
+        event_threads: 1,
+        balance_leaders: false,
     }
 }
 

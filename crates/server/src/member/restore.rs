@@ -127,6 +127,7 @@ pub(super) fn import_store(
         hash,
         version: 0,
         membership: Arc::new(Membership::new(first_configuration(start))),
+        group: None,
     };
     let (applied, record) = (APPLIED.index.0, applied_state.encode());
     let auth = metadata.auth.finish()?;

@@ -240,6 +240,10 @@ impl<M: StateMachine> StateMachine for Witness<M> {
         self.machine.durable_index()
     }
 
+    fn persist(&mut self) {
+        self.machine.persist();
+    }
+
     fn snapshots(&self) -> SnapshotSupport {
         self.machine.snapshots()
     }

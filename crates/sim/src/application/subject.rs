@@ -293,6 +293,12 @@ impl<S: Replicated<Reply: Debug>> raw::StateMachine for Subject<S> {
         self.replica.durable_index()
     }
 
+    fn persist(&mut self) {
+        let synced = self.replica.durable_index();
+        self.replica.persist();
+        self.keep_image(synced);
+    }
+
     fn snapshots(&self) -> SnapshotSupport {
         self.replica.snapshots()
     }

@@ -54,19 +54,30 @@ impl Batch {
     }
 }
 
-/// The batches of a log, oldest first. The state machine is durable up to `applied`.
+/// The batches of a log, oldest first. The root's state machine is durable up to `applied`.
 fn batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
+    let (mut root, mut is_in_batch) = (None, false);
     let looked = inspect(&disk.observer(), &mut |finding| match finding {
+        Finding::Segment(segment) => {
+            root = Some(segment.identity.group);
+            is_in_batch = false;
+        }
         Finding::Batch(batch) => {
-            let last = batch.after.index.0 + batch.entries as u64;
+            is_in_batch = true;
             batches.push(Batch {
                 file: format!("segment-{:016x}", batch.lsn.segment),
                 offset: batch.lsn.offset,
                 bytes: batch.bytes,
-                side: if last <= applied.0 { Side::Below } else { Side::Above },
+                side: Side::Below,
                 configuration: false,
             });
+        }
+        // How far the state machines of hosted groups have come is unknown.
+        Finding::Section(section)
+            if is_in_batch && (root != Some(section.group) || section.last.index > applied) =>
+        {
+            batches.last_mut().expect("a section follows its batch").side = Side::Above;
         }
         Finding::Entry(entry) if entry.kind == EntryType::Configuration as u8 => {
             let batch = batches.last_mut().expect("an entry follows its batch");

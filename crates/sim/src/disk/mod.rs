@@ -364,7 +364,8 @@ impl SimDisk {
         lock(&self.state).injected.contains(&fault)
     }
 
-    pub(crate) fn take_injected(&self) -> Vec<Fault> {
+    /// The faults that have taken effect since the last call.
+    pub fn take_injected(&self) -> Vec<Fault> {
         std::mem::take(&mut lock(&self.state).injected)
     }
 

@@ -67,7 +67,7 @@ pub fn replay_with_timeline(world: &dyn Scenario, plan: &Plan, failure: &Failure
     };
     FailureReport {
         world: world.name().to_owned(),
-        plan: plan.clone(),
+        plan: Plan { members: world.members(plan), ..plan.clone() },
         rates: world.rates(plan),
         failure,
     }

@@ -51,6 +51,11 @@ pub trait Scenario: Sync {
         plan.rates()
     }
 
+    /// How many members a run of the plan has. A plan that asks for this number is the same run.
+    fn members(&self, plan: &Plan) -> u64 {
+        plan.members
+    }
+
     /// Runs a plan.
     ///
     /// # Errors

@@ -10,8 +10,9 @@ const WALL_MS: u64 = 1_767_225_600_000;
 /// Clock rates are in parts per million.
 const MILLION: u64 = 1_000_000;
 
+/// The two clocks of a host. Each method takes the simulated time, in microseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Clocks {
+pub struct Clocks {
     /// The simulated time of the last adjustment, and what the monotonic clock showed then.
     base_us: u64,
     shown_us: u64,
@@ -27,13 +28,16 @@ impl Default for Clocks {
 }
 
 impl Clocks {
-    pub(crate) fn now(&self, now_us: u64) -> Now {
+    /// What both clocks show.
+    #[must_use]
+    pub fn now(&self, now_us: u64) -> Now {
         let wall_ms = (WALL_MS + now_us / 1000).saturating_add_signed(self.wall_offset_ms);
         Now { monotonic_us: self.monotonic_us(now_us), wall_ms }
     }
 
     /// The simulated time at which the monotonic clock shows this, at least `now_us`.
-    pub(crate) fn when(&self, monotonic_us: u64, now_us: u64) -> u64 {
+    #[must_use]
+    pub fn when(&self, monotonic_us: u64, now_us: u64) -> u64 {
         let ahead = monotonic_us.saturating_sub(self.shown_us);
         let elapsed = u128::from(ahead) * u128::from(MILLION);
         let elapsed = elapsed.div_ceil(u128::from(self.pace));
@@ -41,17 +45,18 @@ impl Clocks {
     }
 
     /// Starts the host. Its monotonic clock begins at any value.
-    pub(crate) fn start(&mut self, now_us: u64, shown_us: u64) {
+    pub fn start(&mut self, now_us: u64, shown_us: u64) {
         (self.base_us, self.shown_us) = (now_us, shown_us);
     }
 
-    /// `pace` is in microseconds per simulated second.
-    pub(crate) fn drift(&mut self, now_us: u64, pace: u64) {
+    /// Sets the rate of the monotonic clock. `pace` is in microseconds per simulated second.
+    pub fn drift(&mut self, now_us: u64, pace: u64) {
         self.start(now_us, self.monotonic_us(now_us));
         self.pace = pace;
     }
 
-    pub(crate) fn jump(&mut self, offset_ms: i64) {
+    /// Sets the error of the wall clock.
+    pub fn jump(&mut self, offset_ms: i64) {
         self.wall_offset_ms = offset_ms;
     }
 

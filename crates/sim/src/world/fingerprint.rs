@@ -157,6 +157,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::Propose(proposed) => builder(proposed, into),
         Event::Read(batch) => batch.hash(into),
         Event::ReadAtLeast { batch, index } => (batch, index).hash(into),
+        Event::Group(event) => event.hash(into),
     }
 }
 
@@ -256,6 +257,7 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
             (term, priority, applied).hash(into);
         }
         PeerMessage::ClaimDeclined { term } => term.hash(into),
+        PeerMessage::Host(message) => message.hash(into),
         PeerMessage::HashRequest { index } => index.hash(into),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             (index, hash).hash(into);

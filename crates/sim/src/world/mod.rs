@@ -11,16 +11,18 @@
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
-//! | [`trace`], [`timeline`], [`observer`], `observed`, `panics` | recording what happens |
+//! | [`trace`], [`timeline`], [`observer`], `observed`, [`panics`] | recording what happens |
 //!
 //! 1. Only events of the queue change the world, so the queue's order determines the run.
 //! 2. The trace contains every event that reaches a member and every effect of it.
 //! 3. [`Choices`] makes every random decision.
 
+pub mod clocks;
 pub mod fault_injector;
 pub mod forced;
 pub mod net;
 pub mod observer;
+pub mod panics;
 pub mod programs;
 pub mod queue;
 pub mod restored;
@@ -31,7 +33,6 @@ pub mod trace;
 pub(crate) mod addresses;
 pub(crate) mod chaos;
 pub(crate) mod checks;
-pub(crate) mod clocks;
 pub(crate) mod copies;
 pub(crate) mod fingerprint;
 pub(crate) mod gray_failures;
@@ -39,7 +40,6 @@ pub(crate) mod handshakes;
 pub(crate) mod liveness;
 pub(crate) mod node;
 pub(crate) mod operator;
-pub(crate) mod panics;
 pub(crate) mod service;
 pub(crate) mod staff;
 

@@ -211,6 +211,16 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
+    /// Gives each delay its lowest value, so that the time of a message does not depend on how many
+    /// were sent before it.
+    pub fn remove_jitter(&mut self) {
+        let Timing { delay_us, gap_us, reconnect_us, retry_us, give_up_us } = &mut self.timing;
+        *gap_us = 0;
+        for (low, high) in [delay_us, reconnect_us, retry_us, give_up_us] {
+            *high = *low;
+        }
+    }
+
     /// Sets the peers of a member, as its transport does after a membership change. Messages to
     /// former peers are lost.
     pub fn set_peers(

@@ -4,15 +4,19 @@ use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 use std::sync::Once;
 
+/// A panic that was caught.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Panic {
-    pub(crate) location: String,
-    pub(crate) message: String,
+pub struct Panic {
+    /// Its file and line.
+    pub location: String,
+    /// Its text.
+    pub message: String,
 }
 
 impl Panic {
     /// The invariant and the reason of a [`Failure`](crate::Failure).
-    pub(crate) fn into_failure(self) -> (String, String) {
+    #[must_use]
+    pub fn into_failure(self) -> (String, String) {
         let Panic { location, message } = self;
         (format!("the assertion at {location}"), format!("a part stopped at {location}: {message}"))
     }
@@ -33,7 +37,10 @@ static HOOK: Once = Once::new();
 
 /// Runs `act`, and returns its panic instead of printing it. Panics outside `act`, and those of
 /// other threads, are printed as usual.
-pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
+///
+/// # Errors
+/// The panic of `act`.
+pub fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
     HOOK.call_once(|| {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
@@ -52,6 +59,11 @@ pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
             || Panic { location: String::new(), message: "a panic without a word".to_owned() };
         CAUGHT.take().unwrap_or_else(unseen)
     })
+}
+
+/// Takes the last panic that the code under test has caught itself, within [`caught`].
+pub fn take_last() -> Option<Panic> {
+    CAUGHT.take()
 }
 
 fn panic_of(info: &PanicHookInfo<'_>) -> Panic {

@@ -3,8 +3,8 @@
 //! 1. A message uses the newest version that both ends support.
 //! 2. A process that is too old for its cluster does not start. A newer one does.
 
-use jangada_net::PeerMessage;
 use jangada_net::wire::{decode_as, encode_as};
+use jangada_net::{PeerMessage, Route};
 use jangada_raft::NodeId;
 
 use crate::application::Application;
@@ -47,7 +47,8 @@ impl<A: Application> World<A> {
         }
         let wire = |member: NodeId| self.nodes.get(&member).map_or(0, |node| node.program.wire);
         let version = wire(from).min(wire(to)).max(1);
-        let bytes = encode_as(version, 0, &message).expect("what a member says can be sent");
-        decode_as(version, 0, bytes).expect("what is sent can be read")
+        let bytes = encode_as(version, Route::root(0), &message);
+        let bytes = bytes.expect("what a member says can be sent");
+        decode_as(version, bytes).expect("what is sent can be read").1
     }
 }

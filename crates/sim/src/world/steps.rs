@@ -376,6 +376,7 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::ClaimDeclined { .. }
         | PeerMessage::HashRequest { .. }
         | PeerMessage::HashResponse { .. }
-        | PeerMessage::HashDiffers { .. } => Repeat::Allowed,
+        | PeerMessage::HashDiffers { .. }
+        | PeerMessage::Host(_) => Repeat::Allowed,
     }
 }

@@ -1,36 +1,35 @@
 //! The log's API: open, append, read, purge.
 
+mod hosted;
+mod open;
 mod purge;
 mod read;
+mod reclaim;
 mod repair;
-mod reset;
 mod roll;
 mod spares;
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
-use jangada_entry::{Entry, EntryType, decode_configuration};
+use jangada_entry::Entry;
 use jangada_raft::{Configuration, HardState, Index, LogId};
 
-use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, BatchHeader, Summary};
+use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Encoder, Part, Position};
 use crate::disk::{Disk, File};
-use crate::error::{OpenError, WalError};
-use crate::last_applied::LastApplied;
-use crate::layout::{Lsn, sectors, segment_name, spare_number, u64_at};
+use crate::error::WalError;
+use crate::groups::Groups;
+use crate::layout::{Lsn, OFFSET_MAX, sectors, u64_at};
 use crate::options::{Entropy, Identity, Options};
 use crate::preallocate::Spare;
-use crate::recover::{
-    Progress, Recovered, Report, SegmentLocation, Survey, segment_numbers, survey,
-};
-use crate::segment::METADATA_BYTES_MAX;
-use crate::state::LogState;
+use crate::recover::SegmentLocation;
+use crate::section::{METADATA_BYTES_MAX, SectionKind};
 
-use self::read::copy_of;
-pub use self::reset::LogReset;
-use self::roll::{SegmentChain, WalParts};
-use self::spares::is_spare;
+pub use self::hosted::{Change, GroupLog};
+pub use self::purge::LogReset;
+pub use self::reclaim::Reclaimed;
+use self::reclaim::Reclaiming;
 
 /// The usual block size of a file system. An append pads its write with zeros up to a multiple of
 /// it. Otherwise the kernel would first read the last block, if that has left the page cache.
@@ -39,7 +38,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// Zeros that fill the rest of a sector or block.
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
-/// One write to the log, which one sync makes durable.
+/// One member's write to the log, which one sync makes durable.
 #[derive(Clone, Debug)]
 pub struct Batch<'a> {
     /// The current term and vote.
@@ -71,18 +70,19 @@ pub struct Wal<D: Disk> {
     options: Options,
     entropy: Entropy,
     identity: Identity,
-    state: LogState,
+    groups: Groups,
+    /// The position to report if a member turns out to have lost copies of its entries.
+    loss: Lsn,
     /// The segments in use, oldest first; the last one is active.
     segments: Vec<SegmentLocation>,
     /// The active segment's file.
     file: D::File,
-    /// The active segment's salt.
-    salt: u64,
     /// The length of the active segment's file.
     capacity: u64,
-    /// The sequence number and the previous CRC for the next batch.
-    sequence: u64,
-    crc: u32,
+    /// The bytes of the last segment header, in both copies.
+    opening_bytes: u64,
+    /// Where the next batch goes, if it fits.
+    next: Position,
     pending: Pending,
     /// Whether a write or sync has failed (invariant 7).
     poisoned: bool,
@@ -105,8 +105,9 @@ pub struct Wal<D: Disk> {
     /// Whether the last write that needed a segment got none. It may have needed a larger one than
     /// the spares.
     write_starved: bool,
-    /// Replacements for corrupt entries, until all have arrived.
-    repaired: BTreeMap<Index, Entry>,
+    /// The bytes of entries in the newest batches that had any, oldest first.
+    recent_bytes: VecDeque<u64>,
+    reclaiming: Reclaiming,
 }
 
 /// Whether the disk has space for the log to grow.
@@ -129,211 +130,6 @@ pub enum BatchPriority {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether the directory contains a log, valid or not.
-    ///
-    /// # Errors
-    /// If the directory belongs to another program, or the disk fails.
-    pub fn exists(disk: &D) -> Result<bool, OpenError> {
-        Ok(!segment_numbers(&disk.list()?)?.is_empty())
-    }
-
-    /// Creates an empty log, which is durable on return. An `identity` with incarnation 0 gets a
-    /// random one.
-    ///
-    /// # Errors
-    /// If there is a log already, the directory belongs to another program, or the disk fails.
-    pub fn create(
-        disk: D,
-        options: Options,
-        identity: Identity,
-        configuration: Configuration,
-    ) -> Result<(Wal<D>, Recovered), OpenError> {
-        options.check().map_err(OpenError::Options)?;
-        if Wal::exists(&disk)? {
-            return Err(OpenError::Exists);
-        }
-        crate::newest::forget(&disk)?;
-        let mut entropy = Entropy::new(options.seed);
-        let mut identity = identity;
-        if identity.incarnation == 0 {
-            identity.incarnation = entropy.draw()?;
-        }
-        let hard_state = HardState::default();
-        let state = LogState::new(LogId::default(), configuration, hard_state, Bytes::new());
-        let leftovers: Vec<String> =
-            disk.list()?.into_iter().filter(|name| is_spare(name)).collect();
-        let beginning = SegmentChain {
-            number: 1,
-            start: LogId::default(),
-            previous_end: 0,
-            sequence: 1,
-            previous_crc: 0,
-        };
-        let spare_number = leftovers.iter().filter_map(|name| spare_number(name)).max();
-        let wal = Wal::begin(
-            WalParts { disk, options, entropy, identity, spare_number: spare_number.unwrap_or(0) },
-            state,
-            Vec::new(),
-            leftovers,
-            &beginning,
-            &[],
-        )?;
-        let recovered = wal.recovered(Report::default());
-        Ok((wal, recovered))
-    }
-
-    /// Opens the log of a single member, or when only the applied index of its state machine is
-    /// known. Checks the whole log before it changes any file. It then starts a segment with a copy
-    /// of the last batch, which is durable on return.
-    ///
-    /// Corrupt entries up to the state machine's `durable_applied` are purged; later ones are an
-    /// error.
-    ///
-    /// # Errors
-    /// An error that says what is wrong with the log.
-    pub fn open(
-        disk: D,
-        options: Options,
-        durable_applied: Index,
-    ) -> Result<(Wal<D>, Recovered), OpenError> {
-        options.check().map_err(OpenError::Options)?;
-        let survey = survey(&disk, Progress::Index(durable_applied))?;
-        Wal::open_surveyed(disk, options, survey, None)
-    }
-
-    /// Opens the log of a cluster member, together with its state machine. Like [`Wal::open`], with
-    /// two differences.
-    ///
-    /// The other members can replace corrupt entries that the state machine lacks. If their log IDs
-    /// are known, they stay in the log and are [`Recovered::faulty`]. Otherwise the log ends before
-    /// them, and is durably marked as [`Recovered::recovering`].
-    ///
-    /// A crash between a snapshot installation and [`Wal::reset_to_snapshot`] leaves a state
-    /// machine that is ahead of the log. The log is then reset to start after the last applied
-    /// entry.
-    ///
-    /// # Errors
-    /// An error that says what is wrong with the log: [`OpenError::Alone`] if entries are lost and
-    /// this member is the only voter.
-    pub fn open_with_progress(
-        disk: D,
-        options: Options,
-        last_applied: &LastApplied,
-    ) -> Result<(Wal<D>, Recovered), OpenError> {
-        options.check().map_err(OpenError::Options)?;
-        let survey = survey(&disk, Progress::LastApplied(last_applied))?;
-        Wal::open_surveyed(disk, options, survey, Some(last_applied))
-    }
-
-    /// Opens a log that has been read and checked, by starting a new segment. This is the first
-    /// step of an opening that changes files.
-    fn open_surveyed(
-        disk: D,
-        options: Options,
-        mut survey: Survey,
-        last_applied: Option<&LastApplied>,
-    ) -> Result<(Wal<D>, Recovered), OpenError> {
-        if survey.last_is_faulty {
-            // It cannot be copied, so it must be durable in place.
-            disk.open(&segment_name(survey.newest.number))?.sync()?;
-        }
-        let state = &survey.state;
-        // A state machine that ends before the log's start has lost its state. The log is then all
-        // there is.
-        let lost = |last_applied: &&LastApplied| last_applied.applied.index < state.base.index;
-        let ahead = last_applied.filter(|m| !state.holds(m.applied) && !lost(m));
-        let (beginning, entries) = Wal::plan_next_segment(&disk, &mut survey, ahead)?;
-        let Survey { identity, mut state, segments, leftovers, spare_number, mut report, .. } =
-            survey;
-        if leftovers.contains(&segment_name(beginning.number + 1)) {
-            // The log now ends with a lower number, and the dropped segment is not missing.
-            crate::newest::forget(&disk)?;
-        }
-        report.faulty = state.faulty().len() as u64;
-        state.truncate(beginning.start.index);
-        let entropy = Entropy::new(options.seed);
-        let parts = WalParts { disk, options, entropy, identity, spare_number };
-        let mut wal = Wal::begin(parts, state, segments, leftovers, &beginning, &entries)?;
-        if ahead.is_some() {
-            wal.release_first(wal.segments.len() - 1).map_err(to_open_error)?;
-        }
-        let recovered = wal.recovered(report);
-        Ok((wal, recovered))
-    }
-
-    /// Decides where the segment of an opening starts, and which entries its first batch repeats.
-    ///
-    /// The last batch may be readable and yet not durable, if the process ended before or during
-    /// its sync. It is therefore written again. If the state machine is `ahead` of the log, the
-    /// segment starts after the last applied entry instead.
-    fn plan_next_segment(
-        disk: &D,
-        survey: &mut Survey,
-        ahead: Option<&LastApplied>,
-    ) -> Result<(SegmentChain, Vec<Entry>), OpenError> {
-        let Survey { state, segments, newest, sequence, crc, last_batch, report, .. } = survey;
-        let mut entries = Vec::new();
-        let end = segments.last().expect("there is a segment").end;
-        let behind = |start: LogId| SegmentChain {
-            number: newest.number + 1,
-            start,
-            previous_end: end,
-            sequence: *sequence,
-            previous_crc: *crc,
-        };
-        let beginning = match (ahead, last_batch.as_ref(), &newest.header) {
-            (Some(last_applied), _, _) => {
-                let LastApplied { applied, configuration } = last_applied;
-                state.reset(*applied, configuration.clone());
-                if state.hard_state.term < applied.term {
-                    state.hard_state = HardState { term: applied.term, vote: None };
-                }
-                report.reset = Some(*applied);
-                behind(*applied)
-            }
-            // The segment holds only this batch, so a copy replaces it.
-            (None, Some(last), Some(newest)) if last.lsn.offset == newest.opening_bytes() => {
-                entries = copy_of(disk, state, last)?;
-                segments.pop();
-                SegmentChain {
-                    number: newest.number,
-                    start: newest.start,
-                    previous_end: newest.previous_end,
-                    sequence: newest.sequence,
-                    previous_crc: newest.previous_crc,
-                }
-            }
-            (None, Some(last), _) => {
-                entries = copy_of(disk, state, last)?;
-                segments.last_mut().expect("there is a segment").end = last.lsn.offset;
-                SegmentChain {
-                    number: newest.number + 1,
-                    start: last.after,
-                    previous_end: last.lsn.offset,
-                    sequence: last.sequence,
-                    previous_crc: last.previous_crc,
-                }
-            }
-            (None, None, _) => behind(state.last_log_id()),
-        };
-        Ok((beginning, entries))
-    }
-
-    fn recovered(&self, report: Report) -> Recovered {
-        Recovered {
-            identity: self.identity,
-            hard_state: self.state.hard_state,
-            metadata: self.state.metadata.clone(),
-            configuration: self.state.configuration_at(self.state.last).clone(),
-            base_configuration: self.state.base_configuration().clone(),
-            configurations: self.state.configurations().cloned().collect(),
-            range: self.state.range(),
-            faulty: self.faulty(),
-            recovering: self.state.recovering,
-            report,
-        }
-    }
-
     /// Writes a batch and makes it durable: [`Wal::write`] and [`Wal::sync`].
     ///
     /// # Errors
@@ -378,31 +174,39 @@ impl<D: Disk> Wal<D> {
     /// # Panics
     /// Like [`Wal::write`].
     pub fn write_as(&mut self, priority: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
-        self.usable()?;
-        assert!(self.pending == Pending::Nothing, "log invariant 1");
-        self.check(batch);
+        self.ready()?;
+        let part = self.part(self.identity.group, None, batch)?;
+        self.write_parts(priority, &[part])
+    }
+
+    /// Writes one batch with these sections.
+    fn write_parts(&mut self, priority: BatchPriority, parts: &[Part<'_>]) -> Result<(), WalError> {
         if priority == BatchPriority::Ordinary && self.only_reserve_left() {
             return Err(WalError::Reserved);
         }
-        self.check_metadata(batch.metadata.as_ref())?;
-        let mut header = self.batch_header(batch);
-        let bytes = header.batch_bytes();
-        if bytes > BATCH_BYTES_MAX || batch.entries.len() > BATCH_ENTRIES_MAX {
-            return Err(WalError::BatchTooLarge { bytes, entries: batch.entries.len() });
+        let mut header = encode(&self.groups, parts)?;
+        let end = self.next.lsn.offset + header.sizes().batch();
+        let capacity = self.capacity.min(OFFSET_MAX);
+        if end > capacity {
+            self.roll(priority, &mut header, parts)?;
+            let doubled = self.segment_bytes.saturating_mul(2);
+            self.segment_bytes = doubled.min(sectors(self.options.segment_bytes_max));
+            return Ok(());
         }
-        let end = header.lsn.offset;
-        if batch.after < self.state.last || end + bytes > self.capacity {
-            return self.roll(batch, priority);
-        }
-        header.restate(&self.state.metadata);
-        let next = end + header.batch_bytes();
-        let zeros =
-            &PADDING[..(next.next_multiple_of(BLOCK_BYTES).min(self.capacity) - next) as usize];
-        if let Err(error) = write_batch(&self.file, end, &[], &mut header, batch.entries, zeros) {
+        let crc = header.seal(&self.next, self.next.lsn);
+        let zeros = &PADDING[..(end.next_multiple_of(BLOCK_BYTES).min(capacity) - end) as usize];
+        let offset = self.next.lsn.offset;
+        if let Err(error) = write_batch(&self.file, offset, &[], &header, parts, zeros) {
             return Err(self.failed_write(error));
         }
-        self.wrote(&header, batch.entries, Pending::Contents);
+        self.wrote(&header, crc, parts, Pending::Contents);
         Ok(())
+    }
+
+    /// Writes one batch with these sections, and makes it durable.
+    fn append_parts(&mut self, parts: &[Part<'_>]) -> Result<(), WalError> {
+        self.write_parts(BatchPriority::Essential, parts)?;
+        self.sync()
     }
 
     /// Makes written batches durable.
@@ -424,19 +228,19 @@ impl<D: Disk> Wal<D> {
     /// The entry before the log's first.
     #[must_use]
     pub fn base(&self) -> LogId {
-        self.state.base
+        self.groups.root.entries.base
     }
 
     /// The index of the log's first entry, or of the next one when the log is empty.
     #[must_use]
     pub fn first_index(&self) -> Index {
-        self.state.base.index.next()
+        self.groups.root.entries.base.index.next()
     }
 
     /// The last entry's log ID.
     #[must_use]
     pub fn last_log_id(&self) -> LogId {
-        self.state.last_log_id()
+        self.groups.root.entries.last_log_id()
     }
 
     /// The written bytes of the segments in use.
@@ -446,29 +250,23 @@ impl<D: Disk> Wal<D> {
     }
 
     /// The lowest purge index that keeps at most `bytes` bytes of entries, at the granularity of
-    /// batches. Takes time proportional to the number of kept batches.
+    /// batches or of 64 KiB, whichever is less.
     #[must_use]
     pub fn index_keeping(&self, bytes: u64) -> Index {
-        let mut kept = 0;
-        for batch in self.state.batches.iter().rev() {
-            kept += batch.entries_bytes;
-            if kept > bytes {
-                return batch.last;
-            }
-        }
-        self.state.base.index
+        self.groups.root.entries.locations.index_keeping(bytes).unwrap_or(self.base().index)
     }
 
     /// The log ID of the entry at `index`, or of the base; `None` outside the log.
     #[must_use]
     pub fn log_id_at(&self, index: Index) -> Option<LogId> {
-        self.state.term_at(index).map(|term| LogId { index, term })
+        self.groups.root.entries.term_at(index).map(|term| LogId { index, term })
     }
 
-    /// Whether the member must recover before it votes or counts: see [`Recovered::recovering`].
+    /// Whether the member must recover before it votes or counts: see
+    /// [`Recovered::recovering`](crate::Recovered::recovering).
     #[must_use]
     pub fn is_recovering(&self) -> bool {
-        self.state.recovering
+        self.groups.root.member.recovering
     }
 
     /// The member and cluster to which the log belongs.
@@ -498,80 +296,96 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Asserts that a batch continues the log (invariants 2 and 3).
-    fn check(&self, batch: &Batch<'_>) {
-        assert!(self.state.base.index <= batch.after, "log invariant 2: after the base");
-        assert!(batch.after <= self.state.last, "log invariant 2: no gap");
-        self.check_hard_state(batch.hard_state);
-        let mut before = self.state.log_id_at(batch.after);
-        for entry in batch.entries {
-            let log_id = entry.log_id();
-            assert!(log_id.index == before.index.next(), "log invariant 2: contiguous");
-            assert!(before.term <= log_id.term, "log invariant 2: terms never fall");
-            let group = u64_at(entry.bytes(), 16);
-            assert!(group == self.identity.group, "an entry of the log's own group");
-            before = log_id;
+    /// Fails if the log is poisoned, and asserts that it can take another batch (invariant 1).
+    fn ready(&self) -> Result<(), WalError> {
+        self.usable()?;
+        assert!(self.pending == Pending::Nothing, "log invariant 1");
+        Ok(())
+    }
+
+    /// The section for a member's write, which follows a reset to a snapshot if `reset` is set.
+    /// Asserts that the write continues the member's log (invariants 2 and 3).
+    fn part<'a>(
+        &self,
+        group: u64,
+        reset: Option<&(LogId, Configuration)>,
+        batch: &Batch<'a>,
+    ) -> Result<Part<'a>, WalError> {
+        let log = self.groups.log(group);
+        assert!(log.entries.base.index <= batch.after, "log invariant 2: after the base");
+        let mut section = match reset {
+            Some((log_id, configuration)) => {
+                assert!(log_id.term <= batch.hard_state.term, "log invariant 2: the term in force");
+                log.member.section(SectionKind::Reset, *log_id, configuration)
+            }
+            None if batch.after < log.entries.last => {
+                log.section(SectionKind::Truncate, batch.after)
+            }
+            None => log.member.append(log.entries.last_log_id()),
+        };
+        assert!(batch.after == section.after.index, "log invariant 2: no gap");
+        check_hard_state(section.hard_state, batch.hard_state);
+        check_entries(group, section.after, batch);
+        section.hard_state = batch.hard_state;
+        if let Some(metadata) = &batch.metadata {
+            if metadata.len() > METADATA_BYTES_MAX {
+                return Err(WalError::MetadataTooLarge { bytes: metadata.len() });
+            }
+            section.metadata = Some(metadata.clone());
         }
-        let entry_term = batch.entries.last().map_or(batch.hard_state.term, |_| before.term);
-        assert!(entry_term <= batch.hard_state.term, "log invariant 2: the term in force");
+        Ok(Part { section, entries: batch.entries })
     }
 
-    fn check_hard_state(&self, next: HardState) {
-        let HardState { term, vote } = self.state.hard_state;
-        let same_term = term == next.term && (vote.is_none() || vote == next.vote);
-        assert!(term < next.term || same_term, "log invariant 3");
-    }
-
-    fn check_metadata(&self, metadata: Option<&Bytes>) -> Result<(), WalError> {
-        match metadata.map_or(0, Bytes::len) {
-            bytes if bytes > METADATA_BYTES_MAX => Err(WalError::MetadataTooLarge { bytes }),
-            _ => Ok(()),
-        }
-    }
-
-    /// The header for `batch` at the end of the active segment.
-    fn batch_header(&self, batch: &Batch<'_>) -> BatchHeader {
-        let lsn = Lsn { segment: self.active().number, offset: self.active().end };
-        BatchHeader {
-            salt: self.salt,
-            lsn,
-            sequence: self.sequence,
-            previous_crc: self.crc,
-            crc: 0,
-            durable: lsn,
-            hard_state: batch.hard_state,
-            after: self.state.log_id_at(batch.after),
-            metadata: batch.metadata.clone(),
-            entries: batch.entries.iter().map(Summary::of).collect(),
-        }
-    }
-
-    /// Updates the in-memory state after a batch was written.
-    fn wrote(&mut self, header: &BatchHeader, entries: &[Entry], pending: Pending) {
-        self.state.append(header, header.lsn.offset, configurations_of(entries));
-        let end = header.lsn.offset + header.batch_bytes();
-        self.segments.last_mut().expect("a segment is active").end = end;
-        self.sequence = header.sequence + 1;
-        self.crc = header.crc;
+    /// Updates the in-memory state after a batch was written at the next position.
+    fn wrote(&mut self, header: &Encoder, crc: u32, parts: &[Part<'_>], pending: Pending) {
+        let (sizes, lsn) = (header.sizes(), self.next.lsn);
+        self.groups.apply(parts, lsn.plus(sizes.header));
+        self.next.lsn = lsn.plus(sizes.batch());
+        self.next.sequence += 1;
+        self.next.previous_crc = crc;
+        self.segments.last_mut().expect("a segment is active").end = self.next.lsn.offset;
         self.pending = pending;
         self.batches_until_retry = self.batches_until_retry.saturating_sub(1);
+        self.note_batch(sizes.entries);
+        if self.groups.is_shared() {
+            self.reclaiming.wrote(&self.groups, parts, lsn.segment, sizes.batch());
+        }
     }
 }
 
-fn to_open_error(error: WalError) -> OpenError {
-    match error {
-        WalError::Io(error) => OpenError::Io(error),
-        other => OpenError::Io(io::Error::other(other.to_string())),
-    }
+fn check_hard_state(HardState { term, vote }: HardState, next: HardState) {
+    let same_term = term == next.term && (vote.is_none() || vote == next.vote);
+    assert!(term < next.term || same_term, "log invariant 3");
 }
 
-fn configurations_of(entries: &[Entry]) -> Vec<(Index, Configuration)> {
-    let is_configuration = |entry: &&Entry| entry.bytes()[12] == EntryType::Configuration as u8;
-    let configuration = |entry: &Entry| {
-        let configuration = decode_configuration(entry.payload());
-        (entry.log_id().index, configuration.expect("an entry is checked before it is written"))
-    };
-    entries.iter().filter(is_configuration).map(configuration).collect()
+fn check_entries(group: u64, after: LogId, batch: &Batch<'_>) {
+    let mut before = after;
+    for entry in batch.entries {
+        let log_id = entry.log_id();
+        assert!(log_id.index == before.index.next(), "log invariant 2: contiguous");
+        assert!(before.term <= log_id.term, "log invariant 2: terms never fall");
+        assert!(u64_at(entry.bytes(), 16) == group, "an entry of the section's own group");
+        before = log_id;
+    }
+    let entry_term = batch.entries.last().map_or(batch.hard_state.term, |_| before.term);
+    assert!(entry_term <= batch.hard_state.term, "log invariant 2: the term in force");
+}
+
+/// The header of a batch with these sections.
+fn encode(groups: &Groups, parts: &[Part<'_>]) -> Result<Encoder, WalError> {
+    let mut header = Encoder::of(parts);
+    let root = &groups.root.member;
+    if let [Part { section, .. }] = parts
+        && section.group == root.group
+        && section.metadata.is_none()
+    {
+        header.restate(&root.metadata);
+    }
+    let bytes = header.sizes().batch();
+    if bytes > BATCH_BYTES_MAX || header.entries > BATCH_ENTRIES_MAX {
+        return Err(WalError::BatchTooLarge { bytes, entries: header.entries });
+    }
+    Ok(header)
 }
 
 /// Writes `opening` and then the batch at `offset`. The entries are written from their own buffers.
@@ -579,26 +393,28 @@ fn write_batch<F: File>(
     file: &F,
     offset: u64,
     opening: &[u8],
-    header: &mut BatchHeader,
-    entries: &[Entry],
+    header: &Encoder,
+    parts: &[Part<'_>],
     zeros: &[u8],
 ) -> io::Result<()> {
-    let list = header.encode();
+    let sizes = header.sizes();
     let padding = |bytes: u64| {
         let rest = usize::try_from(sectors(bytes) - bytes).expect("less than a sector");
         &PADDING[..rest]
     };
-    let mut slices: Vec<&[u8]> = Vec::with_capacity(entries.len() + 6);
+    let mut slices: Vec<&[u8]> = Vec::with_capacity(header.entries + 6);
     if !opening.is_empty() {
         slices.push(opening);
     }
-    slices.push(&list);
-    slices.extend(entries.iter().map(|entry| &entry.bytes()[..]));
-    slices.push(padding(header.header_bytes() + header.entries_bytes()));
-    slices.push(&list);
-    slices.push(padding(header.header_bytes()));
+    slices.push(header.bytes());
+    for part in parts {
+        slices.extend(part.entries.iter().map(|entry| &entry.bytes()[..]));
+    }
+    slices.push(padding(sizes.header + sizes.entries));
+    slices.push(header.bytes());
+    slices.push(padding(sizes.header));
     slices.push(zeros);
     file.write_at(offset, &slices)?;
-    crate::written::count_batch(slices.iter().map(|slice| slice.len() as u64).sum());
+    crate::written::count_batch(sizes.batch() + (opening.len() + zeros.len()) as u64);
     Ok(())
 }

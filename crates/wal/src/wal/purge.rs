@@ -1,16 +1,48 @@
-//! Purges the start of the log, by whole segments.
+//! Purges the start of the root group's log, or resets it to start after a snapshot (§7).
 
-use jangada_raft::{Configuration, HardState, Index, LogId};
+use bytes::Bytes;
+use jangada_raft::{Configuration, HardState, LogId};
 
-use super::{LogReset, Pending, Wal};
+use super::{Batch, Change, Wal};
 use crate::disk::Disk;
 use crate::error::WalError;
 use crate::layout::segment_name;
-use crate::recover::SegmentLocation;
+
+/// The new start of a log that is reset to a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogReset {
+    /// The last entry that the snapshot covers. The state machine holds it durably.
+    pub log_id: LogId,
+    /// The configuration in force there.
+    pub configuration: Configuration,
+    /// The current term and vote. The term is not below that of `log_id`.
+    pub hard_state: HardState,
+    /// The member's metadata, if it changes.
+    pub metadata: Option<Bytes>,
+}
 
 impl<D: Disk> Wal<D> {
+    /// Drops every entry. The log continues after the snapshot's last entry, durably on return.
+    /// Install the snapshot durably before: the next opening expects the state machine to have
+    /// applied at least that entry.
+    ///
+    /// # Errors
+    /// [`WalError::Full`] if there is no space for a segment, and [`WalError::MetadataTooLarge`]:
+    /// the log is then unchanged. [`WalError::Io`] if the disk fails.
+    ///
+    /// # Panics
+    /// If the previous batch is not durable yet (log invariant 1), the log ID is before the log or
+    /// has a later term than `hard_state` (2), or term or vote go back (3).
+    pub fn reset_to_snapshot(&mut self, reset: &LogReset) -> Result<(), WalError> {
+        let LogReset { log_id, configuration, hard_state, metadata } = reset.clone();
+        let batch = Batch { hard_state, metadata, after: log_id.index, entries: &[] };
+        let reset = Some(&(log_id, configuration));
+        self.append_changes(&[Change::Append { group: self.identity.group, reset, batch }])
+    }
+
     /// Releases entries up to and including `up_to`, by whole segments. Returns the new base, which
-    /// is the entry before the log's first.
+    /// is the entry before the log's first. In a log with several groups, only [`Wal::reclaim`]
+    /// releases segments.
     ///
     /// The log may lack `up_to`, because a snapshot that reaches further was restored (§7). Then
     /// all entries are dropped, and the log is reset to start after it with `configuration` in
@@ -24,13 +56,13 @@ impl<D: Disk> Wal<D> {
         up_to: LogId,
         configuration: &Configuration,
     ) -> Result<LogId, WalError> {
-        self.usable()?;
-        assert!(self.pending == Pending::Nothing, "log invariant 1");
-        if up_to.index <= self.state.base.index {
-            return Ok(self.state.base);
+        self.ready()?;
+        if up_to.index <= self.base().index {
+            return Ok(self.base());
         }
-        if self.state.term_at(up_to.index) != Some(up_to.term) {
-            let HardState { term, vote } = self.state.hard_state;
+        let root = &mut self.groups.root;
+        if !root.entries.holds(up_to) {
+            let HardState { term, vote } = root.member.hard_state;
             let raised = HardState { term: up_to.term, vote: None };
             let hard_state = if term < up_to.term { raised } else { HardState { term, vote } };
             let configuration = configuration.clone();
@@ -40,40 +72,49 @@ impl<D: Disk> Wal<D> {
                 hard_state,
                 metadata: None,
             })?;
-            return Ok(self.state.base);
+            return Ok(self.base());
         }
-        let Some((keep, base)) = self.purge_point(up_to.index) else {
-            return Ok(self.state.base);
-        };
-        if self.state.base.index < base.index {
-            self.state.advance_base(base);
-        }
-        self.release_first(keep)?;
-        Ok(self.state.base)
+        root.purgeable = up_to.index;
+        self.reclaiming.update(&self.groups, self.identity.group);
+        self.release_unneeded()?;
+        Ok(self.base())
     }
 
-    /// Releases the `count` oldest segments, durably.
-    pub(super) fn release_first(&mut self, count: usize) -> Result<(), WalError> {
-        let released: Vec<SegmentLocation> = self.segments.drain(..count).collect();
-        if released.is_empty() {
+    /// Releases the segments before the first that the root group needs, if it is the only group.
+    pub(super) fn release_unneeded(&mut self) -> Result<(), WalError> {
+        if self.groups.is_shared() {
             return Ok(());
         }
-        for segment in released {
-            if let Err(error) = self.release(segment_name(segment.number)) {
+        let root = &self.groups.root;
+        let needed = root.entries.locations.after(root.purgeable).map(|it| it.segment).min();
+        let kept = needed.unwrap_or(self.active().number);
+        self.release_before(kept).map(drop)
+    }
+
+    /// Durably releases the segments before the one with this number, and purges their entries.
+    /// Returns the groups whose logs now begin later, with their new bases.
+    pub(super) fn release_before(&mut self, kept: u64) -> Result<Vec<(u64, LogId)>, WalError> {
+        let mut purged = Vec::new();
+        let count = self.segments.partition_point(|segment| segment.number < kept);
+        if count == 0 {
+            return Ok(purged);
+        }
+        for log in self.groups.logs_mut() {
+            if let Some(last) = log.entries.locations.last_up_to(kept - 1) {
+                assert!(last <= log.purgeable, "log invariant 5");
+                log.entries.advance_base(last);
+                purged.push((log.member.group, log.entries.base));
+            }
+        }
+        let released: Vec<u64> = self.segments.drain(..count).map(|it| it.number).collect();
+        for number in released {
+            if let Err(error) = self.release(segment_name(number)) {
                 return Err(self.poison(error));
             }
         }
         // Their files can be reused, so new segments may be possible on a full disk.
         self.retry_space();
-        self.disk.sync_directory().map_err(|error| self.poison(error))
-    }
-
-    /// The first segment to keep, and the log's new base, if anything can be purged.
-    ///
-    /// It is the newest segment that starts at or before `up_to`. Where entries were dropped, a
-    /// segment may start before its predecessor. But no segment after this one starts before it.
-    fn purge_point(&self, up_to: Index) -> Option<(usize, LogId)> {
-        let keep = self.segments.iter().rposition(|segment| segment.start.index <= up_to)?;
-        (keep > 0).then(|| (keep, self.segments[keep].start))
+        self.disk.sync_directory().map_err(|error| self.poison(error))?;
+        Ok(purged)
     }
 }

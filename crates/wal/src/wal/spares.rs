@@ -15,7 +15,7 @@ use crate::preallocate::{
 
 /// An attempt to make a spare writes up to a segment of zeros, and the log has no clock, so it
 /// counts batches between attempts. A write that needs a segment makes its own attempt.
-const RETRY_BATCHES: u32 = 256;
+pub(super) const RETRY_BATCHES: u32 = 256;
 
 /// Segments reserved for essential batches. One holds enough no-ops, compactions and deletions to
 /// free space.
@@ -35,6 +35,10 @@ const PIECE_BYTES_MIN: u64 = 256 << 10;
 /// How many of the newest batches decide whether a spare is only allocated. A few large batches
 /// among small ones do not, and a lasting change of the load does within a few segments.
 const RECENT_BATCHES: usize = 256;
+
+/// The least size of a segment with several groups, as a multiple of its header. The header grows
+/// with the number of groups, and must not fill small segments.
+const SEGMENT_HEADERS_MIN: u64 = 4;
 
 impl<D: Disk> Wal<D> {
     /// Whether the disk has space for the log to grow. A lack of space shows before the active
@@ -100,7 +104,7 @@ impl<D: Disk> Wal<D> {
     /// segments that it has. [`WalError::Io`] if the disk failed: the log is poisoned.
     pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
         self.preparing = false;
-        let bytes_min = sectors(self.options.segment_bytes_min);
+        let bytes_min = self.segment_bytes_min();
         match prepared.result {
             Ok(spare) => {
                 self.spares.extend(spare);
@@ -123,7 +127,7 @@ impl<D: Disk> Wal<D> {
 
     /// Describes the next spare. If none is ready, it is filled in the largest pieces.
     pub(super) fn next_spare_request(&mut self) -> SpareRequest {
-        let batch_bytes = self.state.batches.iter().next_back().map_or(0, |it| it.entries_bytes);
+        let batch_bytes = self.last_batch_bytes();
         let piece_bytes = (PIECE_BATCHES * batch_bytes).next_power_of_two();
         let least = if self.spares.is_empty() { PIECE_BYTES_MAX } else { PIECE_BYTES_MIN };
         let piece_bytes = piece_bytes.clamp(least, PIECE_BYTES_MAX);
@@ -132,16 +136,48 @@ impl<D: Disk> Wal<D> {
             None => (self.new_spare_name(), SegmentSource::New),
         };
         let zeroing = self.next_zeroing();
-        SpareRequest { name, bytes: self.segment_bytes, origin, zeroing, piece_bytes }
+        let bytes = if self.groups.is_shared() {
+            self.segment_bytes.max(self.segment_bytes_min())
+        } else {
+            self.segment_bytes
+        };
+        SpareRequest { name, bytes, origin, zeroing, piece_bytes }
+    }
+
+    /// The size of the smallest segment that is worth making.
+    fn segment_bytes_min(&self) -> u64 {
+        let headers = if self.groups.is_shared() { SEGMENT_HEADERS_MIN } else { 0 };
+        sectors(self.options.segment_bytes_min).max(headers * self.opening_bytes)
+    }
+
+    /// Notes the bytes of a batch's entries, from which the preparation of spares follows.
+    pub(super) fn note_batch(&mut self, entries_bytes: u64) {
+        if entries_bytes == 0 {
+            return;
+        }
+        if self.recent_bytes.len() == RECENT_BATCHES {
+            self.recent_bytes.pop_front();
+        }
+        self.recent_bytes.push_back(entries_bytes);
+    }
+
+    /// The bytes of entries in the last batch that had any.
+    pub(super) fn last_batch_bytes(&self) -> u64 {
+        self.recent_bytes.back().copied().unwrap_or(0)
+    }
+
+    /// The bytes of batches that fit without a new file: into the active segment and the spares.
+    pub(super) fn room(&self) -> u64 {
+        let spares = self.spares.iter().map(|it| it.bytes.saturating_sub(self.opening_bytes));
+        self.capacity - self.next.lsn.offset + spares.sum::<u64>()
     }
 
     /// Written zeros cost something for each byte, and allocation costs something for each sync. So
     /// allocation is the cheaper way if batches are large. A log that is out of space writes zeros,
     /// because only that is certain to leave a recycled file its blocks.
     fn next_zeroing(&self) -> Zeroing {
-        let recent = self.state.batches.iter().rev().take(RECENT_BATCHES);
-        let count = recent.len().max(1) as u64;
-        let mean_bytes = recent.map(|batch| batch.entries_bytes).sum::<u64>() / count;
+        let count = self.recent_bytes.len().max(1) as u64;
+        let mean_bytes = self.recent_bytes.iter().sum::<u64>() / count;
         if mean_bytes >= self.options.allocate_from_batch_bytes && !self.out_of_space {
             Zeroing::Allocate
         } else {
@@ -186,7 +222,7 @@ impl<D: Disk> Wal<D> {
                 Err(error) => Err(self.failed_write(error)),
             };
         }
-        let bytes = needed.max(sectors(self.options.segment_bytes_min));
+        let bytes = needed.max(self.segment_bytes_min());
         let name = self.new_spare_name();
         match prepare_inline(&self.disk, name, &mut self.recycled, bytes) {
             Ok(made) => Ok(made),

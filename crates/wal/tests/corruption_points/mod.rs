@@ -284,15 +284,15 @@ pub(crate) fn lost_votes(tried: &mut u64) {
         wal.append(&Batch { hard_state, metadata: None, after, entries: &entries }).expect("works");
     }
     drop(wal);
-    let mut batches = Vec::new();
-    inspect(&disk, &mut |finding| {
-        if let Finding::Batch(batch) = finding {
-            batches.push(batch);
-        }
+    let (mut batches, mut sections) = (Vec::new(), Vec::new());
+    inspect(&disk, &mut |finding| match finding {
+        Finding::Batch(batch) => batches.push(batch),
+        Finding::Section(section) => sections.push(section),
+        _ => {}
     })
     .expect("a sound log can be looked at");
     for (at, truncated) in
-        batches.iter().enumerate().filter(|(_, truncated)| truncated.after.index.0 >= 2)
+        batches.iter().enumerate().filter(|(at, _)| sections[*at].after.index.0 >= 2)
     {
         *tried += 1;
         let mut corrupted = disk.state();
@@ -304,7 +304,7 @@ pub(crate) fn lost_votes(tried: &mut u64) {
             .expect("the others have the rest");
         assert!(recovered.recovering, "cut in batch {at}");
         let HardState { term, vote } = recovered.hard_state;
-        let before = batches[at - 1].hard_state.term;
+        let before = sections[at - 1].hard_state.term;
         assert!(before <= term, "cut in batch {at}: {term}");
         assert_eq!(vote, Some(NodeId(identity().member)), "no other member gets the vote");
     }

@@ -1,5 +1,7 @@
 //! The crash points of short histories, and the model of the log.
 
+pub(crate) mod groups;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -423,9 +425,11 @@ fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
     let Some(victim) = before.victim() else { return after };
     after.is_corrupted = true;
     let mut batches = Vec::new();
+    let mut sections = Vec::new();
     let mut frame = None;
     inspect(disk, &mut |finding| match finding {
         Finding::Batch(batch) => batches.push(batch),
+        Finding::Section(section) => sections.push(section),
         Finding::Entry(entry) if entry.log_id.index.0 == victim => {
             frame = Some((entry.lsn.offset as usize, batches.len() - 1));
         }
@@ -438,16 +442,16 @@ fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
         disk.corruption(&name, entry + 70);
         return after;
     }
-    let (batch, later) = (&batches[batch], &batches[batch + 1..]);
+    // With one group, each batch has one section.
+    let (batch, section, later) = (&batches[batch], &sections[batch], &sections[batch + 1..]);
     let is_restated = later.iter().any(|later| later.metadata_bytes.is_some());
-    if later.is_empty() || batch.metadata_bytes.is_some() && !is_restated {
+    if later.is_empty() || section.metadata_bytes.is_some() && !is_restated {
         return after;
     }
-    let header = (128 + 24 * batch.entries).next_multiple_of(SECTOR);
-    for at in [batch.lsn.offset, batch.lsn.offset + batch.bytes - header as u64] {
+    for at in [batch.lsn.offset, batch.lsn.offset + batch.bytes - SECTOR as u64] {
         disk.corruption(&name, at as usize + 20);
     }
-    after.write(batch.after.index.0, &[]);
+    after.write(section.after.index.0, &[]);
     after.recovering = true;
     after.hard_state.vote.get_or_insert(NodeId(identity().member));
     after

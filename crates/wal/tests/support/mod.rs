@@ -69,3 +69,12 @@ pub(crate) fn configuration_entry(index: u64, term: u64, configuration: &Configu
     EntryBuilder::new(buffer, EntryType::Configuration, 1, GROUP, ProposalId::default())
         .stamp(log_id(index, term), 1000 + index)
 }
+
+/// The same entry in another group.
+pub(crate) fn in_group(group: u64, entry: &Entry) -> Entry {
+    let header = entry.header();
+    let mut buffer = EntryBuilder::buffer(entry.payload().len());
+    buffer.extend_from_slice(entry.payload());
+    EntryBuilder::new(buffer, header.kind, header.version, group, header.proposal_id)
+        .stamp(header.log_id, header.time_ms)
+}

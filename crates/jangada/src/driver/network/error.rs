@@ -69,6 +69,38 @@ pub enum NodeError {
         /// The log's directory.
         directory: PathBuf,
     },
+    /// The log holds members of further groups, which a start without groups would not run.
+    #[error(
+        "the log in {} holds the members of {members} groups besides the root group; start this \
+         host with `Node::start_with_groups`, which runs them",
+        directory.display()
+    )]
+    HasGroups {
+        /// The log's directory.
+        directory: PathBuf,
+        /// How many members there are.
+        members: usize,
+    },
+    /// The directory of the groups cannot be opened.
+    #[error("the directory of the groups, {}, cannot be opened: {error}", directory.display())]
+    Groups {
+        /// The groups' directory.
+        directory: PathBuf,
+        /// Why.
+        #[source]
+        error: OpenError,
+    },
+    /// The directory of the groups holds states that belong to another log. It was not changed.
+    #[error(
+        "the groups in {} belong to another log than this host's; check both directories, and put \
+         their own log back, or move the groups' directory away and keep it until other hosts \
+         serve these groups",
+        directory.display()
+    )]
+    ForeignGroups {
+        /// The groups' directory.
+        directory: PathBuf,
+    },
     /// The state machine cannot be opened.
     #[error("the state machine cannot be opened: {0}")]
     Storage(#[source] Box<dyn std::error::Error + Send + Sync>),

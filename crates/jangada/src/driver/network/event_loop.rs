@@ -1,126 +1,136 @@
-//! The event thread, which runs the member's loop and the transport. The log, snapshots and by
-//! default the state machine have threads of their own, so that the loop never waits for a disk.
+//! The first event thread, which runs the host's loop and the transport. The log, snapshots and by
+//! default the state machines have other threads, so that the loop never waits for a disk.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
-use std::task::Poll;
+use std::task::{Poll, Waker};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use jangada_net::handshake::Advertised;
-use jangada_net::{
-    ConnectionClass, ForwardRefusal, PeerMessage, Proposal, SendError, TransportEvent,
-};
+use jangada_net::{ConnectionClass, PeerMessage, Route, SendError, TransportEvent};
 use jangada_raft::{Index, NodeId, SoftState};
 
 use super::abort::abort_stalled;
 use super::error::NodeError;
-use super::log_thread::{self, Job};
+use super::event_threads::{self, Offline};
+use super::log_thread;
 use super::metrics::NodeMetrics;
-use super::open::Opened;
+use super::open::{Opened, OpenedHost};
 use super::snapshot_thread::{self, SnapshotJob};
 use super::transport::Transport;
-use crate::driver::Io;
 use crate::driver::clock::Clock;
-use crate::driver::serving::ServingDriver;
-use crate::handle::{Inbox, Shared};
+use crate::driver::host::{Host, HostEvent, HostIo, Readiness};
+use crate::driver::job::Job;
+use crate::driver::pool::Pool;
 use crate::host::addresses::{Move, Moves, correct_list};
 use crate::host::peers::Directory;
+use crate::log::requests::LogRequest;
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
 use crate::member::metadata::Quarantine;
 use crate::member::{
-    Event, LogBatch, LogPurge, LogRead, Member, PeerRejection, Peers, RecoveryReport,
-    RepairCommand, SnapshotWork, Status, StopReason,
+    Event, GroupId, PeerRejection, Peers, RecoveryReport, SnapshotWork, Status, StopReason,
 };
 
 impl<M: StateMachine> Opened<M> {
-    /// Runs the member until [`Handle::stop`](crate::raw::Handle::stop), or until it stops by itself.
-    /// Needs a `LocalSet` on a current-thread tokio runtime with I/O and time enabled.
+    /// Runs the member until [`Handle::stop`](crate::raw::Handle::stop), or until it stops by
+    /// itself. Needs a `LocalSet` on a current-thread tokio runtime with I/O and time enabled.
     ///
     /// # Errors
     /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member
     /// stops by itself.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Opened { mut driver, handle, clock, log, disk, record, metrics, .. } = self;
-        let stall_abort_us = driver.member().options().stall_abort_us;
+        let Opened { handle, host } = self;
+        let moves = Rc::new(Moves::new(host.transport.member));
         let shared = handle.shared().clone();
-        let worker_thread = driver.start_worker().map_err(NodeError::System)?;
-        let snapshot_disk = disk.clone();
-        let (jobs, log_thread) =
-            log_thread::start(log, disk, shared.clone(), self.sync_observer, metrics.clone())?;
-        let (snapshots, snapshot_thread) =
-            snapshot_thread::start(snapshot_disk, record.clone(), shared.clone())
-                .map_err(NodeError::System)?;
-        let events: Rc<RefCell<Vec<Event>>> = Rc::default();
-        let own = driver.member().id();
-        let moves = Rc::new(Moves::new(own));
-        let sink = {
-            let (shared, moves) = (shared.clone(), moves.clone());
-            Rc::new(move |event| transport_event(&shared, &moves, event))
+        let root = RootHandle {
+            moves: moves.clone(),
+            has_removed: Box::new(move |peer| shared.has_removed(peer)),
+            corrector: Box::pin(async move { correct_list(handle, &moves).await }),
         };
-        let (options, met) = (driver.member().options(), &self.peer_incarnations);
+        host.run(root).await
+    }
+}
+
+/// What the loop does with a handle to the root member, whose type it does not know.
+struct RootHandle {
+    moves: Rc<Moves>,
+    has_removed: Box<dyn Fn(NodeId) -> bool>,
+    /// Corrects the member list for the `moves`.
+    corrector: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+impl OpenedHost {
+    async fn run(self, root: RootHandle) -> Result<(), NodeError> {
+        let OpenedHost { first, mailbox, clock, disk, record, options, pool, metrics, .. } = self;
+        let RootHandle { moves, has_removed, corrector } = root;
+        if self.needs_workers {
+            pool.start().map_err(NodeError::System)?;
+        }
+        let (log, log_thread) = log_thread::start(
+            self.log,
+            disk.clone(),
+            GroupId(self.transport.group),
+            mailbox.clone(),
+            self.sync_observer,
+            metrics.clone(),
+        )?;
+        let (snapshots, snapshot_thread) =
+            snapshot_thread::start(disk, record.clone(), mailbox.clone())
+                .map_err(NodeError::System)?;
+        let sink = {
+            let moves = moves.clone();
+            Rc::new(move |event| {
+                transport_event(event, &moves, &has_removed, |event| mailbox.push(event));
+            })
+        };
         let spent_seeds = record.state().spent_seeds;
         let fresh_seeds = Some(self.transport.seeds.clone()).filter(|seeds| *seeds != spent_seeds);
-        let boots = driver.member().peer_boots();
-        let transport = Transport::start(self.transport, self.carrier, options, met, boots, sink)
+        let (met, boots) = (&self.peer_incarnations, &self.peer_boots);
+        let transport = Transport::start(self.transport, self.carrier, &options, met, boots, sink)
             .map_err(NodeError::System)?;
         transport.set_spent_seeds(spent_seeds);
-        let corrector = {
-            let (handle, moves) = (handle.clone(), moves.clone());
-            tokio::task::spawn_local(async move { correct_list(handle, &moves).await })
-        };
+        let offline = Offline { log, workers: pool.workers() };
+        let others =
+            self.others.into_iter().map(|it| event_threads::start(it, clock, offline.clone()));
+        let others = others.collect::<Result<Vec<_>, _>>().map_err(NodeError::System)?;
+        let corrector = tokio::task::spawn_local(corrector);
         let mut io = Network {
             transport,
-            jobs: jobs.clone(),
+            offline: offline.clone(),
             snapshots,
-            events,
             directory: self.directory,
             moves,
             fresh_seeds,
             metrics: metrics.clone(),
         };
-        io.peers(driver.member().peers());
-        let patience = Duration::from_micros(stall_abort_us);
+        io.peers(first.root_peers().expect(ROOT_RUNS));
+        let (patience, has_groups) =
+            (Duration::from_micros(options.stall_abort_us), self.has_groups);
         // The other threads must release the directory even after a panic, so it resumes later.
         let served = catch_panic(async {
-            // Moved here, so that a panic drops the state machine while it unwinds.
-            let mut driver = driver;
-            let stop_reason = run_loop(&mut driver, &clock, io, &metrics).await;
+            // Moved here, so that a panic drops the state machines while it unwinds.
+            let (mut host, mut offline) = (first, offline);
+            let stop_reason = run_loop(&mut host, &clock, io, has_groups).await;
             corrector.abort();
-            if let Some(member) = driver.close() {
-                let flushed = flush_log(member, &shared, &jobs, &metrics);
-                tokio::time::timeout(patience, flushed)
-                    .await
-                    .unwrap_or_else(|_| abort_stalled(patience));
-            }
+            host.close(&mut offline);
+            tokio::time::timeout(patience, flush_log(host, &clock, offline, &metrics))
+                .await
+                .unwrap_or_else(|_| abort_stalled(patience));
             stop_reason
         })
         .await;
-        drop(jobs);
-        // Their last jobs may take long, and other tasks share this thread.
-        let saved = tokio::task::spawn_blocking(|| snapshot_thread.join()).await;
-        let logged = tokio::task::spawn_blocking(|| log_thread.join());
-        let Ok(logged) = tokio::time::timeout(patience, logged).await else {
-            abort_stalled(patience)
-        };
-        // The state machine's files must be closed before the caller opens them again.
-        if let Some(thread) = worker_thread
-            && let Ok(Err(panic)) = tokio::task::spawn_blocking(|| thread.join()).await
-        {
-            std::panic::resume_unwind(panic);
-        }
-        let stop_reason = served.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        if !matches!((saved, logged), (Ok(Ok(())), Ok(Ok(())))) {
-            let panicked = "the thread for the log or for snapshots has panicked";
-            return Err(NodeError::System(std::io::Error::other(panicked)));
-        }
+        let threads = Threads { events: others, snapshot: snapshot_thread, log: log_thread, pool };
+        let joined = threads.join(patience).await;
+        let stop_reason = served.unwrap_or_else(|panic| resume_unwind(panic));
+        joined?;
         if let (Some(StopReason::ClonedDirectory { witness, .. }), Some(boots)) =
             (stop_reason, self.boots)
         {
@@ -128,6 +138,47 @@ impl<M: StateMachine> Opened<M> {
             let _ = boots.mark_copy(&record, witness);
         }
         stop_reason.map_or(Ok(()), |stop_reason| Err(NodeError::Ended(stop_reason)))
+    }
+}
+
+const ROOT_RUNS: &str = "the first event thread has the root member until it closes";
+
+/// The threads that must end before the host reports that it has stopped.
+struct Threads {
+    events: Vec<JoinHandle<()>>,
+    snapshot: JoinHandle<()>,
+    log: JoinHandle<()>,
+    pool: Pool,
+}
+
+impl Threads {
+    /// Waits for all of them, and then resumes a panic of an event thread or of the root group's
+    /// state machine. Their last jobs may take long, so the waiting does not block this thread,
+    /// which other tasks share.
+    async fn join(self, patience: Duration) -> Result<(), NodeError> {
+        let Threads { events, snapshot, log, pool } = self;
+        // The event threads go first, because they give work to the log and to the workers.
+        let first = tokio::task::spawn_blocking(|| {
+            let stepped = events.into_iter().map(JoinHandle::join).fold(Ok(()), Result::and);
+            (stepped, snapshot.join())
+        });
+        let first = first.await;
+        let logged = tokio::task::spawn_blocking(|| log.join());
+        let Ok(logged) = tokio::time::timeout(patience, logged).await else {
+            abort_stalled(patience)
+        };
+        // The state machines' files must be closed before the caller opens them again.
+        if let Ok(Err(panic)) = tokio::task::spawn_blocking(|| pool.join()).await {
+            resume_unwind(panic);
+        }
+        match (first, logged) {
+            (Ok((Err(panic), _)), _) => resume_unwind(panic),
+            (Ok((Ok(()), Ok(()))), Ok(Ok(()))) => Ok(()),
+            _ => {
+                let panicked = "the thread for the log or for snapshots has panicked";
+                Err(NodeError::System(std::io::Error::other(panicked)))
+            }
+        }
     }
 }
 
@@ -141,55 +192,56 @@ async fn catch_panic<T>(future: impl Future<Output = T>) -> std::thread::Result<
     .await
 }
 
-/// Steps the member whenever it has events or a deadline passes. Returns why the member stopped by
-/// itself, if it did. Other tasks run between iterations, so batches form under load.
-async fn run_loop<M: StateMachine>(
-    driver: &mut ServingDriver<M>,
+/// Steps the host whenever it has events or a deadline passes. Returns why the root member stopped
+/// by itself, if it did. Other tasks run between iterations, so batches form under load.
+async fn run_loop(
+    host: &mut Host,
     clock: &Clock,
     mut io: Network,
-    metrics: &NodeMetrics,
+    has_groups: bool,
 ) -> Option<StopReason> {
-    let mut armed = clock.instant(driver.member().next_step_us());
+    let mut armed = clock.instant(host.next_step_us());
     let mut alarm = pin!(tokio::time::sleep_until(armed.into()));
     let mut metrics_due_us = clock.monotonic_us() + METRICS_INTERVAL_US;
+    io.transport.set_accepted_term_max(host.root_raft().expect(ROOT_RUNS).accepted_term_max());
     loop {
-        io.transport.set_accepted_term_max(driver.member().raft().accepted_term_max());
-        // Most iterations postpone the deadline, so the alarm is only moved earlier.
-        let deadline = clock.instant(driver.member().next_step_us());
-        if armed > deadline {
-            armed = deadline;
-            alarm.as_mut().reset(armed.into());
-        }
-        let inbox = poll_fn(|context| match driver.collect(context.waker()) {
-            Inbox::Empty if driver.has_events() => Poll::Ready(Inbox::Filled),
-            Inbox::Empty => alarm.as_mut().poll(context).map(|()| Inbox::Empty),
+        let readiness = poll_fn(|context| match host.poll(context.waker()) {
+            Readiness::Idle => {
+                // Most iterations postpone the deadline, so the alarm is only moved earlier.
+                let deadline = clock.instant(host.next_step_us());
+                if armed > deadline {
+                    armed = deadline;
+                    alarm.as_mut().reset(armed.into());
+                }
+                alarm.as_mut().poll(context).map(|()| Readiness::Idle)
+            }
             found => Poll::Ready(found),
         })
         .await;
-        if inbox == Inbox::Stopping {
+        if readiness == Readiness::Stopping {
             return None;
         }
-        if inbox == Inbox::Empty {
-            let deadline = clock.instant(driver.member().next_step_us());
-            armed = deadline;
+        if readiness == Readiness::Idle {
+            armed = clock.instant(host.next_step_us());
             alarm.as_mut().reset(armed.into());
-            if Instant::now() < deadline {
+            if Instant::now() < armed {
                 continue;
             }
         }
         let now = clock.now();
-        if driver.step(now, &mut io) {
+        if host.step(now, &mut io) && !has_groups {
             yield_to_ready_tasks().await;
         }
         io.transport.flush();
         if let Some(keys) = io.transport.changed_keys() {
             io.snapshots.send(SnapshotJob::SaveKeys(keys)).expect(SNAPSHOT_THREAD_LIVES);
         }
-        if let Some(seeds) = io.fresh_seeds.take_if(|_| knows_members(&driver.member().status())) {
+        let is_known = |_: &mut _| host.root_status().is_some_and(|status| knows_members(&status));
+        if let Some(seeds) = io.fresh_seeds.take_if(is_known) {
             io.transport.set_spent_seeds(seeds.clone());
             io.snapshots.send(SnapshotJob::SaveSpentSeeds(seeds)).expect(SNAPSHOT_THREAD_LIVES);
         }
-        if let Some(stop_reason) = driver.ended() {
+        if let Some(stop_reason) = host.stop_reason() {
             tracing::error!("{stop_reason}");
             if let StopReason::ClonedDirectory { .. } = stop_reason {
                 // Only one peer may have recognised the clone, and the others should log it too.
@@ -198,26 +250,26 @@ async fn run_loop<M: StateMachine>(
             }
             return Some(stop_reason);
         }
-        io.events.borrow_mut().drain(..).for_each(|event| driver.push(event));
+        io.transport.set_accepted_term_max(host.root_raft().expect(ROOT_RUNS).accepted_term_max());
         if metrics_due_us <= now.monotonic_us {
             metrics_due_us = now.monotonic_us + METRICS_INTERVAL_US;
-            metrics.set_peers(io.transport.stats());
+            io.metrics.set_peers(io.transport.stats());
+        }
+        if has_groups {
+            // Among many members, some may always have work. The sockets would then never be read,
+            // unless the loop lets the runtime look for new I/O.
+            tokio::task::yield_now().await;
         }
     }
 }
 
-/// Lets the state machine persist everything that it has applied, unless the log's disk is full.
-async fn flush_log<M: StateMachine>(
-    mut member: Member<M>,
-    shared: &Shared<M>,
-    jobs: &mpsc::Sender<Job>,
-    metrics: &NodeMetrics,
-) {
-    while member.needs_flush() && !metrics.log_blocked.load(Ordering::Relaxed) {
+/// Lets the root group's state machine persist everything that it has applied, unless the log's
+/// disk is full.
+async fn flush_log(mut host: Host, clock: &Clock, mut io: Offline, metrics: &NodeMetrics) {
+    while !host.is_closed() && !metrics.log_blocked.load(Ordering::Relaxed) {
         tokio::time::sleep(FLUSH_POLL).await;
-        if let Some(batch) = shared.take_log_written().and_then(|it| member.flush_log(it)) {
-            jobs.send(Job::Write(batch)).expect(LOG_THREAD_LIVES);
-        }
+        host.poll(Waker::noop());
+        host.step(clock.now(), &mut io);
     }
 }
 
@@ -251,38 +303,44 @@ const STOP_LINGER: Duration = Duration::from_millis(500);
 /// How often the transport's counters are copied into the metrics.
 const METRICS_INTERVAL_US: u64 = 1_000_000;
 
-/// Logs an event of the transport, and passes it on to the member.
-fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: TransportEvent) {
+/// Logs an event of the transport, and passes it on to the host.
+fn transport_event(
+    event: TransportEvent,
+    moves: &Moves,
+    has_removed: &dyn Fn(NodeId) -> bool,
+    push: impl Fn(HostEvent),
+) {
+    let to_root = |event| push(HostEvent::Root(event));
     match event {
         TransportEvent::Moved { peer, advertised: Advertised { addresses, replaces } } => {
             moves.insert(peer, Move { addresses, replaces });
         }
-        TransportEvent::Received { from, message } => {
-            shared.push(Event::Received { from, message });
+        TransportEvent::Received { from, route, message } => {
+            push(HostEvent::Received { from, route, message });
         }
-        TransportEvent::Started { peer, boot } => shared.push(Event::PeerStarted { peer, boot }),
+        TransportEvent::Started { peer, boot } => to_root(Event::PeerStarted { peer, boot }),
         TransportEvent::Rejected { by, code } => {
             if let Some(reason) = PeerRejection::of(code) {
-                shared.push(Event::Rejected { by, reason });
+                to_root(Event::Rejected { by, reason });
             }
         }
         TransportEvent::Up { peer, incarnation, level } => {
             tracing::info!(peer = %peer, "peer became active");
-            shared.push(Event::HandshakeCompleted { peer, incarnation, level });
-            shared.push(Event::PeerUp(peer));
+            to_root(Event::HandshakeCompleted { peer, incarnation, level });
+            to_root(Event::PeerUp(peer));
         }
         TransportEvent::Down { peer, reason } => {
             tracing::warn!(peer = %peer, reason = %reason, "peer became inactive");
-            shared.push(Event::PeerDown(peer));
+            to_root(Event::PeerDown(peer));
         }
         TransportEvent::ConnectionLost { peer, class: ConnectionClass::Entries } => {
-            shared.push(Event::ConnectionLost(peer));
+            to_root(Event::ConnectionLost(peer));
         }
         TransportEvent::ConnectionUp { peer, class: ConnectionClass::Entries } => {
-            shared.push(Event::ConnectionUp(peer))
+            to_root(Event::ConnectionUp(peer))
         }
         TransportEvent::ConnectionLost { peer, class: ConnectionClass::Snapshots } => {
-            shared.push(Event::SnapshotsLost(peer));
+            to_root(Event::SnapshotsLost(peer));
         }
         TransportEvent::ConnectionUp { peer, class: ConnectionClass::Control } => {
             // etcd's text, for which the start scripts of container images wait.
@@ -293,7 +351,7 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
         // Members stay connected to a removed peer for a moment, and its address may already belong
         // to its successor.
         TransportEvent::Refused { peer: Some(peer), is_outgoing: true, .. }
-            if shared.has_removed(peer) => {}
+            if has_removed(peer) => {}
         TransportEvent::Refused { peer, sentence, .. } => {
             let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
             tracing::warn!(peer, "{sentence}");
@@ -301,15 +359,12 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
     }
 }
 
-/// Carries out a member's effects with the transport and the threads for the log and snapshots.
+/// Carries out a host's effects with the transport and the other threads.
 struct Network {
     transport: Transport,
-    /// The queue of the log thread.
-    jobs: mpsc::Sender<Job>,
+    offline: Offline,
     /// The queue of the snapshot thread.
     snapshots: mpsc::Sender<SnapshotJob>,
-    /// Failures to send, which the member learns in its next step.
-    events: Rc<RefCell<Vec<Event>>>,
     directory: Directory,
     moves: Rc<Moves>,
     /// The seed addresses at which an unknown key is still trusted. They are saved as spent once
@@ -320,25 +375,26 @@ struct Network {
 
 const SNAPSHOT_THREAD_LIVES: &str = "the thread for snapshots outlives the loop";
 
-const LOG_THREAD_LIVES: &str = "the log thread outlives the loop";
+impl HostIo for Network {
+    fn send(&mut self, to: NodeId, route: Route, message: &PeerMessage) -> Result<(), SendError> {
+        let sent = self.transport.send(to, route, message);
+        // The protocol repeats a dropped control message, so only the metrics show it.
+        if matches!(sent, Err(SendError::Full)) && message.class() == ConnectionClass::Control {
+            self.metrics.control_queue_full.fetch_add(1, Ordering::Relaxed);
+        }
+        sent
+    }
 
-impl Io for Network {
-    fn write(&mut self, batch: LogBatch) {
-        // Messages go first, so that the followers' disks write in parallel.
+    fn flush(&mut self) {
         self.transport.flush();
-        self.jobs.send(Job::Write(batch)).expect(LOG_THREAD_LIVES);
     }
 
-    fn read(&mut self, read: LogRead) {
-        self.jobs.send(Job::Read(read)).expect(LOG_THREAD_LIVES);
+    fn log(&mut self, request: LogRequest) {
+        self.offline.log(request);
     }
 
-    fn purge(&mut self, purge: LogPurge) {
-        self.jobs.send(Job::Purge(purge)).expect(LOG_THREAD_LIVES);
-    }
-
-    fn repair(&mut self, command: RepairCommand) {
-        self.jobs.send(Job::Repair(command)).expect(LOG_THREAD_LIVES);
+    fn run(&mut self, job: Job) {
+        self.offline.run(job);
     }
 
     fn work(&mut self, work: SnapshotWork) {
@@ -347,31 +403,6 @@ impl Io for Network {
 
     fn state_job(&mut self, job: StateJob) {
         self.snapshots.send(SnapshotJob::State(job)).expect(SNAPSHOT_THREAD_LIVES);
-    }
-
-    fn send(&mut self, to: NodeId, message: PeerMessage) {
-        let Err(error) = self.transport.send(to, &message) else { return };
-        let class = message.class();
-        match message {
-            PeerMessage::Forward(proposals) => {
-                self.events.borrow_mut().push(not_sent(to, proposals, error));
-            }
-            _ if class == ConnectionClass::Snapshots => {
-                self.events.borrow_mut().push(Event::SnapshotsLost(to));
-            }
-            _ if class == ConnectionClass::Entries => {
-                self.events.borrow_mut().push(Event::ConnectionLost(to))
-            }
-            // The protocol repeats a dropped control message.
-            _ if error == SendError::Full => {
-                self.metrics.control_queue_full.fetch_add(1, Ordering::Relaxed);
-            }
-            _ => {}
-        }
-    }
-
-    fn flush(&mut self) {
-        self.transport.flush();
     }
 
     fn changed(&mut self, soft_state: SoftState) {
@@ -441,20 +472,4 @@ pub(super) fn log_quarantine(Quarantine { index, own, others }: Quarantine) {
         "this member is quarantined because its state differs from that of a majority: it serves \
          no requests until a snapshot of another member replaces its state"
     );
-}
-
-/// The event for commands that could not be forwarded. They never left, so they are not in doubt:
-/// they wait for the connection, or fail as if the leader had rejected them.
-fn not_sent(leader: NodeId, proposals: Vec<Proposal>, error: SendError) -> Event {
-    let reason = match error {
-        SendError::UnknownPeer | SendError::NotConnected => {
-            return Event::NotForwarded { leader, proposals };
-        }
-        SendError::Full => ForwardRefusal::Busy,
-        SendError::Message(_) => ForwardRefusal::NotLeader,
-    };
-    let boot_id = proposals.first().map_or(0, |proposal| proposal.proposal_id.boot_id);
-    let sequences = proposals.iter().map(|proposal| proposal.proposal_id.sequence).collect();
-    let message = PeerMessage::ForwardRefused { boot_id, sequences, reason };
-    Event::Received { from: leader, message }
 }

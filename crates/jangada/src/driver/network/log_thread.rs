@@ -1,61 +1,31 @@
-//! The log thread, which writes, syncs, reads and purges the log. A second thread preallocates
-//! segments, so that no write waits for one.
+//! The log thread, which writes, syncs, reads and purges the log of all members. A second thread
+//! preallocates segments, so that no write waits for one.
+//!
+//! A sync costs about the same for many writes as for one. So the thread takes all requests that
+//! have arrived before it serves the next, and the log merges the writes among them. Space is
+//! reclaimed in bounded pieces that alternate with the requests, so neither starves the other.
 //!
 //! On a full disk, a batch waits unacknowledged and is retried.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use jangada_wal::{FileDisk, Preallocation, Prepared, Space, Wal, WalError};
+use jangada_wal::{FileDisk, Preallocation, Prepared, WalError};
 
 use super::abort::{StopOnPanic, abort_with};
 use super::error::NodeError;
 use super::metrics::NodeMetrics;
-use crate::handle::Shared;
+use super::open_log::OpenLog;
+use crate::driver::host::{HostEvent, Mailbox};
 use crate::host::config::SyncObserver;
-use crate::log::Log;
-use crate::log::store::StoredLog;
-use crate::machine::StateMachine;
-use crate::member::{Event, LogBatch, LogPurge, LogRead, LogWritten, RepairCommand, RepairResult};
-
-pub(super) enum Job {
-    Write(LogBatch),
-    Read(LogRead),
-    Purge(LogPurge),
-    Repair(RepairCommand),
-}
-
-/// The built-in log, or one in the application's store.
-pub(super) enum OpenLog {
-    Wal(Box<Wal<FileDisk>>),
-    Store(Box<StoredLog>),
-}
-
-impl OpenLog {
-    pub(super) fn bytes(&self) -> u64 {
-        match self {
-            OpenLog::Wal(wal) => wal.bytes(),
-            OpenLog::Store(stored) => stored.bytes(),
-        }
-    }
-
-    fn as_log(&mut self) -> &mut dyn Log {
-        match self {
-            OpenLog::Wal(wal) => &mut **wal,
-            OpenLog::Store(stored) => &mut **stored,
-        }
-    }
-
-    fn retry_space(&mut self) {
-        if let OpenLog::Wal(wal) = self {
-            wal.retry_space();
-        }
-    }
-}
+use crate::log::requests::{LogRequest, LogResponse, Origin};
+use crate::member::entry_cache::bytes_of;
+use crate::member::{Event, GroupId, RepairResult};
 
 /// How often the log checks whether a full disk has space again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
@@ -64,36 +34,34 @@ const FULL_RETRY: Duration = Duration::from_secs(1);
 /// not grow by a line for each retry.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a log that waits for space checks whether the member must stop.
-const STOP_POLL: Duration = Duration::from_millis(20);
-
-/// Starts both threads. They end once the sender is dropped and all jobs are done.
-pub(super) fn start<M: StateMachine>(
+/// Starts both threads. They end once all senders are dropped and all requests are served.
+pub(super) fn start(
     log: OpenLog,
     disk: FileDisk,
-    shared: Arc<Shared<M>>,
+    root: GroupId,
+    mailbox: Mailbox,
     sync_observer: SyncObserver,
     metrics: Arc<NodeMetrics>,
-) -> Result<(mpsc::Sender<Job>, JoinHandle<()>), NodeError> {
+) -> Result<(mpsc::Sender<LogRequest>, JoinHandle<()>), NodeError> {
     let background = start_background_thread(disk)?;
-    let (jobs, receiver) = mpsc::channel();
-    let (preparing, is_full) = (false, false);
+    let (requests, incoming) = mpsc::channel();
     let thread = LogThread {
         log,
-        shared,
-        jobs: receiver,
-        postponed: VecDeque::new(),
+        root,
+        mailbox,
+        incoming,
+        requests: VecDeque::new(),
+        responses: Vec::new(),
         sync_observer,
         metrics,
         background,
-        preparing,
-        is_full,
+        preparing: false,
     };
     let handle = std::thread::Builder::new()
         .name("jangada-log".into())
         .spawn(move || thread.run())
         .map_err(NodeError::System)?;
-    Ok((jobs, handle))
+    Ok((requests, handle))
 }
 
 /// The log thread's side of the thread that preallocates segments.
@@ -120,60 +88,30 @@ fn start_background_thread(disk: FileDisk) -> Result<Background, NodeError> {
     Ok(Background { preallocations, prepared, thread })
 }
 
-struct LogThread<M: StateMachine> {
+struct LogThread {
     log: OpenLog,
-    shared: Arc<Shared<M>>,
-    jobs: mpsc::Receiver<Job>,
-    /// Jobs that need space, and that arrived while another one waited for it.
-    postponed: VecDeque<Job>,
+    root: GroupId,
+    mailbox: Mailbox,
+    incoming: mpsc::Receiver<LogRequest>,
+    /// The requests that have arrived and are not served yet, oldest first.
+    requests: VecDeque<LogRequest>,
+    /// The responses that the host has not received yet.
+    responses: Vec<LogResponse>,
     sync_observer: SyncObserver,
     metrics: Arc<NodeMetrics>,
     background: Background,
     /// Whether a preallocation is in progress.
     preparing: bool,
-    /// What the member last learned about space.
-    is_full: bool,
 }
 
-impl<M: StateMachine> LogThread<M> {
+impl LogThread {
     fn run(mut self) {
         let _stop_on_panic = StopOnPanic;
-        self.prepare();
         loop {
-            // While space is short, the thread checks for new space even if it has no jobs.
-            let job = match self.postponed.pop_front() {
-                Some(job) => Ok(job),
-                None if self.is_full => self.jobs.recv_timeout(FULL_RETRY),
-                None => self.jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            };
-            let job = match job {
-                Ok(job) => job,
-                Err(RecvTimeoutError::Timeout) => {
-                    self.log.retry_space();
-                    self.prepare();
-                    continue;
-                }
-                Err(RecvTimeoutError::Disconnected) => break,
-            };
-            match self.run_unless_it_needs_space(job) {
-                None | Some(Job::Read(_)) => {}
-                Some(Job::Write(batch)) => self.write(&batch),
-                Some(Job::Purge(purge)) => {
-                    if let Some(begins) = self.retry_while_full(|log| log.purge(&purge)) {
-                        self.shared.push(Event::LogPurged(begins));
-                    }
-                }
-                Some(Job::Repair(command)) => {
-                    if let Some(result) = self.retry_while_full(|log| log.repair(&command)) {
-                        if matches!(result, RepairResult::Missing(0) | RepairResult::Recovered) {
-                            tracing::info!("recovered from corruption in the log");
-                        }
-                        self.shared.push(Event::Repaired(result));
-                    }
-                }
+            let is_reclaiming = self.maintain();
+            if self.receive(is_reclaiming).is_break() || self.serve().is_break() {
+                break;
             }
-            self.prepare();
-            self.metrics.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
         }
         // The background thread also holds the directory's lock.
         let Background { preallocations, thread, .. } = self.background;
@@ -181,125 +119,171 @@ impl<M: StateMachine> LogThread<M> {
         thread.join().expect("the background thread does not panic");
     }
 
-    /// Does a job that needs no space, and returns any other.
-    fn run_unless_it_needs_space(&mut self, job: Job) -> Option<Job> {
-        match job {
-            Job::Read(read) => {
-                let entries = self.log.as_log().read(&read).unwrap_or_else(|e| abort_with(&e));
-                self.shared.push(Event::LogRead { reader: read.reader, entries });
-                None
+    /// Takes all requests that have arrived, and waits for one if there is nothing else to do.
+    /// Breaks once the host has stopped and no request is left.
+    fn receive(&mut self, is_reclaiming: bool) -> ControlFlow<()> {
+        if self.requests.is_empty() {
+            let first = match (is_reclaiming, self.log.is_full()) {
+                (true, _) => self.incoming.recv_timeout(Duration::ZERO),
+                // While space is short, the thread checks for new space even without requests.
+                (false, true) => self.incoming.recv_timeout(FULL_RETRY),
+                (false, false) => self.incoming.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            };
+            match first {
+                Ok(request) => self.requests.push_back(request),
+                Err(RecvTimeoutError::Timeout) if is_reclaiming => {}
+                Err(RecvTimeoutError::Timeout) => self.retry_space(),
+                Err(RecvTimeoutError::Disconnected) => return ControlFlow::Break(()),
             }
-            Job::Purge(purge) => match self.log.as_log().purge(&purge) {
-                Ok(begins) => {
-                    self.shared.push(Event::LogPurged(begins));
-                    None
-                }
-                Err(WalError::Full) => Some(Job::Purge(purge)),
+        }
+        self.requests.extend(self.incoming.try_iter());
+        ControlFlow::Continue(())
+    }
+
+    /// Serves the next request, and waits for space if necessary. Breaks if the host stops
+    /// meanwhile. The waiting requests are then dropped, which is safe because none was
+    /// acknowledged.
+    fn serve(&mut self) -> ControlFlow<()> {
+        let mut report_at = None;
+        loop {
+            let served = match self.requests.front() {
+                None => Ok(()),
+                Some(
+                    LogRequest::Read(..)
+                    | LogRequest::Purge(..)
+                    | LogRequest::Repair(..)
+                    | LogRequest::Open { origin: Origin::Existing, .. },
+                ) => self.log.serve(&mut self.requests, &mut self.responses),
+                Some(_) => self.write(),
+            };
+            let is_blocked = matches!(served, Err(WalError::Full));
+            self.metrics.log_blocked.store(is_blocked, Ordering::Relaxed);
+            match served {
+                Ok(()) | Err(WalError::Full) => self.respond(),
                 Err(error) => abort_with(&error),
-            },
-            job => Some(job),
+            }
+            if !is_blocked {
+                return ControlFlow::Continue(());
+            }
+            if report_at.is_none_or(|at| at <= Instant::now()) {
+                report_at = Some(Instant::now() + FULL_REPORT_INTERVAL);
+                tracing::error!("{}; nothing is acknowledged until then", WalError::Full);
+            }
+            self.wait_for_space()?;
         }
     }
 
-    /// Appends a batch, and waits for space if necessary. A stopping member drops a batch that
-    /// waits, which is safe because it was not acknowledged.
-    fn write(&mut self, batch: &LogBatch) {
-        let metrics = Arc::clone(&self.metrics);
-        let mut took = Duration::ZERO;
-        let append = |log: &mut dyn Log| {
-            let began = Instant::now();
-            metrics.set_log_write(Some(began));
-            let appended = log.append(batch);
-            metrics.set_log_write(None);
-            took = began.elapsed();
-            appended
-        };
-        if self.retry_while_full(append).is_none() {
-            return;
+    /// Writes and syncs the next request together with the writes that follow it, and measures
+    /// that.
+    fn write(&mut self) -> Result<(), WalError> {
+        // While a host catches up, reads lie between most writes, each of which would then need a
+        // sync of its own. So reads and purges go first, as they do on a full disk.
+        if self.requests.iter().skip(1).any(|request| matches!(request, LogRequest::Write(_))) {
+            self.log.serve_without_space(&mut self.requests, &mut self.responses)?;
+            self.respond();
         }
-        let bytes = batch.entries.iter().map(|entry| entry.bytes().len() as u64).sum();
+        let waiting_bytes = self.waiting_bytes();
+        let began = Instant::now();
+        self.metrics.set_log_write(Some(began));
+        let written = self.log.serve(&mut self.requests, &mut self.responses);
+        self.metrics.set_log_write(None);
+        written?;
+        let (took, bytes) = (began.elapsed(), waiting_bytes - self.waiting_bytes());
         (self.sync_observer)(took, bytes);
         self.metrics.count_log_write(took, bytes);
-        let (number, last) = (batch.number, batch.last);
-        self.shared.push(Event::LogWritten(LogWritten { number, last }));
+        Ok(())
     }
 
-    /// Repeats `act` while the disk is full. Returns `None` if the member stops first. Jobs that
-    /// need no space continue meanwhile, since a purge may free some.
-    fn retry_while_full<T>(
-        &mut self,
-        mut act: impl FnMut(&mut dyn Log) -> Result<T, WalError>,
-    ) -> Option<T> {
-        let mut report_at = Instant::now();
-        let done = loop {
-            let error = match act(self.log.as_log()) {
-                Ok(done) => break done,
-                Err(WalError::Full) => WalError::Full,
-                Err(error) => abort_with(&error),
-            };
-            self.report_space(Space::Reserve);
-            self.metrics.log_blocked.store(true, Ordering::Relaxed);
-            if report_at <= Instant::now() {
-                report_at += FULL_REPORT_INTERVAL;
-                tracing::error!("{error}; nothing is acknowledged until then");
+    /// The bytes of the entries that wait to be written.
+    fn waiting_bytes(&self) -> u64 {
+        let bytes = |request: &LogRequest| match request {
+            LogRequest::Write(batches) => {
+                batches.iter().map(|(_, batch)| bytes_of(&batch.entries)).sum()
             }
-            let retry_at = Instant::now() + FULL_RETRY;
-            while Instant::now() < retry_at {
-                if self.shared.is_stopping() {
-                    return None;
-                }
-                match self.jobs.recv_timeout(STOP_POLL) {
-                    Ok(job) => {
-                        let job = self.run_unless_it_needs_space(job);
-                        self.postponed.extend(job);
-                    }
-                    Err(RecvTimeoutError::Timeout) => {}
-                    Err(RecvTimeoutError::Disconnected) => std::thread::sleep(STOP_POLL),
-                }
-            }
-            self.log.retry_space();
-            self.prepare();
+            _ => 0,
         };
-        self.metrics.log_blocked.store(false, Ordering::Relaxed);
-        // A store shows only by a write that it has space again.
-        if let OpenLog::Store(_) = self.log {
-            self.report_space(Space::Plenty);
-        }
-        Some(done)
+        self.requests.iter().map(bytes).sum()
     }
 
-    /// Adopts preallocated segments, requests the next one, and reports changes of space.
-    fn prepare(&mut self) {
-        let OpenLog::Wal(wal) = &mut self.log else { return };
-        wal.record_newest();
-        while let Ok(prepared) = self.background.prepared.try_recv() {
-            self.preparing = false;
-            if let Err(error) = wal.prepared(prepared) {
-                let WalError::Full = error else { abort_with(&error) };
+    /// Lets the time until the next attempt pass. Requests that need no space are served meanwhile,
+    /// since a purge may free some. Breaks once the host has stopped.
+    fn wait_for_space(&mut self) -> ControlFlow<()> {
+        let retry_at = Instant::now() + FULL_RETRY;
+        while let Some(left) = retry_at.checked_duration_since(Instant::now()) {
+            let served = self.log.serve_without_space(&mut self.requests, &mut self.responses);
+            served.unwrap_or_else(|error| abort_with(&error));
+            self.respond();
+            match self.incoming.recv_timeout(left) {
+                Ok(request) => self.requests.push_back(request),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return ControlFlow::Break(()),
             }
+            self.requests.extend(self.incoming.try_iter());
         }
-        if !self.preparing
-            && let Some(preallocation) = wal.preallocation()
-        {
-            self.preparing = self.background.preallocations.send(preallocation).is_ok();
-        }
-        let space = wal.space();
-        self.report_space(space);
+        self.retry_space();
+        self.maintain();
+        ControlFlow::Continue(())
     }
 
-    /// Tells the member and the operator when the log becomes full, or has space again.
-    fn report_space(&mut self, space: Space) {
-        let is_full = space == Space::Reserve;
-        if std::mem::replace(&mut self.is_full, is_full) == is_full {
+    fn retry_space(&mut self) {
+        if let Some(wal) = self.log.wal_mut() {
+            wal.retry_space();
+        }
+    }
+
+    /// Reclaims a piece of the log, adopts preallocated segments, requests the next one, and
+    /// reports changes of space. Returns whether there is more to reclaim.
+    fn maintain(&mut self) -> bool {
+        let is_reclaiming =
+            self.log.reclaim(&mut self.responses).unwrap_or_else(|error| abort_with(&error));
+        if let Some(wal) = self.log.wal_mut() {
+            wal.record_newest();
+            while let Ok(prepared) = self.background.prepared.try_recv() {
+                self.preparing = false;
+                if let Err(error) = wal.prepared(prepared) {
+                    let WalError::Full = error else { abort_with(&error) };
+                }
+            }
+            if !self.preparing
+                && let Some(preallocation) = wal.preallocation()
+            {
+                self.preparing = self.background.preallocations.send(preallocation).is_ok();
+            }
+            self.metrics.log_rewritten_bytes.store(wal.rewritten_bytes(), Ordering::Relaxed);
+        }
+        self.metrics.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
+        self.log.report_space(&mut self.responses);
+        self.respond();
+        is_reclaiming
+    }
+
+    /// Passes the responses to the host together, so that it is woken once for all of them.
+    fn respond(&mut self) {
+        if self.responses.is_empty() {
             return;
         }
-        self.metrics.log_full.store(is_full, Ordering::Relaxed);
-        if is_full {
-            tracing::error!("the disk of the log is nearly full: free some space");
-            self.shared.push(Event::LogFull);
-        } else {
-            tracing::info!("the disk of the log has space again");
-            self.shared.push(Event::LogHasSpace);
+        self.responses.iter().for_each(|response| self.report(response));
+        self.mailbox.push_all(self.responses.drain(..).map(HostEvent::Log));
+    }
+
+    /// Tells the operator when the log becomes full, has space again, or has been repaired.
+    fn report(&self, response: &LogResponse) {
+        match response {
+            LogResponse::Space { is_full } => {
+                self.metrics.log_full.store(*is_full, Ordering::Relaxed);
+                if *is_full {
+                    tracing::error!("the disk of the log is nearly full: free some space");
+                } else {
+                    tracing::info!("the disk of the log has space again");
+                }
+            }
+            LogResponse::Event(
+                place,
+                Event::Repaired(RepairResult::Missing(0) | RepairResult::Recovered),
+            ) if place.group == self.root => {
+                tracing::info!("recovered from corruption in the log");
+            }
+            _ => {}
         }
     }
 }

@@ -1,13 +1,18 @@
 //! Metrics of a networked member.
+//!
+//! A host may have thousands of groups, and a series for each would swamp a monitoring system. So
+//! the metrics of Raft describe the root group, and the other groups appear only as sums.
 
 use std::fmt::{self, Display, Formatter};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use jangada_net::PeerStats;
 use jangada_raft::{Index, NodeId, RoleKind, Term};
 
+use crate::driver::host::SharedHost;
+use crate::driver::pool::Workers;
 use crate::member::Status;
 
 /// The counters that a running member updates. [`Metrics`] is a copy of them.
@@ -21,15 +26,23 @@ pub struct NodeMetrics {
     pub log_blocked: AtomicBool,
     /// Heartbeats and votes dropped because a peer's queue was full.
     pub control_queue_full: AtomicU64,
+    pub(super) log_rewritten_bytes: AtomicU64,
     /// When the log's write in progress began.
     log_write: Mutex<Option<Instant>>,
     log_writes: Mutex<LogWrites>,
     peers: Mutex<Vec<PeerStats>>,
+    workers: Option<Workers>,
+    /// `None` on a host without groups.
+    pub(super) groups: Option<Arc<SharedHost>>,
 }
 
 const NOT_POISONED: &str = "metrics are only copied under the lock";
 
 impl NodeMetrics {
+    pub(super) fn new(workers: Workers, groups: Option<Arc<SharedHost>>) -> NodeMetrics {
+        NodeMetrics { workers: Some(workers), groups, ..NodeMetrics::default() }
+    }
+
     /// The age of the write in progress, or zero.
     #[must_use]
     pub fn log_write_lasts(&self) -> Duration {
@@ -91,6 +104,9 @@ impl LogWrites {
 }
 
 /// A member's metrics at one moment. Counters begin at 0 with each start.
+///
+/// On a host with groups, roles, terms, indexes and snapshots are those of the root group. The log,
+/// the peers and the workers serve all groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -122,6 +138,9 @@ pub struct Metrics {
     pub log_write_in_progress: Duration,
     /// The log's completed writes.
     pub log_writes: LogWrites,
+    /// The bytes that the log has written again in order to release old segments. Only a host with
+    /// groups does that.
+    pub log_rewritten_bytes: u64,
     /// Snapshots sent completely.
     pub snapshots_sent: u64,
     /// Snapshots installed.
@@ -130,6 +149,14 @@ pub struct Metrics {
     pub quarantined: bool,
     /// Each peer's counters, about a second old.
     pub peers: Vec<PeerStats>,
+    /// The members of hosted groups on this host.
+    pub hosted_members: u64,
+    /// How many of them lead their group.
+    pub hosted_leaders: u64,
+    /// How many of them have failed, and serve nothing until the host starts again.
+    pub hosted_failed: u64,
+    /// The threads that run state machines and other work that may block.
+    pub workers: usize,
 }
 
 impl Metrics {
@@ -137,6 +164,7 @@ impl Metrics {
     /// [`Opened::metrics`](crate::raw::Opened::metrics).
     #[must_use]
     pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
+        let hosted = counters.groups.as_ref().map(|groups| groups.counts()).unwrap_or_default();
         Metrics {
             role: status.soft_state.role,
             term: status.soft_state.term,
@@ -152,10 +180,15 @@ impl Metrics {
             log_full: status.log_full,
             log_write_in_progress: counters.log_write_lasts(),
             log_writes: *counters.log_writes.lock().expect(NOT_POISONED),
+            log_rewritten_bytes: counters.log_rewritten_bytes.load(Ordering::Relaxed),
             snapshots_sent: status.snapshots_sent,
             snapshots_installed: status.snapshots_installed,
             quarantined: status.quarantine.is_some(),
             peers: counters.peers(),
+            hosted_members: hosted.members,
+            hosted_leaders: hosted.leaders,
+            hosted_failed: hosted.failed,
+            workers: counters.workers.as_ref().map_or(0, Workers::count),
         }
     }
 
@@ -196,6 +229,11 @@ impl Display for Prometheus<'_> {
             ("log_bytes", "Bytes that the log retains.", all.log_bytes),
             ("log_full", "Whether the log is short of space.", all.log_full.into()),
             ("log_written_bytes_total", "Bytes of entries written.", all.log_writes.bytes),
+            ("log_rewritten_bytes_total", "Bytes written again.", all.log_rewritten_bytes),
+            ("hosted_members", "Members of hosted groups.", all.hosted_members),
+            ("hosted_leaders", "Hosted members that lead.", all.hosted_leaders),
+            ("hosted_failed", "Hosted members that have failed.", all.hosted_failed),
+            ("workers", "Threads for work that may block.", all.workers as u64),
             ("snapshots_sent_total", "Snapshots sent completely.", all.snapshots_sent),
             ("snapshots_installed_total", "Snapshots installed.", all.snapshots_installed),
             (

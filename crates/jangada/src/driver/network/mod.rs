@@ -1,15 +1,17 @@
-//! The networked runtime: one member on a real disk and network.
+//! The networked runtime: one host on a real disk and network.
 //!
 //! [`open()`] prepares a member, and [`Opened::run`] runs it on the caller's event loop. [`Node`]
-//! does both on its own thread.
+//! does both on its own thread. Either way the loop steps a [`Host`](crate::driver::Host), which
+//! may have only the root group.
 //!
 //! | thread | does | module |
 //! |---|---|---|
 //! | the caller's, or `jangada-node` | the event loop, connections and clients | `event_loop` |
-//! | `jangada-worker` | the state machine and its queries, unless they run inline | `worker` |
+//! | `jangada-events` | some groups, if there are several event threads | `event_threads` |
+//! | `jangada-worker` | state machines unless they run inline, and the groups' files | `pool` |
 //! | `jangada-log` | writes, syncs and reads the log | `log_thread` |
 //! | `jangada-prepare` | preallocates segments of the log | `log_thread` |
-//! | `jangada-snapshot` | reads, stages and saves snapshots, and the record | `snapshot_thread` |
+//! | `jangada-snapshot` | the root group's snapshots, and the record | `snapshot_thread` |
 //!
 //! A failed write or sync stops the process, since the file's state is then unknown (Rebello et
 //! al., ATC '20).
@@ -17,11 +19,14 @@
 mod abort;
 mod error;
 mod event_loop;
+mod event_threads;
+mod groups;
 mod join;
 mod log_thread;
 mod metrics;
 mod node;
 mod open;
+mod open_log;
 mod restore;
 mod snapshot_thread;
 mod transport;
@@ -32,6 +37,7 @@ pub use node::{Node, NodeExit};
 pub use open::{Opened, open, own_list_entry};
 pub use restore::{RestoreError, restore};
 
+pub(crate) use groups::GroupMachines;
 pub(crate) use join::join;
 pub(crate) use node::open_restored;
-pub(crate) use open::lock_directory;
+pub(crate) use open::{lock_directory, open_with_groups};

@@ -7,19 +7,22 @@
 use std::any::Any;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::{oneshot, watch};
 
 use super::error::NodeError;
+use super::groups::{GroupMachines, OpenFailure};
 use super::metrics::{Metrics, NodeMetrics};
-use super::open::{Opened, lock_directory, open, open_with_state};
+use super::open::{Opened, lock_directory, open, open_with_groups, open_with_state};
 use super::restore::restore_into;
+use crate::driver::host::operations::Groups;
 use crate::handle::Handle;
 use crate::handle::operation::Operation;
 use crate::host::config::Config;
 use crate::machine::StateMachine;
-use crate::member::StopReason;
+use crate::member::{GroupId, StopReason};
 
 /// Why a node has stopped.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -70,6 +73,9 @@ pub struct Node<M: StateMachine> {
     is_stopping: bool,
 }
 
+/// A host, and its groups.
+type WithGroups<M, G> = (Node<M>, Groups<G>);
+
 /// The ownership of a running member. Dropping it asks the member to stop, so no member outlives a
 /// start whose result nobody takes.
 struct Running<M: StateMachine> {
@@ -98,7 +104,41 @@ impl<M: StateMachine> Node<M> {
         Node::launch(move |_| open(config, machine))
     }
 
-    /// [Restores](crate::raw::restore) a backup into the empty `machine`, and starts the member.
+    /// Starts a host with groups: as [`Node::start`], with `root` as the state machine of the root
+    /// group. See the [typed layer](crate::Node::start_with_groups) for what a host is.
+    ///
+    /// `open` opens the state machine of a hosted group, on a worker thread. It receives a path of
+    /// its own below [`Config::groups_directory`]. A state machine with files creates a directory
+    /// there if it is missing, and the library removes it with the member. The state machine must
+    /// support snapshots. If `open` fails or panics, only that member fails.
+    ///
+    /// # Errors
+    /// As [`Node::start`]. [`NodeError::Config`] if there is a [`Config::log_store`], if
+    /// [`Config::group`] is not 0, or if a member's ID is not from 1 to 2^32 - 1.
+    ///
+    /// # Cancel safety
+    /// As [`Node::start`].
+    pub fn start_with_groups<G: StateMachine>(
+        config: Config,
+        root: M,
+        open: impl Fn(GroupId, &Path) -> Result<G, OpenFailure> + Send + Sync + 'static,
+    ) -> Operation<Result<WithGroups<M, G>, NodeError>> {
+        let machines = GroupMachines::new(open);
+        let starting = Node::launch(move |_| open_with_groups(config, root, machines));
+        Operation::new(async move {
+            let node = starting.await?;
+            let groups = node.groups();
+            Ok((node, groups))
+        })
+    }
+
+    /// The groups of a node that was started with state machines of the type `G`.
+    pub(crate) fn groups<G: StateMachine>(&self) -> Groups<G> {
+        Groups::new(self.running.metrics.groups.clone().expect("the host has groups"))
+    }
+
+    /// [Restores](crate::raw::restore) a backup into the empty `machine`, and starts the member. It
+    /// restores only the root group, and starts without further groups.
     ///
     /// # Errors
     /// [`NodeError::Restore`], or as [`Node::start`].
@@ -161,8 +201,8 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Stops the member. Resolves once its log is closed and its state machine is dropped. A
-    /// running batch or query finishes first.
+    /// Stops the member, and those of all hosted groups. Resolves once the log is closed and all
+    /// state machines are dropped. A running batch or query finishes first.
     ///
     /// # Errors
     /// If the member has stopped by itself, unless that was because of its removal.
@@ -203,7 +243,7 @@ pub(crate) fn open_restored<M: StateMachine>(
     let backup = Cancellable { input: backup, is_cancelled };
     let summary = restore_into(backup, &mut config, &mut machine).map_err(NodeError::Restore)?;
     tracing::info!(bytes = summary.bytes, index = summary.applied.index.0, "restored a backup");
-    open_with_state(config, machine, true)
+    open_with_state(config, machine, true, None)
 }
 
 /// A reader that fails once its start is cancelled.

@@ -1,11 +1,11 @@
 //! Opens a member: recovers its log, and checks that the log and the state machine belong to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use jangada_net::handshake::PeerKey;
+use jangada_net::handshake::{Boot, PeerKey};
 use jangada_net::transport::Proof;
 use jangada_net::{PeerListener, TransportConfig, host_port, is_secured};
 use jangada_raft::{Configuration, Index, LogId, NodeId};
@@ -13,11 +13,13 @@ use jangada_wal::{Disk, FileDisk, Identity, LastApplied, OpenError, Recovered, W
 
 use super::error::NodeError;
 use super::event_loop::log_quarantine;
-use super::log_thread::OpenLog;
+use super::groups::GroupMachines;
 use super::metrics::NodeMetrics;
+use super::open_log::OpenLog;
 use super::transport::TransportSource;
 use crate::driver::clock::Clock;
-use crate::driver::serving::ServingDriver;
+use crate::driver::host::{GroupsStart, Host, HostStart, Mailbox, StartedHost};
+use crate::driver::pool::Pool;
 use crate::handle::Handle;
 use crate::host::addresses::OwnAddresses;
 use crate::host::boots::Boots;
@@ -29,18 +31,34 @@ use crate::host::keys;
 use crate::host::peers::Directory;
 use crate::host::record::{LogStatus, StateRecord, is_disk_full};
 use crate::log::last_time_ms;
+use crate::log::requests::{HostedGroups, LogRequest};
+use crate::log::shared::SharedLog;
 use crate::log::store::{LogStore, StoredLog};
-use crate::machine::StateMachine;
 use crate::machine::applied_state::{AppliedState, PeerIncarnations, members_of};
 use crate::machine::saved::SavedState;
 use crate::machine::versions::Versions;
+use crate::machine::{Placement, StateMachine};
 use crate::member::metadata::MemberMetadata;
-use crate::member::{Member, MemberStart, StartError, StopReason};
+use crate::member::{Member, MemberStart, Options, StartError, StopReason};
 
 /// An opened member, which sends and accepts nothing until it runs.
 pub struct Opened<M: StateMachine> {
-    pub(super) driver: ServingDriver<M>,
     pub(super) handle: Handle<M>,
+    pub(super) host: OpenedHost,
+}
+
+/// All of [`Opened`] that does not depend on the type of a state machine.
+pub(super) struct OpenedHost {
+    /// The part of the host for the first event thread, which has the root member.
+    pub(super) first: Host,
+    /// The parts for the further event threads.
+    pub(super) others: Vec<Host>,
+    pub(super) mailbox: Mailbox,
+    pub(super) has_groups: bool,
+    pub(super) pool: Pool,
+    /// Whether there will be any job for the pool.
+    pub(super) needs_workers: bool,
+    pub(super) options: Options,
     pub(super) clock: Clock,
     pub(super) log: OpenLog,
     pub(super) disk: FileDisk,
@@ -50,6 +68,7 @@ pub struct Opened<M: StateMachine> {
     pub(super) boots: Option<Boots>,
     pub(super) carrier: TransportSource,
     pub(super) peer_incarnations: PeerIncarnations,
+    pub(super) peer_boots: BTreeMap<NodeId, Boot>,
     pub(super) sync_observer: SyncObserver,
     pub(super) metrics: Arc<NodeMetrics>,
     pub(super) recovered: String,
@@ -66,29 +85,39 @@ impl<M: StateMachine> Opened<M> {
     /// The member's metrics.
     #[must_use]
     pub fn metrics(&self) -> Arc<NodeMetrics> {
-        self.metrics.clone()
+        self.host.metrics.clone()
     }
 
     /// The record of the member's own state, in which the server keeps its part.
     #[doc(hidden)]
     #[must_use]
     pub fn record(&self) -> StateRecord<FileDisk> {
-        self.record.clone()
+        self.host.record.clone()
     }
 
     /// A summary of the log's recovery.
     #[must_use]
     pub fn recovered(&self) -> &str {
-        &self.recovered
+        &self.host.recovered
     }
 }
 
 /// Recovers the log and joins it with the state machine.
 ///
 /// # Errors
-/// See [`NodeError`]. Nothing on disk changes if the log belongs to another member.
+/// See [`NodeError`]. Nothing on disk changes if the log belongs to another member. A log that
+/// holds further groups is refused with [`NodeError::HasGroups`].
 pub fn open<M: StateMachine>(config: Config, machine: M) -> Result<Opened<M>, NodeError> {
-    open_with_state(config, machine, false)
+    open_with_state(config, machine, false, None)
+}
+
+/// As [`open`], for a host with further groups.
+pub(crate) fn open_with_groups<M: StateMachine>(
+    config: Config,
+    root: M,
+    groups: GroupMachines,
+) -> Result<Opened<M>, NodeError> {
+    open_with_state(config, root, false, Some(groups))
 }
 
 /// As [`open`]. `is_loaded` says that the state machine holds the saved state already.
@@ -96,11 +125,15 @@ pub(super) fn open_with_state<M: StateMachine>(
     mut config: Config,
     machine: M,
     is_loaded: bool,
+    groups: Option<GroupMachines>,
 ) -> Result<Opened<M>, NodeError> {
     if !config.members.iter().any(|member| member.id == config.id) {
         return Err(NodeError::NotAMember(config.id));
     }
     config.check().map_err(NodeError::Config)?;
+    let has_groups = groups.is_some();
+    let groups_directory = has_groups.then(|| config.check_for_groups());
+    let groups_directory = groups_directory.transpose().map_err(NodeError::Config)?;
     let disk = lock_directory(&mut config)?;
     let record = open_record(&mut config, &disk)?;
     if let Some(witness) = copy_seen_by(&config, &record) {
@@ -113,11 +146,21 @@ pub(super) fn open_with_state<M: StateMachine>(
     };
     let applied_state =
         applied.map(|bytes| AppliedState::decode(&bytes)).transpose()?.unwrap_or_default();
-    let RecoveredLog { log, recovered, own, time_ms } = match config.log_store.take() {
+    let RecoveredLog { log, recovered, hosted, own, time_ms } = match config.log_store.take() {
         Some(store) => recover_store(&config, store, &disk, &record, &applied_state)?,
-        None => recover_wal(&config, &disk, &record, &applied_state)?,
+        None => recover_wal(&config, &disk, &record, &applied_state, groups.as_ref())?,
     };
     log_corruption(&recovered);
+    let groups = match groups.zip(groups_directory) {
+        Some((machines, directory)) => Some(GroupsStart {
+            factory: machines.open_in(&directory, recovered.identity)?,
+            found: hosted,
+            event_threads: config.event_threads,
+            balances_leaders: config.balance_leaders,
+            seed: random()?,
+        }),
+        None => None,
+    };
     let boot_id = random()?;
     let MemberMetadata { peer_incarnations, quarantine, is_rolled_back, boots_min, .. } =
         MemberMetadata::decode(&recovered.metadata)?;
@@ -138,8 +181,7 @@ pub(super) fn open_with_state<M: StateMachine>(
     }
     let proof = proof(&config, &disk, &record)?;
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
-    let (driver, handle) = ServingDriver::new(boot_id, config.group, member);
-    handle.shared().uses_tcp.store(config.transport.is_none(), Ordering::Relaxed);
+    let uses_tcp = config.transport.is_none();
     let carrier = match config.transport.take() {
         Some(transport) => TransportSource::Custom(transport),
         None => TransportSource::Tcp(listen(&mut config)?),
@@ -147,13 +189,23 @@ pub(super) fn open_with_state<M: StateMachine>(
     let directory =
         Directory::new(config.id, config.initial_cluster_state, &config.members, own, newest);
     let incarnation = recovered.identity.incarnation;
-    let transport =
-        transport_config(&config, &directory, driver.member(), incarnation, boots, proof);
-    let metrics = Arc::new(NodeMetrics::default());
+    let transport = transport_config(&config, &directory, &member, incarnation, boots, proof);
+    let needs_workers = has_groups || member.machine().placement() != Placement::Inline;
+    let (options, peer_boots) = (*member.options(), member.peer_boots().clone());
+    let StartedHost { first, others, mailbox, root: handle, shared } =
+        Host::start(HostStart { root: member, root_group: config.group, boot_id, groups })?;
+    handle.shared().uses_tcp.store(uses_tcp, Ordering::Relaxed);
+    let pool = Pool::new();
+    let metrics = Arc::new(NodeMetrics::new(pool.workers(), shared));
     metrics.log_bytes.store(log.bytes(), Ordering::Relaxed);
-    Ok(Opened {
-        driver,
-        handle,
+    let host = OpenedHost {
+        first,
+        others,
+        mailbox,
+        has_groups,
+        pool,
+        needs_workers,
+        options,
         clock,
         log,
         disk,
@@ -162,11 +214,13 @@ pub(super) fn open_with_state<M: StateMachine>(
         boots,
         carrier,
         peer_incarnations,
+        peer_boots,
         sync_observer: config.sync_observer.unwrap_or_else(|| Box::new(|_, _| ())),
         metrics,
         recovered: recovered.report.to_string(),
         directory,
-    })
+    };
+    Ok(Opened { handle, host })
 }
 
 /// Takes the lock of the log's directory, and keeps it in `config`. Calling this before the state
@@ -242,6 +296,7 @@ fn transport_config<M: StateMachine>(
 struct RecoveredLog {
     log: OpenLog,
     recovered: Recovered,
+    hosted: HostedGroups,
     own: OwnAddresses,
     /// The cluster time of the last entry.
     time_ms: u64,
@@ -254,23 +309,35 @@ fn recover_wal(
     disk: &FileDisk,
     record: &StateRecord<FileDisk>,
     applied_state: &AppliedState,
+    groups: Option<&GroupMachines>,
 ) -> Result<RecoveredLog, NodeError> {
-    let (mut wal, recovered) = open_log(config, disk.clone(), record, applied_state)?;
+    let (mut wal, mut recovered) = open_log(config, disk.clone(), record, applied_state)?;
     // Opening has begun a segment, even if this start fails.
     wal.record_newest();
-    let (mut wal, mut recovered) = force(config, wal, recovered, applied_state)?;
+    let mut log = SharedLog::new(wal);
+    // Members that do not run would keep the log from being purged, and their groups would miss
+    // them without any sign on this host.
+    let members = log.groups().members.len();
+    if members > 0 && groups.is_none() {
+        return Err(NodeError::HasGroups { directory: config.log_directory.clone(), members });
+    }
+    force(config, log.wal_mut(), &mut recovered, applied_state)?;
     let has_peers = members_of(&recovered.configuration).any(|member| member != config.id);
     if has_peers && recovered.range.last < config.known_applied {
+        if groups.is_some() {
+            let mut requests = VecDeque::from([LogRequest::MarkLoss]);
+            log.serve(&mut requests, &mut Vec::new()).map_err(NodeError::Read)?;
+        }
         let metadata = MemberMetadata::decode(&recovered.metadata)?;
         let marked = MemberMetadata { is_rolled_back: true, ..metadata };
-        write_metadata(&marked, &mut wal, &mut recovered).map_err(NodeError::Read)?;
+        write_metadata(&marked, log.wal_mut(), &mut recovered).map_err(NodeError::Read)?;
     }
-    let advertised = config.advertised_addresses();
-    let own =
-        own_list_entry(config.id, &advertised, record, &mut wal, &mut recovered, applied_state)
-            .map_err(NodeError::Read)?;
-    let time_ms = last_time_ms(&wal, &recovered).map_err(NodeError::Read)?;
-    Ok(RecoveredLog { log: OpenLog::Wal(Box::new(wal)), recovered, own, time_ms })
+    let (advertised, wal) = (config.advertised_addresses(), log.wal_mut());
+    let own = own_list_entry(config.id, &advertised, record, wal, &mut recovered, applied_state)
+        .map_err(NodeError::Read)?;
+    let time_ms = last_time_ms(wal, &recovered).map_err(NodeError::Read)?;
+    let hosted = log.groups();
+    Ok(RecoveredLog { log: OpenLog::Wal(Box::new(log)), recovered, hosted, own, time_ms })
 }
 
 /// Opens the log in the application's store, or creates it there at the first start.
@@ -312,7 +379,8 @@ fn recover_store(
     let listed = recovered.configuration.addresses.get(&config.id).map_or(&[][..], |listed| listed);
     let own = OwnAddresses::open(&config.advertised_addresses(), listed, record)
         .map_err(|error| disk_failed(config, error))?;
-    Ok(RecoveredLog { log: OpenLog::Store(Box::new(log)), recovered, own, time_ms })
+    let log = OpenLog::Store { log: Box::new(log), is_full: false };
+    Ok(RecoveredLog { log, recovered, hosted: HostedGroups::default(), own, time_ms })
 }
 
 /// What the state machine has applied, so that the log can complete a reset to a snapshot that a
@@ -521,12 +589,12 @@ pub fn own_list_entry<D: Disk>(
 /// Forces a new cluster if the configuration asks for it, and tells the operator what to do next.
 fn force(
     config: &Config,
-    mut wal: Wal<FileDisk>,
-    mut recovered: Recovered,
+    wal: &mut Wal<FileDisk>,
+    recovered: &mut Recovered,
     applied_state: &AppliedState,
-) -> Result<(Wal<FileDisk>, Recovered), NodeError> {
+) -> Result<(), NodeError> {
     if !config.force_new_cluster {
-        return Ok((wal, recovered));
+        return Ok(());
     }
     let others = Others { seeds: config.seed_addresses(), security: config.security.as_deref() };
     let addresses = config.advertised_addresses();
@@ -534,7 +602,7 @@ fn force(
     let check = |known: &Configuration| others.check_gone(&addresses, known, identity);
     let command = config.force_command.as_deref();
     let force = Force { own: config.id, addresses: &addresses, command };
-    let given_up = force_single_member(force, &mut wal, &mut recovered, applied_state, check);
+    let given_up = force_single_member(force, wal, recovered, applied_state, check);
     let given_up = given_up.map_err(NodeError::Force)?;
     if given_up.is_empty() {
         tracing::warn!(
@@ -549,7 +617,7 @@ fn force(
              remove force_new_cluster from this member's configuration, and add new members"
         );
     }
-    Ok((wal, recovered))
+    Ok(())
 }
 
 /// Takes the given listeners, or binds this member's own addresses.

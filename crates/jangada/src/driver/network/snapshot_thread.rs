@@ -1,25 +1,23 @@
 //! The snapshot thread, which reads views, stages chunks, and saves the record, so that neither the
-//! event thread nor the log waits for them.
+//! event thread nor the log waits for them. It serves the root group; workers serve the others.
 //!
 //! Pieces of work alternate, so that a slow transfer does not delay the others. But the view of a
 //! whole state is written in a single call, which may take minutes. So the jobs on saved states go
 //! on to the save thread, which is started for the first of them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use jangada_net::handshake::PublicKey;
 use jangada_raft::NodeId;
-use jangada_wal::Disk;
+use jangada_wal::FileDisk;
 
 use super::abort::{StopOnPanic, abort_with};
-use crate::handle::Shared;
+use crate::driver::host::{HostEvent, Mailbox};
 use crate::host::addresses::OwnAddresses;
 use crate::host::record::StateRecord;
-use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
 use crate::machine::snapshot::StepResult;
 use crate::member::{Event, SnapshotWork};
@@ -34,30 +32,30 @@ pub(super) enum SnapshotJob {
 
 /// Starts the thread. It ends once the sender is dropped, even if a transfer is in progress.
 /// A save is completed first.
-pub(super) fn start<M: StateMachine, D: Disk + Clone>(
-    disk: D,
-    record: StateRecord<D>,
-    shared: Arc<Shared<M>>,
+pub(super) fn start(
+    disk: FileDisk,
+    record: StateRecord<FileDisk>,
+    mailbox: Mailbox,
 ) -> std::io::Result<(mpsc::Sender<SnapshotJob>, JoinHandle<()>)> {
     let (jobs, receiver) = mpsc::channel();
-    let thread = SnapshotThread { disk, record, shared, works: VecDeque::new(), saver: None };
+    let thread = SnapshotThread { disk, record, mailbox, works: VecDeque::new(), saver: None };
     let handle = std::thread::Builder::new()
         .name("jangada-snapshot".into())
         .spawn(move || thread.run(&receiver))?;
     Ok((jobs, handle))
 }
 
-struct SnapshotThread<M: StateMachine, D: Disk> {
-    disk: D,
-    record: StateRecord<D>,
-    shared: Arc<Shared<M>>,
+struct SnapshotThread {
+    disk: FileDisk,
+    record: StateRecord<FileDisk>,
+    mailbox: Mailbox,
     /// The work in progress, each piece with the time at which it continues.
     works: VecDeque<(Instant, SnapshotWork)>,
     /// The save thread, and its queue.
     saver: Option<(mpsc::Sender<StateJob>, JoinHandle<()>)>,
 }
 
-impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
+impl SnapshotThread {
     fn run(mut self, jobs: &mpsc::Receiver<SnapshotJob>) {
         let _stop_on_panic = StopOnPanic;
         loop {
@@ -98,10 +96,10 @@ impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
 
     fn pass_to_saver(&mut self, job: StateJob) {
         let (jobs, _) = self.saver.get_or_insert_with(|| {
-            let (disk, shared) = (self.disk.clone(), self.shared.clone());
+            let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
             let (jobs, queue) = mpsc::channel();
             let thread = std::thread::Builder::new().name("jangada-save".into());
-            let thread = thread.spawn(move || run_state_jobs(queue, &disk, &shared));
+            let thread = thread.spawn(move || run_state_jobs(queue, &disk, &mailbox));
             let failed = |error| abort_with(&format!("no thread can save the state: {error}"));
             (jobs, thread.unwrap_or_else(failed))
         });
@@ -121,7 +119,7 @@ impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
                 target: "jangada::snapshot", "transfer_snapshot", %peer, transfer, step
             );
             match span.in_scope(|| work.step()).unwrap_or_else(|sentence| abort_with(&sentence)) {
-                StepResult::Done => self.shared.push(Event::SnapshotWorked(work)),
+                StepResult::Done => self.mailbox.push(HostEvent::Root(Event::SnapshotWorked(work))),
                 StepResult::More => self.works.push_back((Instant::now(), work)),
                 StepResult::Wait(microseconds) => {
                     let at = Instant::now() + Duration::from_micros(microseconds);
@@ -133,11 +131,7 @@ impl<M: StateMachine, D: Disk + Clone> SnapshotThread<M, D> {
 }
 
 /// The loop of the save thread.
-fn run_state_jobs<M: StateMachine>(
-    jobs: mpsc::Receiver<StateJob>,
-    disk: &impl Disk,
-    shared: &Shared<M>,
-) {
+fn run_state_jobs(jobs: mpsc::Receiver<StateJob>, disk: &FileDisk, mailbox: &Mailbox) {
     let _stop_on_panic = StopOnPanic;
     for job in jobs {
         let span = match &job {
@@ -147,7 +141,7 @@ fn run_state_jobs<M: StateMachine>(
             _ => tracing::Span::none(),
         };
         match span.in_scope(|| job.run(disk)) {
-            Ok(result) => shared.push(Event::StateJobDone(result)),
+            Ok(result) => mailbox.push(HostEvent::Root(Event::StateJobDone(result))),
             Err(error) => abort_with(&format!("the state cannot be saved: {error}")),
         }
     }

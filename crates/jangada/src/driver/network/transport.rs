@@ -7,7 +7,7 @@ use std::time::Duration;
 use jangada_net::custom::{CustomTransport, PeerTransport};
 use jangada_net::handshake::{Boot, PublicKey};
 use jangada_net::transport::EventHandler;
-use jangada_net::{PeerListener, PeerMessage, PeerStats, SendError, TransportConfig};
+use jangada_net::{PeerListener, PeerMessage, PeerStats, Route, SendError, TransportConfig};
 use jangada_raft::{NodeId, Term};
 
 use crate::host::peers::Contacts;
@@ -53,10 +53,15 @@ impl Transport {
         }
     }
 
-    pub(super) fn send(&self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
+    pub(super) fn send(
+        &self,
+        to: NodeId,
+        route: Route,
+        message: &PeerMessage,
+    ) -> Result<(), SendError> {
         match self {
-            Transport::Tcp(tcp) => tcp.send(to, message),
-            Transport::Custom(custom) => custom.send(to, message),
+            Transport::Tcp(tcp) => tcp.send_routed(to, route, message),
+            Transport::Custom(custom) => custom.send_routed(to, route, message),
         }
     }
 

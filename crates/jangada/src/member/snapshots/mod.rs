@@ -7,6 +7,7 @@
 
 mod counts;
 mod receiver;
+mod seed;
 mod sender;
 mod view;
 mod whole;
@@ -19,10 +20,12 @@ use jangada_net::SnapshotMessage;
 use jangada_raft::{Index, NodeId};
 
 use super::Member;
+use super::budgets::Resource;
 use crate::machine::StateMachine;
 
 pub use counts::PeerSnapshots;
 use receiver::{Kept, LastResponse, SnapshotReceiver};
+use seed::Seed;
 use sender::{SnapshotSender, Wanted};
 pub(crate) use view::BackupSource;
 pub use view::ViewRequest;
@@ -35,8 +38,9 @@ use work::Task;
 const WINDOW_CHUNKS: u64 = 4;
 
 /// Limits the snapshots that a leader sends at once. Each needs a view of the state machine, which
-/// costs more with every entry that is applied meanwhile.
-const TRANSFERS_MAX: usize = 2;
+/// costs more with every entry that is applied meanwhile. The hosted members of a host send as many
+/// together, and receive as many.
+pub(super) const TRANSFERS_MAX: usize = 2;
 
 /// Limits the received chunks that wait to be staged. It is far more than a leader's window holds,
 /// unless chunks are tiny.
@@ -44,6 +48,13 @@ const QUEUED_CHUNKS_MAX: usize = 1024;
 
 /// A transfer is given up if the other side is silent for this long: ten keepalives.
 const TRANSFER_TIMEOUT_US: u64 = 10 * KEEPALIVE_INTERVAL_US;
+
+/// The same for the seed of a split, whose messages stay within the host. A silent seed keeps the
+/// leader's snapshot out.
+const SEED_TIMEOUT_US: u64 = 3 * KEEPALIVE_INTERVAL_US;
+
+/// A transfer in which no chunk has moved for this long gives its host's slot to another group.
+const SLOT_PATIENCE_US: u64 = 10 * KEEPALIVE_INTERVAL_US;
 
 /// How often either side sends a keepalive while the other waits for its work.
 const KEEPALIVE_INTERVAL_US: u64 = 1_000_000;
@@ -77,12 +88,18 @@ pub(super) struct SnapshotTransfers {
     transfer_last: u64,
     /// When the next chunk may be sent, to respect the rate limit.
     next_chunk_us: u64,
+    /// When a transfer to another host last began, or sent a chunk.
+    sending_progress_us: u64,
     /// The last index of the snapshot that each peer has received, and until when the log keeps the
     /// entries after it.
     delivered: BTreeMap<NodeId, (Index, u64)>,
     pub(super) sent: u64,
+    /// Its transfer is the one to this member's own ID.
+    seed: Option<Seed>,
 
     receiver: Option<SnapshotReceiver>,
+    /// When an incoming transfer last began, or staged a chunk.
+    receiving_progress_us: u64,
     /// The staged part of a broken incoming transfer.
     kept: Option<Kept>,
     /// A transfer that was given up while work on its stage was in progress.
@@ -112,9 +129,12 @@ impl SnapshotTransfers {
             failed_us: BTreeMap::new(),
             transfer_last: 0,
             next_chunk_us: 0,
+            sending_progress_us: 0,
             delivered: BTreeMap::new(),
             sent: 0,
+            seed: None,
             receiver: None,
+            receiving_progress_us: 0,
             kept: None,
             returning: None,
             rejected_in_a_row: 0,
@@ -158,8 +178,35 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn snapshots_lost(&mut self, peer: NodeId) {
+        if peer == self.id {
+            return self.seed_lost();
+        }
         self.sending_failed(peer);
         self.response_lost(peer);
+    }
+
+    /// Until when this member holds a slot of its host for sending, and one for receiving, if its
+    /// transfers make no further progress. `None` where it holds none.
+    ///
+    /// A transfer waits without a limit for the state machines at both ends, so two stuck groups
+    /// could keep all others from catching up. A transfer that stands still therefore goes on
+    /// without a slot, and counts again once it moves.
+    pub(super) fn slots_held_until(&self) -> [Option<u64>; 2] {
+        let sender = self.snapshots.receiver.as_ref().map(SnapshotReceiver::sender);
+        let sender = sender.or(self.snapshots.returning.map(|(sender, _)| sender));
+        let until = |is_used: bool, progress_us: u64| {
+            let until_us = progress_us + SLOT_PATIENCE_US;
+            (is_used && self.now.monotonic_us < until_us).then_some(until_us)
+        };
+        [
+            until(self.transfers_in_flight() > 0, self.snapshots.sending_progress_us),
+            until(sender.is_some_and(|id| id != self.id), self.snapshots.receiving_progress_us),
+        ]
+    }
+
+    /// Takes a slot of the host for a transfer. The root member needs none.
+    fn take_slot(&mut self, resource: Resource) -> bool {
+        self.hosted.as_mut().is_none_or(|hosted| hosted.shares.take_slot(resource))
     }
 
     pub(super) fn snapshot_worked(&mut self, SnapshotWork { peer, transfer, task }: SnapshotWork) {

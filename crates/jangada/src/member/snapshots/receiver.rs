@@ -20,11 +20,12 @@ use bytes::Bytes;
 use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term, Timer};
 
+use super::super::budgets::Resource;
 use super::super::{Effect, Member};
 use super::work::{SnapshotWork, StageCommand, Task};
 use super::{
     BACKOFF_MAX_US, BACKOFF_MIN_US, KEEPALIVE_INTERVAL_US, QUEUED_CHUNKS_MAX, RETRY_US,
-    STAGE_KEPT_US, TRANSFER_TIMEOUT_US,
+    SEED_TIMEOUT_US, STAGE_KEPT_US, TRANSFER_TIMEOUT_US,
 };
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
@@ -71,6 +72,14 @@ pub(super) struct SnapshotReceiver {
     /// When the leader's last message arrived, and when this member last sent it a sign of life.
     heard_us: u64,
     keepalive_us: u64,
+    /// How long the sender may be silent.
+    timeout_us: u64,
+}
+
+impl SnapshotReceiver {
+    pub(super) fn sender(&self) -> NodeId {
+        self.from
+    }
 }
 
 /// The description of the snapshot in its first chunk.
@@ -129,15 +138,13 @@ impl super::SnapshotTransfers {
 
     fn transfer_next_us(&self) -> Option<u64> {
         let Some(receiver) = &self.receiver else {
-            let kept = self.kept.as_ref().map(|kept| kept.until_us);
-            let asks = self.needed.map(|_| self.ask_us);
-            return kept.into_iter().chain(asks).min();
+            return self.kept.as_ref().map(|kept| kept.until_us);
         };
         let works = receiver.stage.is_none() && receiver.head.is_some();
         if works || receiver.phase == Phase::Complete {
             return Some(receiver.keepalive_us + KEEPALIVE_INTERVAL_US);
         }
-        Some(receiver.heard_us + TRANSFER_TIMEOUT_US)
+        Some(receiver.heard_us + receiver.timeout_us)
     }
 }
 
@@ -214,8 +221,22 @@ impl<M: StateMachine> Member<M> {
         if self.applier.offers() == SnapshotSupport::None {
             return self.refuse_transfer(from, transfer, SnapshotRefusal::Invalid);
         }
+        let is_seed = from == self.id;
+        if is_seed && self.applier.applied() > Index(0) {
+            // Every state of a new group is at least as new as its seed.
+            let last = self.applier.applied();
+            return self.respond(from, SnapshotMessage::Installed { transfer, last });
+        }
+        // The seed and the leader's snapshot are equally good, and could displace each other for
+        // ever.
+        if self.snapshots.receiver.as_ref().is_some_and(|t| (t.from == self.id) != is_seed) {
+            return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
+        }
         let of_a_later_term = self.snapshots.receiver.as_ref().is_some_and(|t| term < t.term);
-        if term < self.raft.term() || of_a_later_term || self.raft.role() == RoleKind::Leader {
+        // A seed precedes all terms of its group, so it is never too old.
+        let is_of_wrong_term =
+            if is_seed { self.raft.term() < term } else { term < self.raft.term() };
+        if is_of_wrong_term || of_a_later_term || self.raft.role() == RoleKind::Leader {
             return self.refuse_transfer(from, transfer, SnapshotRefusal::Stale);
         }
         if self.is_repairing() {
@@ -231,9 +252,11 @@ impl<M: StateMachine> Member<M> {
             return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
         }
         let now_us = self.now.monotonic_us;
-        if now_us < self.snapshots.backoff_until_us {
+        let backs_off = now_us < self.snapshots.backoff_until_us;
+        if backs_off || !is_seed && !self.take_slot(Resource::Receiving) {
             return self.refuse_transfer(from, transfer, SnapshotRefusal::Busy);
         }
+        self.snapshots.receiving_progress_us = now_us;
         let resume = self.snapshots.kept.as_ref().map(|kept| kept.resume.clone());
         self.snapshots.receiver = Some(SnapshotReceiver {
             from,
@@ -248,6 +271,7 @@ impl<M: StateMachine> Member<M> {
             phase: Phase::Staging,
             heard_us: now_us,
             keepalive_us: now_us,
+            timeout_us: if is_seed { SEED_TIMEOUT_US } else { TRANSFER_TIMEOUT_US },
         });
         self.respond(from, SnapshotMessage::Accept { transfer, resume });
     }
@@ -325,6 +349,12 @@ impl<M: StateMachine> Member<M> {
             }
             _ => return self.refuse_snapshot(SnapshotRefusal::Invalid),
         };
+        // The seed of the old group's previous split may still be on its way.
+        let is_seed = self.snapshots.receiver.as_ref().is_some_and(|t| t.from == self.id);
+        let new_group = applied_state.pending_split().map(|split| split.new_group);
+        if is_seed && new_group != Some(self.group) {
+            return self.refuse_snapshot(SnapshotRefusal::Stale);
+        }
         if !self.is_snapshot_needed(last) {
             return self.skip_redundant_snapshot(last.index);
         }
@@ -446,6 +476,7 @@ impl<M: StateMachine> Member<M> {
                 if is_last {
                     receiver.phase = Phase::Complete;
                 }
+                self.snapshots.receiving_progress_us = self.now.monotonic_us;
                 self.respond(from, SnapshotMessage::Staged { transfer, number });
                 self.stage_next();
             }
@@ -493,9 +524,18 @@ impl<M: StateMachine> Member<M> {
             let (from, transfer, number) = (receiver.from, receiver.transfer, receiver.staged);
             return self.respond(from, SnapshotMessage::Staged { transfer, number });
         }
-        if !works && !waits && receiver.heard_us + TRANSFER_TIMEOUT_US <= now_us {
+        if !works && !waits && receiver.heard_us + receiver.timeout_us <= now_us {
             self.give_up_receiving();
         }
+    }
+
+    /// When the needed snapshot is requested next. Without a leader there is nobody to ask, and the
+    /// step in which the member learns of one asks at once.
+    pub(in crate::member) fn snapshot_request_us(&self) -> Option<u64> {
+        let asks = self.needs_snapshot()
+            && self.snapshots.receiver.is_none()
+            && self.leader().is_some_and(|leader| leader != self.id);
+        asks.then(|| self.snapshots.ask_us.max(self.now.monotonic_us))
     }
 
     fn ask_for_snapshot(&mut self) {

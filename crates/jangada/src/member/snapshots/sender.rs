@@ -1,7 +1,8 @@
 //! Sends snapshots: the leader's side of a transfer.
 //!
 //! Invariants:
-//! 1. There is at most one transfer for each peer, and at most [`TRANSFERS_MAX`] in total.
+//! 1. There is at most one transfer for each peer, and at most [`TRANSFERS_MAX`] in total. A hosted
+//!    member has at most one, so that it cannot block its host. The seed of a split does not count.
 //! 2. What is sent and not yet staged is at most [`WINDOW_CHUNKS`], or a single longer chunk.
 //! 3. The limit on transfers also bounds the views being read, including those of abandoned
 //!    transfers.
@@ -15,10 +16,11 @@ use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, Sna
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 
 use super::super::Member;
+use super::super::budgets::Resource;
 use super::work::{SnapshotWork, Task};
 use super::{KEEPALIVE_INTERVAL_US, RETRY_US, TRANSFER_TIMEOUT_US, TRANSFERS_MAX, WINDOW_CHUNKS};
 use crate::machine::StateMachine;
-use crate::machine::applied_state::AppliedState;
+use crate::machine::applied_state::{AppliedState, mix};
 use crate::machine::saved::transfer::StateChunks;
 use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 use crate::member::Effect;
@@ -30,6 +32,8 @@ pub(super) enum RequestedBy {
     Raft,
     /// The peer, whose state machine needs entries that its log does not hold.
     Peer,
+    /// A split, whose new member on this host needs its seed.
+    Split,
 }
 
 /// A requested snapshot whose transfer has not begun.
@@ -44,15 +48,15 @@ pub(super) struct Wanted {
 
 /// An outgoing transfer.
 pub(super) struct SnapshotSender {
-    transfer: u64,
-    term: Term,
+    pub(super) transfer: u64,
+    pub(super) term: Term,
     by: RequestedBy,
-    at_least: Index,
+    pub(super) at_least: Index,
     /// The last sign of life from the peer, and the last one sent to it.
     heard_us: u64,
     keepalive_us: u64,
     /// Whether the peer has accepted, so that the state machine was asked for a view.
-    is_accepted: bool,
+    pub(super) is_accepted: bool,
     /// The token after which the peer could resume, while the transfer waits for a saved state.
     resume: Option<Bytes>,
     /// Set once there is a view.
@@ -117,6 +121,7 @@ impl super::SnapshotTransfers {
                 .is_some_and(|chunk| s.has_room_for(chunk.bytes.len() as u64, chunk_bytes))
         };
         let sender = self.sender.values().map(|sender| match &sender.stream {
+            Some(stream) if waits(stream) && sender.by == RequestedBy::Split => 0,
             Some(stream) if waits(stream) => self.next_chunk_us,
             _ if sender.is_reading() => sender.keepalive_us + KEEPALIVE_INTERVAL_US,
             _ => sender.heard_us + TRANSFER_TIMEOUT_US,
@@ -157,9 +162,11 @@ impl<M: StateMachine> Member<M> {
 
     pub(in crate::member) fn stop_sending(&mut self) {
         self.snapshots.wanted.clear();
+        let seed = self.snapshots.sender.remove_entry(&self.id);
         for peer in std::mem::take(&mut self.snapshots.sender).into_keys() {
             self.snapshots.send_failed(peer);
         }
+        self.snapshots.sender.extend(seed);
         self.snapshots.failed_us.clear();
     }
 
@@ -203,12 +210,37 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether another transfer may begin (invariants 1 and 3).
     pub(in crate::member) fn may_offer(&self) -> bool {
+        let transfers_max = if self.is_hosted() { 1 } else { TRANSFERS_MAX };
+        !self.is_quarantined() && self.transfers_in_flight() < transfers_max
+    }
+
+    /// The transfers to other hosts, including abandoned ones whose views are still being read.
+    pub(super) fn transfers_in_flight(&self) -> usize {
         let snapshots = &self.snapshots;
         let given_up = |(peer, transfer): &&(NodeId, u64)| {
             snapshots.sender.get(peer).is_none_or(|sender| sender.transfer != *transfer)
         };
-        let in_flight = snapshots.sender.len() + snapshots.reading.iter().filter(given_up).count();
-        !self.is_quarantined() && in_flight < TRANSFERS_MAX
+        if snapshots.sender.is_empty() && snapshots.reading.is_empty() {
+            return 0;
+        }
+        let abandoned = snapshots.reading.iter().filter(given_up).map(|(peer, _)| peer);
+        snapshots.sender.keys().chain(abandoned).filter(|peer| **peer != self.id).count()
+    }
+
+    /// Whether a peer needs a snapshot while other members of this host use all slots.
+    pub(in crate::member) fn awaits_slot(&self) -> bool {
+        let Some(hosted) = &self.hosted else { return false };
+        !self.snapshots.wanted.is_empty() && hosted.shares.available(Resource::Sending) == 0
+    }
+
+    /// When a member that waits for a slot looks again. Each group does so at its own time within
+    /// the heartbeat interval, so that a slot is taken soon after it has become free.
+    pub(in crate::member) fn slot_retry_us(&self) -> Option<u64> {
+        self.awaits_slot().then(|| {
+            let (now_us, interval_us) = (self.now.monotonic_us, self.options.heartbeat_interval_us);
+            let phase_us = mix(self.group, 0) % interval_us;
+            (now_us + phase_us + 1).next_multiple_of(interval_us) - phase_us
+        })
     }
 
     fn offer(&mut self) {
@@ -219,25 +251,39 @@ impl<M: StateMachine> Member<M> {
             let Some((peer, Wanted { by, at_least, .. })) = next.map(|(p, w)| (*p, *w)) else {
                 return;
             };
+            if !self.take_slot(Resource::Sending) {
+                return;
+            }
+            self.snapshots.sending_progress_us = now_us;
             self.snapshots.wanted.remove(&peer);
-            self.snapshots.transfer_last += 1;
-            let (transfer, term) = (self.snapshots.transfer_last, self.raft.term());
-            let (heard_us, keepalive_us) = (now_us, now_us);
-            let sender = SnapshotSender {
-                transfer,
-                term,
-                by,
-                at_least,
-                heard_us,
-                keepalive_us,
-                is_accepted: false,
-                resume: None,
-                stream: None,
-            };
-            self.snapshots.sender.insert(peer, sender);
-            let offer = SnapshotMessage::Offer { transfer, term };
-            self.send(peer, PeerMessage::Snapshot(offer));
+            self.begin_transfer(peer, by, at_least, self.raft.term());
         }
+    }
+
+    /// Offers a new transfer. The receiver installs it only once it has made `term` durable.
+    pub(super) fn begin_transfer(
+        &mut self,
+        peer: NodeId,
+        by: RequestedBy,
+        at_least: Index,
+        term: Term,
+    ) {
+        self.snapshots.transfer_last += 1;
+        let (transfer, now_us) = (self.snapshots.transfer_last, self.now.monotonic_us);
+        let sender = SnapshotSender {
+            transfer,
+            term,
+            by,
+            at_least,
+            heard_us: now_us,
+            keepalive_us: now_us,
+            is_accepted: false,
+            resume: None,
+            stream: None,
+        };
+        self.snapshots.sender.insert(peer, sender);
+        let offer = SnapshotMessage::Offer { transfer, term };
+        self.send(peer, PeerMessage::Snapshot(offer));
     }
 
     /// Handles a receiver's response. Responses about earlier transfers are ignored.
@@ -257,6 +303,10 @@ impl<M: StateMachine> Member<M> {
             SnapshotMessage::Accept { resume, .. } if !sender.is_accepted => {
                 sender.is_accepted = true;
                 self.open_view(peer, transfer, resume);
+            }
+            // The new member takes the repeated offer for one that it has accepted before.
+            SnapshotMessage::Staged { .. } if peer == self.id && !sender.is_accepted => {
+                self.sending_failed(peer);
             }
             SnapshotMessage::Staged { number, .. } => {
                 if let Some(stream) = &mut sender.stream {
@@ -293,9 +343,16 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         self.snapshots.reading.insert((peer, transfer));
+        // A view may show only what is durable, and no later batch makes the split durable.
+        let persists = peer == self.id && !self.applier.commits_each_batch();
         self.with_machine(
             "snapshot",
-            move |applier| applier.view(resume.as_deref()),
+            move |applier| {
+                if persists {
+                    applier.persist();
+                }
+                applier.view(resume.as_deref())
+            },
             move |member, view| member.begin_stream(peer, transfer, view),
         );
     }
@@ -336,7 +393,8 @@ impl<M: StateMachine> Member<M> {
             Err(error) => panic!("the state machine returns the stored record: {error}"),
         };
         let sender = self.snapshots.sender.get_mut(&peer).expect("the peer was just found");
-        if last.index < sender.at_least {
+        let is_seed = sender.by == RequestedBy::Split;
+        if last.index < sender.at_least || is_seed && last.index != sender.at_least {
             return self.sending_failed(peer);
         }
         // Whether it resumes is known once the first chunk is read.
@@ -350,7 +408,9 @@ impl<M: StateMachine> Member<M> {
             outstanding: VecDeque::new(),
             is_read: false,
         });
-        self.snapshots.send_begins(peer);
+        if !is_seed {
+            self.snapshots.send_begins(peer);
+        }
         self.send_chunks(peer);
     }
 
@@ -363,14 +423,22 @@ impl<M: StateMachine> Member<M> {
         let size = stream.chunk.as_ref().map(|chunk| chunk.bytes.len() as u64);
         let may_go = size.is_some_and(|bytes| stream.has_room_for(bytes, bytes_max));
         let mut message = None;
+        let is_seed = sender.by == RequestedBy::Split;
         if may_go
-            && self.snapshots.next_chunk_us <= now_us
+            && (is_seed || self.snapshots.next_chunk_us <= now_us)
             && let Some(Chunk { bytes, resume, is_last }) = stream.chunk.take()
         {
             let length = bytes.len() as u64;
             stream.number += 1;
             stream.outstanding.push_back(length);
-            self.snapshots.next_chunk_us = now_us + length * 1_000_000 / rate.max(1);
+            let duration_us = length * 1_000_000 / rate.max(1);
+            if !is_seed {
+                self.snapshots.sending_progress_us = now_us;
+                self.snapshots.next_chunk_us = match &self.hosted {
+                    Some(hosted) => hosted.shares.budgets().charge_chunk(now_us, duration_us),
+                    None => now_us + duration_us,
+                };
+            }
             message = Some(SnapshotMessage::Chunk(SnapshotChunk {
                 transfer: sender.transfer,
                 term: sender.term,
@@ -427,6 +495,9 @@ impl<M: StateMachine> Member<M> {
 
     fn sending_succeeded(&mut self, peer: NodeId, last: Index) {
         let Some(sender) = self.snapshots.sender.remove(&peer) else { return };
+        if sender.by == RequestedBy::Split {
+            return self.seed_delivered();
+        }
         self.snapshots.failed_us.remove(&peer);
         self.snapshots.sent += 1;
         self.snapshots.send_succeeded(peer);
@@ -441,7 +512,14 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn sending_failed(&mut self, peer: NodeId) {
         let Some(sender) = self.snapshots.sender.remove(&peer) else { return };
-        self.snapshots.failed_us.insert(peer, self.now.monotonic_us);
+        if sender.by == RequestedBy::Split {
+            return self.seed_failed(&sender);
+        }
+        // A hosted peer often refuses an offer because it is receiving its seed, and then needs no
+        // snapshot. Without a pause, the probe after its next heartbeat response finds that out.
+        if sender.is_accepted || !self.is_hosted() {
+            self.snapshots.failed_us.insert(peer, self.now.monotonic_us);
+        }
         self.snapshots.send_failed(peer);
         if sender.by == RequestedBy::Raft {
             self.input(Input::SnapshotFailed(peer));

@@ -33,8 +33,10 @@ impl<M: StateMachine> Member<M> {
     pub(in crate::member) fn view_requested(&mut self, request: ViewRequest) {
         let support = self.applier.offers();
         let respond = move |view| drop(request.0.send((support, view)));
-        // While a snapshot is installed, the state may not match the applied state.
-        if self.is_paused() || self.is_quarantined() {
+        // While a snapshot is installed, the state may not match the applied state. While a split
+        // is pending, the state belongs to two groups.
+        let is_splitting = self.applier.state().pending_split().is_some();
+        if self.is_paused() || self.is_quarantined() || is_splitting {
             return respond(Err(SnapshotError::Unavailable));
         }
         self.with_machine(

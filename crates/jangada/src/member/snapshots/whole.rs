@@ -66,16 +66,23 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether the state should be saved. Unless a peer needs a newer file, the bytes applied since
-    /// the last save must exceed the state's size, so that saving at most doubles the disk's
-    /// writes.
+    /// Whether the state should be saved. Unless a peer or the shared log needs a newer file, the
+    /// bytes applied since the last save must exceed the state's size, so that saving at most
+    /// doubles the disk's writes.
     pub(in crate::member) fn is_save_due(&self) -> bool {
         let saver = &self.snapshots.saver;
         self.applier.offers() == SnapshotSupport::Whole
             && saver.saving.is_none()
             && saver.retry_us.is_none()
             && (saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
-                || self.snapshots.awaits_saved_state())
+                || self.snapshots.awaits_saved_state()
+                || self.log.persist_to.is_some_and(|index| saver.saved < index))
+    }
+
+    /// Whether a save is due and can begin. It must wait until the applied entries are committed
+    /// and durable here, because the log could otherwise lack them after a crash.
+    pub(in crate::member) fn can_save(&self) -> bool {
+        self.is_save_due() && self.applier.may_persist() && !self.is_paused()
     }
 
     /// Begins the transfers for which there is a file now, and the jobs that are due.
@@ -96,8 +103,7 @@ impl<M: StateMachine> Member<M> {
         if !needs_stage && std::mem::take(&mut snapshots.saver.has_stage) {
             self.effects.push(Effect::StateJob(StateJob::Discard));
         }
-        // After a crash, the log may lack entries that are not committed and durable here.
-        if self.is_save_due() && self.applier.may_persist() && !self.is_paused() {
+        if self.can_save() {
             self.save();
         }
     }

@@ -180,6 +180,18 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
         self.state.synced
     }
 
+    fn persist(&mut self) {
+        let OnDisk { state, opener, .. } = self;
+        if let Some(mark) = &state.mark
+            && state.synced < mark.end.applied
+        {
+            or_stop("sync", opener.sync(&mut state.machine));
+            // The log is purged next, and could then no longer restore a lost record.
+            or_stop("records", opener.verify(&state.machine, mark));
+            (state.synced, state.unsynced_bytes) = (mark.end.applied, 0);
+        }
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
         let applied_state = self.recovered().ok_or(SnapshotError::Unavailable)?;
         let reader = self.scratch().map_err(StorageError::from).and_then(|scratch| {

@@ -1,0 +1,187 @@
+//! What a runtime gives to a [`Host`](super::Host), and what it must do for one.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use jangada_net::{PeerMessage, Route, SendError};
+use jangada_raft::{Index, NodeId, SoftState};
+
+use super::factory::Factory;
+use super::mailbox::{Internal, Mailbox};
+use super::{Host, SharedHost};
+use crate::driver::job::Job;
+use crate::handle::Handle;
+use crate::log::requests::{HostedGroups, LogRequest, LogResponse};
+use crate::machine::StateMachine;
+use crate::machine::saved::jobs::StateJob;
+use crate::member::metadata::Quarantine;
+use crate::member::{Event, GroupId, Member, Peers, Place, RecoveryReport, SnapshotWork};
+
+/// What a host starts from. `R` is the root group's state machine.
+pub struct HostStart<R: StateMachine> {
+    /// The member of the root group. Its ID is the host's, and its options hold for all members.
+    pub root: Member<R>,
+    /// The root group's number in the log and on the wire. It must be 0 if there are `groups`.
+    pub root_group: u64,
+    /// Unique to this run of the process, and the one with which `root` was started.
+    pub boot_id: u64,
+    /// `None` for a host that has only the root group.
+    pub groups: Option<GroupsStart>,
+}
+
+impl<R: StateMachine> std::fmt::Debug for HostStart<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HostStart").field("groups", &self.groups).finish_non_exhaustive()
+    }
+}
+
+/// What a host needs for further groups.
+#[derive(Debug)]
+pub struct GroupsStart {
+    /// Opens their state machines, and holds their files.
+    pub factory: Factory,
+    /// The members and tombstones in the log.
+    pub found: HostedGroups,
+    /// The number of event threads, at least 1.
+    pub event_threads: usize,
+    /// Whether the host gives leadership to hosts that lead fewer groups.
+    pub balances_leaders: bool,
+    /// The seed of all random decisions, including the IDs of new groups. It must differ between
+    /// hosts, and between runs.
+    pub seed: u64,
+}
+
+/// A host that has started. It does nothing until it is stepped.
+pub struct StartedHost<R: StateMachine> {
+    /// The part for the first event thread, which has the root member and does all sending.
+    pub first: Host,
+    /// One part for each further event thread.
+    pub others: Vec<Host>,
+    /// Takes the events for all of them.
+    pub mailbox: Mailbox,
+    /// A handle to the root member.
+    pub root: Handle<R>,
+    /// What applications see of the hosted groups; `None` for a host without groups.
+    pub shared: Option<Arc<SharedHost>>,
+}
+
+impl<R: StateMachine> std::fmt::Debug for StartedHost<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StartedHost").field("first", &self.first).finish_non_exhaustive()
+    }
+}
+
+/// The state machines of a host's groups. Workers call these methods, which may block.
+///
+/// The host never has two state machines for one place, and removes a place only once its state
+/// machine has been dropped.
+pub trait Machines: Send + Sync + 'static {
+    /// The state machine that all hosted groups run.
+    type Machine: StateMachine;
+
+    /// Opens a member's state machine, or creates an empty one.
+    ///
+    /// # Errors
+    /// A sentence for the operator. The member fails, and the other groups go on.
+    fn open(&self, place: Place) -> Result<Self::Machine, String>;
+
+    /// Durably removes whatever the member's state machine has stored, which may be nothing.
+    ///
+    /// # Errors
+    /// If the disk fails. The next start tries again.
+    fn remove(&self, _place: Place) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// The group and the generation of each member whose state machine has stored anything.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    fn list(&self) -> io::Result<Vec<(GroupId, u32)>> {
+        Ok(Vec::new())
+    }
+}
+
+/// An input of a host. A [`Mailbox`] takes it to the event thread that it concerns.
+#[derive(Debug)]
+pub enum HostEvent {
+    /// A message has arrived, for any group.
+    Received {
+        /// The host that has sent it.
+        from: NodeId,
+        /// Its group, and the generations of its sender and receiver.
+        route: Route,
+        /// The message.
+        message: PeerMessage,
+    },
+    /// An event for the root member. The host also tells the hosted members what such an event says
+    /// about the connections to a peer, so those events must take this way.
+    Root(Event),
+    /// The log has responded. The responses for one member must keep their order.
+    Log(LogResponse),
+    /// What the host's jobs, handles and event threads tell one another.
+    Internal(Internal),
+}
+
+/// What [`Host::poll`] has found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Readiness {
+    /// There is nothing to do before [`Host::next_step_us`], or before the waker wakes.
+    Idle,
+    /// The host must be stepped.
+    Ready,
+    /// The host was asked to stop, or another of its event threads has ended: call
+    /// [`Host::close`].
+    Stopping,
+}
+
+/// The network, the log, the workers and the operator, as a runtime provides them to a host.
+///
+/// Further event threads call only [`HostIo::log`], [`HostIo::run`], [`HostIo::abort`] and the
+/// methods for inspection. The methods from [`HostIo::work`] to [`HostIo::hashes_differ`] carry out
+/// effects of the root member, like those of [`Io`](crate::driver::Io) with the same names.
+pub trait HostIo {
+    /// Queues a message for another host. It leaves with the next [`HostIo::flush`] at the latest.
+    ///
+    /// # Errors
+    /// If the message was not queued. The host tells the member that has sent it.
+    fn send(&mut self, to: NodeId, route: Route, message: &PeerMessage) -> Result<(), SendError>;
+    /// Passes buffered messages to the operating system. The host calls it before a write to the
+    /// log, and before the root member applies entries. The runtime also flushes after the step.
+    fn flush(&mut self);
+    /// Passes a request to the log, which must serve the requests of one event thread in order.
+    fn log(&mut self, request: LogRequest);
+    /// Passes a job to any worker.
+    fn run(&mut self, job: Job);
+    /// Ends the process, because a write to the log has stalled.
+    fn abort(&mut self, stalled_us: u64);
+
+    /// Works on a snapshot, and reports that with [`HostEvent::Root`].
+    fn work(&mut self, work: SnapshotWork);
+    /// Works on the files of saved states, and reports that with [`HostEvent::Root`].
+    fn state_job(&mut self, job: StateJob);
+    /// Sets the hosts to connect to.
+    fn peers(&mut self, peers: Peers);
+    /// Shows at least this boot count in handshakes from now on.
+    fn raise_boot_count(&mut self, boots: u32);
+    /// Reports that a host shows another incarnation ID than it first did.
+    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
+    /// Reports a change of role, term or leader.
+    fn changed(&mut self, _soft_state: SoftState) {}
+    /// Reports a step in the root member's recovery.
+    fn recovery(&mut self, _report: RecoveryReport) {}
+    /// Reports that the root member's state differs from the majority's.
+    fn quarantined(&mut self, _quarantine: Quarantine) {}
+    /// Reports that the states of the root group differ, and that no majority agrees on one.
+    fn hashes_differ(&mut self, _index: Index, _hashes: BTreeMap<NodeId, u64>) {}
+
+    /// After [`Host::inspect_members`]: called after each half of a member's step and before its
+    /// effects, and after each quiet step. `member` is a [`Member`] of the group's state machine.
+    fn inspect_member(&mut self, _place: Place, _member: &dyn Any) {}
+    /// After [`Host::inspect_members`]: called before each effect of a member. `effect` is an
+    /// [`Effect`](crate::driver::Effect) with the state machine's reply. A quiet step has no
+    /// effects, and only sends.
+    fn inspect_effect(&mut self, _place: Place, _effect: &dyn Any) {}
+}

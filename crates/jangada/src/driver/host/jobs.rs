@@ -1,0 +1,258 @@
+//! The blocking work of hosted members.
+//!
+//! A job may hold a member's state machine or write its files, and nothing can interrupt it. If the
+//! member were removed or opened again meanwhile, two state machines would share one directory. So
+//! each job holds the member's [`Lease`], and the host goes on only once the last holder has
+//! dropped it. The lease also tells the result of a job from that of a predecessor's.
+//!
+//! Invariants:
+//! 1. A job drops all else before its lease.
+//! 2. No job sleeps or lets a panic escape, and the event thread drops no state machine.
+//! 3. A member's jobs on saved states run one at a time, in order.
+
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::contract::HostIo;
+use super::erased::HostedMember;
+use super::factory::OpenedMachine;
+use super::mailbox::{Mailbox, Note};
+use super::members::Members;
+use super::table::{AfterClosing, Key, Life};
+use crate::driver::job::Job;
+use crate::machine::saved::jobs::{StateJob, StateJobResult};
+use crate::machine::snapshot::StepResult;
+use crate::member::{Event, GroupId, SnapshotWork};
+
+/// Limits the jobs that open members of one thread at the same time. A start has thousands of them,
+/// behind which the jobs of the members that run already would wait. This many keep a disk busy.
+const OPENINGS_MAX: usize = 16;
+
+/// The right to work on a member's state machine and files. Dropping the last reference reports
+/// [`Note::Closed`].
+pub(super) struct Lease {
+    group: GroupId,
+    mailbox: Mailbox,
+    /// Set once the member closes, so that its jobs end early.
+    is_revoked: AtomicBool,
+}
+
+impl Lease {
+    pub(super) fn new(group: GroupId, mailbox: Mailbox) -> Arc<Lease> {
+        Arc::new(Lease { group, mailbox, is_revoked: AtomicBool::new(false) })
+    }
+
+    pub(super) fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Relaxed);
+    }
+
+    fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.mailbox.post(self.group, Note::Closed(self.group));
+    }
+}
+
+/// The end of a job. The order of the fields keeps invariant 1.
+pub(super) struct Completion {
+    outcome: Outcome,
+    is_opening: bool,
+    lease: Arc<Lease>,
+}
+
+/// What a job has achieved.
+pub(super) enum Outcome {
+    Opened(Box<dyn OpenedMachine>),
+    Started(Box<dyn HostedMember>),
+    /// The state machine has applied the member's removal, or the deletion of its group.
+    Gone {
+        is_deleted: bool,
+    },
+    Worked(SnapshotWork),
+    /// The work continues after this many microseconds.
+    Paused(SnapshotWork, u64),
+    StateJobDone(StateJobResult),
+    Failed(String),
+    /// The member has closed.
+    Abandoned,
+}
+
+/// The jobs that have not been given to a worker yet.
+#[derive(Default)]
+pub(super) struct Jobs {
+    openings: VecDeque<Job>,
+    /// How many of those count as running.
+    openings_running: usize,
+    /// Work on snapshots, by the time at which it continues, and by a number that makes that key
+    /// unique.
+    paused: BTreeMap<(u64, u64), Job>,
+    pauses: u64,
+}
+
+impl Jobs {
+    pub(super) fn queue_opening(
+        &mut self,
+        lease: &Arc<Lease>,
+        name: &'static str,
+        work: impl FnOnce() -> Outcome + Send + 'static,
+    ) {
+        self.openings.push_back(reporting(lease.clone(), name, true, Box::new(|_| work())));
+    }
+
+    /// Stops counting the running openings. Some may hang, which must not keep others from opening.
+    pub(super) fn admit_further_openings(&mut self) {
+        self.openings_running = 0;
+    }
+
+    pub(super) fn next_us(&self) -> u64 {
+        self.paused.first_key_value().map_or(u64::MAX, |((at_us, _), _)| *at_us)
+    }
+
+    /// Gives up all jobs, which end at once because their leases are revoked.
+    pub(super) fn abandon(&mut self, jobs: &mut Vec<Job>) {
+        jobs.extend(self.openings.drain(..).chain(std::mem::take(&mut self.paused).into_values()));
+    }
+}
+
+impl Members {
+    pub(super) fn start_due_jobs(&mut self) {
+        while self.jobs.openings_running < OPENINGS_MAX
+            && let Some(job) = self.jobs.openings.pop_front()
+        {
+            self.jobs.openings_running += 1;
+            self.out.jobs.push(job);
+        }
+        while self.jobs.next_us() <= self.now.monotonic_us {
+            self.out.jobs.extend(self.jobs.paused.pop_first().map(|(_, job)| job));
+        }
+    }
+
+    pub(super) fn job_completed(&mut self, completion: Completion, io: &mut dyn HostIo) {
+        let Completion { outcome, is_opening, lease } = completion;
+        self.jobs.openings_running = self.jobs.openings_running.saturating_sub(is_opening.into());
+        if lease.is_revoked() {
+            return self.out.jobs.push(disposal(lease.group, outcome, lease));
+        }
+        let key = self.table.key_of(lease.group).expect("a member with a lease has a slot");
+        match outcome {
+            Outcome::Opened(machine) => self.machine_opened(key, machine),
+            Outcome::Started(member) => self.member_started(key, member, io),
+            Outcome::Gone { is_deleted } => {
+                self.close_member(key, AfterClosing::Remove { is_deleted });
+            }
+            Outcome::Worked(work) => self.push(key, Event::SnapshotWorked(work)),
+            Outcome::Paused(work, pause_us) => {
+                self.jobs.pauses += 1;
+                let at = (self.now.monotonic_us.saturating_add(pause_us), self.jobs.pauses);
+                self.jobs.paused.insert(at, snapshot_job(lease, work));
+            }
+            Outcome::StateJobDone(result) => {
+                self.push(key, Event::StateJobDone(result));
+                self.run_next_state_job(key);
+            }
+            Outcome::Failed(sentence) => self.fail(key, sentence),
+            Outcome::Abandoned => unreachable!("only a revoked lease ends a job early"),
+        }
+    }
+
+    /// Runs a job with the state machine, which returns through the member's handle.
+    pub(super) fn run_machine_job(&mut self, key: Key, job: Job) {
+        let Some(lease) = self.lease(key) else { return };
+        self.out.jobs.push(Job::new(job.group(), job.name(), move || {
+            // A panic gets this far only if the member has closed, and so concerns nobody.
+            drop(catch_unwind(AssertUnwindSafe(|| job.run())));
+            drop(lease);
+        }));
+    }
+
+    pub(super) fn run_snapshot_work(&mut self, key: Key, work: SnapshotWork) {
+        if let Some(lease) = self.lease(key) {
+            self.out.jobs.push(snapshot_job(lease, work));
+        }
+    }
+
+    pub(super) fn queue_state_job(&mut self, key: Key, job: StateJob) {
+        let Some(running) = self.table[key].running_mut() else { return };
+        let is_first = running.state_jobs.is_none();
+        running.state_jobs.get_or_insert_default().push_back(job);
+        if is_first {
+            self.run_next_state_job(key);
+        }
+    }
+
+    fn run_next_state_job(&mut self, key: Key) {
+        let place = self.table[key].place;
+        let Some(running) = self.table[key].running_mut() else { return };
+        let Some(job) = running.state_jobs.as_mut().and_then(VecDeque::pop_front) else {
+            running.state_jobs = None;
+            return;
+        };
+        let factory = self.factory.clone();
+        let work = move |_: &Lease| match factory.run_state_job(place, job) {
+            Ok(result) => Outcome::StateJobDone(result),
+            Err(error) => Outcome::Failed(format!("the state cannot be saved: {error}")),
+        };
+        self.out.jobs.push(reporting(running.lease.clone(), "state", false, Box::new(work)));
+    }
+
+    fn lease(&self, key: Key) -> Option<Arc<Lease>> {
+        match &self.table[key].life {
+            Life::Running(running) => Some(running.lease.clone()),
+            _ => None,
+        }
+    }
+}
+
+type Work = Box<dyn FnOnce(&Lease) -> Outcome + Send>;
+
+/// A job that posts its outcome to the member's thread.
+fn reporting(lease: Arc<Lease>, name: &'static str, is_opening: bool, work: Work) -> Job {
+    Job::new(lease.group, name, move || {
+        let work = || if lease.is_revoked() { Outcome::Abandoned } else { work(&lease) };
+        let outcome = catch_unwind(AssertUnwindSafe(work))
+            .unwrap_or_else(|panic| Outcome::Failed(sentence_of(&*panic)));
+        let (group, mailbox) = (lease.group, lease.mailbox.clone());
+        let completion = Note::Completed(Box::new(Completion { outcome, is_opening, lease }));
+        // If the host has ended, this drops the outcome, which may hold the state machine.
+        drop(catch_unwind(AssertUnwindSafe(|| mailbox.post(group, completion))));
+    })
+}
+
+fn snapshot_job(lease: Arc<Lease>, mut work: SnapshotWork) -> Job {
+    let (_, _, name) = work.name();
+    let run = move |lease: &Lease| loop {
+        match work.step() {
+            Ok(StepResult::Done) => return Outcome::Worked(work),
+            Ok(StepResult::More) if lease.is_revoked() => return Outcome::Abandoned,
+            Ok(StepResult::More) => {}
+            Ok(StepResult::Wait(pause_us)) => return Outcome::Paused(work, pause_us),
+            Err(sentence) => return Outcome::Failed(sentence),
+        }
+    };
+    reporting(lease, name, false, Box::new(run))
+}
+
+/// A job that drops what a closed member has left, since a state machine may sync when it closes.
+pub(super) fn disposal(group: GroupId, left: impl Send + 'static, lease: Arc<Lease>) -> Job {
+    Job::new(group, "close", move || {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(left))) {
+            let error = sentence_of(&*panic);
+            tracing::error!(%group, error, "cannot close the state machine of a member");
+        }
+        drop(lease);
+    })
+}
+
+/// What the status of a member says about its panic.
+pub(super) fn sentence_of(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    format!("it has panicked: {}", text.unwrap_or("(no message)"))
+}

@@ -1,0 +1,357 @@
+//! The life of a hosted member.
+//!
+//! ```text
+//!   job: open the       the log       job: start                    its jobs      the log writes
+//!   state machine  ->   opens it  ->  the member  ->  Running  ->   end      ->   a tombstone
+//!   \------------------ Opening -----------------/                  Closing       Removing
+//!                                                                     |
+//!                                                                     +-> Failed, or Opening again
+//! ```
+//!
+//! A member that forgot its votes and came back under the same ID could elect a second leader. So
+//! the files go only after the tombstone is durable, and the tombstone stays. A crash in between
+//! leaves files that the next start removes.
+//!
+//! A panic, a broken storage or an error at the start fails only that member. It keeps its data and
+//! its place, so that it is not created anew, and the next start of the host tries again.
+//!
+//! Invariants:
+//! 1. A member is created only if the host has never had it or a later one of its group, as far as
+//!    the log knows. If the log may have forgotten, the member starts as recovering.
+//! 2. A member's place is opened again, or removed, only after all of its jobs have ended.
+//! 3. A member starts only from a log that is durable.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use jangada_net::HostMessage;
+use jangada_raft::{Configuration, Index, NodeId, Term};
+
+use super::contract::HostIo;
+use super::erased::HostedMember;
+use super::factory::{Contents, MemberPlan, OpenedMachine};
+use super::jobs::{Lease, Outcome, disposal};
+use super::members::Members;
+use super::shared::{MemberState, Row};
+use super::table::{AfterClosing, Key, Life, Opening, Running, Slot};
+use crate::log::requests::{LogRequest, OpenedLog, Origin};
+use crate::member::{Event, GroupId, Place, StartError, StopReason};
+
+/// No member is created in a higher term than this, so that a faulty host cannot use up the terms
+/// of a group. Restores and elections together stay far below it.
+const CREATED_TERM_MAX: Term = Term(u64::MAX / 2);
+
+/// What is left of a removed member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tombstone {
+    pub(super) place: Place,
+    /// Whether its whole group was deleted.
+    pub(super) is_deleted: bool,
+}
+
+impl Tombstone {
+    pub(super) fn state(self) -> MemberState {
+        if self.is_deleted { MemberState::Deleted } else { MemberState::Removed }
+    }
+}
+
+/// A member that a peer or a split asks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Creation {
+    pub(super) place: Place,
+    pub(super) term: Term,
+    /// The peer that asks.
+    pub(super) contact: Option<NodeId>,
+    /// Set if the member cannot have existed before: the host's count of rollbacks when that was
+    /// established. See `splits`.
+    pub(super) is_new_as_of: Option<u32>,
+}
+
+impl Members {
+    /// Handles [`HostMessage::Create`].
+    pub(super) fn creation_requested(
+        &mut self,
+        place: Place,
+        from: NodeId,
+        term: Term,
+        split: Option<(u64, Index)>,
+    ) {
+        if term > CREATED_TERM_MAX {
+            self.shared.dropped_messages.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        let creation = Creation { place, term, contact: Some(from), is_new_as_of: None };
+        match split {
+            Some((old, index)) if self.log.has_lost => {
+                self.ask_old_member(GroupId(old), index, creation);
+            }
+            _ => self.create(creation),
+        }
+    }
+
+    /// Creates an empty member if invariant 1 allows it. Whoever asks repeats the request, so
+    /// nothing is queued for a full disk, or while an earlier member is being removed.
+    pub(super) fn create(&mut self, creation: Creation) {
+        let Creation { place, term, contact, is_new_as_of } = creation;
+        if !self.is_unknown(place) {
+            return;
+        }
+        if let Some(earlier) = self.table.key_of(place.group) {
+            // A group never has two members on one host, so it has removed the earlier one.
+            return self.close_member(earlier, AfterClosing::Remove { is_deleted: false });
+        }
+        if self.log.is_full {
+            return;
+        }
+        let is_recovering = self.log.has_lost && is_new_as_of != Some(self.log.rollbacks);
+        let key = self.open(place, Origin::Empty { term, is_recovering }, Contents::Nothing);
+        self.table[key].contact = contact;
+    }
+
+    /// Begins to open a member of a group that has none here.
+    pub(super) fn open(&mut self, place: Place, origin: Origin, contents: Contents) -> Key {
+        self.tombstones.remove(&place.group);
+        let (life, led_us) = (self.begin_opening(place, origin, contents), self.now.monotonic_us);
+        let slot = Slot { place, life, peers: Vec::new(), contact: None, led_us, parent: None };
+        let key = self.table.insert(slot);
+        self.publish(key);
+        key
+    }
+
+    fn begin_opening(&mut self, place: Place, origin: Origin, contents: Contents) -> Life {
+        let lease = Lease::new(place.group, self.shared.mailbox.clone());
+        let factory = self.factory.clone();
+        self.jobs.queue_opening(&lease, "open", move || match factory.open(place, contents) {
+            Ok(machine) => Outcome::Opened(machine),
+            Err(sentence) => Outcome::Failed(sentence),
+        });
+        let (events, messages) = (Vec::new(), Vec::new());
+        let opening = Opening { lease, origin, machine: None, has_log: false, events, messages };
+        Life::Opening(Box::new(opening))
+    }
+
+    pub(super) fn machine_opened(&mut self, key: Key, machine: Box<dyn OpenedMachine>) {
+        let Slot { place, life: Life::Opening(opening), .. } = &mut self.table[key] else {
+            unreachable!("only an opening member opens its state machine")
+        };
+        if let Origin::Forced { time_ms } = &mut opening.origin {
+            *time_ms = machine.time_ms();
+        }
+        let (place, origin) = (*place, opening.origin);
+        let mut last_applied = machine.last_applied();
+        if origin == Origin::Founder {
+            last_applied.configuration = Configuration::of_voters([place.member]);
+        }
+        opening.machine = Some(machine);
+        self.out.request(place, LogRequest::Open { place, last_applied, origin });
+    }
+
+    pub(super) fn log_opened(&mut self, place: Place, opened: Result<Box<OpenedLog>, String>) {
+        let Some(key) = self.table.key_at(place) else { return };
+        let Life::Opening(opening) = &mut self.table[key].life else { return };
+        let log = match opened {
+            Ok(log) => log,
+            Err(sentence) => return self.fail(key, sentence),
+        };
+        let machine = opening.machine.take().expect("the log opens after the state machine");
+        opening.has_log = true;
+        let plan = MemberPlan {
+            place,
+            log,
+            now: self.now,
+            // A member that is opened twice in one process numbers its proposals from 1 again.
+            boot_id: self.shared.draw(),
+            seed: self.shared.draw(),
+            options: self.options,
+            budgets: self.budgets.clone(),
+        };
+        self.jobs.queue_opening(&opening.lease, "start", move || match machine.start(plan) {
+            Ok(member) => Outcome::Started(member),
+            Err(StartError::Removed(_)) => Outcome::Gone { is_deleted: false },
+            Err(StartError::Deleted) => Outcome::Gone { is_deleted: true },
+            Err(error) => Outcome::Failed(error.to_string()),
+        });
+    }
+
+    /// Lets the member run, and gives it what it has missed while it opened.
+    pub(super) fn member_started(
+        &mut self,
+        key: Key,
+        member: Box<dyn HostedMember>,
+        io: &mut dyn HostIo,
+    ) {
+        let slot = &mut self.table[key];
+        let Life::Opening(opening) = &mut slot.life else {
+            unreachable!("only an opening member is started")
+        };
+        let (events, messages) =
+            (std::mem::take(&mut opening.events), std::mem::take(&mut opening.messages));
+        let (place, contact) = (slot.place, slot.contact);
+        let (peers, applied) = (member.peers(), member.applied_state().applied.index);
+        slot.life = Life::Running(Running {
+            handle: member.handle(),
+            member,
+            lease: opening.lease.clone(),
+            waker: self.shared.mailbox.waker_for(place.group),
+            is_woken: true,
+            leads: false,
+            awaited_split: None,
+            rollbacks_seen: self.log.rollbacks.wrapping_sub(1),
+            idle_reviews: 0,
+            transferred_us: None,
+            state_jobs: None,
+        });
+        slot.peers.clear();
+        slot.led_us = self.now.monotonic_us;
+        self.schedule.enqueue(key);
+        events.into_iter().for_each(|event| self.push(key, event));
+        if self.log.is_full {
+            self.push(key, Event::LogFull);
+        }
+        self.follow_peers(key, &peers);
+        for (from, message) in messages {
+            // The host could not tell until now whether the sender is still a member.
+            let running = self.table[key].running().expect("the member was just started");
+            if !running.member.applied_state().membership.has_removed(from) {
+                self.deliver(key, from, message, io);
+            }
+        }
+        if let Some(contact) = contact {
+            self.out.tell(place, contact, HostMessage::Present { applied });
+        }
+        self.new_member_started(key);
+        self.publish(key);
+    }
+
+    pub(super) fn fail(&mut self, key: Key, sentence: String) {
+        tracing::error!(
+            group = %self.table[key].place.group,
+            error = sentence,
+            "a member has failed and stopped, and keeps its data; the other groups go on; remove \
+             the cause and restart this host, or move the group to another host"
+        );
+        self.close_member(key, AfterClosing::Fail(Arc::from(sentence)));
+    }
+
+    /// Stops the member in whatever stage it is, and fails its requests. A removal overrides what
+    /// else was to follow, and nothing overrides a removal.
+    pub(super) fn close_member(&mut self, key: Key, after: AfterClosing) {
+        let slot = &mut self.table[key];
+        let place = slot.place;
+        let is_deleted = match after {
+            AfterClosing::Remove { is_deleted } => Some(is_deleted),
+            AfterClosing::Fail(_) | AfterClosing::Force => None,
+        };
+        let is_news = is_deleted == Some(true) && matches!(slot.life, Life::Closing(_));
+        if slot.leaving().is_some() && !is_news {
+            return;
+        }
+        let reason = is_deleted.map(|is_deleted| match is_deleted {
+            true => StopReason::Deleted,
+            false => StopReason::Removed(self.shared.host_id()),
+        });
+        let before = std::mem::replace(&mut slot.life, Life::Closing(after));
+        let has_no_jobs = matches!(before, Life::Failed(_));
+        self.release(place.group, before, reason);
+        self.schedule.clear_deadline(key);
+        self.splitting.remove(&key);
+        self.publish(key);
+        if has_no_jobs {
+            self.closed(place.group);
+        }
+    }
+
+    /// Has a job drop what the member holds. The end of its last job is reported by its lease.
+    fn release(&mut self, group: GroupId, life: Life, reason: Option<StopReason>) {
+        match life {
+            Life::Opening(opening) => {
+                let lease = opening.lease.clone();
+                lease.revoke();
+                self.out.jobs.push(disposal(group, opening, lease));
+            }
+            Life::Running(mut running) => {
+                running.member.fail_requests(reason);
+                self.shared.leaders.fetch_sub(running.leads.into(), Ordering::Relaxed);
+                let lease = running.lease.clone();
+                lease.revoke();
+                self.out.jobs.push(disposal(group, running, lease));
+            }
+            Life::Closing(_) | Life::Failed(_) | Life::Removing { .. } => {}
+        }
+    }
+
+    /// Goes on once the member's last job has ended (invariant 2).
+    pub(super) fn closed(&mut self, group: GroupId) {
+        let key = self.table.key_of(group).expect("a closing member keeps its slot");
+        let place = self.table[key].place;
+        let Life::Closing(after) = &self.table[key].life else {
+            unreachable!("a member holds its lease until it closes")
+        };
+        self.table[key].life = match *after {
+            AfterClosing::Fail(ref sentence) => Life::Failed(sentence.clone()),
+            AfterClosing::Force => {
+                self.begin_opening(place, Origin::Forced { time_ms: 0 }, Contents::Stored)
+            }
+            AfterClosing::Remove { is_deleted } => {
+                self.out.request(place, LogRequest::Remove { place, is_deleted });
+                Life::Removing { is_deleted }
+            }
+        };
+    }
+
+    pub(super) fn tombstone_written(&mut self, place: Place) {
+        let key = self.table.key_at(place).expect("a member keeps its slot until its tombstone");
+        let is_deleted = self.table[key].leaving().expect("only a leaving member gets a tombstone");
+        tracing::debug!(group = %place.group, is_deleted, "removed a member");
+        self.table.remove(key);
+        self.bury(Tombstone { place, is_deleted });
+        // This place is never opened again, so nothing needs to wait for the job.
+        self.out.jobs.push(self.factory.removal(place));
+    }
+
+    pub(super) fn bury(&mut self, tombstone: Tombstone) {
+        let place = tombstone.place;
+        self.tombstones.insert(place.group, tombstone);
+        self.publish_row(Row { place, state: tombstone.state(), handle: None });
+    }
+
+    /// Tells the peers of a deleted group's leader, which stops before they learn of the commit.
+    pub(super) fn announce_deletion(&mut self, key: Key) {
+        let slot = &self.table[key];
+        if slot.running().is_some_and(|running| running.leads) {
+            for peer in &slot.peers {
+                self.out.tell(slot.place, *peer, HostMessage::Deleted);
+            }
+        }
+    }
+
+    fn publish(&mut self, key: Key) {
+        let slot = &self.table[key];
+        let handle = slot.running().map(|running| running.handle.clone());
+        self.publish_row(Row { place: slot.place, state: slot.state(), handle });
+    }
+
+    fn publish_row(&mut self, row: Row) {
+        self.wake_goals(row.place.group);
+        self.shared.publish(row);
+        self.has_news = true;
+    }
+
+    /// Stops all members, because the host stops. Their rows stay, with handles that fail.
+    pub(super) fn close(&mut self, io: &mut dyn HostIo) {
+        for (_, slot) in std::mem::take(&mut self.table).iter_mut() {
+            let life = std::mem::replace(&mut slot.life, Life::Removing { is_deleted: false });
+            self.release(slot.place.group, life, None);
+        }
+        self.jobs.abandon(&mut self.out.jobs);
+        self.out.jobs.drain(..).for_each(|job| io.run(job));
+    }
+}
+
+impl Drop for Members {
+    fn drop(&mut self) {
+        // Watchers must learn of the stop, even if a panic has caused it.
+        self.shared.mailbox.stop();
+        self.shared.notify();
+    }
+}

@@ -1,0 +1,212 @@
+//! The queues through which everything reaches a host's event threads.
+//!
+//! A group belongs to one event thread for good, so its member needs no lock. Whoever has something
+//! for a member therefore posts it to that thread. Messages from the network are the exception:
+//! they all go to the first thread, because only the root member knows whose messages count.
+//!
+//! Invariants:
+//! 1. The events that one thread posts to another keep their order.
+//! 2. Nothing is dropped under a queue's lock, since dropping an event may post another.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Wake, Waker};
+
+use super::contract::HostEvent;
+use super::goal::Goal;
+use super::jobs::Completion;
+use super::output::Envelope;
+use super::peers::HostChange;
+use super::splits::SplitNote;
+use crate::handle::lock;
+use crate::log::requests::LogResponse;
+use crate::member::{Event, GroupId, Place};
+
+/// Takes events to the event threads of a host. Cheap to clone, and usable from any thread. Events
+/// for a thread that has ended are dropped.
+#[derive(Clone)]
+pub struct Mailbox(Arc<Queues>);
+
+struct Queues {
+    threads: Box<[Mutex<Queue>]>,
+    is_stopping: AtomicBool,
+}
+
+#[derive(Default)]
+struct Queue {
+    events: Vec<HostEvent>,
+    /// Set while the thread may be asleep.
+    waker: Option<Waker>,
+    is_closed: bool,
+}
+
+/// An event that the host has made for itself. A runtime never sees one.
+pub struct Internal {
+    thread: usize,
+    pub(super) note: Note,
+}
+
+/// What an [`Internal`] event says.
+pub(super) enum Note {
+    /// The handles of a member have something for it.
+    Woken(GroupId),
+    /// A job of a member has ended.
+    Completed(Box<Completion>),
+    /// The last job of a closing member has ended.
+    Closed(GroupId),
+    /// An application has asked for an operation.
+    Goal(Box<dyn Goal>),
+    /// From the first thread: a message from a host whose messages count.
+    Arrived(Envelope),
+    /// To the first thread: the messages of one iteration.
+    Send(Vec<Envelope>),
+    /// An event for a member, if it still runs.
+    Event(Box<(Place, Event)>),
+    /// From the first thread: news that concerns all members.
+    Changed(HostChange),
+    /// Between the threads of the two groups of a split.
+    Split(Box<SplitNote>),
+}
+
+impl Mailbox {
+    pub(super) fn new(threads: usize) -> Mailbox {
+        let threads = (0..threads).map(|_| Mutex::default()).collect();
+        Mailbox(Arc::new(Queues { threads, is_stopping: AtomicBool::new(false) }))
+    }
+
+    /// Queues an event, and wakes its thread.
+    pub fn push(&self, event: HostEvent) {
+        self.append(self.thread_for(&event), [event]);
+    }
+
+    /// Queues the events in order, and wakes each of their threads once.
+    pub fn push_all(&self, events: impl IntoIterator<Item = HostEvent>) {
+        if self.threads() == 1 {
+            return self.append(0, events);
+        }
+        let mut parts: Vec<Vec<HostEvent>> = (0..self.threads()).map(|_| Vec::new()).collect();
+        for event in events {
+            parts[self.thread_for(&event)].push(event);
+        }
+        for (thread, events) in parts.into_iter().enumerate() {
+            self.append(thread, events);
+        }
+    }
+
+    /// Whether the host has begun to close.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.0.is_stopping.load(Ordering::Acquire)
+    }
+
+    pub(super) fn threads(&self) -> usize {
+        self.0.threads.len()
+    }
+
+    pub(super) fn thread_of(&self, group: GroupId) -> usize {
+        match self.threads() {
+            1 => 0,
+            threads => (group.0 % threads as u64) as usize,
+        }
+    }
+
+    /// Posts a note to the thread of `group`.
+    pub(super) fn post(&self, group: GroupId, note: Note) {
+        self.push(note.for_thread(self.thread_of(group)));
+    }
+
+    /// A waker that has the member of `group` collect the requests of its handles.
+    pub(super) fn waker_for(&self, group: GroupId) -> Waker {
+        Arc::new(MemberWaker { mailbox: self.clone(), group }).into()
+    }
+
+    pub(super) fn append(&self, thread: usize, events: impl IntoIterator<Item = HostEvent>) {
+        let mut queue = lock(&self.0.threads[thread]);
+        if queue.is_closed {
+            drop(queue); // mailbox invariant 2
+            return events.into_iter().for_each(drop);
+        }
+        queue.events.extend(events);
+        let waker = if queue.events.is_empty() { None } else { queue.waker.take() };
+        drop(queue);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Moves the thread's events to the end of `events`. If that stays empty, `waker` is woken for
+    /// the next one. A thread that has other work passes none, and so spares a wake-up.
+    pub(super) fn take(&self, thread: usize, events: &mut Vec<HostEvent>, waker: Option<&Waker>) {
+        let mut queue = lock(&self.0.threads[thread]);
+        if events.is_empty() {
+            std::mem::swap(events, &mut queue.events);
+        } else {
+            events.append(&mut queue.events);
+        }
+        match (waker.filter(|_| events.is_empty()), &mut queue.waker) {
+            (Some(waker), Some(known)) => known.clone_from(waker),
+            (waker, known) => *known = waker.cloned(),
+        }
+    }
+
+    /// Asks all threads to close.
+    pub(super) fn stop(&self) {
+        if self.0.is_stopping.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        for queue in &self.0.threads {
+            let waker = lock(queue).waker.take();
+            waker.into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Drops the thread's events, and all later ones.
+    pub(super) fn close(&self, thread: usize) {
+        let closed = Queue { is_closed: true, ..Queue::default() };
+        let left = std::mem::replace(&mut *lock(&self.0.threads[thread]), closed);
+        drop(left); // mailbox invariant 2
+    }
+
+    fn thread_for(&self, event: &HostEvent) -> usize {
+        match event {
+            HostEvent::Received { .. }
+            | HostEvent::Root(_)
+            | HostEvent::Log(LogResponse::Space { .. }) => 0,
+            HostEvent::Log(
+                LogResponse::Event(place, _)
+                | LogResponse::Opened(place, _)
+                | LogResponse::Removed(place),
+            ) => self.thread_of(place.group),
+            HostEvent::Internal(internal) => internal.thread,
+        }
+    }
+}
+
+impl Note {
+    pub(super) fn for_thread(self, thread: usize) -> HostEvent {
+        HostEvent::Internal(Internal { thread, note: self })
+    }
+}
+
+struct MemberWaker {
+    mailbox: Mailbox,
+    group: GroupId,
+}
+
+impl Wake for MemberWaker {
+    fn wake(self: Arc<Self>) {
+        self.mailbox.post(self.group, Note::Woken(self.group));
+    }
+}
+
+impl std::fmt::Debug for Mailbox {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Mailbox({} threads)", self.threads())
+    }
+}
+
+impl std::fmt::Debug for Internal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Internal(for thread {})", self.thread)
+    }
+}

@@ -1,0 +1,41 @@
+//! The backup from which a group is created.
+
+use std::io::Read;
+
+use jangada_raft::Configuration;
+use jangada_wal::Disk;
+
+use crate::driver::restore::{OpenBackup, RestoreError};
+use crate::machine::StateMachine;
+
+/// A backup on its way to the job that opens the founder of a new group.
+pub(crate) struct Backup(Box<dyn Read + Send>);
+
+impl Backup {
+    pub(super) fn new(backup: Box<dyn Read + Send>) -> Backup {
+        Backup(backup)
+    }
+
+    /// Makes the backup the durable state of an empty state machine, whose saved states lie on
+    /// `disk`. This blocks. The error is a sentence for the caller of the operation.
+    pub(crate) fn restore_into<M: StateMachine, D: Disk>(
+        self,
+        machine: &mut M,
+        disk: &D,
+        configuration: Configuration,
+    ) -> Result<(), String> {
+        let backup = OpenBackup::open(self.0, machine);
+        match backup.and_then(|backup| backup.restore(machine, disk, configuration, 0)) {
+            Ok(_) => Ok(()),
+            // That error advises to empty the directories, which here hold all other groups.
+            Err(RestoreError::Log(error)) => Err(format!("cannot write the state: {error}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Backup")
+    }
+}

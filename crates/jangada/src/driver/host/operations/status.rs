@@ -1,0 +1,52 @@
+//! What a host tells an application about its groups and about the other hosts.
+
+use jangada_raft::{Index, NodeId};
+
+use crate::member::GroupId;
+
+/// A group, as far as its member on this host knows it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The group.
+    pub id: GroupId,
+    /// Whether the member on this host serves.
+    pub state: GroupState,
+    /// The hosts that vote, ordered by ID, as of the last applied entry. During a move these may be
+    /// the old and the new ones. Empty until a new member has received the configuration.
+    pub hosts: Vec<NodeId>,
+    /// The hosts that are catching up, and will vote once they have.
+    pub joining: Vec<NodeId>,
+    /// The host of the leader, if this member knows it.
+    pub leader: Option<NodeId>,
+    /// The last entry that this member has applied.
+    pub applied: Index,
+}
+
+/// Whether the member of a group on this host serves.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum GroupState {
+    /// Its state machine and its log are being opened.
+    Opening,
+    /// It runs, and has a handle.
+    Running,
+    /// It has stopped for this reason. The next start of the host tries again.
+    Failed(String),
+}
+
+/// A host of the cluster, as far as this host knows it. Hosts report their figures once a second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct HostStatus {
+    /// Its member ID in the root group.
+    pub id: NodeId,
+    /// Whether it is connected to this host, and runs groups.
+    pub is_up: bool,
+    /// Whether the disk of its log is short of space, so that it takes no new members.
+    pub is_full: bool,
+    /// How many hosted groups have a member on it.
+    pub members: u32,
+    /// How many of those members lead.
+    pub leaders: u32,
+}

@@ -1,0 +1,252 @@
+//! The member of the root group.
+//!
+//! Many applications have no other group, so this path adds no wake-up and no flush to a step, and
+//! nothing waits for the end of an iteration. The host polls the member's handles directly, and
+//! its write leaves before it applies entries, together with those of the hosted members.
+//!
+//! The root member also speaks for the whole host: it decides whose messages count, which hosts
+//! exist, and whether the disk is an older image.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::task::Waker;
+
+use jangada_net::{PeerMessage, Route};
+use jangada_raft::{Index, NodeId, SoftState};
+
+use super::contract::HostIo;
+use super::erased::{AnyMember, FlushingMember, RootMember};
+use super::members::Members;
+use super::output::not_sent;
+use super::peers::HostChange;
+use crate::driver::Io;
+use crate::driver::job::Job;
+use crate::driver::serving::ServingIo;
+use crate::handle::Inbox;
+use crate::log::requests::LogRequest;
+use crate::machine::saved::jobs::StateJob;
+use crate::member::metadata::Quarantine;
+use crate::member::{
+    Event, LogBatch, LogPurge, LogRead, Now, Peers, Place, RecoveryReport, RepairCommand,
+    SnapshotWork, StopReason,
+};
+
+/// The root member, and when it must be stepped.
+pub(super) struct Root {
+    pub(super) place: Place,
+    life: Life,
+    has_events: bool,
+    /// Its next deadline, in monotonic microseconds.
+    next_us: u64,
+    stop_reason: Option<StopReason>,
+    pub(super) is_inspected: bool,
+}
+
+enum Life {
+    Running(Box<dyn RootMember>),
+    Flushing(Box<dyn FlushingMember>),
+    Closed,
+}
+
+impl Root {
+    pub(super) fn new(place: Place, member: Box<dyn RootMember>) -> Root {
+        let life = Life::Running(member);
+        Root { place, life, has_events: false, next_us: 0, stop_reason: None, is_inspected: false }
+    }
+
+    pub(super) fn member(&self) -> Option<&dyn AnyMember> {
+        match &self.life {
+            Life::Running(member) => Some(&**member),
+            Life::Flushing(_) | Life::Closed => None,
+        }
+    }
+
+    pub(super) fn collect(&mut self, waker: &Waker) -> Inbox {
+        let Life::Running(member) = &mut self.life else { return Inbox::Empty };
+        if self.stop_reason.is_some() {
+            return Inbox::Stopping;
+        }
+        let found = member.collect(waker);
+        self.has_events |= found == Inbox::Filled;
+        found
+    }
+
+    pub(super) fn push(&mut self, event: Event) {
+        if let Life::Running(member) = &mut self.life {
+            member.push(event);
+            self.has_events = true;
+        }
+    }
+
+    pub(super) fn log_responded(&mut self, event: Event, io: &mut dyn HostIo) {
+        let Life::Flushing(member) = &mut self.life else { return self.push(event) };
+        let Event::LogWritten(written) = event else { return };
+        if let Some(batch) = member.flush_log(written) {
+            io.log(LogRequest::Write(vec![(self.place, batch)]));
+        }
+        if !member.needs_flush() {
+            self.life = Life::Closed;
+        }
+    }
+
+    /// Steps the member if it has events or is due. Returns whether a client received a response.
+    pub(super) fn step(
+        &mut self,
+        now: Now,
+        io: &mut dyn HostIo,
+        members: Option<&mut Members>,
+    ) -> bool {
+        let Life::Running(member) = &mut self.life else { return false };
+        if self.stop_reason.is_some() || !self.has_events && now.monotonic_us < self.next_us {
+            return false;
+        }
+        let (place, is_inspected) = (self.place, self.is_inspected);
+        let mut io = RootIo { place, io, members, failures: Vec::new(), is_inspected };
+        let stepped = member.step(now, &mut io);
+        (self.next_us, self.stop_reason) = (stepped.next_us, stepped.stop_reason);
+        self.has_events = !io.failures.is_empty();
+        io.failures.into_iter().for_each(|event| member.push(event));
+        if let Some(members) = io.members {
+            member.list_trusted(&mut members.trusted);
+        }
+        stepped.has_answered
+    }
+
+    pub(super) fn next_step_us(&self) -> u64 {
+        match self.life {
+            Life::Running(_) if self.has_events => 0,
+            Life::Running(_) => self.next_us,
+            Life::Flushing(_) | Life::Closed => u64::MAX,
+        }
+    }
+
+    pub(super) fn stop_reason(&self) -> Option<StopReason> {
+        self.stop_reason
+    }
+
+    pub(super) fn close(&mut self) {
+        self.life = match std::mem::replace(&mut self.life, Life::Closed) {
+            Life::Running(member) => member.close().map_or(Life::Closed, Life::Flushing),
+            closing => closing,
+        };
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.life, Life::Closed)
+    }
+}
+
+/// Carries out the effects of one step of the root member.
+pub(super) struct RootIo<'a> {
+    place: Place,
+    io: &'a mut dyn HostIo,
+    members: Option<&'a mut Members>,
+    /// Failures to send, which the member learns in its next step.
+    failures: Vec<Event>,
+    is_inspected: bool,
+}
+
+impl Io for RootIo<'_> {
+    fn write(&mut self, batch: LogBatch) {
+        if let Some(members) = &mut self.members {
+            members.out.join_root_write(self.place, batch);
+            return members.out.emit(self.io);
+        }
+        // Messages go first, so that the followers' disks write in parallel.
+        self.io.flush();
+        self.io.log(LogRequest::Write(vec![(self.place, batch)]));
+    }
+
+    fn read(&mut self, read: LogRead) {
+        self.io.log(LogRequest::Read(self.place, read));
+    }
+
+    fn purge(&mut self, purge: LogPurge) {
+        self.io.log(LogRequest::Purge(self.place, purge));
+    }
+
+    fn repair(&mut self, command: RepairCommand) {
+        self.io.log(LogRequest::Repair(self.place, command));
+    }
+
+    fn work(&mut self, work: SnapshotWork) {
+        self.io.work(work);
+    }
+
+    fn state_job(&mut self, job: StateJob) {
+        self.io.state_job(job);
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) {
+        if let Err(error) = self.io.send(to, Route::root(self.place.group.0), &message) {
+            self.failures.extend(not_sent(to, message, &error));
+        }
+    }
+
+    fn flush(&mut self) {
+        if let Some(members) = &mut self.members {
+            members.out.emit(self.io);
+        }
+        self.io.flush();
+    }
+
+    fn peers(&mut self, peers: Peers) {
+        if let Some(members) = &mut self.members {
+            members.follow_hosts(&peers);
+        }
+        self.io.peers(peers);
+    }
+
+    fn raise_boot_count(&mut self, boots: u32) {
+        self.io.raise_boot_count(boots);
+    }
+
+    fn abort(&mut self, stalled_us: u64) {
+        self.io.abort(stalled_us);
+    }
+
+    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
+        self.io.incarnation_mismatch(peer, met, shown);
+    }
+
+    fn changed(&mut self, soft_state: SoftState) {
+        self.io.changed(soft_state);
+    }
+
+    fn recovery(&mut self, report: RecoveryReport) {
+        // The root's next write makes the peers accept this host again. By then the log must say
+        // that no hosted member may vote, so the mark is requested here, ahead of that write.
+        if let (RecoveryReport::RolledBack { witness }, Some(members)) = (report, &mut self.members)
+        {
+            members.announce(HostChange::RolledBack { witness });
+            members.out.emit(self.io);
+        }
+        self.io.recovery(report);
+    }
+
+    fn quarantined(&mut self, quarantine: Quarantine) {
+        self.io.quarantined(quarantine);
+    }
+
+    fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>) {
+        self.io.hashes_differ(index, hashes);
+    }
+}
+
+impl ServingIo for RootIo<'_> {
+    fn run(&mut self, job: Job) {
+        self.io.run(job);
+    }
+
+    fn inspect_member(&mut self, member: &dyn Any) {
+        if self.is_inspected {
+            self.io.inspect_member(self.place, member);
+        }
+    }
+
+    fn inspect_effect(&mut self, effect: &dyn Any) {
+        if self.is_inspected {
+            self.io.inspect_effect(self.place, effect);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Decides which members are stepped, without looking at the others.
+//!
+//! Members with events wait in a queue, and deadlines are in a heap. Nearly every step postpones a
+//! member's deadline, and removing its old entry would cost a search. So the entry stays, and is
+//! put back with the later time when it comes up: a follower then costs one operation on the heap
+//! for each election timeout instead of one for each heartbeat.
+//!
+//! Invariants:
+//! 1. A member is in the queue at most once.
+//! 2. The heap has an entry for each member with a deadline, which is not later than that deadline.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use super::table::Key;
+
+const NEVER: u64 = u64::MAX;
+
+/// The queue and the deadlines of a thread's members. Times are monotonic microseconds.
+#[derive(Default)]
+pub(super) struct Schedule {
+    queue: VecDeque<Key>,
+    heap: BinaryHeap<Reverse<(u64, Key)>>,
+    /// By key.
+    turns: Vec<Turn>,
+}
+
+#[derive(Clone, Copy)]
+struct Turn {
+    is_queued: bool,
+    due_us: u64,
+    /// The time of the member's valid entry in the heap. Its other entries are skipped.
+    armed_us: u64,
+}
+
+impl Schedule {
+    fn turn(&mut self, key: Key) -> &mut Turn {
+        if key >= self.turns.len() {
+            self.turns.resize(key + 1, Turn { is_queued: false, due_us: NEVER, armed_us: NEVER });
+        }
+        &mut self.turns[key]
+    }
+
+    pub(super) fn enqueue(&mut self, key: Key) {
+        if !std::mem::replace(&mut self.turn(key).is_queued, true) {
+            self.queue.push_back(key);
+        }
+    }
+
+    pub(super) fn is_queued(&self, key: Key) -> bool {
+        self.turns.get(key).is_some_and(|turn| turn.is_queued)
+    }
+
+    pub(super) fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
+    pub(super) fn pop_queued(&mut self) -> Option<Key> {
+        let key = self.queue.pop_front()?;
+        self.turns[key].is_queued = false;
+        Some(key)
+    }
+
+    pub(super) fn set_deadline(&mut self, key: Key, due_us: u64) {
+        let turn = self.turn(key);
+        turn.due_us = due_us;
+        if due_us < turn.armed_us {
+            turn.armed_us = due_us;
+            self.heap.push(Reverse((due_us, key)));
+        }
+    }
+
+    pub(super) fn clear_deadline(&mut self, key: Key) {
+        self.set_deadline(key, NEVER);
+    }
+
+    /// Takes a member whose deadline has come. It has none afterwards.
+    pub(super) fn pop_due(&mut self, now_us: u64) -> Option<Key> {
+        while self.next_us() <= now_us {
+            let Reverse((armed_us, key)) = self.heap.pop()?;
+            let turn = &mut self.turns[key];
+            if turn.armed_us != armed_us {
+                continue;
+            }
+            turn.armed_us = NEVER;
+            let due_us = std::mem::replace(&mut turn.due_us, NEVER);
+            if due_us <= now_us {
+                return Some(key);
+            }
+            self.set_deadline(key, due_us);
+        }
+        None
+    }
+
+    /// Renews the first entries of the heap if they are out of date and come before `until_us`.
+    /// Otherwise each would wake the thread for nothing.
+    pub(super) fn renew_before(&mut self, until_us: u64) {
+        while let Some(&Reverse((armed_us, key))) = self.heap.peek() {
+            let Turn { due_us, armed_us: valid_us, .. } = self.turns[key];
+            if armed_us >= until_us || (armed_us == valid_us && armed_us == due_us) {
+                return;
+            }
+            self.heap.pop();
+            if armed_us == valid_us {
+                self.turns[key].armed_us = NEVER;
+                self.set_deadline(key, due_us);
+            }
+        }
+    }
+
+    /// A time that is not later than any deadline.
+    pub(super) fn next_us(&self) -> u64 {
+        self.heap.peek().map_or(NEVER, |Reverse((armed_us, _))| *armed_us)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn due(schedule: &mut Schedule, now_us: u64) -> Vec<Key> {
+        std::iter::from_fn(|| schedule.pop_due(now_us)).collect()
+    }
+
+    #[test]
+    fn a_member_is_queued_once_and_in_order() {
+        let mut schedule = Schedule::default();
+        [3, 1, 3].into_iter().for_each(|key| schedule.enqueue(key));
+        assert_eq!(schedule.pop_queued(), Some(3));
+        schedule.enqueue(3);
+        assert_eq!(std::iter::from_fn(|| schedule.pop_queued()).collect::<Vec<_>>(), [1, 3]);
+    }
+
+    #[test]
+    fn only_the_last_deadline_of_a_member_counts() {
+        let mut schedule = Schedule::default();
+        for (key, due_us) in [(0, 10), (0, 30), (1, 40), (1, 20), (2, 5)] {
+            schedule.set_deadline(key, due_us);
+        }
+        schedule.clear_deadline(2);
+        assert_eq!(due(&mut schedule, 19), [0; 0]);
+        assert_eq!(due(&mut schedule, 20), [1]);
+        assert_eq!(due(&mut schedule, 100), [0]);
+        assert_eq!(schedule.next_us(), NEVER);
+    }
+
+    #[test]
+    fn a_postponed_deadline_does_not_wake_the_thread() {
+        let mut schedule = Schedule::default();
+        for (key, due_us) in [(0, 10), (0, 300), (1, 50)] {
+            schedule.set_deadline(key, due_us);
+        }
+        schedule.renew_before(100);
+        assert_eq!(schedule.next_us(), 50);
+        assert_eq!(due(&mut schedule, 300), [1, 0]);
+    }
+}

@@ -1,0 +1,132 @@
+//! Entries that a member appends without an election, before it runs, to continue alone.
+//!
+//! `host/forced.rs` does that for the root group, and explains what is lost. This module has the
+//! part that all groups share, and forces a hosted group while its host runs.
+
+use jangada_entry::{
+    CONFIGURATION_VERSION, EntryBuilder, EntryType, ProposalId, encode_configuration,
+};
+use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
+use jangada_wal::{Batch, BatchPriority, Change, Disk, Recovered, Wal, WalError};
+
+use super::last_time_ms;
+use crate::member::metadata::MemberMetadata;
+
+/// The advice for a member on which its group cannot be forced.
+const OTHER_WAYS: &str = "continue from another remaining member, or restore a backup";
+
+/// Makes a hosted member the only voter of its group. `applied` is the last entry that its state
+/// machine holds durably, and `time_ms` the cluster time there. After a full disk or a crash, this
+/// may be repeated.
+///
+/// A recovering member is accepted, unlike in the root group, because one fault marks all members
+/// of a host. By forcing, the operator accepts what it may have forgotten.
+///
+/// The inner error says why this member cannot continue alone. The log is then unchanged.
+pub(super) fn force_hosted<D: Disk>(
+    wal: &mut Wal<D>,
+    recovered: &mut Recovered,
+    applied: Index,
+    time_ms: u64,
+) -> Result<Result<(), String>, WalError> {
+    let metadata = match check(recovered, applied) {
+        Ok(metadata) => metadata,
+        Err(reason) => return Ok(Err(reason)),
+    };
+    let (group, own) = (recovered.identity.group, NodeId(recovered.identity.member));
+    let alone = Configuration { forced: true, ..Configuration::of_voters([own]) };
+    if recovered.configuration != alone {
+        let decisions = vec![Decision::Configuration(alone)];
+        append_without_election(BatchPriority::Essential, wal, recovered, time_ms, decisions)?;
+    }
+    // The marks go after the forced entry, or a crash in between would let the member vote among
+    // its old peers.
+    if recovered.recovering || metadata.is_rolled_back {
+        wal.end_recovering_of(group)?;
+        (recovered.recovering, recovered.recovered_at) = (false, recovered.range.last);
+    }
+    if metadata.is_rolled_back {
+        recovered.metadata = MemberMetadata { is_rolled_back: false, ..metadata }.encode();
+        let (hard_state, after) = (recovered.hard_state, recovered.range.last);
+        let metadata = Some(recovered.metadata.clone());
+        let batch = Batch { hard_state, metadata, after, entries: &[] };
+        wal.append_changes(&[Change::Append { group, reset: None, batch }])?;
+    }
+    Ok(Ok(()))
+}
+
+/// The member's metadata, if it can continue alone.
+fn check(recovered: &Recovered, applied: Index) -> Result<MemberMetadata, String> {
+    let metadata = MemberMetadata::decode(&recovered.metadata).map_err(|it| it.to_string())?;
+    let reason = if metadata.quarantine.is_some() {
+        "this member's state differed from what a majority of the members had"
+    } else if !recovered.faulty.is_empty() {
+        "the log has corrupted entries that the state machine does not hold"
+    } else if applied < recovered.range.prev.index {
+        "the state machine needs entries that the log no longer holds"
+    } else if recovered.range.last == Index(0) {
+        "this member has not received any entry of its group"
+    } else {
+        return Ok(metadata);
+    };
+    Err(format!("cannot force the group, because {reason}: {OTHER_WAYS}"))
+}
+
+/// An entry that a single member appends without an election.
+pub(crate) enum Decision {
+    Configuration(Configuration),
+    Command(Vec<u8>),
+}
+
+impl Decision {
+    /// The entry's type, the version of its payload, and the payload.
+    pub(crate) fn encode(&self) -> (EntryType, u16, Vec<u8>) {
+        match self {
+            Decision::Configuration(configuration) => {
+                let payload = encode_configuration(configuration);
+                (EntryType::Configuration, CONFIGURATION_VERSION, payload)
+            }
+            Decision::Command(command) => (EntryType::Command, 1, command.clone()),
+        }
+    }
+}
+
+/// Appends entries in a new term, before the member runs. They form one batch, so that a crash
+/// leaves all of them or none. `applied_time_ms` is the cluster time of the last applied entry.
+pub(crate) fn append_without_election<D: Disk>(
+    priority: BatchPriority,
+    wal: &mut Wal<D>,
+    recovered: &mut Recovered,
+    applied_time_ms: u64,
+    decisions: Vec<Decision>,
+) -> Result<(), WalError> {
+    let (own, last) = (NodeId(recovered.identity.member), recovered.range.last_log_id());
+    // No other member has ever had this term.
+    let term = Term(recovered.hard_state.term.0.max(last.term.0) + 1);
+    let time_ms = last_time_ms(wal, recovered)?.max(applied_time_ms);
+    let group = recovered.identity.group;
+    let entry = |(decision, index): (&Decision, u64)| {
+        let (kind, version, payload) = decision.encode();
+        let mut buffer = EntryBuilder::buffer(payload.len());
+        buffer.extend_from_slice(&payload);
+        let builder = EntryBuilder::new(buffer, kind, version, group, ProposalId::default());
+        builder.stamp(LogId { index: Index(index), term }, time_ms)
+    };
+    let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
+    let hard_state = HardState { term, vote: Some(own) };
+    let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
+    if group == wal.identity().group {
+        wal.append_as(priority, &batch)?;
+    } else {
+        wal.append_changes(&[Change::Append { group, reset: None, batch }])?;
+    }
+    recovered.hard_state = hard_state;
+    for decision in decisions {
+        recovered.range.push(term);
+        if let Decision::Configuration(configuration) = decision {
+            recovered.configurations.push((recovered.range.last, configuration.clone()));
+            recovered.configuration = configuration;
+        }
+    }
+    Ok(())
+}

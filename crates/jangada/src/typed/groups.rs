@@ -1,0 +1,229 @@
+//! The hosted groups of a node, in the application's own types.
+
+use std::io::Read;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use jangada_raft::NodeId;
+
+use super::encoding::encode_command;
+use super::handle::Handle;
+use super::machine::Replicated;
+use super::replica::Replica;
+use super::sessions::PLAIN;
+use crate::driver::host::operations::{
+    self as raw, GroupError, GroupStatus, GroupsWatch, HostStatus,
+};
+use crate::handle::admin::ResponseFuture;
+use crate::member::GroupId;
+
+/// Creates, moves, splits and deletes the hosted groups of a node, and finds their handles. It is
+/// cheap to clone, and works from any thread.
+///
+/// [`Node::start_with_groups`](crate::Node::start_with_groups) returns it. A *host* is a node, and
+/// its ID is its member ID in the root group. All methods but [`create`](Groups::create) and
+/// [`restore`](Groups::restore) need a member of the group on this host, which need not lead. None
+/// needs a quorum of the root group.
+///
+/// An operation is under way from the call on, and dropping its future does not cancel it. It
+/// outlasts a change of leader, and fails if the group has no leader for the
+/// [request timeout](crate::ConfigBuilder::request_timeout).
+pub struct Groups<S: Replicated> {
+    raw: raw::Groups<Replica<S>>,
+}
+
+impl<S: Replicated> Clone for Groups<S> {
+    fn clone(&self) -> Self {
+        Groups { raw: self.raw.clone() }
+    }
+}
+
+/// For a host that was started through the lower layer, such as one in a simulator.
+impl<S: Replicated> From<raw::Groups<Replica<S>>> for Groups<S> {
+    fn from(raw: raw::Groups<Replica<S>>) -> Groups<S> {
+        Groups { raw }
+    }
+}
+
+impl<S: Replicated> Groups<S> {
+    /// Creates a group with an empty state on `hosts`, which need not include this host. Resolves
+    /// with its ID once all of them vote.
+    ///
+    /// The group is founded on this host, and then moved. If this host crashes meanwhile, the group
+    /// remains, empty, and [`Groups::list`] shows it.
+    ///
+    /// # Errors
+    /// If a host is unknown, down or full: see [`GroupError`]. The group is then deleted again,
+    /// except after [`GroupError::InDoubt`], which names it, and [`GroupError::Stopped`].
+    pub fn create(&self, hosts: &[NodeId]) -> ResponseFuture<Result<GroupId, GroupError>> {
+        self.raw.create(hosts)
+    }
+
+    /// The handle of this host's member of a group. It proposes, reads, opens sessions and writes
+    /// backups, and names members by the IDs of their hosts.
+    ///
+    /// The handle stops when the member leaves this host, fails or is
+    /// [forced](Groups::force_single_member). Call this again then.
+    ///
+    /// # Errors
+    /// [`GroupError::NotHere`], [`Deleted`](GroupError::Deleted),
+    /// [`Opening`](GroupError::Opening) or [`Failed`](GroupError::Failed).
+    pub fn get(&self, id: GroupId) -> Result<Handle<S>, GroupError> {
+        self.raw.get(id).map(Handle::from)
+    }
+
+    /// The groups that have a member on this host, ordered by ID.
+    #[must_use]
+    pub fn list(&self) -> Vec<GroupStatus> {
+        self.raw.list()
+    }
+
+    /// The status of a group, as far as its member on this host knows it.
+    ///
+    /// # Errors
+    /// [`GroupError::NotHere`] or [`GroupError::Deleted`].
+    pub fn status(&self, id: GroupId) -> Result<GroupStatus, GroupError> {
+        self.raw.status(id)
+    }
+
+    /// Watches for members that arrive on this host or leave it, and for changes of their groups'
+    /// hosts and leaders.
+    #[must_use]
+    pub fn watch(&self) -> GroupsWatch {
+        self.raw.watch()
+    }
+
+    /// The hosts of the cluster, this one included, ordered by ID.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<HostStatus> {
+        self.raw.hosts()
+    }
+
+    /// The ID of this host.
+    #[must_use]
+    pub fn host_id(&self) -> NodeId {
+        self.raw.host_id()
+    }
+
+    /// Moves a group to `hosts` while it serves. Resolves once exactly these hosts vote in a
+    /// committed configuration. The member on this host may be among those that leave.
+    ///
+    /// New members catch up first, and no old one leaves before that. Hosts that stay or leave may
+    /// be down, so this also replaces a failed host. Repeating the call is safe. A call with other
+    /// hosts, here or elsewhere, replaces one whose new members are still catching up. If both
+    /// calls remove this host, the earlier one may resolve as if it had finished just before.
+    ///
+    /// # Errors
+    /// [`GroupError::Host`] if a new host is unknown, down or full, and [`GroupError::Withdrawn`]
+    /// if it becomes so during the move. See [`GroupError`] for the others.
+    pub fn set_hosts(
+        &self,
+        id: GroupId,
+        hosts: &[NodeId],
+    ) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.set_hosts(id, hosts)
+    }
+
+    /// Makes the member on `host` the leader of a group. Unless you turn off
+    /// [balancing](crate::ConfigBuilder::balance_leaders), leadership may move on later.
+    ///
+    /// # Errors
+    /// If the host has no vote in the group, or does not take over: see [`GroupError`].
+    pub fn transfer_leadership(
+        &self,
+        id: GroupId,
+        host: NodeId,
+    ) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.transfer_leadership(id, host)
+    }
+
+    /// Deletes a group and its state on all hosts. Resolves once the deletion is committed and the
+    /// member on this host has stopped. A host that is down deletes its member when it returns.
+    ///
+    /// Repeating the call is safe, and succeeds if this host knows the group to be deleted.
+    ///
+    /// # Errors
+    /// If the group has no member here or no leader: see [`GroupError`].
+    pub fn delete(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.delete(id)
+    }
+
+    /// Splits a group in two, and resolves with the ID of the new group once both serve.
+    ///
+    /// The new group begins on the same hosts, with a copy of the state and of the sessions. Before
+    /// anything else, the old group then applies `left` and the new group applies `right`. These
+    /// are ordinary commands, such as "keep the keys below m" and "keep the keys from m on", and
+    /// their replies are dropped. Commands and reads of the group wait while its state is copied.
+    ///
+    /// # Errors
+    /// [`GroupError::ChangingHosts`] or [`GroupError::Splitting`] if the group is being moved or
+    /// split. After [`GroupError::InDoubt`], which names the new group, a repeated call may split
+    /// the group a second time, so read its state first.
+    pub fn split(
+        &self,
+        id: GroupId,
+        left: S::Command,
+        right: S::Command,
+    ) -> ResponseFuture<Result<GroupId, GroupError>> {
+        let version = S::command_version(&left).max(S::command_version(&right));
+        match (plain_command::<S>(&left), plain_command::<S>(&right)) {
+            (Ok(left), Ok(right)) => self.raw.split(id, left, right, version),
+            (Err(error), _) | (_, Err(error)) => ResponseFuture::ready(Err(error)),
+        }
+    }
+
+    /// Creates a new group on `hosts` from a [backup](Handle::backup), and resolves with its ID
+    /// once all of them vote. The group of the backup is not affected, if it still exists. Indexes
+    /// and terms continue far above those of the backup.
+    ///
+    /// # Errors
+    /// [`GroupError::Restore`] if the backup is damaged, is from another kind of state machine, or
+    /// shows a split in progress. Otherwise as [`Groups::create`].
+    pub fn restore(
+        &self,
+        backup: impl Read + Send + 'static,
+        hosts: &[NodeId],
+    ) -> ResponseFuture<Result<GroupId, GroupError>> {
+        self.raw.restore(backup, hosts)
+    }
+
+    /// Makes this host the only host of a group that has lost the majority of its hosts for good.
+    /// Resolves once the group serves again. Then give it new hosts with [`Groups::set_hosts`].
+    ///
+    /// **Acknowledged writes that this host lacks are lost.** So call this on one host only: the
+    /// one with the highest [`last_term`](crate::Status::last_term), and among those the highest
+    /// [`last`](crate::Status::last). Other surviving members are removed, with their data. The
+    /// lost hosts must never run again with theirs, since they are a majority of the old group.
+    ///
+    /// # Errors
+    /// [`GroupError::HasQuorum`] if the group has a leader, or a majority of its hosts is up.
+    pub fn force_single_member(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.force_single_member(id)
+    }
+
+    /// Removes this host's [failed](crate::GroupState::Failed) member of a group **with its data**,
+    /// without asking the group. This is the way out if all members have failed, so that the group
+    /// can neither move nor be deleted.
+    ///
+    /// Other members still count this one, as if its host were down, until
+    /// [`Groups::set_hosts`] drops it. If the group has a quorum, use only that.
+    ///
+    /// # Errors
+    /// [`GroupError::NotFailed`] or [`GroupError::NotHere`].
+    pub fn discard(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.discard(id)
+    }
+
+    /// The same groups in the lower layer.
+    #[must_use]
+    pub fn raw(&self) -> &raw::Groups<Replica<S>> {
+        &self.raw
+    }
+}
+
+/// Encodes a command without a session, as the payload of an entry.
+fn plain_command<S: Replicated>(command: &S::Command) -> Result<Bytes, GroupError> {
+    let mut payload = BytesMut::new();
+    payload.put_u8(PLAIN);
+    encode_command(command, &mut payload).map_err(GroupError::Command)?;
+    Ok(payload.freeze())
+}

@@ -1,0 +1,60 @@
+//! Messages between hosts, for the codec's tests.
+
+use jangada_net::wire::DecodeError;
+use jangada_net::{ConnectionClass, HostMessage, HostState, PeerMessage};
+use jangada_raft::{Index, Term};
+use proptest::prelude::*;
+
+use super::{decode, raw, words};
+
+pub(crate) fn host_message() -> impl Strategy<Value = PeerMessage> {
+    let index = || (0..1_u64 << 62).prop_map(Index);
+    let state = any::<(u16, bool, u32, u32)>().prop_map(|(level, is_full, members, leaders)| {
+        HostMessage::State(HostState { level, is_full, members, leaders })
+    });
+    let create = (0..1_u64 << 62, prop::option::of((any::<u64>(), index())))
+        .prop_map(|(term, split)| HostMessage::Create { term: Term(term), split });
+    let present = index().prop_map(|applied| HostMessage::Present { applied });
+    let empty =
+        vec![HostMessage::Unknown, HostMessage::Probe, HostMessage::Removed, HostMessage::Deleted];
+    prop_oneof![state, create, present, prop::sample::select(empty)].prop_map(PeerMessage::Host)
+}
+
+#[test]
+fn host_messages_have_the_documented_types_and_fields() {
+    let state = HostState { level: 0x0201, is_full: true, members: 3, leaders: 4 };
+    let cases = [
+        (33, vec![0x01_0201, 4 << 32 | 3], HostMessage::State(state)),
+        (34, vec![], HostMessage::Unknown),
+        (35, vec![5], HostMessage::Create { term: Term(5), split: None }),
+        (35, vec![5, 6, 7], HostMessage::Create { term: Term(5), split: Some((6, Index(7))) }),
+        (36, vec![], HostMessage::Probe),
+        (37, vec![8], HostMessage::Present { applied: Index(8) }),
+        (38, vec![], HostMessage::Removed),
+        (39, vec![], HostMessage::Deleted),
+    ];
+    for (kind, fixed, expected) in cases {
+        let message = decode(raw(kind, &words(&fixed), &[])).expect("the message is valid");
+        assert_eq!(message, PeerMessage::Host(expected));
+        assert_eq!(message.class(), ConnectionClass::Control);
+        assert_eq!(message.term(), Term(if kind == 35 { 5 } else { 0 }));
+    }
+}
+
+#[test]
+fn malformed_host_messages_are_rejected() {
+    let number = u64::MAX;
+    let cases = [
+        (raw(33, &words(&[2 << 16, 0]), &[]), DecodeError::Choice(2)),
+        (raw(33, &words(&[1 << 24, 0]), &[]), DecodeError::Reserved),
+        (raw(34, &words(&[0]), &[]), DecodeError::Long),
+        (raw(35, &words(&[1, 2]), &[]), DecodeError::Short),
+        (raw(35, &words(&[number]), &[]), DecodeError::Number(number)),
+        (raw(35, &words(&[1, 2, number]), &[]), DecodeError::Number(number)),
+        (raw(37, &words(&[number]), &[]), DecodeError::Number(number)),
+        (raw(39, &[], &[0]), DecodeError::Long),
+    ];
+    for (bytes, expected) in cases {
+        assert_eq!(decode(bytes), Err(expected), "{expected}");
+    }
+}
