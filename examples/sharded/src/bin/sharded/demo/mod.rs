@@ -1,0 +1,367 @@
+//! The demonstration: a cluster of real processes that grows and loses a host under load.
+//!
+//! Each phase changes something, and then lasts until the cluster has responded to that and the
+//! phase's share of the time is over. On a slow machine it therefore only takes longer.
+
+mod check;
+mod hosts;
+mod load;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use jangada_sharded::directory::HostId;
+use jangada_sharded::range::{Page, Span};
+use jangada_sim::history::History;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::admin::Status;
+use crate::client::Client;
+use crate::http::Call;
+use crate::{Failure, interrupted};
+use hosts::{FOUNDERS, Hosts, LATER};
+use load::Load;
+
+/// The number of phases, which share the time equally.
+const PHASES: u32 = 4;
+
+/// The time between two looks at the cluster, and between two lines of the table.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// After this time, a cluster that has not responded to a change counts as stuck.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The hot keys count as spread once they lie in this many ranges.
+const HOT_RANGES: usize = 4;
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// For how long the clients run at least. The whole history stays in memory.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// With `json`, only the summary is printed.
+    #[arg(long, value_enum, default_value = "text")]
+    output: Output,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Output {
+    Text,
+    Json,
+}
+
+#[derive(Serialize)]
+struct Summary {
+    phases: Vec<Phase>,
+    succeeded: u64,
+    failed: u64,
+    in_doubt: u64,
+    longest_pause_ms: u128,
+    scanned_keys: usize,
+    violations: Vec<String>,
+}
+
+/// The cluster in the last quarter of a phase.
+#[derive(Serialize)]
+struct Phase {
+    name: &'static str,
+    hosts: usize,
+    ranges: usize,
+    requests_per_second: f64,
+    /// How far the load of any host is from the mean at most.
+    load_deviation_percent: f64,
+    /// The busiest host's share of the processor time of all hosts.
+    busiest_cpu_percent: f64,
+}
+
+/// One look at the cluster.
+#[derive(Clone)]
+struct Look {
+    at: Instant,
+    status: Status,
+    cpu_seconds: BTreeMap<HostId, f64>,
+    succeeded: u64,
+}
+
+impl Look {
+    fn requests_per_second(&self, earlier: &Look) -> f64 {
+        (self.succeeded - earlier.succeeded) as f64 / (self.at - earlier.at).as_secs_f64()
+    }
+
+    fn cpu_percent(&self, earlier: &Look) -> BTreeMap<HostId, f64> {
+        let since = |id| earlier.cpu_seconds.get(id).unwrap_or(&0.0);
+        percentages(self.cpu_seconds.iter().map(|(id, total)| (*id, total - since(id))).collect())
+    }
+
+    fn load_percent(&self) -> BTreeMap<HostId, f64> {
+        let hosts = self.status.hosts.iter();
+        percentages(hosts.filter_map(|host| Some((host.id, host.load? as f64))).collect())
+    }
+}
+
+fn percentages(mut parts: BTreeMap<HostId, f64>) -> BTreeMap<HostId, f64> {
+    let sum = parts.values().sum::<f64>().max(f64::MIN_POSITIVE);
+    parts.values_mut().for_each(|part| *part = *part / sum * 100.0);
+    parts
+}
+
+struct Demo {
+    load: Load,
+    hosts: Hosts,
+    client: Client,
+    output: Output,
+    phase_time: Duration,
+    began: Instant,
+    /// The look that the last line of the table has shown.
+    shown: Option<Look>,
+    phases: Vec<Phase>,
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
+    let mut demo = Demo {
+        load: Load::new(),
+        hosts: Hosts::new()?,
+        client: Client::default(),
+        output: arguments.output,
+        phase_time: Duration::from_secs(arguments.seconds) / PHASES,
+        began: Instant::now(),
+        shown: None,
+        phases: Vec::new(),
+    };
+    let result = tokio::select! {
+        biased;
+        _ = interrupted() => return Err("the demonstration was interrupted".into()),
+        result = demo.play() => result,
+    };
+    let summary = result.map_err(|error| format!("{error}{}", demo.hosts.logs()))?;
+    match demo.output {
+        Output::Text => print_summary(&summary),
+        Output::Json => println!("{}", serde_json::to_string_pretty(&summary)?),
+    }
+    if summary.violations.is_empty() {
+        return Ok(());
+    }
+    Err(format!("the history has violations{}", demo.hosts.logs()).into())
+}
+
+impl Demo {
+    async fn play(&mut self) -> Result<Summary, Failure> {
+        for id in FOUNDERS {
+            self.hosts.start(id)?;
+        }
+        self.wait_for("a first range", |status| !status.ranges.is_empty()).await?;
+        self.spread_clients()?;
+        self.load.start();
+        (self.began, self.shown) = (Instant::now(), None);
+        self.say("For each host: replicas/leaders, per cent of all load, per cent of all CPU.\n");
+        let hosts = FOUNDERS.iter().chain(&LATER).map(|id| format!("       host {id}"));
+        self.say(&format!("  s req/s ranges{}", &hosts.collect::<String>()[2..]));
+
+        self.say("-- Three hosts begin with one range, which splits.");
+        let hot = self.load.hot_keys();
+        self.phase("three hosts", |status| is_spread(status, &hot)).await?;
+
+        self.say("-- Hosts 4 and 5 join.");
+        for id in LATER {
+            let call = Call::AddHost { id, peer: self.hosts.peer(id).to_owned(), votes: None };
+            self.call::<Value>(&call).await?;
+            self.hosts.start(id)?;
+        }
+        let is_used = |status: &Status, id| status.ranges.iter().any(|it| it.hosts.contains(&id));
+        self.phase("five hosts", |status| LATER.iter().all(|id| is_used(status, *id))).await?;
+        self.spread_clients()?;
+
+        self.say("-- Other keys become hot.");
+        self.load.move_hot_keys();
+        let hot = self.load.hot_keys();
+        let last = self.phase("other hot keys", |status| is_spread(status, &hot)).await?;
+
+        // A founder also votes in the root group, so its loss is the harder one.
+        let founders = last.hosts.iter().filter(|host| FOUNDERS.contains(&host.id));
+        let victim = founders.max_by_key(|host| host.leaders).ok_or("no founder reports")?.id;
+        self.say(&format!("-- Host {victim} is killed, and its replicas are replaced."));
+        self.hosts.kill(victim);
+        self.spread_clients()?;
+        let is_whole = |hosts: &[HostId]| hosts.len() == 3 && !hosts.contains(&victim);
+        let is_repaired = |status: &Status| status.ranges.iter().all(|it| is_whole(&it.hosts));
+        self.phase("one host killed", is_repaired).await?;
+
+        self.load.stop().await?;
+        let scanned = self.scan().await?;
+        let mut record = self.load.record();
+        let history = std::mem::replace(&mut record.history, History::new(0));
+        Ok(Summary {
+            phases: std::mem::take(&mut self.phases),
+            succeeded: record.succeeded,
+            failed: record.failed,
+            in_doubt: record.in_doubt,
+            longest_pause_ms: record.longest_pause.as_millis(),
+            scanned_keys: scanned.len(),
+            violations: check::violations(history, scanned),
+        })
+    }
+
+    /// Gives the clients the addresses of the running hosts, as a load balancer would.
+    fn spread_clients(&mut self) -> Result<(), Failure> {
+        let running = self.hosts.running()?.into_iter();
+        self.load.record().addresses = running.map(|id| self.hosts.http(id).to_owned()).collect();
+        Ok(())
+    }
+
+    /// Waits for `goal`, measures the last quarter of the phase, and returns the status at its end.
+    async fn phase(
+        &mut self,
+        name: &'static str,
+        goal: impl Fn(&Status) -> bool,
+    ) -> Result<Status, Failure> {
+        let settled_at = Instant::now() + self.phase_time * 3 / 4;
+        self.wait_for(name, goal).await?;
+        let first = self.watch_until(settled_at).await?;
+        let last = self.watch_until(Instant::now() + self.phase_time / 4).await?;
+        let loads = last.load_percent();
+        let deviation = |share: &f64| (share * loads.len() as f64 - 100.0).abs();
+        self.phases.push(Phase {
+            name,
+            hosts: last.cpu_seconds.len(),
+            ranges: last.status.ranges.len(),
+            requests_per_second: last.requests_per_second(&first),
+            load_deviation_percent: loads.values().map(deviation).fold(0.0, f64::max),
+            busiest_cpu_percent: last.cpu_percent(&first).into_values().fold(0.0, f64::max),
+        });
+        Ok(last.status)
+    }
+
+    async fn wait_for(
+        &mut self,
+        name: &str,
+        goal: impl Fn(&Status) -> bool,
+    ) -> Result<(), Failure> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let status = self.look().await?.status;
+            if goal(&status) {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                let status = serde_json::to_string(&status)?;
+                return Err(format!("the cluster is stuck at \"{name}\": {status}").into());
+            }
+        }
+    }
+
+    async fn watch_until(&mut self, end: Instant) -> Result<Look, Failure> {
+        loop {
+            let look = self.look().await?;
+            if look.at >= end {
+                return Ok(look);
+            }
+        }
+    }
+
+    /// Waits a moment, asks every host for its status, and adds a line to the table if one is due.
+    async fn look(&mut self) -> Result<Look, Failure> {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let (mut cpu_seconds, mut first) = (BTreeMap::new(), None);
+        for id in self.hosts.running()? {
+            let status: Status = self.call_host(id, &Call::Status {}).await?;
+            cpu_seconds.insert(id, status.cpu_seconds);
+            first.get_or_insert(status);
+        }
+        let (status, succeeded) = (first.ok_or("no host runs")?, self.load.record().succeeded);
+        let look = Look { at: Instant::now(), status, cpu_seconds, succeeded };
+        match &self.shown {
+            Some(shown) if look.at - shown.at < LINE_INTERVAL => return Ok(look),
+            Some(shown) if succeeded > 0 => self.say(&line(&look, shown, look.at - self.began)),
+            _ => {}
+        }
+        self.shown = Some(look.clone());
+        Ok(look)
+    }
+
+    /// Reads all keys, page by page.
+    async fn scan(&mut self) -> Result<Vec<(String, String)>, Failure> {
+        let (mut rows, mut start) = (Vec::new(), Some(String::new()));
+        while start.is_some() {
+            let page: Page = self.call(&Call::Scan { start, end: None, limit: None }).await?;
+            rows.extend(page.rows);
+            start = page.next;
+        }
+        Ok(rows)
+    }
+
+    async fn call<T: DeserializeOwned>(&mut self, call: &Call) -> Result<T, Failure> {
+        let id = *self.hosts.running()?.first().ok_or("no host runs")?;
+        self.call_host(id, call).await
+    }
+
+    /// Repeats a call until it succeeds, since the host may still be starting.
+    async fn call_host<T: DeserializeOwned>(
+        &mut self,
+        id: HostId,
+        call: &Call,
+    ) -> Result<T, Failure> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            match self.client.call(&mut self.hosts.http(id).to_owned(), call).await {
+                Ok(response) => return Ok(response),
+                Err(error) if Instant::now() > deadline => return Err(error.into()),
+                Err(_) => self.hosts.running()?,
+            };
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    fn say(&self, text: &str) {
+        if self.output == Output::Text {
+            println!("{text}");
+        }
+    }
+}
+
+fn is_spread(status: &Status, hot: &Span) -> bool {
+    status.ranges.iter().filter(|range| !range.span.intersect(hot).is_empty()).count() >= HOT_RANGES
+}
+
+/// A line of the table, for the time since `earlier`.
+fn line(look: &Look, earlier: &Look, elapsed: Duration) -> String {
+    let (loads, cpu) = (look.load_percent(), look.cpu_percent(earlier));
+    let (rate, ranges) = (look.requests_per_second(earlier), look.status.ranges.len());
+    let mut line = format!("{:>3}{rate:>6.0}{ranges:>5}", elapsed.as_secs());
+    for host in &look.status.hosts {
+        let share = |shares: &BTreeMap<HostId, f64>| {
+            shares.get(&host.id).map_or("-".to_owned(), |share| format!("{share:.0}"))
+        };
+        let (load, cpu) = (share(&loads), share(&cpu));
+        line += &format!("{:>4}/{:<2}{load:>3}{cpu:>3}", host.replicas, host.leaders);
+    }
+    line
+}
+
+fn print_summary(summary: &Summary) {
+    println!("\n                                        furthest from   busiest host's");
+    println!("at the end of    hosts  ranges  req/s   the mean load   share of the CPU");
+    for phase in &summary.phases {
+        println!(
+            "{:<16}{:>6}{:>8}{:>7.0}{:>14.0} %{:>17.0} %",
+            phase.name,
+            phase.hosts,
+            phase.ranges,
+            phase.requests_per_second,
+            phase.load_deviation_percent,
+            phase.busiest_cpu_percent,
+        );
+    }
+    let Summary { succeeded, failed, in_doubt, longest_pause_ms, scanned_keys, .. } = summary;
+    println!("\n{succeeded} requests succeeded, {failed} failed, and {in_doubt} are in doubt.");
+    println!("The longest that a client waited for a key was {longest_pause_ms} ms.");
+    if summary.violations.is_empty() {
+        println!("The history of every key is linearizable.");
+        println!("A scan of all {scanned_keys} keys agrees with every acknowledged write.");
+    }
+    for violation in &summary.violations {
+        println!("VIOLATION: {violation}");
+    }
+}

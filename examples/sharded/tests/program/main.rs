@@ -1,0 +1,4 @@
+//! Tests of the real program `sharded`.
+
+mod demo;
+mod operator;
