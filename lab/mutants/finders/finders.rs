@@ -9,6 +9,7 @@ use jangada_sim::run::plan::{FaultPlan, Plan};
 use jangada_sim::run::scenario::{CoreScenario, Scenario, SessionsScenario, TallyScenario};
 use jangada_sim::run::seed::Seed;
 use jangada_sim_etcd::worlds::StoreScenario;
+use jangada_sim_sharded::{ShardedScenario, histories as sharded};
 
 use crate::cluster::machines::{Streamed, Whole};
 use crate::harness::schedule::{Random, run_with_joiners as run_schedule};
@@ -33,7 +34,7 @@ pub(crate) enum Finder {
 }
 
 /// The finders by the names that `mutants.yaml` uses.
-pub(crate) const FINDERS: [(&str, Finder); 15] = [
+pub(crate) const FINDERS: [(&str, Finder); 17] = [
     ("random schedules", Finder::Seeds(random_schedule)),
     ("core world", Finder::Seeds(core_world)),
     ("model checker", Finder::States(model_checker)),
@@ -49,6 +50,8 @@ pub(crate) const FINDERS: [(&str, Finder); 15] = [
     ("tally world", Finder::Seeds(tally_world)),
     ("sessions world", Finder::Seeds(sessions_world)),
     ("store world", Finder::Seeds(store_world)),
+    ("sharded histories", Finder::States(sharded_histories)),
+    ("sharded world", Finder::Seeds(sharded_world)),
 ];
 
 fn random_schedule(seed: u64) -> Option<String> {
@@ -65,10 +68,12 @@ fn core_world(seed: u64) -> Option<String> {
 fn log_crashes(states: &mut u64) -> Option<String> {
     let mut tally = crash_points::Tally::default();
     let message = catch_panic(|| {
+        crash_points::groups::interrupted_rewrite(&mut tally);
         crash_points::short_histories(&mut tally);
         crash_points::released_segments(&mut tally);
         crash_points::corrupted_histories(&mut tally);
         crash_points::chosen_histories(&mut tally);
+        crash_points::groups::random_histories(25, &mut tally);
     });
     *states = tally.states;
     message
@@ -84,6 +89,7 @@ fn corrupt_logs(states: &mut u64) -> Option<String> {
         corruption_points::lost_votes(states);
         corruption_points::each_lost_sector(states);
         corruption_points::each_way_back(states);
+        crash_points::groups::each_lost_sector(states);
         corruption_points::each_flipped_bit(states);
     })
 }
@@ -147,6 +153,29 @@ fn sessions_world(seed: u64) -> Option<String> {
 
 fn store_world(seed: u64) -> Option<String> {
     world(&StoreScenario, 3, seed)
+}
+
+/// Scripted splits and removals on hosts with many groups.
+fn sharded_histories(states: &mut u64) -> Option<String> {
+    let histories = [
+        sharded::split_keeps_the_member_that_a_message_has_created,
+        sharded::split_does_not_revive_a_member_that_was_removed,
+        sharded::host_whose_snapshot_skips_a_split_gets_both_groups,
+        sharded::empty_member_remembers_its_vote_after_a_power_loss,
+        sharded::new_group_has_a_leader_soon_although_its_first_campaign_fails,
+        sharded::old_group_serves_no_key_that_the_new_group_has_written,
+        sharded::member_that_missed_its_removal_goes_although_its_peers_are_gone,
+        sharded::removed_member_does_not_block_its_successor_on_the_same_host,
+    ];
+    histories.into_iter().find_map(|history| {
+        *states += 1;
+        history().err().map(|report| truncate(&report))
+    })
+}
+
+/// The seed draws the number of hosts.
+fn sharded_world(seed: u64) -> Option<String> {
+    world(&ShardedScenario, 3, seed)
 }
 
 /// The initial configuration for a seed: mostly three or five voters, sometimes a single voter, a

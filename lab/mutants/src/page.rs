@@ -68,6 +68,7 @@ These *finders* (`lab/mutants/finders`) look for them:
 | `store copies` | the store alone, with crashes, lost chunks and compactions (`crates/kv/tests/harness`) |
 | `store watchers`, `store histories` | the store's watches; its leases and users |
 | `tally world`, `sessions world`, `store world` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator) |
+| `sharded histories`, `sharded world` | hosts with [many groups](simulation.md#many-groups), under scripts and under seeds |
 
 Where seeds decide, results are medians of three starts. Seconds are CPU time of one thread.
 Assertions in the code also count as checks. \"Not found by\" names cheaper finders that searched for

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Subcommand};
 use jangada_sim::run::explore::SHRINK_RUNS_MAX;
-use jangada_sim::{FaultPlan, Seed};
+use jangada_sim::{FaultPlan, Scenario, Seed};
 use jangada_sim_etcd::WORLDS;
+use jangada_sim_sharded::ShardedScenario;
 
 use super::sim_check::{Check, SIM_CHECK_AFTER_HELP};
 
@@ -22,6 +23,7 @@ Worlds:
   tally       a counter that keeps nothing but its log
   core        the consensus module, compared with a specification
   operator    the store, while an operator changes its servers; takes longer
+  sharded     many groups that split and move between hosts; takes longer
 
 Examples:
   jangada sim                                   100 seeds in every world
@@ -123,8 +125,19 @@ pub(crate) struct Sweep {
     pub(crate) play: bool,
 }
 
+impl Sweep {
+    /// The world with this name.
+    pub(crate) fn scenario(name: &str) -> Option<&'static dyn Scenario> {
+        scenarios().find(|scenario| scenario.name() == name)
+    }
+}
+
+fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
+    WORLDS.into_iter().chain([&ShardedScenario as &dyn Scenario])
+}
+
 fn worlds() -> impl Iterator<Item = PossibleValue> {
-    WORLDS.iter().map(|world| PossibleValue::new(world.name()).help(world.about()))
+    scenarios().map(|world| PossibleValue::new(world.name()).help(world.about()))
 }
 
 fn seed(text: &str) -> Result<FirstSeed, String> {

@@ -11,7 +11,7 @@ use jangada_sim::run::regression::Regression;
 use jangada_sim::run::shrink::Attempts;
 use jangada_sim::run::sweep::{FailedSeed, Next};
 use jangada_sim::{FaultPlan, Plan, Scenario};
-use jangada_sim_etcd::scenario;
+use jangada_sim_sharded::ShardedScenario;
 use serde_json::{Value, json};
 
 use super::interrupt::Interrupt;
@@ -66,12 +66,17 @@ pub(super) fn replay(client: &Client, flags: &Sweep, file: &Path) -> Result<(), 
     let unreadable = |error: String| Failure::Failed(format!("{}: {error}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| unreadable(error.to_string()))?;
     let regression: Regression = text.parse().map_err(unreadable)?;
-    let Some(world) = scenario(&regression.world) else {
+    let Some(world) = Sweep::scenario(&regression.world) else {
         return Err(unreadable(format!(
             "there is no world {:?} here; a state machine of your own is replayed by its own program",
             regression.world
         )));
     };
+    if flags.play && world.name() == ShardedScenario.name() {
+        return Err(Failure::Failed(
+            "the page shows one group, but this run has many; replay it with --trace".to_owned(),
+        ));
+    }
     if flags.play {
         return play::show(&record_seed(&regression.name, world, &regression.plan));
     }
@@ -134,7 +139,11 @@ impl Report<'_> {
             ));
         }
         line(format!("The run above:    jangada sim --replay {file}"));
-        line(format!("In a browser:     jangada sim --replay {file} --play"));
+        if self.first.world == ShardedScenario.name() {
+            line(format!("With all groups:  jangada sim --replay {file} --trace 500000"));
+        } else {
+            line(format!("In a browser:     jangada sim --replay {file} --play"));
+        }
         line(format!("As it was found:  {}", command(self.first)));
         text.truncate(text.trim_end().len());
         text

@@ -16,7 +16,7 @@ use jangada_sim::Plan;
 use jangada_sim::choices::MILLION;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::{Next, Progress, SweepOptions, sweep};
-use jangada_sim_etcd::{SCENARIOS, scenario};
+use jangada_sim_etcd::SCENARIOS;
 use serde_json::json;
 
 use crate::arguments::{Client, Format, Sim, SimCommand, Sweep};
@@ -77,7 +77,7 @@ fn run_seeds(client: &Client, flags: &Sweep) -> Result<(), Failure> {
 fn sweep_options(flags: &Sweep) -> SweepOptions<'static> {
     let bounded = flags.until_failure || flags.minutes.is_some() || flags.hours.is_some();
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let mut worlds: Vec<_> = flags.world.iter().filter_map(|name| scenario(name)).collect();
+    let mut worlds: Vec<_> = flags.world.iter().filter_map(|name| Sweep::scenario(name)).collect();
     if worlds.is_empty() {
         worlds = SCENARIOS.to_vec();
     }

@@ -7,6 +7,7 @@ use jangada_sim::Seed;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::{Progress, SweepOptions};
 use jangada_sim_etcd::workload::Coverage;
+use jangada_sim_sharded::HAPPENED;
 use serde_json::{Map, Value, json};
 
 use crate::output;
@@ -42,7 +43,7 @@ impl Summary<'_> {
             (name.to_owned(), Value::Object(outcomes.collect()))
         });
         let coverage: Map<String, Value> = coverage.collect();
-        json!({
+        let mut summary = json!({
             "first_seed": first_seed,
             "seeds": progress.seeds,
             "members": self.options.plan.members,
@@ -74,7 +75,17 @@ impl Summary<'_> {
             "coverage": coverage,
             "never_met": never_met,
             "trace_hash": format!("{:016x}", progress.trace_hash),
-        })
+        });
+        for (what, count) in self.happened() {
+            summary[HAPPENED][what] = json!(count);
+        }
+        summary
+    }
+
+    /// How often groups were split, moved and so on. Only the world `sharded` counts that.
+    fn happened(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self.progress.counts.iter().filter(|([table, ..], _)| *table == HAPPENED);
+        counts.map(|([_, what, _], count)| (*what, *count))
     }
 
     pub(super) fn print(&self) -> io::Result<()> {
@@ -97,6 +108,7 @@ impl Summary<'_> {
                 (format!("  {}", fault.name()), progress.faults.of(*fault).to_string())
             }),
         );
+        rows.extend(self.happened().map(|(what, count)| (what.to_owned(), count.to_string())));
         let rows: Vec<_> = rows.into_iter().map(|(what, value)| vec![what, value]).collect();
         output::print_table(&["simulation", "value"], &rows)?;
         let mut out = io::stdout().lock();

@@ -1,0 +1,433 @@
+//! What must hold at every step, for each group and across groups.
+//!
+//! Each group has its own [`Invariants`], as the one group of the other worlds has. They never
+//! forget a member, so one that votes again after its removal is noticed. The log of a split's new
+//! group continues that of the old one, and so do its invariants.
+
+use std::collections::BTreeMap;
+
+use jangada::driver::{
+    AppliedState, Event, LogRequest, LogResponse, Origin, Place, generation_of, host_of, member_id,
+};
+use jangada::{GroupId, Index, NodeId, RoleKind, Term};
+use jangada_net::{PeerMessage, Route};
+use jangada_raft::{Raft, SoftState};
+use jangada_sharded::range::Span;
+use jangada_sim::invariants::{Durable, Invariants, Violation, Written};
+use jangada_wal::Recovered;
+
+use crate::journal::{Journal, Name, Subject};
+use crate::machine::{Applied, CommandEffect};
+use crate::world::Stopped;
+
+/// A violation, with the group that it concerns.
+pub(crate) struct Finding {
+    pub(crate) group: Option<GroupId>,
+    pub(crate) violation: Violation,
+}
+
+/// What a member showed when it was last inspected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Seen {
+    soft_state: SoftState,
+    commit: Index,
+    applied: Index,
+    is_splitting: bool,
+    is_recovering: bool,
+}
+
+#[derive(Default)]
+struct MemberRecord {
+    /// Whether its log has ever been opened.
+    exists: bool,
+    is_removed: bool,
+    /// `None` until its current process has stepped it.
+    seen: Option<Seen>,
+}
+
+#[derive(Default)]
+struct GroupRecord {
+    invariants: Invariants,
+    members: BTreeMap<NodeId, MemberRecord>,
+    /// The group from which it was split.
+    parent: Option<GroupId>,
+    /// The host on which it was created, unless it was split off.
+    founder: Option<NodeId>,
+    is_deleted: bool,
+    /// Its keys, as the member that is furthest ahead has them, and the entry that set them.
+    span: Option<Span>,
+    span_index: Index,
+    /// The last write that any member has applied.
+    write_index: Index,
+    /// Its voters after the newest change that is complete, and the entry of that change.
+    voters: Vec<NodeId>,
+    changed_at: Index,
+    /// The messages sent since [`Checker::take_busiest`].
+    messages: u64,
+}
+
+/// The observations of a run so far.
+#[derive(Default)]
+pub(crate) struct Checker {
+    groups: BTreeMap<GroupId, GroupRecord>,
+    /// The group that has last applied a write of each key.
+    servers_of_keys: BTreeMap<String, GroupId>,
+    /// Every member that has become a leader, in the order in which they did.
+    pub(crate) elections: Vec<(GroupId, Term, NodeId)>,
+    /// How often a member was inspected: once in a quiet step, and twice in a full one.
+    pub(crate) inspections: u64,
+    /// The host whose disk has lost durable data.
+    pub(crate) damaged: Option<NodeId>,
+    /// The first violation.
+    pub(crate) finding: Option<Finding>,
+}
+
+impl Checker {
+    /// Records a violation, which ends the run after the current event.
+    pub(crate) fn fail(
+        &mut self,
+        group: Option<GroupId>,
+        invariant: &'static str,
+        seen: String,
+    ) -> Stopped {
+        self.finding.get_or_insert(Finding { group, violation: Violation { invariant, seen } });
+        Stopped
+    }
+
+    /// Records that a host's disk has lost durable data, so its members may have forgotten votes
+    /// and entries. What follows from that must still be safe.
+    pub(crate) fn damage(&mut self, host: NodeId) {
+        self.damaged = Some(host);
+        for GroupRecord { invariants, members, .. } in self.groups.values_mut() {
+            let on_host = members.keys().filter(|member| host_of(**member) == host);
+            on_host.for_each(|member| invariants.copied(*member));
+        }
+    }
+
+    /// Whether nothing is promised of a group. A new group begins with one voter, so the damage of
+    /// its founder's disk may be that of a majority. The first range has grown before any damage.
+    pub(crate) fn is_excused(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|record| {
+            record.span.is_none() && record.founder.is_some() && record.founder == self.damaged
+        })
+    }
+
+    /// Whether any range has applied a write.
+    pub(crate) fn has_served(&self) -> bool {
+        !self.servers_of_keys.is_empty()
+    }
+
+    /// The keys of a group, if it has any.
+    pub(crate) fn span(&self, group: GroupId) -> Option<&Span> {
+        self.groups.get(&group)?.span.as_ref().filter(|span| !span.is_empty())
+    }
+
+    /// The groups that have keys, with those keys.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (GroupId, &Span)> {
+        self.groups.keys().filter_map(|group| Some((*group, self.span(*group)?)))
+    }
+
+    /// Whether two groups are the same, or one was split from the other.
+    pub(crate) fn are_related(&self, one: GroupId, other: GroupId) -> bool {
+        one == other || self.parent(one) == Some(other) || self.parent(other) == Some(one)
+    }
+
+    /// Whether a member's log has ever been opened.
+    pub(crate) fn exists(&self, Place { group, member }: Place) -> bool {
+        let record = self.groups.get(&group).and_then(|record| record.members.get(&member));
+        record.is_some_and(|record| record.exists)
+    }
+
+    /// Whether a group's member on a host is being split, filled or removed.
+    pub(crate) fn is_in_transition(&self, host: NodeId, group: GroupId) -> bool {
+        let mut members = self.groups.get(&group).into_iter().flat_map(|record| &record.members);
+        let newest = members.rfind(|(member, _)| host_of(**member) == host);
+        newest.is_some_and(|(_, member)| {
+            let is_changing = |seen: Seen| seen.is_splitting || seen.applied == Index(0);
+            member.is_removed || member.seen.is_some_and(is_changing)
+        })
+    }
+
+    /// The group that has sent most messages since the last call, with their number.
+    pub(crate) fn take_busiest(&mut self) -> Option<(u64, GroupId)> {
+        let groups = self.groups.iter_mut();
+        groups.map(|(group, record)| (std::mem::take(&mut record.messages), *group)).max()
+    }
+
+    /// Checks a member after a part of a step. Returns whether it has begun or ended a split.
+    pub(crate) fn inspect(
+        &mut self,
+        place: Place,
+        raft: &Raft,
+        applied: &AppliedState,
+        journal: &mut Journal,
+    ) -> bool {
+        self.inspections += 1;
+        let Place { group, member } = place;
+        let seen = Seen {
+            soft_state: raft.soft_state(),
+            commit: raft.commit_index(),
+            applied: applied.applied.index,
+            is_splitting: applied.pending_split().is_some(),
+            is_recovering: raft.recovering().is_some(),
+        };
+        let record = self.groups.entry(group).or_default();
+        let before = record.members.entry(member).or_default().seen.replace(seen);
+        if before == Some(seen) {
+            return false;
+        }
+
+        raft.check_invariants();
+        let (invariants, term_at) = (&mut record.invariants, |index| raft.term_at(index));
+        let checked = invariants
+            .check_state(member, seen.soft_state, seen.commit, raft.last_index(), &term_at)
+            .and_then(|()| invariants.check_hash(member, seen.applied, applied.hash));
+        record.follow_voters(place, applied, journal);
+        self.judge(group, checked);
+        self.follow_split(place, applied, journal);
+        self.note_changes(place, before, seen, journal);
+        before.is_some_and(|before| before.is_splitting != seen.is_splitting)
+    }
+
+    /// Checks that a message promises nothing that its sender's disk does not hold.
+    pub(crate) fn sent(
+        &mut self,
+        (from, to): (NodeId, NodeId),
+        route: Route,
+        message: &PeerMessage,
+    ) {
+        let group = GroupId(route.group);
+        let Some(record) = self.groups.get_mut(&group) else { return };
+        record.messages += 1;
+        if let PeerMessage::Raft(message) = message {
+            let from = member_id(route.from_generation, from);
+            let to = member_id(route.to_generation, to);
+            let checked = record.invariants.check_message(from, to, message);
+            self.judge(group, checked);
+        }
+    }
+
+    /// Follows a request to a host's log.
+    pub(crate) fn requested(&mut self, host: NodeId, request: &LogRequest, journal: &mut Journal) {
+        match request {
+            LogRequest::Write(batches) => {
+                for (place, batch) in batches {
+                    self.record(place.group).invariants.begin_write(place.member, batch.into());
+                    let (after, last, state) = (batch.after, batch.last, batch.hard_state);
+                    journal
+                        .detail(*place, format_args!("writes after #{after}: {last:?} {state:?}"));
+                    if batch.reset.is_some() {
+                        journal.count("snapshots installed");
+                        journal.note(*place, format_args!("has installed a snapshot at #{after}"));
+                    }
+                }
+            }
+            LogRequest::Open { origin: Origin::Existing | Origin::Forced { .. }, .. } => {}
+            LogRequest::Open { place, origin, .. } => self.created(host, *place, *origin, journal),
+            LogRequest::MarkLoss => journal.note(host, format_args!("marks a loss in its log")),
+            _ => {}
+        }
+    }
+
+    /// Follows a response of a host's log.
+    pub(crate) fn responded(
+        &mut self,
+        host: NodeId,
+        response: &LogResponse,
+        journal: &mut Journal,
+    ) {
+        match response {
+            LogResponse::Event(place, Event::LogWritten(_)) => {
+                let checked = self.record(place.group).invariants.finish_write(place.member);
+                self.judge(place.group, checked);
+            }
+            LogResponse::Event(_, Event::LogRead { .. }) => {}
+            LogResponse::Event(place, event) => journal.detail(*place, format_args!("{event:?}")),
+            LogResponse::Opened(place, Ok(log)) => self.opened(*place, &log.recovered, journal),
+            LogResponse::Opened(place, Err(error)) => {
+                journal.note(*place, format_args!("cannot open its log: {error}"));
+            }
+            LogResponse::Removed(place) => {
+                let members = &mut self.record(place.group).members;
+                members.entry(place.member).or_default().is_removed = true;
+                journal.count("removals");
+                let generation = generation_of(place.member);
+                journal.note(*place, format_args!("has a tombstone of generation {generation}"));
+            }
+            LogResponse::Space { is_full: true } => {
+                journal.count("full logs");
+                journal.note(host, format_args!("has a full log"));
+            }
+            LogResponse::Space { is_full: false } => {
+                journal.note(host, format_args!("has space for its log"));
+            }
+        }
+    }
+
+    /// Checks that a member's log has kept its votes and entries.
+    pub(crate) fn opened(&mut self, place: Place, recovered: &Recovered, journal: &mut Journal) {
+        let Recovered { hard_state, range, recovering, .. } = recovered;
+        let (member, last) = (place.member, range.last_log_id());
+        let what =
+            format_args!("opens its log: {hard_state:?}, {last:?}, recovering: {recovering}");
+        journal.detail(place, what);
+        let GroupRecord { invariants, members, .. } = self.record(place.group);
+        let record = members.entry(member).or_default();
+        record.seen = None;
+        if !std::mem::replace(&mut record.exists, true) {
+            // A new member begins with a term that no batch has written.
+            let durable = Durable { hard_state: *hard_state, last };
+            let first = Written { durable, after: Index(0), terms: Vec::new(), reset: None };
+            invariants.begin_write(member, first);
+        }
+        let checked = invariants.check_recovery(member, *hard_state, range);
+        self.judge(place.group, checked);
+    }
+
+    /// Checks that a key only ever passes from a range to one that was split from it.
+    pub(crate) fn applied(&mut self, applied: Applied, journal: &mut Journal) {
+        let Applied { group, index, effect } = applied;
+        let record = self.record(group);
+        match effect {
+            CommandEffect::Owns(span) if index > record.span_index => {
+                if record.span.as_ref() != Some(&span) {
+                    let subject = Subject { host: None, group: Some(group) };
+                    journal.note(subject, format_args!("has {span:?} from #{index} on"));
+                }
+                (record.span, record.span_index) = (Some(span), index);
+            }
+            CommandEffect::Served(key) if index > record.write_index => {
+                record.write_index = index;
+                let former = self.servers_of_keys.insert(key.clone(), group).unwrap_or(group);
+                if !std::iter::successors(Some(group), |it| self.parent(*it)).any(|it| it == former)
+                {
+                    let seen = format!("it writes {key} at #{index}, after {} did", Name(former));
+                    self.fail(Some(group), "no key is served by two groups", seen);
+                }
+            }
+            // Another member has applied this entry before.
+            CommandEffect::Owns(_) | CommandEffect::Served(_) => {}
+        }
+    }
+
+    fn record(&mut self, group: GroupId) -> &mut GroupRecord {
+        self.groups.entry(group).or_default()
+    }
+
+    fn parent(&self, group: GroupId) -> Option<GroupId> {
+        self.groups.get(&group)?.parent
+    }
+
+    fn judge(&mut self, group: GroupId, checked: Result<(), Violation>) {
+        if let Err(Violation { invariant, seen }) = checked
+            && !self.is_excused(group)
+        {
+            self.fail(Some(group), invariant, seen);
+        }
+    }
+
+    /// Checks that a new member is none that has existed before, since that would have forgotten
+    /// its votes. Only a damaged disk may have forgotten the member itself.
+    fn created(&mut self, host: NodeId, place: Place, origin: Origin, journal: &mut Journal) {
+        let generation = generation_of(place.member);
+        journal.count("members created");
+        journal.note(place, format_args!("creates generation {generation}: {origin:?}"));
+        if origin == Origin::Founder {
+            self.record(place.group).founder = Some(host);
+        }
+        if self.exists(place) && self.damaged != Some(host) {
+            let seen = format!("host {host} creates its member of generation {generation} again");
+            self.fail(Some(place.group), "a member is created only once", seen);
+        }
+    }
+
+    /// Begins the record of a split's new group, when the first member applies the split.
+    fn follow_split(&mut self, place: Place, applied: &AppliedState, journal: &mut Journal) {
+        let Some(split) = applied.last_split() else { return };
+        let (new_group, index) = (GroupId(split.new_group), split.index);
+        if self.groups.contains_key(&new_group) {
+            return;
+        }
+        let old = self.record(place.group);
+        let new = GroupRecord {
+            invariants: old.invariants.fork(index),
+            parent: Some(place.group),
+            write_index: index,
+            voters: old.voters.clone(),
+            changed_at: index,
+            ..GroupRecord::default()
+        };
+        self.groups.insert(new_group, new);
+        journal.count("splits");
+        journal.note(place, format_args!("splits off {} at #{index}", Name(new_group)));
+    }
+
+    fn note_changes(
+        &mut self,
+        place: Place,
+        before: Option<Seen>,
+        seen: Seen,
+        journal: &mut Journal,
+    ) {
+        let SoftState { role, term, .. } = seen.soft_state;
+        let was = before.map(|before| (before.soft_state.role, before.soft_state.term));
+        match (was, role) {
+            _ if was == Some((role, term)) => {}
+            (_, RoleKind::Leader) => {
+                self.elections.push((place.group, term, place.member));
+                journal.count("elections");
+                journal.note(place, format_args!("becomes leader of term {term}"));
+            }
+            (_, RoleKind::Candidate) => {
+                journal.note(place, format_args!("campaigns in term {term}"))
+            }
+            (Some((RoleKind::Leader, _)), _) => journal.note(place, format_args!("steps down")),
+            _ => {}
+        }
+        let index = seen.applied;
+        match (before.is_some_and(|before| before.is_splitting), seen.is_splitting) {
+            (false, true) => journal.note(place, format_args!("has a pending split at #{index}")),
+            (true, false) => journal.note(place, format_args!("is past its split, at #{index}")),
+            _ => {}
+        }
+        match (before.is_some_and(|before| before.is_recovering), seen.is_recovering) {
+            (false, true) => journal.note(place, format_args!("is recovering")),
+            (true, false) => {
+                journal.count("recoveries");
+                journal.note(place, format_args!("has recovered"));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl GroupRecord {
+    /// Notes a change of members or a deletion, when the first member applies it.
+    fn follow_voters(&mut self, place: Place, applied: &AppliedState, journal: &mut Journal) {
+        if applied.is_deleted() && !std::mem::replace(&mut self.is_deleted, true) {
+            journal.count("deletions");
+            journal.note(place, format_args!("applies the deletion of its group"));
+        }
+        if applied.changed_at() <= self.changed_at {
+            return;
+        }
+        self.changed_at = applied.changed_at();
+        let configuration = applied.membership.configuration();
+        let hosts =
+            |members: &[NodeId]| members.iter().map(|it| host_of(*it).0).collect::<Vec<_>>();
+        journal.note(
+            place,
+            format_args!(
+                "has the voters {:?}, outgoing {:?} and learners {:?} at #{}",
+                hosts(&configuration.voters),
+                hosts(&configuration.outgoing),
+                hosts(&configuration.learners),
+                self.changed_at
+            ),
+        );
+        if applied.membership.is_settled() && configuration.voters != self.voters {
+            journal.add("moves", u64::from(self.voters.len() == configuration.voters.len()));
+            self.voters.clone_from(&configuration.voters);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! An operator who never leaves the groups alone.
+//!
+//! The balancer comes to rest after a while, and never begins two actions on one range. So this
+//! operator moves members away and back, splits ranges during their moves, and creates and deletes
+//! groups without keys. Any operation may fail; the checks say what must hold all the same.
+
+use std::fmt::Debug;
+
+use jangada::{GroupError, GroupId, GroupState, GroupStatus, NodeId, ResponseFuture};
+use jangada_sharded::range::Command;
+
+use crate::clients::{KEYS, key};
+use crate::journal::Subject;
+use crate::world::{Event, World};
+
+/// The time between two operations.
+const PAUSE_US: (u64, u64) = (100_000, 1_200_000);
+
+/// How long after the beginning of a move its range is split: from before the first change of the
+/// configuration to after the last.
+const SPLIT_AFTER_US: (u64, u64) = (0, 40_000);
+
+/// The number of hosts of each group.
+pub(crate) const REPLICAS: usize = 3;
+
+impl World {
+    pub(crate) fn operate(&mut self) {
+        if self.is_calm {
+            return;
+        }
+        let pause_us = self.load.between(PAUSE_US.0, PAUSE_US.1);
+        self.queue.push(self.now_us() + pause_us, Event::Operate);
+        let host = NodeId(self.load.between(1, self.setup.hosts));
+        let Some(process) = &self.servers[host].process else { return };
+        let mut ranges = process.groups.list();
+        ranges.retain(|range| {
+            range.state == GroupState::Running
+                && range.hosts.len() == REPLICAS
+                && self.checker.span(range.id).is_some()
+        });
+        let kind = self.load.below(10);
+        if kind == 0 || ranges.is_empty() {
+            return self.create_scratch_group(host);
+        }
+        let range = self.load.pick(&ranges).clone();
+        match kind {
+            1 => self.transfer(host, &range),
+            2..=4 => self.move_member(host, &range),
+            5 | 6 => self.split_anywhere(host, range.id),
+            7 => {
+                self.split_anywhere(host, range.id);
+                self.move_member(host, &range);
+            }
+            _ => {
+                self.move_member(host, &range);
+                self.schedule(SPLIT_AFTER_US, Event::Split { host, group: range.id });
+            }
+        }
+    }
+
+    /// Splits a range within its keys, or at one of its ends. One side is then empty, and its agent
+    /// deletes it, possibly before a slow host has applied the split. That keeps splits coming
+    /// without adding ranges.
+    pub(crate) fn split_anywhere(&mut self, host: NodeId, group: GroupId) {
+        let (Some(process), Some(span)) = (&self.servers[host].process, self.checker.span(group))
+        else {
+            return;
+        };
+        let keys: Vec<String> = (0..KEYS).map(key).filter(|key| span.contains(key)).collect();
+        let at = match (self.load.below(3), &span.end) {
+            (0, _) if !keys.is_empty() => self.load.pick(&keys).clone(),
+            (1, Some(end)) => end.clone(),
+            _ => span.start.clone(),
+        };
+        let (left, right) = Command::split_at(&at);
+        let split = process.groups.split(group, left, right);
+        self.follow((host, group).into(), format!("split at {at:?}"), split, |_, _| {});
+    }
+
+    /// Replaces one host of a range by another. Half of the moves are undone at once, so that a new
+    /// member arrives where the old one may not be gone yet.
+    fn move_member(&mut self, host: NodeId, range: &GroupStatus) {
+        let (group, former) = (range.id, range.hosts.clone());
+        let mut others = self.servers.ids();
+        others.retain(|other| !former.contains(other));
+        let (mut hosts, leaves) = (former.clone(), self.load.below(REPLICAS as u64) as usize);
+        hosts[leaves] = *self.load.pick(&others);
+        let (stays, returns) = (hosts[(leaves + 1) % REPLICAS], self.load.below(2) == 0);
+        self.set_hosts(host, group, &hosts, move |world| {
+            if returns && !world.is_calm {
+                world.set_hosts(stays, group, &former, |_| {});
+            }
+        });
+    }
+
+    fn set_hosts(
+        &mut self,
+        host: NodeId,
+        group: GroupId,
+        hosts: &[NodeId],
+        then: impl FnOnce(&mut World) + 'static,
+    ) {
+        let Some(process) = &self.servers[host].process else { return };
+        let (what, moved) = (format!("move to {hosts:?}"), process.groups.set_hosts(group, hosts));
+        self.follow((host, group).into(), what, moved, |world, ()| then(world));
+    }
+
+    fn transfer(&mut self, host: NodeId, range: &GroupStatus) {
+        let to = *self.load.pick(&range.hosts);
+        let transfer = self.servers[host].running().groups.transfer_leadership(range.id, to);
+        self.follow((host, range.id).into(), format!("transfer to {to}"), transfer, |world, ()| {
+            world.journal.count("transfers by the operator");
+        });
+    }
+
+    /// Creates a group on any hosts and deletes it. If that fails, an agent deletes the group.
+    fn create_scratch_group(&mut self, host: NodeId) {
+        let mut hosts = self.servers.ids();
+        while hosts.len() > REPLICAS {
+            hosts.remove(self.load.below(hosts.len() as u64) as usize);
+        }
+        let created = self.servers[host].running().groups.create(&hosts);
+        self.follow(host.into(), format!("create on {hosts:?}"), created, move |world, group| {
+            world.journal.count("groups created by the operator");
+            let Some(process) = &world.servers[hosts[0]].process else { return };
+            let deleted = process.groups.delete(group);
+            world.follow((hosts[0], group).into(), "delete".to_owned(), deleted, |_, ()| {});
+        });
+    }
+
+    /// Notes an operation and its result, and calls `then` if it succeeds.
+    fn follow<T: Debug + Send + 'static>(
+        &mut self,
+        subject: Subject,
+        what: String,
+        operation: ResponseFuture<Result<T, GroupError>>,
+        then: impl FnOnce(&mut World, T) + 'static,
+    ) {
+        self.journal.note(subject, format_args!("is asked to {what}"));
+        let host = subject.host.expect("an operation is given to a host");
+        self.spawn(host, operation, move |world, result| {
+            world.journal.note(subject, format_args!("was asked to {what}: {result:x?}"));
+            match result {
+                Ok(output) => then(world, output),
+                Err(_) => world.journal.count("operations that failed"),
+            }
+        });
+    }
+}

@@ -1,0 +1,304 @@
+//! The simulated hosts, and the events that happen to them.
+//!
+//! 1. Only events of the queue change the world, so the queue's order determines the run.
+//! 2. The first violation ends the run. The [`Checker`] keeps it, so no other part passes it on.
+//! 3. Delays, the network, faults and the load each have a random sequence of their own. When the
+//!    shrinker leaves out a fault, the rest of the run thus changes as little as possible.
+
+use std::ops::{Index, IndexMut};
+use std::sync::mpsc::{self, Receiver, Sender};
+
+use bytes::Bytes;
+use jangada::driver::{Job, SnapshotWork};
+use jangada::{GroupId, NodeId};
+use jangada_sim::world::fault_injector::FaultInjector;
+use jangada_sim::world::net::{NetworkEvent, SimNetwork};
+use jangada_sim::world::queue::Queue;
+use jangada_sim::{Bounds, Choices, FaultCounts};
+
+use crate::chaos::Damage;
+use crate::checker::Checker;
+use crate::clients::{Clients, Request};
+use crate::executor::{Executor, Slot};
+use crate::journal::Journal;
+use crate::machine::Applied;
+use crate::process::Server;
+use crate::setup::Setup;
+
+/// The labels of the world's random sequences (rule 3).
+const TIMING_LABEL: u64 = 1;
+const NETWORK_LABEL: u64 = 2;
+const CHAOS_LABEL: u64 = 3;
+const LOAD_LABEL: u64 = 4;
+
+/// The time within which the hosts first start. Pairs give the lowest and the highest value.
+const FIRST_START_US: (u64, u64) = (0, 50_000);
+
+/// How long a script waits for anything. It covers several request timeouts.
+const PATIENCE_US: u64 = 30_000_000;
+
+/// The run has ended with a violation, which the [`Checker`] holds.
+pub(crate) struct Stopped;
+
+pub(crate) enum Event {
+    Network(NetworkEvent<Bytes>),
+    /// It waits while the process is paused, and is dropped if the process has ended.
+    Process {
+        host: NodeId,
+        life: u64,
+        event: ProcessEvent,
+    },
+    Start(NodeId),
+    /// Draws the faults of the next period, and runs the periodic checks.
+    Period,
+    Heal,
+    /// A full disk has space again.
+    Freed(NodeId),
+    /// A client begins a request.
+    Request,
+    /// A client follows a host's advice to ask another one.
+    Redirected {
+        host: NodeId,
+        request: Request,
+        hops: u32,
+    },
+    /// The operator begins an operation.
+    Operate,
+    /// The operator splits a group that it has just begun to move.
+    Split {
+        host: NodeId,
+        group: GroupId,
+    },
+}
+
+pub(crate) enum ProcessEvent {
+    /// An event thread was woken.
+    Step {
+        thread: usize,
+    },
+    /// The deadline that an event thread has set for this time has come.
+    Deadline {
+        thread: usize,
+        at_us: u64,
+    },
+    /// The log thread has served its first requests.
+    LogTurn,
+    /// A segment has been preallocated.
+    Prepared,
+    /// A worker completes a job.
+    Job(Job),
+    /// The snapshot thread does one piece of the root member's work.
+    SnapshotWork(Box<SnapshotWork>),
+    /// The root member's oldest job on its saved states completes.
+    StateJob,
+    /// The example's agent is called.
+    Tick,
+    Crash,
+}
+
+/// All hosts, indexed by their IDs, which count from 1.
+pub(crate) struct Servers(Vec<Server>);
+
+impl Servers {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Server> {
+        self.0.iter()
+    }
+
+    pub(crate) fn ids(&self) -> Vec<NodeId> {
+        self.iter().map(|server| server.id).collect()
+    }
+}
+
+impl Index<NodeId> for Servers {
+    type Output = Server;
+
+    fn index(&self, host: NodeId) -> &Server {
+        &self.0[host.0 as usize - 1]
+    }
+}
+
+impl IndexMut<NodeId> for Servers {
+    fn index_mut(&mut self, host: NodeId) -> &mut Server {
+        &mut self.0[host.0 as usize - 1]
+    }
+}
+
+pub(crate) struct World {
+    pub(crate) setup: Setup,
+    timing: Choices,
+    pub(crate) network_choices: Choices,
+    pub(crate) chaos: Choices,
+    pub(crate) load: Choices,
+    pub(crate) injector: FaultInjector,
+    /// The faults that have taken effect.
+    pub(crate) faults: FaultCounts,
+    pub(crate) queue: Queue<Event>,
+    pub(crate) network: SimNetwork<Bytes>,
+    pub(crate) servers: Servers,
+    pub(crate) executor: Executor,
+    pub(crate) clients: Clients,
+    pub(crate) checker: Checker,
+    pub(crate) journal: Journal,
+    pub(crate) bounds: Bounds,
+    /// What has happened to the one disk that may lose durable data in this run.
+    pub(crate) damage: Option<Damage>,
+    /// Whether the faults, the clients and the operator have stopped.
+    pub(crate) is_calm: bool,
+    /// Whether the example's agents run. A script acts alone until the calm phase.
+    pub(crate) has_agents: bool,
+    /// Takes what the state machines apply to `applied`.
+    pub(crate) observer: Sender<Applied>,
+    applied: Receiver<Applied>,
+}
+
+impl World {
+    /// The hosts start shortly after time 0.
+    pub(crate) fn new(setup: Setup) -> World {
+        let hosts: Vec<NodeId> = (1..=setup.hosts).map(NodeId).collect();
+        let (observer, applied) = mpsc::channel();
+        let choices = &setup.choices;
+        let mut world = World {
+            timing: choices.apart(TIMING_LABEL),
+            network_choices: choices.apart(NETWORK_LABEL),
+            chaos: choices.apart(CHAOS_LABEL),
+            load: choices.apart(LOAD_LABEL),
+            injector: FaultInjector::new(setup.rates.clone(), setup.suppressed.clone(), choices),
+            faults: FaultCounts::default(),
+            queue: Queue::new(),
+            network: SimNetwork::new(&hosts),
+            servers: Servers(hosts.iter().copied().map(Server::new).collect()),
+            executor: Executor::new(),
+            clients: Clients::new(),
+            checker: Checker::default(),
+            journal: Journal::new(setup.keeps_lines),
+            bounds: Bounds::default(),
+            damage: None,
+            is_calm: false,
+            has_agents: false,
+            observer,
+            applied,
+            setup,
+        };
+        if !world.setup.has_jitter {
+            world.network.remove_jitter();
+        }
+        for host in hosts {
+            world.schedule(FIRST_START_US, Event::Start(host));
+        }
+        world.queue.push(0, Event::Period);
+        world
+    }
+
+    pub(crate) fn now_us(&self) -> u64 {
+        self.queue.now_us()
+    }
+
+    /// Starts the agents, the clients and the operator.
+    pub(crate) fn start_load(&mut self) {
+        self.has_agents = true;
+        self.queue.push(0, Event::Request);
+        self.queue.push(0, Event::Operate);
+    }
+
+    pub(crate) fn run_for(&mut self, duration_us: u64) -> Result<(), Stopped> {
+        let end_us = self.now_us() + duration_us;
+        while self.advance(end_us)? {}
+        Ok(())
+    }
+
+    /// Runs until `is_reached` holds, which `what` describes. It is a violation if it never does.
+    pub(crate) fn run_until(
+        &mut self,
+        what: &str,
+        is_reached: &dyn Fn(&World) -> bool,
+    ) -> Result<(), Stopped> {
+        let end_us = self.now_us() + PATIENCE_US;
+        while !is_reached(self) {
+            if !self.advance(end_us)? {
+                let seen = format!("after {PATIENCE_US} us it does not hold that {what}");
+                return Err(self.checker.fail(None, "work finishes without faults", seen));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until a task has finished, and returns its output.
+    pub(crate) fn wait<T>(&mut self, what: &str, slot: &Slot<T>) -> Result<T, Stopped> {
+        self.run_until(&format!("{what} has finished"), &|_| slot.borrow().is_some())?;
+        Ok(slot.take().expect("the task has finished"))
+    }
+
+    /// Draws a delay from a range.
+    pub(crate) fn delay_us(&mut self, (low, high): (u64, u64)) -> u64 {
+        if self.setup.has_jitter { self.timing.between(low, high) } else { low.midpoint(high) }
+    }
+
+    pub(crate) fn schedule(&mut self, after_us: (u64, u64), event: Event) {
+        let at_us = self.now_us() + self.delay_us(after_us);
+        self.queue.push(at_us, event);
+    }
+
+    /// Schedules an event for a host's current process.
+    pub(crate) fn schedule_on(&mut self, host: NodeId, after_us: (u64, u64), event: ProcessEvent) {
+        let life = self.servers[host].life;
+        self.schedule(after_us, Event::Process { host, life, event });
+    }
+
+    /// Carries out the next event if it is due by `end_us`. Returns false if none is.
+    fn advance(&mut self, end_us: u64) -> Result<bool, Stopped> {
+        // A script may have woken something since the last event.
+        self.run_wakeups();
+        let event = self.queue.pop_until(end_us);
+        self.journal.now_us = self.now_us();
+        let is_due = event.is_some();
+        if let Some(event) = event {
+            self.carry_out(event);
+        }
+        while let Ok(applied) = self.applied.try_recv() {
+            self.checker.applied(applied, &mut self.journal);
+        }
+        self.run_wakeups();
+        if self.checker.finding.is_some() { Err(Stopped) } else { Ok(is_due) }
+    }
+
+    fn carry_out(&mut self, event: Event) {
+        match event {
+            Event::Network(event) => self.network_event(event),
+            Event::Process { host, life, event } => self.process_event(host, life, event),
+            Event::Start(host) => self.start(host),
+            Event::Period => self.run_period(),
+            Event::Heal => self.heal(),
+            Event::Freed(host) => self.servers[host].free_disks(),
+            Event::Request => self.begin_random_request(),
+            Event::Redirected { host, request, hops } => self.route(host, request, hops),
+            Event::Operate => self.operate(),
+            Event::Split { host, group } => self.split_anywhere(host, group),
+        }
+    }
+
+    fn process_event(&mut self, host: NodeId, life: u64, event: ProcessEvent) {
+        let server = &self.servers[host];
+        if server.life != life {
+            return;
+        }
+        if self.now_us() < server.paused_until_us {
+            return self.queue.push(server.paused_until_us, Event::Process { host, life, event });
+        }
+        self.journal.chain(host.0);
+        match event {
+            ProcessEvent::Step { thread } => self.woken(host, thread),
+            ProcessEvent::Deadline { thread, at_us } => self.deadline(host, thread, at_us),
+            ProcessEvent::LogTurn => self.log_turn(host),
+            ProcessEvent::Prepared => self.prepared(host),
+            ProcessEvent::Job(job) => self.complete_job(host, job),
+            ProcessEvent::SnapshotWork(work) => self.snapshot_turn(host, work),
+            ProcessEvent::StateJob => self.complete_state_job(host),
+            ProcessEvent::Tick => self.tick(host),
+            ProcessEvent::Crash => self.crash(host),
+        }
+        if self.servers[host].has_dead_disk() {
+            self.journal.note(host, format_args!("crashes within a disk operation"));
+            self.crash(host);
+        }
+    }
+}

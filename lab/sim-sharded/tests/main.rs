@@ -1,0 +1,90 @@
+//! The world `sharded`: a few seeds, the runs that once failed, and the scripted runs.
+
+use std::path::Path;
+
+use jangada_sim::run::explore::replay_with_timeline;
+use jangada_sim::run::regression::Regression;
+use jangada_sim::run::sweep::Next;
+use jangada_sim::{FaultPlan, Plan, Scenario, Seed, SweepOptions, sweep};
+use jangada_sim_sharded::{HAPPENED, ShardedScenario};
+
+#[test]
+fn groups_split_and_move_safely_while_hosts_crash() {
+    let faults = "power-lost=0.004,crash-at-worst=0.005,crash-in-operation=0.004,partition=0.01,\
+                  machine-slow=0.0003,disk-full=0.001,connection-reset=0.001,name-lost=0.5";
+    let faults: FaultPlan = faults.parse().expect("known faults");
+    let options = SweepOptions {
+        plan: Plan { faults, ..Plan::default() },
+        seeds_max: 4,
+        worlds: vec![&ShardedScenario],
+        threads: 1,
+    };
+    let progress = sweep(&options, |_| Next::Seed).unwrap_or_else(|failed| panic!("{failed}"));
+    assert!(progress.requests > 0);
+    for what in [
+        "splits",
+        "moves",
+        "removals",
+        "deletions",
+        "saves",
+        "snapshots installed",
+        "rewrites",
+        "actions of the balancer",
+        "groups created by the operator",
+        "crashes",
+        "crashes after a step of a split or removal",
+    ] {
+        let counts = &progress.counts;
+        assert!(counts.contains_key(&[HAPPENED, what, "all"]), "no {what} in {counts:?}");
+    }
+}
+
+#[test]
+fn a_run_is_the_same_with_a_timeline_and_with_given_rates_and_hosts() {
+    let drawn = Plan { seed: Seed::Number(4), duration_us: 2_000_000, ..Plan::default() };
+    let faults = FaultPlan::of_rates(&ShardedScenario.rates(&drawn));
+    let members = ShardedScenario.members(&drawn);
+    let given = Plan { faults, members, lines_max: 1, ..drawn.clone() };
+    let run =
+        |plan| ShardedScenario.run(&plan).unwrap_or_else(|failure| panic!("{}", failure.reason));
+    assert_eq!(run(drawn), run(given));
+}
+
+#[test]
+fn every_regression_seed_passes() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
+    for entry in std::fs::read_dir(folder).expect("the folder is there") {
+        let file = entry.expect("it can be listed").path();
+        let text = std::fs::read_to_string(&file).expect("it can be read");
+        let Regression { plan, .. } = text.parse().expect("it is a regression file");
+        if let Err(failure) = ShardedScenario.run(&plan) {
+            let report = replay_with_timeline(&ShardedScenario, &plan, &failure);
+            panic!("{}: {report}", file.display());
+        }
+    }
+}
+
+/// Makes a test of each function of [`jangada_sim_sharded::histories`].
+macro_rules! histories {
+    ($($name:ident,)*) => { $(
+        #[test]
+        fn $name() {
+            jangada_sim_sharded::histories::$name().unwrap_or_else(|report| panic!("{report}"));
+        }
+    )* };
+}
+
+histories! {
+    split_keeps_the_member_that_a_message_has_created,
+    split_does_not_revive_a_member_that_was_removed,
+    host_whose_snapshot_skips_a_split_gets_both_groups,
+    empty_member_remembers_its_vote_after_a_power_loss,
+    split_survives_a_crash_after_each_of_its_steps,
+    removal_survives_a_crash_after_each_of_its_steps,
+    new_group_has_a_leader_soon_although_its_first_campaign_fails,
+    old_group_serves_no_key_that_the_new_group_has_written,
+    member_that_missed_its_removal_goes_although_its_peers_are_gone,
+    removed_member_does_not_block_its_successor_on_the_same_host,
+    host_on_an_older_image_recovers_groups_that_it_has_forgotten,
+    elections_are_the_same_with_and_without_the_fast_path,
+}

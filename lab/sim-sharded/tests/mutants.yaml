@@ -1,0 +1,83 @@
+# Known bugs of hosts with many groups. `lab/mutants/src/mutant.rs` describes the form.
+finders: [sharded histories, sharded world]
+mutants:
+
+- name: split_resets_a_member_that_a_message_has_created
+  bug: A split creates the new group's member again, although a message has created it already
+  seen: "TiKV #413, #9388, #17469, #18427; CockroachDB #7600, #16749"
+  edits:
+  - file: crates/jangada/src/driver/host/splits.rs
+    before: let place = creation.place;
+    after: |
+      let place = creation.place;
+      if self.table.key_at(place).is_some_and(|key| self.table[key].parent.is_none()) {
+          let (applied, configuration) = Default::default();
+          let last_applied = jangada_wal::LastApplied { applied, configuration };
+          let origin = crate::driver::Origin::Empty { term: creation.term, is_recovering: false };
+          self.out.request(place, crate::driver::LogRequest::Open { place, last_applied, origin });
+      }
+
+- name: split_revives_a_removed_member
+  bug: A late split creates a member that its group has removed already
+  seen: "CockroachDB #40470"
+  edits:
+  - file: crates/jangada/src/driver/host/routing.rs
+    before: "!it.is_deleted && is_earlier(it.place)"
+    after: "!it.is_deleted && it.place.member <= place.member"
+
+- name: old_group_goes_on_before_the_new_one_commits
+  bug: The old group drops the right half before a quorum of the new group holds it
+  seen: "CockroachDB #73462"
+  edits:
+  - file: crates/jangada/src/driver/host/splits.rs
+    before: running.member.raft().commit_index() > *index
+    after: running.member.raft().commit_index() > *index || true
+
+- name: empty_member_forgets_its_vote
+  bug: A member that has no entry yet starts without its vote
+  seen: "TiKV #9579"
+  edits:
+  - file: crates/jangada/src/driver/host/factory.rs
+    before: "hard_state: recovered.hard_state,"
+    after: |
+      hard_state: jangada_raft::HardState {
+          vote: recovered.hard_state.vote.filter(|_| recovered.range.last.0 > 0),
+          ..recovered.hard_state
+      },
+
+- name: new_group_waits_for_an_election_timeout
+  bug: A split's new group has no leader, and the old one applies nothing, for an election timeout
+  seen: "TiKV PR 3557, #12410, #17602"
+  finders: [sharded histories]
+  edits:
+  - file: crates/jangada/src/member/split.rs
+    before: self.own_origin().is_some() && state.membership.lists(self.id)
+    after: "false"
+
+- name: query_ignores_the_span
+  bug: A range answers a read of a key that a split has taken from it
+  seen: TiKV PR 1682
+  edits:
+  - file: examples/sharded/src/range.rs
+    before: filter(|span| span.contains(&wanted.start))
+    after: filter(|_| true)
+
+- name: member_without_a_leader_asks_nobody
+  bug: A member that was down during its removal stays for ever
+  seen: "TiKV #804; CockroachDB #60259"
+  edits:
+  - file: crates/jangada/src/driver/host/members.rs
+    before: self.probe_for_leaderless();
+    after: ""
+
+- name: balancer_overshoots
+  bug: The balancer moves a load that is larger than the gap, and later moves it back
+  seen: "CockroachDB #104292, PR 72296"
+  finders: [sharded world]
+  edits:
+  - file: examples/sharded/src/balancer.rs
+    before: low + moved + margin < high
+    after: low < high
+  - file: examples/sharded/src/balancer.rs
+    before: moved * (high - low - moved)
+    after: moved
