@@ -168,6 +168,77 @@ fn bench_idle_watchers_reaches_its_samples_in_both_layouts() {
     }
 }
 
+/// Runs `bench groups` with a small load, and checks that it removes its data.
+fn bench_groups(words: &[&str]) -> std::process::Output {
+    let folder = tempfile::tempdir().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        .args(["bench", "groups", "--runs=1", "--clients=24", "-o", "json"])
+        .args(words)
+        .args(["--base-port", &free_base_port().to_string(), "--dir"])
+        .arg(folder.path())
+        .output()
+        .unwrap();
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    output
+}
+
+/// Measures twelve groups, and returns a function from the names of the figures to their values.
+fn twelve_groups(words: &[&str]) -> impl Fn(&str) -> f64 + use<> {
+    let output = bench_groups(&[&["--groups=12"], words].concat());
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && progress.contains("run 1 of 1"), "{progress}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["servers"], serde_json::json!(["jangada"]));
+    move |name| row(&report, &format!("12 groups: {name}"))["values"][0][0].as_f64().expect(name)
+}
+
+#[test]
+fn bench_groups_measures_a_restart_a_load_and_the_loss_of_a_host() {
+    let figure = twelve_groups(&["--window=1s"]);
+    for name in [
+        "all answer after a restart, ms",
+        "leaders on a host, most",
+        "idle CPU of all hosts, % of a core",
+        "idle memory, MiB",
+        "idle disk, MiB",
+        "writes a second",
+        "p99, ms",
+        "CPU for a write, us",
+        "threads",
+        "descriptors",
+        "all are led after kill -9, ms",
+    ] {
+        assert!(figure(name) > 0.0, "{name}");
+    }
+}
+
+#[test]
+fn bench_groups_fills_the_log_with_the_requested_bytes() {
+    let figure = twelve_groups(&["--scenario=log", "--log-writes=20MiB", "--window=50ms"]);
+    assert!(figure("appended to a log, MiB") >= 20.0);
+    assert!(figure("largest log, MiB") > 0.0);
+}
+
+#[test]
+fn bench_groups_measures_the_other_groups_while_one_applies_slowly() {
+    let figure = twelve_groups(&["--scenario=slow", "--stall=1s", "--window=300ms"]);
+    assert!(figure("p99 of the others during, ms") > 0.0);
+}
+
+#[test]
+fn bench_groups_rejects_options_that_do_not_suit_the_scenario() {
+    for (words, advice) in [
+        (["--scenario=costs", "--groups=0"], "--groups of at least 1"),
+        (["--scenario=slow", "--groups=1"], "--groups of at least 2"),
+        (["--scenario=log", "--dragonboat=host"], "leave out --dragonboat"),
+        (["--scenario=costs", "--dragonboat=missing"], "go build"),
+    ] {
+        let output = bench_groups(&words);
+        let problem = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && problem.contains(advice), "{problem}");
+    }
+}
+
 #[test]
 fn bench_compare_reports_the_event_thread_of_each_member() {
     let words = ["compare", "--operations=put", "--clients=4", "--duration=300ms"];

@@ -31,6 +31,21 @@ impl Recorder {
         self.histogram.saturating_record(microseconds);
     }
 
+    /// Returns each recorded latency in microseconds with its count, and forgets them.
+    pub(crate) fn take_counts(&mut self) -> Vec<(u64, u64)> {
+        let recorded = self.histogram.iter_recorded();
+        let counts = recorded.map(|it| (it.value_iterated_to(), it.count_at_value())).collect();
+        self.histogram.reset();
+        counts
+    }
+
+    /// Records the result of [`Recorder::take_counts`], usually that of another process.
+    pub(crate) fn add_counts(&mut self, counts: &[(u64, u64)]) {
+        for (microseconds, count) in counts {
+            self.histogram.saturating_record_n(*microseconds, *count);
+        }
+    }
+
     /// The distribution of the recorded latencies.
     #[must_use]
     pub fn latency(&self) -> Latency {
@@ -83,5 +98,16 @@ mod tests {
         assert!(near(latency.p50_us, 51_000), "{latency:?}");
         assert!(near(latency.p99_us, 100_000), "{latency:?}");
         assert!(near(latency.max_us, LONGEST_US), "{latency:?}");
+    }
+
+    #[test]
+    fn counts_move_to_another_recorder_with_their_distribution() {
+        let (mut one, mut other) = (Recorder::default(), Recorder::default());
+        for milliseconds in [1, 1, 1, 20, 300] {
+            one.record(Duration::from_millis(milliseconds));
+        }
+        let latency = one.latency();
+        other.add_counts(&one.take_counts());
+        assert_eq!((one.latency().count, other.latency()), (0, latency));
     }
 }

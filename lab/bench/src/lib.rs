@@ -24,6 +24,7 @@ mod disk;
 mod error;
 pub mod failover;
 mod frames;
+mod groups;
 pub mod hostile;
 mod kubernetes;
 mod latency;

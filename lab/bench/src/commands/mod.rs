@@ -5,6 +5,7 @@ mod compare;
 mod connections;
 mod failover;
 mod figures;
+mod groups;
 mod hostile;
 mod idle_watchers;
 mod leases;
@@ -112,6 +113,8 @@ impl Bench {
             BenchCommand::Watch(options) => watch::run(line, options),
             BenchCommand::Resume(options) => resume::run(line, options),
             BenchCommand::IdleWatchers(options) => idle_watchers::run(line, options),
+            BenchCommand::Groups(options) => groups::run(line, options),
+            BenchCommand::GroupsHost(options) => groups::run_host(options),
         }
     }
 }

@@ -225,6 +225,97 @@ Scenarios:
 Each run starts one cluster at a time in a temporary folder in --dir. Memory is
 the peak of RssAnon. Without an etcd the command measures only Jangada.")]
     Objects(Objects),
+    /// Measure many Raft groups in one process.
+    #[command(after_help = "\
+Examples:
+  jangada bench groups
+  jangada bench groups --groups 256 --runs 1 --output json
+  jangada bench groups --dragonboat target/dragonboat-host
+  jangada bench groups --scenario log --log-writes 2GB --runs 1
+
+Scenarios:
+  costs  CPU, memory, threads, descriptors and disk, idle and under load; the
+         time until all groups are back after a restart and after kill -9
+  log    the size of the log while 10 groups write and all others are idle
+  slow   the other groups' writes while one group's apply takes --stall
+
+Each run starts three hosts with default settings in a temporary folder in
+--dir. Every group is a counter with a member on each host. The clients run at
+the leaders, and write commands of 128 B. By default, costs measures 1, 16, 256
+and 1000 groups, and the other scenarios 1000. The scenario log needs 4 GB of
+disk. The source of the host for --dragonboat is in lab/bench/dragonboat.")]
+    Groups(Groups),
+    /// Run one host for 'jangada bench groups'.
+    #[command(hide = true)]
+    GroupsHost(GroupsHost),
+}
+
+/// Options of `bench groups`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Groups {
+    /// Numbers of groups
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(super) groups: Vec<usize>,
+    /// What to measure
+    #[arg(
+        long,
+        value_enum,
+        value_name = "NAME",
+        hide_possible_values = true,
+        default_value = "costs"
+    )]
+    pub(super) scenario: GroupScenario,
+    /// Also measure this host of dragonboat
+    #[arg(long, value_name = "PATH")]
+    pub(super) dragonboat: Option<PathBuf>,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    /// Clients of all hosts
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) clients: u32,
+    /// Duration of each measurement
+    #[arg(long, default_value = "3s", value_parser = duration, value_name = "TIME")]
+    pub(super) window: Duration,
+    /// Bytes to write, for log
+    #[arg(long, default_value = "10GB", value_parser = size::<u64>, value_name = "SIZE")]
+    pub(super) log_writes: u64,
+    /// Duration of the slow apply
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
+    pub(super) stall: Duration,
+    /// Time limit of each step
+    #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+    pub(super) patience: Duration,
+    /// Directory on the disk to measure
+    #[arg(long, default_value = ".")]
+    pub(super) dir: PathBuf,
+    /// The first of three ports
+    #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_533))]
+    pub(super) base_port: u16,
+}
+
+/// What `bench groups` measures.
+#[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
+pub(super) enum GroupScenario {
+    Costs,
+    Log,
+    Slow,
+}
+
+/// Options of `bench groups-host`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct GroupsHost {
+    /// This host's ID, from 1 to 3
+    pub(super) id: u16,
+    /// Number of groups
+    pub(super) groups: usize,
+    /// The first host's port
+    pub(super) base_port: u16,
+    /// This host's data directory
+    pub(super) dir: PathBuf,
+    /// Run the state machines on workers
+    #[arg(long)]
+    pub(super) workers: bool,
 }
 
 /// Options of the commands that always start their own clusters, of Jangada and of etcd.
