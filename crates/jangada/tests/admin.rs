@@ -3,12 +3,12 @@
 use crate::operators;
 use jangada::driver::{Event, MemoryLog, PeerRejection, RequestId};
 use jangada::net::{ConfigurationTag, PeerMessage};
-use jangada::raft::{Message, NodeId};
+use jangada::raft::{Message, NodeId, Term, TimeoutNow, VoteResponse};
 use jangada::raw::Options;
 use jangada::{ChangeError, StopReason, TransferError};
 
 use crate::operators::{change, put_to, transfer, wanted};
-use crate::single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat, matched};
+use crate::single_member::{self, Harness, Observed, SELF, THREE, TWO, heartbeat, matched};
 
 #[test]
 fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
@@ -134,19 +134,28 @@ fn a_transfer_is_answered_with_the_new_leader() {
 }
 
 #[test]
-fn a_transfer_times_out_if_the_former_leader_is_elected_again() {
+fn a_transfer_ends_if_the_former_leader_is_elected_again() {
     let mut harness = Harness::leader();
     harness.step([transfer(1, TWO)]);
     let deadline_us = harness.now_us + 2 * Options::default().election_timeout_us;
     // A response of a later term makes the leader step down, without naming another leader.
     harness.step([matched(TWO, 2, 1)]);
-    harness.win();
+    // It must win before the deadline, so it does not wait for its election timeout.
+    let campaign = Message::TimeoutNow(TimeoutNow { term: Term(2) });
+    let last = harness.member().raft().last_log_id();
+    let vote = Message::VoteResponse(VoteResponse { term: Term(3), granted: true, last });
+    for message in [campaign, vote] {
+        harness.step([single_member::raft(TWO, message)]);
+    }
+    assert_eq!(harness.member().status().soft_state.leader, Some(SELF));
     assert_eq!(harness.observed, []);
     while harness.now_us < deadline_us {
         harness.step([matched(TWO, 3, 2)]);
         harness.sleep();
     }
-    assert_eq!(harness.observed, [Observed::Transferred(1, Err(TransferError::TimedOut))]);
+    assert_eq!(harness.observed, [Observed::Transferred(1, Err(TransferError::InDoubt))]);
+    assert_eq!(harness.member().status().soft_state.leader, Some(SELF));
+    assert!(harness.member().next_step_us() > harness.now_us, "a past deadline keeps it busy");
 }
 
 #[test]
