@@ -515,7 +515,7 @@ impl Invariants {
     ) -> Result<(), Violation> {
         let known = self.members.entry(member).or_default();
         let found = Durable { hard_state, last: log.last_log_id() };
-        let in_flight = known.in_flight.take();
+        let mut in_flight = known.in_flight.take();
         // The process crashed between the installation of a snapshot and the reset of its log.
         // Opening the log completes the reset.
         let base = log.prev.index.0 as usize;
@@ -523,6 +523,13 @@ impl Invariants {
         if base > 0 && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
             known.names.splice(Index(0), &self.committed[..base]);
             known.durable.last = log.prev;
+            // An earlier batch may have been written too. The reset leaves its term and vote.
+            let is_replaced = |batch: &mut Written| {
+                batch.durable.hard_state == hard_state && batch.durable.last.index < log.prev.index
+            };
+            if in_flight.take_if(is_replaced).is_some() {
+                known.durable.hard_state = hard_state;
+            }
         }
         let known_to_be = known.durable;
         let written = in_flight.as_ref().is_some_and(|batch| batch.durable == found);
