@@ -87,7 +87,8 @@ impl<A: Application> World<A> {
         if is_observed() {
             running.driver.member_mut().keep_raft_inputs();
         }
-        let mut process = SimProcess { world: self, member, violation: None };
+        let is_quarantined = running.driver.member().quarantine().is_some();
+        let mut process = SimProcess { world: self, member, is_quarantined, violation: None };
         let stepped = caught(|| Driver::step(&mut process, now));
         if let Some(violation) = process.violation {
             return Err(violation);
@@ -199,6 +200,9 @@ impl<A: Application> World<A> {
 struct SimProcess<'a, A: Application> {
     world: &'a mut World<A>,
     member: NodeId,
+    /// Whether a quarantine began before the present effect. The member shows its state after all
+    /// effects, and may have asked for a chunk just before it learned that it has diverged.
+    is_quarantined: bool,
     /// The check that has failed. The driver's calls return nothing, so it waits here.
     violation: Option<Violation>,
 }
@@ -309,6 +313,7 @@ impl<A: Application> Io for SimProcess<'_, A> {
 
     fn work(&mut self, work: SnapshotWork) {
         let quarantine = self.running().driver.member().quarantine();
+        let quarantine = quarantine.filter(|_| self.is_quarantined);
         match check_snapshot_work(self.member, quarantine, work) {
             Ok(work) => self.running().jobs.push_back(Job::Snapshot(work)),
             Err(violation) => self.violation = Some(violation),
@@ -347,6 +352,7 @@ impl<A: Application> Io for SimProcess<'_, A> {
     }
 
     fn quarantined(&mut self, quarantine: Quarantine) {
+        self.is_quarantined = true;
         self.checked(|world, member| world.check_quarantine(member, quarantine));
     }
 
