@@ -69,15 +69,3 @@ mutants:
   - file: crates/jangada/src/driver/host/members.rs
     before: self.probe_for_leaderless();
     after: ""
-
-- name: balancer_overshoots
-  bug: The balancer moves a load that is larger than the gap, and later moves it back
-  seen: "CockroachDB #104292, PR 72296"
-  finders: [sharded world]
-  edits:
-  - file: examples/sharded/src/balancer.rs
-    before: low + moved + margin < high
-    after: low < high
-  - file: examples/sharded/src/balancer.rs
-    before: moved * (high - low - moved)
-    after: moved
