@@ -9,11 +9,13 @@
 //! - [`Application`] is all that this crate knows of the replicated state.
 //! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so
 //!   also run in the simulator. [`spawn_monitors`] starts those that measure and log.
+//! - [`audit`] writes the lines in which a front says who has changed what.
 //!
 //! Metrics and log lines have etcd's names where etcd has them, so that existing dashboards and
 //! alerts work.
 
 mod application;
+pub mod audit;
 mod cluster;
 mod errors;
 mod fatal;
