@@ -5,6 +5,7 @@ mod support;
 
 mod apply_memory;
 mod as_etcdctl;
+mod audit;
 mod auth;
 mod bad_input;
 mod bench;

@@ -116,7 +116,8 @@ fn documented(part: &str) -> BTreeMap<String, String> {
 #[test]
 fn served_metrics_are_documented() {
     run(LIMIT, async {
-        let cluster = Plan::new(Program::Jangada, 1).flag("metrics", "extensive").start().await;
+        let plan = Plan::new(Program::Jangada, 1).flag("metrics", "extensive");
+        let cluster = plan.flag("audit-log", "audit.log").start().await;
         let served = exposition(&cluster, 0).await.kinds;
         let documented = documented("Served");
         for (name, kind) in &served {

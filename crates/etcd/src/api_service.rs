@@ -9,6 +9,7 @@ use http::request::Parts;
 use http::{HeaderMap, Request, Response, header};
 use jangada_listen::http2::Incoming;
 use jangada_listen::{Client, Limiter, Limits, Share};
+use jangada_ops::audit::AuditLog;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -54,9 +55,18 @@ impl<B: MemberApi> ApiService<B> {
         let limiter = Limiter::new(&settings.limits);
         metrics.follow(limiter.clone());
         let (share, caller) = (Share::UNLIMITED, Arc::default());
-        let context = Context { api, settings, metrics, guard, shutdown, share, caller };
+        let audit_log = None;
+        let context = Context { api, settings, metrics, guard, shutdown, audit_log, share, caller };
         let scope = Scope::All;
         ApiService { inner: Arc::new(Inner { context, scope, calls: true, limiter }) }
+    }
+
+    /// The same service, which records changes and refusals in `audit_log` if there is one.
+    #[must_use]
+    pub fn with_audit_log(self, audit_log: Option<AuditLog>) -> ApiService<B> {
+        let mut inner = Arc::unwrap_or_clone(self.inner);
+        inner.context.audit_log = audit_log;
+        ApiService { inner: Arc::new(inner) }
     }
 
     /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
@@ -85,7 +95,7 @@ impl<B: MemberApi> ApiService<B> {
     /// The service for a new connection, which takes what it needs from `share`.
     pub(crate) fn for_connection(&self, share: Share, client: &Client) -> ApiService<B> {
         let mut inner = Inner::clone(&self.inner);
-        let caller = Caller::new(client.common_name.clone());
+        let caller = Caller::new(client);
         (inner.context.share, inner.context.caller) = (share, Arc::new(caller));
         ApiService { inner: Arc::new(inner) }
     }

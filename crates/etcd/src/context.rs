@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
-use jangada_listen::{Grant, Resource, SMALL_BYTES, Share, ShutdownSignal};
+use jangada_listen::{Client, Grant, Resource, SMALL_BYTES, Share, ShutdownSignal};
+use jangada_ops::audit::AuditLog;
 use jangada_store::MemberApi;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -37,6 +38,7 @@ pub(crate) struct Context<B> {
     pub(crate) guard: Arc<Guard>,
     /// Ends streams and waiting calls when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
+    pub(crate) audit_log: Option<AuditLog>,
     pub(crate) share: Share,
     pub(crate) caller: Arc<Caller>,
 }
@@ -45,7 +47,9 @@ pub(crate) struct Context<B> {
 #[derive(Default)]
 pub(crate) struct Caller {
     /// The common name of the client's certificate.
-    common_name: Option<Arc<str>>,
+    pub(crate) common_name: Option<Arc<str>>,
+    /// The client's address.
+    pub(crate) remote: Option<SocketAddr>,
     /// The last valid token. It spares most calls a second check of its signature.
     last: Mutex<Option<KnownToken>>,
 }
@@ -56,8 +60,12 @@ struct KnownToken {
 }
 
 impl Caller {
-    pub(crate) fn new(common_name: Option<Arc<str>>) -> Caller {
-        Caller { common_name, last: Mutex::default() }
+    pub(crate) fn new(client: &Client) -> Caller {
+        Caller {
+            common_name: client.common_name.clone(),
+            remote: client.remote,
+            last: Mutex::default(),
+        }
     }
 }
 
@@ -90,6 +98,11 @@ impl<B: MemberApi> Context<B> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// The name of the call's user, if authentication is enabled and this member can confirm it.
+    pub(crate) fn user_name(&self, credentials: Credentials<'_>) -> Option<String> {
+        self.guard.known_user(&self.api, credentials).map(|it| it.user)
     }
 
     fn user_of_token(&self, credentials: Credentials<'_>) -> Option<Arc<str>> {

@@ -165,6 +165,9 @@ pub enum ApiError {
     /// This member's disk is full, and nothing was proposed. The code makes clients retry, as for
     /// [`ApiError::NotProposed`].
     DiskFull,
+    /// This member's audit log cannot be written, and nothing was proposed. The code makes clients
+    /// retry, as for [`ApiError::NotProposed`].
+    AuditLogFull,
     /// The cluster is a standby.
     Standby,
     /// The client cancelled the request.
@@ -176,7 +179,7 @@ pub enum ApiError {
 type Row = (ApiError, Code, &'static str);
 
 /// The code and text of each error, as of etcd 3.6.
-const TABLE: [Row; 68] = {
+const TABLE: [Row; 69] = {
     use ApiError as E;
     use Code as C;
     [
@@ -324,6 +327,11 @@ const TABLE: [Row; 68] = {
             E::DiskFull,
             C::DeadlineExceeded,
             "etcdserver: mvcc: database space exceeded on this member's disk; use another member",
+        ),
+        (
+            E::AuditLogFull,
+            C::DeadlineExceeded,
+            "jangada: this member cannot write its audit log; use another member",
         ),
         (
             E::Standby,

@@ -9,6 +9,7 @@
 //! [`MemberApi`](jangada_store::MemberApi).
 
 mod api_service;
+mod audit;
 mod auth;
 pub mod bolt;
 mod connection;

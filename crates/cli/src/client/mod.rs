@@ -363,7 +363,12 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
     REFUSALS.contains(&status.message())
         || matches!(
             ApiError::of_text(status.message()),
-            Some(ApiError::NotProposed | ApiError::DiskFull | ApiError::Standby)
+            Some(
+                ApiError::NotProposed
+                    | ApiError::DiskFull
+                    | ApiError::AuditLogFull
+                    | ApiError::Standby
+            )
         )
 }
 

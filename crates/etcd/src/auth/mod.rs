@@ -222,8 +222,17 @@ impl Guard {
 
     /// Whether authentication is enabled and this member's state does not confirm the credentials.
     pub(crate) fn is_stranger<B: MemberApi>(&self, api: &B, credentials: Credentials<'_>) -> bool {
-        api.store().is_auth_enabled()
-            && !self.identify_now(api, credentials).is_ok_and(|user| !user.is_anonymous())
+        api.store().is_auth_enabled() && self.known_user(api, credentials).is_none()
+    }
+
+    /// The user, if authentication is enabled and this member's state confirms the credentials.
+    pub(crate) fn known_user<B: MemberApi>(
+        &self,
+        api: &B,
+        credentials: Credentials<'_>,
+    ) -> Option<AuthInfo> {
+        let identified = api.store().is_auth_enabled().then(|| self.identify_now(api, credentials));
+        identified?.ok().filter(|user| !user.is_anonymous())
     }
 
     /// Whether checking a token is CPU-intensive.

@@ -47,6 +47,11 @@ impl OpenCall {
         Ok(call)
     }
 
+    /// What the call's client has offered to identify its user.
+    pub(crate) fn credentials(&self) -> Credentials<'_> {
+        self.credentials.borrow()
+    }
+
     /// Whether users and permissions are unchanged since the last complete check.
     pub(crate) fn is_current(&self, store: &ReadHandle) -> bool {
         self.version == store.auth_version()

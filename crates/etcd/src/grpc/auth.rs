@@ -15,6 +15,7 @@ use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Received, decode, framing, header::header, kv};
+use crate::audit;
 use crate::auth::{Credentials, Requester, TokenIssueError, random_source_failed};
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -250,6 +251,7 @@ pub(crate) async fn authenticate<B: MemberApi>(
         context.guard.know_time(&context.api).await?;
         match context.guard.issue(&context.api, &name, generation) {
             Ok((token, revision)) => {
+                audit::record_login(context, &name);
                 let header = Some(header(&context.api, revision));
                 return framing::encode(&pb::AuthenticateResponse { header, token });
             }

@@ -9,6 +9,7 @@ use jangada_store::MemberApi;
 use tonic::Status;
 
 use super::{Received, framing, header::header, kv};
+use crate::audit::{Action, AuditedChange};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -50,7 +51,7 @@ pub(crate) async fn member_add<B: MemberApi>(
     };
     peer_urls.sort();
     let id = new_id(context, &peer_urls)?;
-    change(context, Change::Add { id, peer_urls: peer_urls.clone(), role }).await?;
+    change(context, credentials, Change::Add { id, peer_urls: peer_urls.clone(), role }).await?;
     let members = list_members(context);
     let added = pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() };
     framing::encode(&pb::MemberAddResponse {
@@ -62,42 +63,49 @@ pub(crate) async fn member_add<B: MemberApi>(
 
 pub(crate) async fn member_remove<B: MemberApi>(
     context: &Context<B>,
-    _: Credentials<'_>,
+    credentials: Credentials<'_>,
     request: Received<pb::MemberRemoveRequest>,
 ) -> Result<Bytes, Status> {
-    change(context, Change::Remove { id: request.message.id }).await?;
+    change(context, credentials, Change::Remove { id: request.message.id }).await?;
     let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberRemoveResponse { header: Some(header), members })
 }
 
 pub(crate) async fn member_update<B: MemberApi>(
     context: &Context<B>,
-    _: Credentials<'_>,
+    credentials: Credentials<'_>,
     request: Received<pb::MemberUpdateRequest>,
 ) -> Result<Bytes, Status> {
     let pb::MemberUpdateRequest { id, peer_ur_ls: mut peer_urls } = request.message;
     peer_urls.sort();
-    change(context, Change::Update { id, peer_urls }).await?;
+    change(context, credentials, Change::Update { id, peer_urls }).await?;
     let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberUpdateResponse { header: Some(header), members })
 }
 
 pub(crate) async fn member_promote<B: MemberApi>(
     context: &Context<B>,
-    _: Credentials<'_>,
+    credentials: Credentials<'_>,
     request: Received<pb::MemberPromoteRequest>,
 ) -> Result<Bytes, Status> {
-    let promoted = change(context, Change::Promote { id: request.message.id }).await;
+    let promoted = change(context, credentials, Change::Promote { id: request.message.id }).await;
     context.metrics.promotions.count(promoted.as_ref().err().copied());
     promoted?;
     let (header, members) = (header(&context.api, 0), list_members(context));
     framing::encode(&pb::MemberPromoteResponse { header: Some(header), members })
 }
 
-async fn change<B: MemberApi>(context: &Context<B>, change: Change) -> Result<(), ApiError> {
+async fn change<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    change: Change,
+) -> Result<(), ApiError> {
     let Context { api, settings, .. } = context;
     let rules = Rules { strict: settings.strict_reconfig, learners_max: settings.learners_max };
-    Ok(api.change_members(change, rules).await?)
+    let audited = AuditedChange::of_action(context, credentials, Action::of_members(&change))?;
+    let changed = api.change_members(change, rules).await.map_err(ApiError::from);
+    audited.end(changed);
+    changed
 }
 
 /// Chooses the ID of a new member. Like etcd's, it is a hash of the URLs, with this member's

@@ -97,7 +97,7 @@ macro_rules! server_stream {
     (ServerStream, $handler:path, $context:ident, $caller:ident, $message:ident, $call:ident) => {
         match decode($context, $message).await {
             Ok(request) => $handler($context, $caller, request, $call).await,
-            Err(status) => $call.refused(status),
+            Err(status) => $call.failed(status),
         }
     };
     ($other:ident, $handler:path, $context:ident, $caller:ident, $message:ident, $call:ident) => {

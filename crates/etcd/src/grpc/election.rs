@@ -13,10 +13,12 @@ use super::header::header;
 use super::lock_queue::{self, Changes, LockWaiter, QueuePosition};
 use super::streams::{Cancellation, Outbound, Streaming};
 use super::{Call, Received, framing, kv};
-use crate::auth::{Credentials, OwnedCredentials};
+use crate::audit;
+use crate::auth::Credentials;
 use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
+use crate::methods::Method;
 use crate::proto::v3electionpb as pb;
 
 /// etcd's error for a candidate that is not the leader.
@@ -105,28 +107,34 @@ pub(crate) async fn observe<B: MemberApi>(
     call.received();
     let ends = Cancellation::of(context, credentials.headers);
     let (context, credentials) = (context.clone(), credentials.into_owned());
-    let work = |outbound| send_leaders(context, credentials, request, outbound);
+    let work = |outbound| async move {
+        let credentials = credentials.borrow();
+        send_leaders(&context, credentials, request, outbound).await.inspect_err(|status| {
+            let method = Method::Observe;
+            audit::record_refusal(&context, method, credentials, status.message(), String::new);
+        })
+    };
     call.streaming(|call| Streaming::body(call, ends, work))
 }
 
 /// The work of [`observe`], which lasts as long as the call.
 async fn send_leaders<B: MemberApi>(
-    context: Context<B>,
-    credentials: OwnedCredentials,
+    context: &Context<B>,
+    credentials: Credentials<'_>,
     request: Received<pb::LeaderRequest>,
     outbound: Outbound,
 ) -> Result<(), Status> {
     let prefix = lock_queue::prefix_of(&request.message.name);
-    kv::barrier(&context).await?;
-    let mut user = lock_queue::begin(&context, credentials.borrow(), &prefix).await?;
-    let changes = Changes::under(&context, &prefix);
+    kv::barrier(context).await?;
+    let mut user = lock_queue::begin(context, credentials, &prefix).await?;
+    let changes = Changes::under(context, &prefix);
     let mut last = None;
     loop {
-        let ((revision, first), room) = holder_with_room(&context, &prefix, last.as_ref()).await?;
-        lock_queue::check(&context, &mut user, &prefix)?;
+        let ((revision, first), room) = holder_with_room(context, &prefix, last.as_ref()).await?;
+        lock_queue::check(context, &mut user, &prefix)?;
         if let Some(leader) = first {
             last = Some((leader.key.clone(), leader.mod_revision));
-            let response = leader_response(&context, revision, leader)?;
+            let response = leader_response(context, revision, leader)?;
             let response = context.share.count_response(response);
             drop(room);
             outbound.send_encoded(response).await?;

@@ -34,7 +34,7 @@ pub(crate) async fn watch<B>(
     let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
     match framing::encode(&response(status)) {
         Ok(frame) => call.once_then_pending(frame, context.shutdown.watch()),
-        Err(status) => call.refused(status),
+        Err(status) => call.failed(status),
     }
 }
 

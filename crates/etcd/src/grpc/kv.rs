@@ -21,6 +21,7 @@ use tonic::Status;
 use super::deferred::{self, BuildError, READ_ATTEMPTS_MAX, bytes_of};
 use super::encoded_response::{self, EncodedResponse};
 use super::{Received, decode_checked, framing, header::header};
+use crate::audit::AuditedChange;
 use crate::auth::Credentials;
 use crate::context::{self, Context};
 use crate::convert;
@@ -236,11 +237,13 @@ pub(crate) fn put<B: MemberApi>(
         }
         let flags = jangada_kv::PutFlags::of(&put);
         jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
+        let audited = AuditedChange::of_put(context, auth_info.as_ref(), &put)?;
         // Releases the receive buffer before the proposal waits.
         drop(put);
-        let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
+        let reply = context.api.propose_encoded(buffer).await;
+        audited.end_with_reply(&reply);
         drop(room);
-        let (revision, answer) = answer(reply)?;
+        let (revision, answer) = answer(reply.map_err(ApiError::from)?)?;
         let (answer, _room) = match answer {
             CommandResponse::Deferred(_) => {
                 let read = || deferred::complete(context, revision, answer.clone());
@@ -282,7 +285,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
         .add_auth_info(&context.api, credentials, Command::DeleteRange(delete))
         .await?;
     let room = admit_write(context, request.bytes, examined).await?;
-    let (revision, answer) = propose(context, command).await?;
+    let (revision, answer) = propose_audited(context, command).await?;
     drop(room);
     context.metrics.store.deletes.increment();
     respond(context, revision, answer, examined).await
@@ -500,7 +503,18 @@ pub(super) async fn propose_for<B: MemberApi>(
         Box::pin(enforce_quota(context, credentials, access, cost)).await?;
     }
     let command = context.guard.add_auth_info(&context.api, credentials, command).await?;
-    propose(context, command).await
+    propose_audited(context, command).await
+}
+
+/// Proposes a client's command that has its user, and records it in the audit log.
+async fn propose_audited<B: MemberApi>(
+    context: &Context<B>,
+    command: Command,
+) -> Result<(i64, CommandResponse), ApiError> {
+    let audited = AuditedChange::of_command(context, &command)?;
+    let reply = context.api.propose(command).await;
+    audited.end_with_reply(&reply);
+    answer(reply?)
 }
 
 /// Proposes the member's own command, without authorisation.

@@ -16,9 +16,11 @@ use super::header::header;
 use super::messages::Requests;
 use super::streams::{Cancellation, Inbound, Outbound, Streaming};
 use super::{Call, Received, framing, kv, standby};
-use crate::auth::{Credentials, OwnedCredentials};
+use crate::audit;
+use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
+use crate::methods::Method;
 use crate::proto::etcdserverpb as pb;
 
 /// The most renewals of one stream in a single leader call.
@@ -204,13 +206,19 @@ pub(crate) fn keep_alive<B: MemberApi>(
     let inbound = Inbound::new(requests, &call);
     let ends = Cancellation::of(context, credentials.headers);
     let (context, credentials) = (context.clone(), credentials.into_owned());
-    Streaming::body(call, ends, |outbound| renew(context, credentials, inbound, outbound))
+    Streaming::body(call, ends, |outbound| async move {
+        let credentials = credentials.borrow();
+        renew(&context, credentials, inbound, outbound).await.inspect_err(|status| {
+            let method = Method::LeaseKeepAlive;
+            audit::record_refusal(&context, method, credentials, status.message(), String::new);
+        })
+    })
 }
 
 /// The work of [`keep_alive`], which lasts as long as the call.
 async fn renew<B: MemberApi>(
-    context: Context<B>,
-    credentials: OwnedCredentials,
+    context: &Context<B>,
+    credentials: Credentials<'_>,
     mut inbound: Inbound<impl Requests>,
     outbound: Outbound,
 ) -> Result<(), Status> {
@@ -222,16 +230,20 @@ async fn renew<B: MemberApi>(
             ids.push(id);
         }
         let api = &context.api;
-        if standby::reject_on_standby(&context).is_err() {
+        if standby::reject_on_standby(context).is_err() {
             // The standby may have been opened a moment ago.
-            kv::barrier(&context).await?;
-            standby::reject_on_standby(&context)?;
+            kv::barrier(context).await?;
+            standby::reject_on_standby(context)?;
         }
         // Authenticates once for all requests, because verifying a signature is slow.
-        let denied = match context.guard.caller(api, credentials.borrow()).await? {
-            Some(auth_info) => denied_leases(&context, &auth_info, &ids).await?,
+        let denied = match context.guard.caller(api, credentials).await? {
+            Some(auth_info) => denied_leases(context, &auth_info, &ids).await?,
             None => BTreeSet::new(),
         };
+        for id in &denied {
+            let (method, error) = (Method::LeaseKeepAlive, ApiError::PermissionDenied.text());
+            audit::record_refusal(context, method, credentials, error, || format!("ID:{id}"));
+        }
         // Created before the renewal, as in etcd.
         let header = header(api, api.store().read().revision());
         let permitted = ids.iter().copied().filter(|id| !denied.contains(id)).collect();

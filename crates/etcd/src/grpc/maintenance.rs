@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::body::Body;
 use super::{Received, framing, header::header, kv};
+use crate::audit::{Action as AuditAction, AuditedChange};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -170,7 +171,7 @@ fn active_alarms<B: MemberApi>(
 /// Transfers leadership to a voter. Only the leader accepts this call.
 pub(crate) async fn move_leader<B: MemberApi>(
     context: &Context<B>,
-    _: Credentials<'_>,
+    credentials: Credentials<'_>,
     request: Received<pb::MoveLeaderRequest>,
 ) -> Result<Bytes, Status> {
     let (api, to) = (&context.api, request.message.target_id);
@@ -182,7 +183,10 @@ pub(crate) async fn move_leader<B: MemberApi>(
         return Err(ApiError::BadLeaderTransferee.into());
     }
     if to != status.member_id {
-        api.transfer_leadership(to).await.map_err(ApiError::from)?;
+        let audited = AuditedChange::of_action(context, credentials, AuditAction::move_leader(to))?;
+        let transferred = api.transfer_leadership(to).await.map_err(ApiError::from);
+        audited.end(transferred);
+        transferred?;
     }
     // As in etcd, there is no header.
     framing::encode(&pb::MoveLeaderResponse { header: None })

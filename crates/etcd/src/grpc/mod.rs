@@ -46,6 +46,7 @@ use jangada_store::MemberApi;
 use prost::Message;
 use tonic::{Code, Status};
 
+use crate::audit;
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -80,23 +81,23 @@ pub(crate) async fn answer<B: MemberApi>(
     };
     let encoding = match encoding {
         Ok(encoding) => encoding,
-        Err(status) => return call.refused(status),
+        Err(status) => return call.failed(status),
     };
     if let Err(status) = context.admit(method.description().flow, credentials) {
-        return call.refused(status);
+        return call.failed(status);
     }
     if let Err(error) = check_call(context, method, credentials).await {
-        return call.refused(error.into());
+        return call.refused(context, credentials, error.into());
     }
     let response = match method.description().flow {
         Flow::Unary => {
             let message = match receive(context, method, credentials, body, encoding).await {
                 Ok(message) => message,
-                Err(status) => return call.refused(status),
+                Err(status) => return call.refused(context, credentials, status),
             };
             match unary(context, method, credentials, message).await {
                 Ok(response) => call.succeeded(context, response.counted_in(&context.share)),
-                Err(status) => call.refused(status),
+                Err(status) => call.failed(status),
             }
         }
         Flow::ServerStream => {
@@ -125,7 +126,7 @@ async fn answer_server_stream<B: MemberApi>(
 ) -> Response<Body> {
     match receive(context, call.method, credentials, body, encoding).await {
         Ok(message) => dispatch::server_stream(context, credentials, message, call).await,
-        Err(status) => call.refused(status),
+        Err(status) => call.refused(context, credentials, status),
     }
 }
 
@@ -196,7 +197,7 @@ where
     dispatch::bidirectional(context, credentials, requests, call)
 }
 
-/// Handles a unary call, and logs it if it was slow.
+/// Handles a unary call, and logs it if it was slow or refused.
 async fn unary<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -205,6 +206,10 @@ async fn unary<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let timed = TimedCall::begin(&context.metrics.ops.slow, method, credentials, &message);
     let answered = dispatch::unary(context, method, credentials, message).await;
+    if let Err(status) = &answered {
+        let request = || timed.describe_refused(context.api.store());
+        audit::record_refusal(context, method, credentials, status.message(), request);
+    }
     let took = timed.end(&answered);
     if answered.is_ok() {
         context.metrics.note_call(method, took);
@@ -288,6 +293,7 @@ pub(crate) async fn check_sender<B: MemberApi>(
     checked.map_err(|error| {
         let status = Status::from(error);
         Call::begin(&context.metrics, method).end(status.code());
+        audit::record_refusal(context, method, credentials, status.message(), String::new);
         status
     })
 }
@@ -482,7 +488,19 @@ impl Call {
         self.metrics.sent_bytes.add(bytes as u64);
     }
 
-    fn refused(mut self, status: Status) -> Response<Body> {
+    /// As [`Call::failed`], for an error that may deny the client access, and is not in the audit
+    /// log yet.
+    fn refused<B: MemberApi>(
+        self,
+        context: &Context<B>,
+        credentials: Credentials<'_>,
+        status: Status,
+    ) -> Response<Body> {
+        audit::record_refusal(context, self.method, credentials, status.message(), String::new);
+        self.failed(status)
+    }
+
+    fn failed(mut self, status: Status) -> Response<Body> {
         self.end(status.code());
         framing::failure(status)
     }

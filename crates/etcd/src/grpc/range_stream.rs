@@ -46,7 +46,7 @@ pub(crate) async fn range_stream<B: MemberApi>(
     call.received();
     match begin(context, credentials, request).await {
         Ok(stream) => call.streaming(|call| stream.into_body(call)),
-        Err(status) => call.refused(status),
+        Err(status) => call.refused(context, credentials, status),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Logs slow unary calls.
+//! Logs slow unary calls, and describes refused ones for the audit log.
 //!
 //! Invariant: the log line contains no values, passwords or tokens.
 
@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jangada_kv::{RequestOp, TxnRequest};
+use jangada_kv::{ReadHandle, RequestOp, TxnRequest};
 use jangada_ops::{SlowCall, SlowRequests};
 use jangada_store::request_text;
 use prost::Message;
@@ -67,6 +67,26 @@ impl<'a> TimedCall<'a> {
         took
     }
 
+    /// Describes a request that was refused. The name in a login is shown only if it is a user's,
+    /// because it may be a mistyped password.
+    pub(super) fn describe_refused(&self, store: &ReadHandle) -> String {
+        match (self.method, &self.request) {
+            (Method::Authenticate, SavedRequest::Whole(message)) => {
+                let pb::AuthenticateRequest { name, .. } = read(message);
+                let is_user = store.read().auth().users().contains_key(&name);
+                if is_user { request_text::of_name("name", &name) } else { String::new() }
+            }
+            _ => self.describe().text,
+        }
+    }
+
+    fn describe(&self) -> Described {
+        match &self.request {
+            SavedRequest::PutKey(key) => request_text::of_keys(key, &[]).into(),
+            SavedRequest::Whole(message) => describe(self.method, message),
+        }
+    }
+
     /// Logs the call if it was slow. `response` is the response's size in bytes, or the error's
     /// text.
     fn report(&self, took: Duration, response: Result<usize, &str>) {
@@ -75,10 +95,7 @@ impl<'a> TimedCall<'a> {
         if !is_slow_call && !is_slow_apply {
             return;
         }
-        let Described { text, read } = match &self.request {
-            SavedRequest::PutKey(key) => request_text::of_keys(key, &[]).into(),
-            SavedRequest::Whole(message) => describe(self.method, message),
-        };
+        let Described { text, read } = self.describe();
         // Commands are measured where they are applied.
         if let Some(prefix) = read.filter(|_| is_slow_apply) {
             self.slow.report_apply(took, prefix, &text, response.err().unwrap_or_default());
@@ -126,12 +143,13 @@ impl From<String> for Described {
     }
 }
 
-/// Decodes a request again, and describes it without values or passwords.
+/// Decodes a request again. One that is malformed or slow to decode is taken as empty.
+fn read<M: Message + Default>(message: &Bytes) -> M {
+    framing::try_decode_inline(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Describes a request without values or passwords.
 fn describe(method: Method, message: &Bytes) -> Described {
-    fn read<M: Message + Default>(message: &Bytes) -> M {
-        // A message that is malformed or slow to decode is shown as empty.
-        framing::try_decode_inline(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
-    }
     let name = |name: String| request_text::of_name("name", &name);
     let role = |role: String| request_text::of_name("role", &role);
     let id = |id: i64| format!("ID:{id}");
@@ -169,8 +187,14 @@ fn describe(method: Method, message: &Bytes) -> Described {
         Method::UserGet => name(read::<pb::AuthUserGetRequest>(message).name),
         Method::UserDelete => name(read::<pb::AuthUserDeleteRequest>(message).name),
         Method::UserChangePassword => name(read::<pb::AuthUserChangePasswordRequest>(message).name),
-        Method::UserGrantRole => name(read::<pb::AuthUserGrantRoleRequest>(message).user),
-        Method::UserRevokeRole => name(read::<pb::AuthUserRevokeRoleRequest>(message).name),
+        Method::UserGrantRole => {
+            let request: pb::AuthUserGrantRoleRequest = read(message);
+            format!("{} {}", name(request.user), role(request.role))
+        }
+        Method::UserRevokeRole => {
+            let request: pb::AuthUserRevokeRoleRequest = read(message);
+            format!("{} {}", name(request.name), role(request.role))
+        }
         Method::RoleAdd => role(read::<pb::AuthRoleAddRequest>(message).name),
         Method::RoleGet => role(read::<pb::AuthRoleGetRequest>(message).role),
         Method::RoleDelete => role(read::<pb::AuthRoleDeleteRequest>(message).role),

@@ -12,6 +12,7 @@ use tonic::Status;
 use super::body::Body;
 use super::outgoing::Messages;
 use super::{Call, Received, framing};
+use crate::audit::{Action, AuditedChange};
 use crate::auth::{Credentials, OpenCall};
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -38,7 +39,7 @@ pub(crate) async fn snapshot<B: MemberApi>(
             call.outgoing(messages, ShutdownSignal::default().watch())
         }
         Ok(messages) => call.outgoing(messages, context.shutdown.watch()),
-        Err(status) => call.refused(status),
+        Err(status) => call.refused(context, credentials, status),
     }
 }
 
@@ -52,7 +53,11 @@ async fn begin<B: MemberApi>(
     if !slot.claim(1) {
         return Err(ApiError::TooManyRequests.into());
     }
-    let exported = context.api.export().await.map_err(ApiError::from)?;
+    // It changes nothing, but a copy of all data must not leave without a line either.
+    let audited = AuditedChange::of_action(context, credentials, Action::Snapshot)?;
+    let exported = context.api.export().await.map_err(ApiError::from);
+    audited.end(exported.as_ref().map(drop).map_err(|error| *error));
+    let exported = exported?;
     let version = context.settings.version.storage.clone();
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     let runtime = tokio::runtime::Handle::current();

@@ -145,7 +145,7 @@ const EXPOSITION_BYTES: usize = 128 << 10;
 /// Answers `/metrics`, which takes about a millisecond.
 async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
     let _room = context.share.room_for_response(EXPOSITION_BYTES).await;
-    let body = context.metrics.render(&context.api, &context.settings);
+    let body = context.metrics.render(&context.api, &context.settings, context.audit_log.as_ref());
     with_type(jangada_ops::prometheus::CONTENT_TYPE, context.share.count_response(body.into()))
 }
 

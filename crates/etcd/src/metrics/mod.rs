@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use jangada_listen::Limiter;
+use jangada_ops::audit::AuditLog;
 use jangada_ops::prometheus::{Counter, Exposition, Gauge, Kind};
 use jangada_store::MemberApi;
 
@@ -125,7 +126,12 @@ impl Metrics {
 
     /// The response of `/metrics`.
     #[must_use]
-    pub(crate) fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
+    pub(crate) fn render(
+        &self,
+        api: &impl MemberApi,
+        settings: &Settings,
+        audit_log: Option<&AuditLog>,
+    ) -> String {
         let mut exposition = Exposition::default();
         expose_versions(&mut exposition, settings);
         self.ops.expose(&mut exposition, api);
@@ -135,6 +141,9 @@ impl Metrics {
         self.promotions.expose(&mut exposition);
         if let Some(limiter) = self.limiter.get() {
             limiter::expose(&mut exposition, limiter);
+        }
+        if let Some(audit_log) = audit_log {
+            audit_log.expose(&mut exposition);
         }
         self.calls.expose(&mut exposition);
         exposition.finish()

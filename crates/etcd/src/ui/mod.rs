@@ -21,6 +21,7 @@ use jangada_store::MemberApi;
 use memchr::memmem::Finder;
 use tonic::Status;
 
+use crate::audit;
 use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::gateway;
@@ -119,7 +120,11 @@ async fn answer_summary<B: MemberApi>(
     };
     match summary {
         Ok(json) => with_type("application/json", context.share.count_response(json.into())),
-        Err(status) => gateway::error(context, &status),
+        Err(status) => {
+            let request = || format!("page:{name:?}");
+            audit::record_refusal(context, Method::Status, credentials, status.message(), request);
+            gateway::error(context, &status)
+        }
     }
 }
 

@@ -225,6 +225,18 @@ pub enum ConfigError {
         /// The reason.
         problem: String,
     },
+    /// Flags shape an audit log, but there is none.
+    #[error(
+        "there is no audit log to filter or to refuse changes for; set --audit-log, or leave out \
+         the other --audit-log flags"
+    )]
+    NoAuditLog,
+    /// The audit log cannot be opened.
+    #[error(
+        "--audit-log cannot be opened: {0}; name a file in a directory that exists and can be \
+         written, or stdout"
+    )]
+    AuditLog(io::Error),
     /// `--auth-token` is invalid.
     #[error(
         "--auth-token cannot be used: {problem}; write simple, or \
@@ -256,6 +268,7 @@ impl ConfigError {
                 | ConfigError::Directory { .. }
                 | ConfigError::Discovery(_)
                 | ConfigError::LogOutput { .. }
+                | ConfigError::AuditLog(_)
         )
     }
 }

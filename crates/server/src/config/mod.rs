@@ -8,6 +8,7 @@
 //! 3. The election timeout is at least five heartbeat intervals.
 
 mod arguments;
+mod audit;
 mod client_limits;
 pub(crate) mod cluster;
 mod compaction;
@@ -43,6 +44,7 @@ use std::time::Duration;
 use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 use jangada_kv::MEMORY_BUDGET_MIN;
+use jangada_ops::audit::AuditSettings;
 use jangada_store::MEMORY_LIMIT_MIN;
 
 pub use client_limits::ClientLimits;
@@ -235,6 +237,8 @@ pub struct Config {
     pub reported_version: String,
     /// Configuration of the log.
     pub log: LogConfig,
+    /// The audit log; `None` for none.
+    pub audit: Option<AuditSettings>,
     /// Warnings to log once the log is set up.
     pub warnings: Vec<Warning>,
 }
@@ -311,6 +315,7 @@ impl Config {
             reuse_port: settings.flag("socket-reuse-port"),
             reported_version: reported_version(settings)?,
             log: LogConfig::from_settings(settings),
+            audit: audit::from_settings(settings)?,
             warnings,
             name,
         })

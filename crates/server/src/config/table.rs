@@ -37,6 +37,7 @@ pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Limits", settings: LIMITS },
     Group { title: "Security", settings: SECURITY },
     Group { title: "Logging and monitoring", settings: MONITORING },
+    Group { title: "Audit log", settings: AUDIT },
     Group { title: "Features", settings: FEATURES },
     Group { title: "Deprecated flags", settings: OLDER },
 ];
@@ -537,6 +538,45 @@ const MONITORING: &[Setting] = &[
     Setting::ignored("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
     Setting::ignored("distributed-tracing-instance-id", Text, "", NO_TRACING),
     Setting::ignored("distributed-tracing-sampling-rate", COUNT, "0", NO_TRACING),
+];
+
+const AUDIT: &[Setting] = &[
+    Setting::supported(
+        "audit-log",
+        Path,
+        "",
+        "file for the audit log, or stdout (\"\": no audit log)",
+    ),
+    Setting::supported(
+        "audit-log-max-bytes",
+        Size { min: 64 << 10, max: i64::MAX },
+        "100MiB",
+        "size at which the audit log is rotated",
+    ),
+    Setting::supported(
+        "audit-log-max-backups",
+        Integer { min: 1, max: 10_000 },
+        "10",
+        "rotated files of the audit log that are kept",
+    ),
+    Setting::supported(
+        "audit-log-prefixes",
+        List,
+        "",
+        "record changes only of keys with these prefixes (\"\": of all keys)",
+    ),
+    Setting::supported(
+        "audit-log-exclude-prefixes",
+        List,
+        "",
+        "record no changes of keys with these prefixes",
+    ),
+    Setting::supported(
+        "audit-log-when-full",
+        Choice(&["drop", "refuse"]),
+        "drop",
+        "while the audit log cannot be written: drop lines, or refuse changes",
+    ),
 ];
 
 const FEATURES: &[Setting] = &[

@@ -38,6 +38,7 @@ use jangada_etcd::settings::Versions;
 use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
+use jangada_ops::audit::AuditLog;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{
     BeforeChange, IndexLimits, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting,
@@ -99,8 +100,16 @@ fn with_commands(error: &NodeError) -> String {
 ///
 /// # Errors
 /// Why the member could not run. No data is lost.
-pub fn run(mut config: Config) -> Result<(), RunError> {
+pub fn run(config: Config) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| broken(panic)));
+    let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &config.name));
+    let audit_log = audit_log.transpose().map_err(ConfigError::AuditLog)?;
+    let ended = run_member(config, audit_log.clone());
+    audit_log.inspect(AuditLog::close);
+    ended
+}
+
+fn run_member(mut config: Config, audit_log: Option<AuditLog>) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
@@ -174,7 +183,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         LocalStore::new(store_options(&config, store, index_limits, Arc::clone(&store_metrics)));
     let api = KvMember::new(member, store, TokioRuntime);
     let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
-    let service = ApiService::new(api.clone(), settings(&config), metrics);
+    let service =
+        ApiService::new(api.clone(), settings(&config), metrics).with_audit_log(audit_log);
     let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
     let clients = client_runtime.handle().clone();
     let outside = serve::ServeResources { listeners, acceptor, security, clients, clean_shutdown };

@@ -24,7 +24,7 @@ use http_body::{Body, Frame};
 use jangada_kv::auth::Access;
 use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, WatchStream};
 use jangada_listen::{Ended, Grant, Resource, SMALL_BYTES};
-use jangada_store::MemberApi;
+use jangada_store::{MemberApi, request_text};
 use tonic::Status;
 
 use super::leader::LeaderWatch;
@@ -32,6 +32,7 @@ use super::memory::ResponseMemory;
 use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
+use crate::audit;
 use crate::auth::{Credentials, OpenCall, ended};
 use crate::context::Context;
 use crate::errors::{ApiError, status_text};
@@ -201,12 +202,23 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
         let mut revoked = Vec::new();
         let mut next = None;
-        if let Some(auth_info) = self.user.identify(guard, api).map_err(ended)? {
+        let identified = self.user.identify(guard, api);
+        let (context, credentials) = (&self.context, self.user.credentials());
+        let record_refusal = |error: ApiError, keys: &dyn Fn() -> String| {
+            audit::record_refusal(context, Method::Watch, credentials, error.text(), keys);
+        };
+        let identified = identified.inspect_err(|error| record_refusal(*error, &String::new));
+        if let Some(auth_info) = identified.map_err(ended)? {
             let begun = self.reauthorizing.filter(|(by, _)| *by == version);
             let from = begun.map_or(i64::MIN, |(_, from)| from);
             (revoked, next) = self.stream.revoke(from, REAUTHORIZED_MAX, |key, range_end| {
                 let permission = store.read().permit(&auth_info, Access::Read(key, range_end));
-                permission != Err(KvError::PermissionDenied)
+                let is_denied = permission == Err(KvError::PermissionDenied);
+                if is_denied {
+                    let keys = || request_text::of_keys(key, range_end);
+                    record_refusal(ApiError::PermissionDenied, &keys);
+                }
+                !is_denied
             });
         }
         self.reauthorizing = next.map(|from| (version, from));

@@ -3,12 +3,14 @@
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchCreated, WatchRefusal, WatchRequest, WatchStream};
 use jangada_listen::Grant;
-use jangada_store::MemberApi;
+use jangada_store::{MemberApi, request_text};
 
+use crate::audit;
 use crate::auth::OpenCall;
 use crate::context::Context;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
 use crate::grpc::header::header;
+use crate::methods::Method;
 use crate::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
@@ -83,7 +85,11 @@ fn add_watcher<B: MemberApi>(
     // As in etcd, a negative start revision is rejected first.
     if request.start_revision >= 0 {
         let access = Access::Read(&key, &request.range_end);
-        user.authorize_new(&context.guard, &context.api, access).map_err(status_text)?;
+        if let Err(error) = user.authorize_new(&context.guard, &context.api, access) {
+            let keys = || request_text::of_keys(&key, &request.range_end);
+            audit::record_refusal(context, Method::Watch, user.credentials(), error.text(), keys);
+            return Err(status_text(error));
+        }
     }
     if !memory.claim(stream.memory_bytes() + key.len() + request.range_end.len()) {
         return Err(ApiError::TooManyRequests.text().to_owned());
