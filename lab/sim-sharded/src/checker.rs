@@ -4,7 +4,7 @@
 //! forget a member, so one that votes again after its removal is noticed. The log of a split's new
 //! group continues that of the old one, and so do its invariants.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jangada::driver::{
     AppliedState, Event, LogRequest, LogResponse, Origin, Place, generation_of, host_of, member_id,
@@ -53,8 +53,8 @@ struct GroupRecord {
     parent: Option<GroupId>,
     /// The host on which it was created, unless it was split off.
     founder: Option<NodeId>,
-    /// The hosts that have voted in it while it had only two voters.
-    voters_of_two: BTreeSet<NodeId>,
+    /// For each host whose member counts only two voters at present: the other voter's host.
+    partners: BTreeMap<NodeId, NodeId>,
     is_deleted: bool,
     /// Its keys, as the member that is furthest ahead has them, and the entry that set them.
     span: Option<Span>,
@@ -107,11 +107,12 @@ impl Checker {
     }
 
     /// Whether nothing is promised of a group. A new group begins with one voter and may grow to
-    /// two first, so one damaged disk can take its quorum. The first range has grown before any
-    /// damage.
+    /// two first, so one damaged disk can take its quorum. That of the second voter counts only
+    /// until the group has outgrown them. The first range has grown before any damage.
     pub(crate) fn is_excused(&self, group: GroupId) -> bool {
         self.groups.get(&group).zip(self.damaged).is_some_and(|(record, damaged)| {
-            let is_needed = |founder| founder == damaged || record.voters_of_two.contains(&damaged);
+            let is_partner = record.partners.values().any(|partner| *partner == damaged);
+            let is_needed = |founder| founder == damaged || is_partner;
             record.span.is_none() && record.founder.is_some_and(is_needed)
         })
     }
@@ -176,9 +177,19 @@ impl Checker {
             is_recovering: raft.recovering().is_some(),
         };
         let record = self.groups.entry(group).or_default();
-        if let [one, other] = raft.configuration().voters[..] {
-            record.voters_of_two.extend([host_of(one), host_of(other)]);
-        }
+        let configuration = raft.configuration();
+        let partner = match (&configuration.voters[..], &configuration.outgoing[..]) {
+            (&[own, other] | &[other, own], _) | (_, &[own, other] | &[other, own])
+                if own == member =>
+            {
+                Some(other)
+            }
+            _ => None,
+        };
+        match partner {
+            Some(partner) => record.partners.insert(host_of(member), host_of(partner)),
+            None => record.partners.remove(&host_of(member)),
+        };
         let before = record.members.entry(member).or_default().seen.replace(seen);
         if before == Some(seen) {
             return false;
