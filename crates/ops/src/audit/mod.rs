@@ -27,8 +27,8 @@ use crate::timestamp;
 pub use output::Output;
 pub use prefixes::Prefixes;
 
-/// The most bytes that wait for the disk. That is about 150,000 lines, so even the busiest member
-/// rides out a disk that stalls for a second.
+/// The most bytes that wait for the disk. That is about 200,000 lines of puts, so a member with
+/// 50,000 puts a second outlasts a stall of four seconds.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// The backlog at which [`WhenFull::Refuse`] takes effect. The rest of the queue is for the changes
