@@ -102,6 +102,18 @@ fn the_leaders_application_responds_to_calls_from_any_member() {
 }
 
 #[test]
+fn a_response_waits_for_the_connection_to_a_caller_that_has_just_started() {
+    let mut harness = Harness::leader();
+    let response = PeerMessage::LeaderCallResponse { boot_id: 5, number: 6, outcome: Ok(answer()) };
+    let sent = |harness: &Harness| harness.sent_to(TWO).filter(|it| **it == response).count();
+    harness.step([Event::NotAnswered { peer: TWO, response: response.clone() }]);
+    harness.step([Event::ConnectionUp(THREE)]);
+    assert_eq!(sent(&harness), 0);
+    harness.step([Event::ConnectionUp(TWO), Event::ConnectionUp(TWO)]);
+    assert_eq!(sent(&harness), 1);
+}
+
+#[test]
 fn oversized_and_excess_leader_calls_are_rejected() {
     let mut harness = Harness::new();
     let bytes = Bytes::from(vec![0; LEADER_CALL_BYTES_MAX + 1]);

@@ -3,9 +3,10 @@
 //! A hung process keeps its connections open, so a leader counts a peer only while it answers
 //! heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use jangada_net::PeerMessage;
 use jangada_raft::{Input, NodeId};
 
 use super::Member;
@@ -15,6 +16,10 @@ use crate::machine::StateMachine;
 /// The precision with which the status shows when a peer was last heard. Each update costs an
 /// allocation, which would be too much for every message.
 const HEARD_PRECISION_US: u64 = 20_000;
+
+/// Limits the responses that wait for a connection. A peer that has just started has a handful of
+/// requests in flight. Beyond the limit the oldest is dropped, and its request times out.
+const UNSENT_MAX: usize = 64;
 
 /// An open control connection. Times are monotonic microseconds.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,8 @@ pub(super) struct Connections {
     leads: bool,
     /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
     pub(super) leader_contact_us: Option<u64>,
+    /// See [`Connections::keep`].
+    unsent: VecDeque<(NodeId, PeerMessage)>,
 }
 
 impl Connections {
@@ -69,6 +76,18 @@ impl Connections {
             Arc::make_mut(&mut self.heard_us).remove(&peer);
             self.publish();
         }
+    }
+
+    /// Keeps a response until the entries connection to its peer is open.
+    ///
+    /// Each side dials its own connections, so the request of a peer that has just started can
+    /// arrive before the way back exists. None of that peer's connections breaks, so it would wait
+    /// for a dropped response until its timeout.
+    pub(super) fn keep(&mut self, peer: NodeId, response: PeerMessage) {
+        if self.unsent.len() == UNSENT_MAX {
+            self.unsent.pop_front();
+        }
+        self.unsent.push_back((peer, response));
     }
 
     pub(super) fn heard(&mut self, peer: NodeId, now_us: u64) {
@@ -142,6 +161,12 @@ impl<M: StateMachine> Member<M> {
     /// once. A follower learns nothing about who leads from it.
     pub(super) fn entries_connection_up(&mut self, peer: NodeId) {
         self.proposals.connection_up(peer);
+        for (to, response) in std::mem::take(&mut self.connections.unsent) {
+            match to == peer {
+                true => self.send(to, response),
+                false => self.connections.keep(to, response),
+            }
+        }
         if self.leads() {
             self.input(Input::PeerUp(peer));
         }

@@ -66,6 +66,13 @@ pub enum Event {
         /// The commands.
         proposals: Vec<Proposal>,
     },
+    /// A response was not sent, since the entries connection is closed.
+    NotAnswered {
+        /// The peer that waits for it.
+        peer: NodeId,
+        /// The response.
+        response: PeerMessage,
+    },
     /// The entries connection to the peer is open.
     ConnectionUp(NodeId),
     /// Messages on the snapshots connection to the peer may be lost.

@@ -352,6 +352,7 @@ impl<M: StateMachine> Member<M> {
             Event::ConnectionLost(peer) => self.entries_lost(peer),
             Event::ConnectionUp(peer) => self.entries_connection_up(peer),
             Event::NotForwarded { leader, proposals } => self.not_forwarded(leader, proposals),
+            Event::NotAnswered { peer, response } => self.connections.keep(peer, response),
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),
             Event::MachineReturned => self.machine_returned(),

@@ -144,6 +144,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::NotForwarded { leader, proposals } => {
             into.text(format_args!("{leader} {proposals:?}"));
         }
+        Event::NotAnswered { peer, response } => into.text(format_args!("{peer} {response:?}")),
         Event::LogWritten(written) => (written.number, written.last).hash(into),
         Event::LogRead { reader, entries: read } => {
             log_reader(*reader, into);

@@ -194,8 +194,13 @@ fn route(from: Place, to: NodeId) -> Route {
 /// The event that tells a member that its message to the member `to` was not sent.
 ///
 /// Commands that could not be forwarded never left, so they are not in doubt: they wait for the
-/// connection, or fail as if the leader had rejected them.
+/// connection, or fail as if the leader had rejected them. Responses wait for the connection too.
 pub(super) fn not_sent(to: NodeId, message: PeerMessage, error: &SendError) -> Option<Event> {
+    if let PeerMessage::LeaderCallResponse { .. } | PeerMessage::AdminResponse { .. } = message
+        && matches!(error, SendError::NotConnected)
+    {
+        return Some(Event::NotAnswered { peer: to, response: message });
+    }
     let PeerMessage::Forward(proposals) = message else {
         return match message.class() {
             ConnectionClass::Snapshots => Some(Event::SnapshotsLost(to)),
