@@ -10,6 +10,7 @@
 //! - [`wire`]: their codec.
 //! - [`handshake`]: identities, versions and rejections.
 //! - [`session`]: one connection as a sans-I/O component.
+//! - [`newcomer`]: how a leader finds and admits a server without data.
 //! - [`Security`]: the interface for TLS.
 //! - [`transport`]: sockets, tasks, reconnection and failure detection.
 //! - [`custom`]: the same guarantees over an application's own connections.
@@ -20,6 +21,7 @@ pub mod handshake;
 mod host;
 mod join;
 mod message;
+pub mod newcomer;
 mod security;
 pub mod session;
 mod snapshot;

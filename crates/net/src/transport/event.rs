@@ -142,6 +142,8 @@ pub struct PeerStats {
     /// Whether the control connection to the peer is open, or is being reopened before the peer
     /// counts as down.
     pub up: bool,
+    /// The incarnation of its data directory, if this member has met it over TCP.
+    pub incarnation: Option<u64>,
     /// The number of open connections to the peer.
     pub connections_open: usize,
     /// The number of open connections from the peer.

@@ -1332,6 +1332,7 @@ impl PeerState {
     fn stats(&self) -> PeerStats {
         PeerStats {
             up: self.up,
+            incarnation: self.known_peer.incarnation(),
             connections_open: self.open.iter().flatten().count(),
             incoming_open: self.incoming.iter().flatten().count(),
             queued_bytes: self.open.iter().flatten().map(|open| open.session.queue().len()).sum(),
