@@ -55,8 +55,8 @@ pub use crate::machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions}
 pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
 pub use crate::member::metadata::Quarantine;
 pub use crate::member::{
-    LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, StartError, StartupWarning,
-    Status,
+    LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, Stage, StageObserver,
+    StartError, StartupWarning, Status,
 };
 pub use bytes::Bytes;
 pub use jangada_entry::Entry;

@@ -46,8 +46,8 @@ pub use crate::member::{
 };
 pub use crate::member::{
     Bound, Effect, Event, LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member,
-    MemberStart, Now, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch, RecoveryReport,
-    RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
+    MemberStart, Now, Observer, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch,
+    RecoveryReport, RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
 };
 
 /// The parts of the networked runtime that the simulator runs, too.

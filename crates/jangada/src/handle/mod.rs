@@ -37,8 +37,8 @@ use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
 use crate::member::budgets::{Budgets, QUEUED_BYTES_MAX, Resource, Shares};
 use crate::member::{
-    ChangeError, Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, Status,
-    StopReason, TransferError,
+    ChangeError, Event, LeaderCall, LeaderCallError, Observer, ProposeError, ReadBatch, RequestId,
+    StageObserver, Status, StopReason, TransferError,
 };
 
 /// Limits the proposals in flight: far more than a server has connections, yet the ring stays in
@@ -270,6 +270,18 @@ impl<M: StateMachine> Handle<M> {
     /// If the buffer has no room for the entry's header.
     pub fn propose_buffer(&self, buffer: BytesMut, version: u16) -> Proposed<M> {
         self.propose_traced(buffer, version, Event::Propose)
+    }
+
+    /// As [`Handle::propose_buffer`], and tells `observer` of each [`Stage`](crate::raw::Stage)
+    /// that the command reaches, for as long as the caller keeps the observer.
+    pub fn propose_observed(
+        &self,
+        buffer: BytesMut,
+        version: u16,
+        observer: &Arc<impl StageObserver + 'static>,
+    ) -> Proposed<M> {
+        let observer = Observer::of(observer);
+        self.propose_traced(buffer, version, |builder| Event::ProposeObserved { builder, observer })
     }
 
     /// As [`Handle::propose_buffer`], but never forwarded or delayed: it fails with

@@ -10,6 +10,7 @@ use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
 
 use super::group::GroupEvent;
+use super::stages::Observer;
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
     LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
@@ -103,6 +104,13 @@ pub enum Event {
     StateJobDone(StateJobResult),
     /// A client proposes a command.
     Propose(EntryBuilder),
+    /// As [`Event::Propose`], for a client that observes the stages of its proposal.
+    ProposeObserved {
+        /// The command.
+        builder: EntryBuilder,
+        /// Receives the stages.
+        observer: Observer,
+    },
     /// A proposal that is rejected unless this member leads in `term`. It is never forwarded.
     ProposeInTerm {
         /// The command.

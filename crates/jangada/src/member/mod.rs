@@ -43,6 +43,7 @@ mod requests;
 mod sending;
 mod snapshots;
 mod split;
+mod stages;
 mod start;
 mod status;
 mod time;
@@ -73,6 +74,7 @@ pub use reads::ReadBatch;
 pub use recovery::RecoveryReport;
 pub(crate) use snapshots::BackupSource;
 pub use snapshots::{PeerSnapshots, SnapshotWork, ViewRequest};
+pub use stages::{Observer, Stage, StageObserver};
 pub use start::{MemberStart, StartError};
 pub use status::{StartupWarning, Status};
 pub use timers::Now;
@@ -97,6 +99,7 @@ use received::Identities;
 use recovery::Recovery;
 use sending::Replication;
 use snapshots::SnapshotTransfers;
+use stages::Observations;
 use time::ClusterTime;
 use timers::Timers;
 use transfer::Transfers;
@@ -139,6 +142,7 @@ pub struct Member<M: StateMachine> {
 
     // Clients
     proposals: Proposals,
+    observations: Observations,
     reads: Reads,
     leader_calls: LeaderCalls,
     admin_requests: AdminRequests,
@@ -201,6 +205,7 @@ impl<M: StateMachine> Member<M> {
     pub(crate) fn apply_committed(&mut self, effects: &mut Vec<Effect<M::Reply>>) {
         std::mem::swap(&mut self.effects, effects);
         self.report_log_durable();
+        self.report_stages();
         self.apply();
         self.tick_hashes();
         self.settle_admin_requests();
@@ -375,6 +380,10 @@ impl<M: StateMachine> Member<M> {
             Event::LogHasSpace => self.log_space(false),
             Event::SpaceReported(report) => self.space_reported(report),
             Event::Propose(builder) => self.proposals.submissions.push(Submission::own(builder)),
+            Event::ProposeObserved { builder, observer } => {
+                self.observations.begin(builder.proposal_id(), observer);
+                self.proposals.submissions.push(Submission::own(builder));
+            }
             Event::ProposeInTerm { builder, term } => {
                 self.proposals
                     .submissions

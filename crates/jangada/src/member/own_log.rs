@@ -81,6 +81,7 @@ impl<M: StateMachine> Member<M> {
                     "member invariant 1: an entry enters under its assigned log ID"
                 );
                 self.time.observe(entry.header().time_ms, self.now);
+                self.observations.appended(self.boot_id, &entry);
                 self.log.entry_cache.push(entry);
             }
             self.log.incoming = entries;

@@ -346,6 +346,7 @@ impl<M: StateMachine> Member<M> {
         if proposal_id.boot_id != self.boot_id {
             return;
         }
+        self.observations.submitted(proposal_id.sequence);
         self.proposals.sequence_last = self.proposals.sequence_last.max(proposal_id.sequence);
         let wait_us = self.now.monotonic_us + self.options.leader_wait_us;
         let at = wait_us.next_multiple_of(DEADLINE_STEP_US);

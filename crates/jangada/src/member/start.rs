@@ -27,6 +27,7 @@ use super::received::Identities;
 use super::recovery::Recovery;
 use super::sending::Replication;
 use super::snapshots::{SnapshotSaver, SnapshotTransfers};
+use super::stages::Observations;
 use super::time::ClusterTime;
 use super::timers::Timers;
 use super::transfer::Transfers;
@@ -259,6 +260,7 @@ impl<M: StateMachine> Member<M> {
             proposals: Proposals::default(),
             reads: Reads::new(start.boot_id, &options),
             admin_requests: AdminRequests::default(),
+            observations: Observations::default(),
             leader_calls: LeaderCalls::default(),
             transfers: Transfers::default(),
             claims: Claims::default(),

@@ -155,7 +155,9 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::SnapshotWorked(work) => work.name().hash(into),
         Event::View(_) => {}
         Event::StateJobDone(result) => into.text(format_args!("{result:?}")),
-        Event::Propose(proposed) => builder(proposed, into),
+        Event::Propose(proposed) | Event::ProposeObserved { builder: proposed, .. } => {
+            builder(proposed, into);
+        }
         Event::Read(batch) => batch.hash(into),
         Event::ReadAtLeast { batch, index } => (batch, index).hash(into),
         Event::Group(event) => event.hash(into),
