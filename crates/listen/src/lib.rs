@@ -18,7 +18,10 @@ mod shutdown;
 
 pub use accept::{ClientListener, Security, serve_secured, tune_socket};
 pub use front::{Client, Connection, Front, Stopping, Transport};
-pub use limiter::{ConnectionSlot, Grant, Limiter, Limits, Resource, SMALL_BYTES, Share, Usage};
+pub use limiter::{
+    Action, ClientUsage, ConnectionSlot, Grant, Incident, Limiter, Limits, Resource, SMALL_BYTES,
+    Share, Usage,
+};
 pub use memory::memory_limit;
 pub use rlimit::{open_files_limit, raise_open_files_limit};
 pub use server::{Server, client_runtime};

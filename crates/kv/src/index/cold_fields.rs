@@ -115,7 +115,7 @@ impl ColdFields {
         self.resize(left);
     }
 
-    fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.words.get(COUNT).map_or(0, |count| *count as usize)
     }
 

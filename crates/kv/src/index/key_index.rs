@@ -305,8 +305,13 @@ impl KeyIndex {
     }
 
     /// All versions, the oldest first.
-    pub(crate) fn version_ids(&self) -> impl Iterator<Item = VersionId> + '_ {
+    pub(crate) fn version_ids(&self) -> impl DoubleEndedIterator<Item = VersionId> + '_ {
         self.cold.version_ids().chain(std::iter::once(self.newest()))
+    }
+
+    /// The number of versions before the newest.
+    pub(crate) fn older_versions(&self) -> usize {
+        self.cold.count()
     }
 
     /// The version at or before `revision` that a compaction keeps: the newest one, but a deletion

@@ -14,6 +14,7 @@
 //! 3. No task waits for a resource while it holds some of the same, so the queues cannot deadlock.
 
 mod buffers;
+mod census;
 mod limits;
 mod pool;
 mod queue;
@@ -30,6 +31,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use buffers::Buffers;
+use census::Incidents;
+pub use census::{Action, ClientUsage, Incident};
 pub use limits::Limits;
 use pool::Pool;
 use rate::Rate;
@@ -134,6 +137,7 @@ struct Pools {
     buffers: Mutex<Buffers>,
     /// The configured rates, by user.
     rates: HashMap<String, Rate>,
+    incidents: Mutex<Incidents>,
     /// The number of the newest connection.
     connection_last: AtomicU64,
 }
@@ -154,6 +158,7 @@ impl Limiter {
             pools: Resource::ALL.map(pool),
             buffers: Mutex::default(),
             rates: rates.collect(),
+            incidents: Mutex::default(),
             connection_last: AtomicU64::new(0),
         }))
     }

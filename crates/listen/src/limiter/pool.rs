@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::queue::{FairQueue, Ticket};
 use super::share::{Account, ClientId};
-use super::{LogThrottle, Resource, Usage};
+use super::{Action, LogThrottle, Resource, Usage};
 
 /// For how long the queue must stand still before a connection is closed for a waiting request.
 /// Clients that read at all mostly free enough memory far sooner, and `etcdctl` gives up after 5 s.
@@ -72,6 +72,11 @@ impl Pool {
 
     pub(super) fn usage(&self) -> Usage {
         self.usage
+    }
+
+    /// The connections that have some of the resource, with their amounts.
+    pub(super) fn holders(&self) -> Vec<(Arc<Account>, usize)> {
+        self.holders.values().map(|it| (Arc::clone(&it.account), it.amount)).collect()
     }
 
     fn has_room(&self) -> bool {
@@ -156,6 +161,7 @@ impl Pool {
             self.add(account, amount);
         } else {
             self.usage.refused += 1;
+            account.note(self.usage.resource.name(), Action::Refused);
             self.report(account, "refused a client because a limit is reached");
         }
         is_granted
@@ -198,6 +204,7 @@ impl Pool {
         let Some(hoarder) = self.find_hoarder(account, amount) else { return false };
         let (hoarder, held) = (Arc::clone(&hoarder.account), hoarder.amount);
         hoarder.close();
+        hoarder.note(self.usage.resource.name(), Action::Disconnected);
         self.usage.disconnected += 1;
         if self.closed_log.is_due() {
             tracing::warn!(

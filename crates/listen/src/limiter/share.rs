@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 
 use super::queue::Ticket;
-use super::{Limiter, Resource, SMALL_BYTES};
+use super::{Action, Limiter, Resource, SMALL_BYTES};
 use crate::lock;
 
 /// How long a connection may keep a client thread before it lets others run: some tens of small
@@ -61,6 +61,8 @@ pub(super) struct Account {
     pub(super) number: u64,
     pub(super) remote: SocketAddr,
     client: Mutex<ClientId>,
+    /// See [`Share::count_request`].
+    pub(super) requests: AtomicU64,
     must_close: AtomicBool,
     /// Wakes the connection's task when `must_close` is set.
     closing: AtomicWaker,
@@ -69,6 +71,12 @@ pub(super) struct Account {
 impl Account {
     pub(super) fn client(&self) -> ClientId {
         lock(&self.client).clone()
+    }
+
+    /// Records that the limit of this name has acted on this connection's client.
+    pub(super) fn note(&self, limit: &'static str, action: Action) {
+        let client = self.client();
+        lock(&self.limiter.0.incidents).note(client, limit, action);
     }
 
     pub(super) fn close(&self) {
@@ -88,8 +96,14 @@ impl Share {
 
     pub(super) fn new(limiter: Limiter, number: u64, remote: SocketAddr) -> Share {
         let client = Mutex::new(ClientId::Address(jangada::net::site(remote.ip())));
-        let (must_close, closing) = Default::default();
-        Share(Some(Arc::new(Account { limiter, number, remote, client, must_close, closing })))
+        let (requests, must_close, closing) = Default::default();
+        let account = Account { limiter, number, remote, client, requests, must_close, closing };
+        Share(Some(Arc::new(account)))
+    }
+
+    /// Counts a request for [`Limiter::clients`].
+    pub fn count_request(&self) {
+        self.0.as_ref().inspect(|account| _ = account.requests.fetch_add(1, Ordering::Relaxed));
     }
 
     /// Counts the connection for this user or certificate name from now on, together with what it
@@ -109,8 +123,12 @@ impl Share {
     /// is configured for that name.
     #[must_use]
     pub fn is_within_rate(&self, name: &str) -> bool {
-        let rate = self.0.as_ref().and_then(|account| account.limiter.0.rates.get(name));
-        rate.is_none_or(|rate| rate.admit(name))
+        let Some(account) = &self.0 else { return true };
+        let is_admitted = account.limiter.0.rates.get(name).is_none_or(|rate| rate.admit(name));
+        if !is_admitted {
+            account.note("rate", Action::Refused);
+        }
+        is_admitted
     }
 
     /// Waits until `amount` is granted. The caller must hold none of the same resource, unless that
@@ -165,6 +183,9 @@ impl Share {
         let mut queued = Queued { account, resource, amount, ticket: Some(ticket) };
         let mut patience = REPORTED_WAIT;
         while tokio::time::timeout(patience, &mut granted).await.is_err() {
+            if patience == REPORTED_WAIT {
+                account.note(resource.name(), Action::Waited);
+            }
             account.limiter.pool(resource).review(account, ticket, amount);
             patience = REVIEW_INTERVAL;
         }
@@ -302,7 +323,9 @@ impl Share {
         })
     }
 
-    pub(super) fn limiter(&self) -> Option<&Limiter> {
+    /// The limiter that this is a share of; `None` for [`Share::UNLIMITED`].
+    #[must_use]
+    pub fn limiter(&self) -> Option<&Limiter> {
         self.0.as_ref().map(|account| &account.limiter)
     }
 
