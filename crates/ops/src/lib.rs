@@ -9,17 +9,22 @@
 //! - [`Application`] is all that this crate knows of the replicated state.
 //! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so
 //!   also run in the simulator. [`spawn_monitors`] starts those that measure and log.
-//! - [`audit`] writes the lines in which a front says who has changed what.
+//! - [`joining`] founds, repairs and resizes a cluster whose servers only declare its members.
+//! - [`backup`] stores, verifies and prunes backups.
+//! - [`audit`] writes the lines in which a front says who has changed what, and [`traces`] sends
+//!   where the time of its calls goes.
 //!
 //! Metrics and log lines have etcd's names where etcd has them, so that existing dashboards and
 //! alerts work.
 
 mod application;
 pub mod audit;
+pub mod backup;
 mod cluster;
 mod errors;
 mod fatal;
 mod ids;
+pub mod joining;
 mod leader_calls;
 mod member;
 pub mod membership;
@@ -31,6 +36,7 @@ pub mod prometheus;
 mod runtime;
 mod slow;
 pub mod timestamp;
+pub mod traces;
 mod url;
 
 pub use application::{Application, Published, Usage};
@@ -43,5 +49,5 @@ pub use member::{LocalMember, LocalMemberOptions, cluster_tasks};
 pub use metrics::{Metrics, variables};
 pub use monitors::{Monitored, spawn_monitors};
 pub use runtime::{Runtime, TokioRuntime};
-pub use slow::{SlowCall, SlowRequests};
+pub use slow::{RecentCall, SlowCall, SlowRequests};
 pub use url::{Scheme, Url, UrlError};

@@ -1,6 +1,7 @@
 //! Rate-limited log lines about slow requests, in etcd's format
 //! (`--warning-unary-request-duration`, `--warning-apply-duration`).
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -16,6 +17,9 @@ const BURST_LINES_MAX: u64 = 100;
 /// The sustained rate of lines, so that a client cannot fill the disk by sending slow requests.
 const LINES_PER_SECOND: u64 = 10;
 
+/// How many of the logged calls are kept for the web page.
+const RECENT_MAX: usize = 100;
+
 /// The thresholds for slow requests, and the rate limit of their log lines.
 #[derive(Debug)]
 pub struct SlowRequests {
@@ -23,6 +27,7 @@ pub struct SlowRequests {
     apply_limit: Duration,
     started: Instant,
     budget: Mutex<Budget>,
+    recent: Mutex<VecDeque<RecentCall>>,
     /// The number of slow applies and reads, whether logged or not.
     pub(crate) applies: Counter,
 }
@@ -44,6 +49,23 @@ pub struct SlowCall<'a> {
     pub response: Result<usize, &'a str>,
 }
 
+/// A slow call that is kept for the web page. The fields are those of [`SlowCall`].
+#[derive(Clone, Debug)]
+pub struct RecentCall {
+    /// When it ended.
+    pub ended: Instant,
+    /// The name of the method.
+    pub path: String,
+    /// The client's address.
+    pub remote: Option<SocketAddr>,
+    /// How long the call took.
+    pub took: Duration,
+    /// The request, without values or secrets.
+    pub request: String,
+    /// The size of the response in bytes, or the error's text.
+    pub response: Result<usize, String>,
+}
+
 impl Default for SlowRequests {
     /// etcd's thresholds.
     fn default() -> SlowRequests {
@@ -55,8 +77,31 @@ impl SlowRequests {
     /// Reports calls slower than `call_limit`, and applies or reads slower than `apply_limit`.
     #[must_use]
     pub(crate) fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
-        let (budget, applies) = Default::default();
-        SlowRequests { call_limit, apply_limit, started: Instant::now(), budget, applies }
+        let (budget, recent, applies) = Default::default();
+        SlowRequests { call_limit, apply_limit, started: Instant::now(), budget, recent, applies }
+    }
+
+    /// The duration above which a call is slow.
+    pub fn call_limit(&self) -> Duration {
+        self.call_limit
+    }
+
+    /// The last slow calls that were logged, the newest first.
+    pub fn recent(&self) -> Vec<RecentCall> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    }
+
+    fn keep(&self, call: &SlowCall<'_>) {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.truncate(RECENT_MAX - 1);
+        recent.push_front(RecentCall {
+            ended: Instant::now(),
+            path: call.path.clone(),
+            remote: call.remote,
+            took: call.took,
+            request: call.request.to_owned(),
+            response: call.response.map_err(str::to_owned),
+        });
     }
 
     /// Whether a call that took this long must be reported.
@@ -72,6 +117,7 @@ impl SlowRequests {
     /// Logs a slow call.
     pub fn report_call(&self, call: &SlowCall<'_>) {
         let Some(suppressed) = self.admit() else { return };
+        self.keep(call);
         let mut start_time = String::new();
         timestamp::append(&mut start_time, SystemTime::now() - call.took);
         let (response_bytes, error) = match call.response {

@@ -25,6 +25,13 @@ pub fn append_ms(line: &mut String, time_ms: u64) {
     append(line, SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms));
 }
 
+/// This machine's time, in milliseconds since the Unix epoch.
+#[must_use]
+pub fn unix_ms() -> u64 {
+    let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The date of a day since 1970-01-01, by 400-year eras that begin in March.
 fn date_of(days: u64) -> (u64, u64, u64) {
     const DAYS_PER_ERA: u64 = 146_097;

@@ -25,6 +25,7 @@ use crate::membership::{self, Change, Connectivity, Member, Rules};
 use crate::metrics::Metrics;
 use crate::prometheus::Exposition;
 use crate::runtime::{Runtime, TokioRuntime};
+use crate::traces::{self, ProposalSpans};
 use clock::{ClusterClock, EntryTime};
 use disks::{DiskReport, DiskResponse, Disks, Shortage};
 pub use tasks::cluster_tasks;
@@ -280,7 +281,11 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         let began = runtime.now();
         let is_late = || runtime.now() + EXPIRY_MARGIN >= began + *request_timeout;
         // The library times out each attempt, so no timer is needed.
-        let answer = match (handle.propose_buffer(buffer, version).await, retry_copy) {
+        let answer = match traces::is_traced() {
+            false => handle.propose_buffer(buffer, version).await,
+            true => Box::pin(self.propose_traced(buffer, version)).await,
+        };
+        let answer = match (answer, retry_copy) {
             // Boxed to keep every put's future small.
             (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
                 Box::pin(self.retry_proposal(copy, version, &is_late)).await
@@ -307,6 +312,18 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
             }
         }
+        answer
+    }
+
+    /// Proposes a command, and adds its stages to the call's trace.
+    async fn propose_traced(
+        &self,
+        buffer: BytesMut,
+        version: u16,
+    ) -> Result<Reply<A>, ProposeError> {
+        let mut spans = ProposalSpans::default();
+        let answer = self.handle().propose_observed(buffer, version, &spans.stages).await;
+        spans.is_applied = answer.is_ok();
         answer
     }
 
@@ -405,7 +422,11 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
             // Clients retry this error on another endpoint.
             return Err(RequestError::TimeoutApplied);
         }
-        match self.handle().read_barrier().await {
+        let barrier = match traces::is_traced() {
+            false => self.handle().read_barrier().await,
+            true => Box::pin(traces::read_index(self.handle().read_barrier())).await,
+        };
+        match barrier {
             Ok(()) => {
                 self.set_caught_up();
                 Ok(())

@@ -1,15 +1,18 @@
 //! The metrics of a member: consensus, the log, peers, certificates and the process.
 
+mod backups;
 mod certificates;
 mod process;
 mod round_trips;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Startup, Status};
 use crate::overview::Overview;
 use crate::prometheus::{Counter, Exposition, Histogram, Kind};
 use crate::slow::{SlowRequests, SlowSyncs};
+pub(crate) use backups::{BackupStatus, NewestBackup};
 use certificates::Certificates;
 pub(crate) use process::resident_bytes;
 pub use process::variables;
@@ -28,6 +31,8 @@ pub struct Metrics {
     pub(crate) slow_syncs: SlowSyncs,
     pub(crate) certificates: Certificates,
     pub(crate) round_trips: RoundTrips,
+    /// Set once a schedule of backups runs.
+    pub(crate) backups: OnceLock<BackupStatus>,
 }
 
 impl Default for Metrics {
@@ -40,6 +45,7 @@ impl Default for Metrics {
             slow_syncs: SlowSyncs::default(),
             certificates: Certificates::default(),
             round_trips: RoundTrips::default(),
+            backups: OnceLock::new(),
         }
     }
 }
@@ -78,6 +84,7 @@ impl Metrics {
         self.expose_log(exposition);
         self.round_trips.expose(exposition);
         self.certificates.expose(exposition);
+        self.backups.get().inspect(|backups| backups.expose(exposition));
         process::expose(exposition);
         member.expose(exposition);
     }

@@ -114,6 +114,7 @@ fn report(api: &LocalMember<impl Application>, metrics: &Metrics, load: Load) ->
         watchers: usage.watchers,
         slow_watchers: usage.slow_watchers,
         certificate_left_s: expiry_s.map(|expiry_s| expiry_s.saturating_sub_unsigned(now_s)),
+        backup: metrics.backups.get().map(|backups| backups.report()),
         load: Load {
             store_bytes: usage.in_use_bytes,
             memory_bytes: metrics::resident_bytes(),

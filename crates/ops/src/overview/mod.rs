@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use crate::prometheus::Histogram;
 pub use board::{Board, Sample, Term};
 pub(crate) use board::{Leading, SAMPLE_INTERVAL_MS};
-pub(crate) use report::{Exchange, TAG_REPORT, decode, encode};
+pub(crate) use report::{BackupReport, Exchange, TAG_REPORT, decode, encode};
 pub use report::{Load, Report, Row};
 
 /// A member's view of the cluster, and the latency of its own calls.

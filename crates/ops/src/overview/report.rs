@@ -31,10 +31,26 @@ pub struct Report {
     pub(crate) slow_watchers: u64,
     /// Seconds until the first of its certificates expires; negative after that.
     pub(crate) certificate_left_s: Option<i64>,
+    /// `None` without scheduled backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) backup: Option<BackupReport>,
     pub(crate) load: Load,
     /// Log lines about cloned or rolled-back peers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) copies_seen: Vec<String>,
+}
+
+/// What a member knows of its cluster's scheduled backups.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct BackupReport {
+    /// The age of the newest backup; before the first, the time since the member started.
+    pub(crate) age_ms: u64,
+    /// The size of the newest backup; `None` before the first.
+    pub(crate) bytes: Option<u64>,
+    pub(crate) interval_ms: u64,
+    /// Whether the member's last attempt has failed.
+    pub(crate) is_failing: bool,
 }
 
 /// The work of a member or a cluster in the last ten seconds, and its present size. A duration is
