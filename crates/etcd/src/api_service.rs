@@ -10,6 +10,7 @@ use http::{HeaderMap, Request, Response, header};
 use jangada_listen::http2::Incoming;
 use jangada_listen::{Client, Limiter, Limits, Share};
 use jangada_ops::audit::AuditLog;
+use jangada_ops::traces::Tracer;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -55,8 +56,9 @@ impl<B: MemberApi> ApiService<B> {
         let limiter = Limiter::new(&settings.limits);
         metrics.follow(limiter.clone());
         let (share, caller) = (Share::UNLIMITED, Arc::default());
-        let audit_log = None;
-        let context = Context { api, settings, metrics, guard, shutdown, audit_log, share, caller };
+        let (audit_log, tracer) = (None, None);
+        let context =
+            Context { api, settings, metrics, guard, shutdown, audit_log, tracer, share, caller };
         let scope = Scope::All;
         ApiService { inner: Arc::new(Inner { context, scope, calls: true, limiter }) }
     }
@@ -66,6 +68,14 @@ impl<B: MemberApi> ApiService<B> {
     pub fn with_audit_log(self, audit_log: Option<AuditLog>) -> ApiService<B> {
         let mut inner = Arc::unwrap_or_clone(self.inner);
         inner.context.audit_log = audit_log;
+        ApiService { inner: Arc::new(inner) }
+    }
+
+    /// The same service, which traces unary calls with `tracer` if there is one.
+    #[must_use]
+    pub fn with_tracer(self, tracer: Option<Tracer>) -> ApiService<B> {
+        let mut inner = Arc::unwrap_or_clone(self.inner);
+        inner.context.tracer = tracer;
         ApiService { inner: Arc::new(inner) }
     }
 

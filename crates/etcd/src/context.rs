@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
 use jangada_listen::{Client, Grant, Resource, SMALL_BYTES, Share, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
+use jangada_ops::traces::Tracer;
 use jangada_store::MemberApi;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -39,6 +40,7 @@ pub(crate) struct Context<B> {
     /// Ends streams and waiting calls when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
     pub(crate) audit_log: Option<AuditLog>,
+    pub(crate) tracer: Option<Tracer>,
     pub(crate) share: Share,
     pub(crate) caller: Arc<Caller>,
 }
@@ -87,6 +89,7 @@ impl<B: MemberApi> Context<B> {
     /// # Errors
     /// The user has exceeded its rate of requests.
     pub(crate) fn admit(&self, flow: Flow, credentials: Credentials<'_>) -> Result<(), Status> {
+        self.share.count_request();
         let user = self.user_of_token(credentials);
         if flow == Flow::Bidirectional {
             return Ok(());

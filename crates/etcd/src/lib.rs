@@ -25,6 +25,7 @@ mod grpc;
 mod http_api;
 mod http_common;
 mod jwt;
+pub mod kubernetes;
 pub mod methods;
 mod metrics;
 mod protocol;

@@ -13,6 +13,19 @@ pub use auth::{AuthReader, MalformedEntry};
 use jangada_kv::EngineError;
 use jangada_store::Exported;
 
+/// Writes the snapshot file to `out`, with its checksum. It blocks for as long as that takes.
+///
+/// # Errors
+/// The storage engine cannot be read, or `out` fails.
+pub fn write(exported: &Exported, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+    let mut written = Ok(());
+    let read = send(exported, &mut |piece| {
+        written = out.write_all(&piece.bytes);
+        written.is_ok()
+    });
+    read.map_err(std::io::Error::other).and(written)
+}
+
 /// The whole snapshot file, in memory.
 ///
 /// # Errors

@@ -170,14 +170,16 @@ fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES).saturating_mul(2)
 }
 
-/// The gRPC metadata for a request's headers, including its token. As in etcd, a client's
-/// certificate does not identify a user here.
+/// The gRPC metadata for a request's headers, including its token and its trace. As in etcd, a
+/// client's certificate does not identify a user here.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX)
             && let Ok(name) = http::HeaderName::try_from(name)
         {
+            metadata.append(name, value.clone());
+        } else if jangada_ops::traces::TRACE_HEADERS.contains(&name.as_str()) {
             metadata.append(name, value.clone());
         }
     }

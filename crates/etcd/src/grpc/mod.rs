@@ -42,6 +42,7 @@ use http_body::Body as _;
 use jangada_listen::http2::Incoming;
 use jangada_listen::{Ended, MESSAGE_TIMEOUT, Resource, SMALL_BYTES};
 use jangada_ops::Startup;
+use jangada_ops::traces::Tracer;
 use jangada_store::MemberApi;
 use prost::Message;
 use tonic::{Code, Status};
@@ -95,7 +96,13 @@ pub(crate) async fn answer<B: MemberApi>(
                 Ok(message) => message,
                 Err(status) => return call.refused(context, credentials, status),
             };
-            match unary(context, method, credentials, message).await {
+            let answered = match &context.tracer {
+                None => unary(context, method, credentials, message).await,
+                Some(tracer) => {
+                    Box::pin(unary_traced(context, tracer, method, credentials, message)).await
+                }
+            };
+            match answered {
                 Ok(response) => call.succeeded(context, response.counted_in(&context.share)),
                 Err(status) => call.failed(status),
             }
@@ -215,6 +222,24 @@ async fn unary<B: MemberApi>(
         context.metrics.note_call(method, took);
     }
     answered
+}
+
+/// As [`unary`], within a trace if the call is sampled.
+async fn unary_traced<B: MemberApi>(
+    context: &Context<B>,
+    tracer: &Tracer,
+    method: Method,
+    credentials: Credentials<'_>,
+    message: Bytes,
+) -> Result<EncodedResponse, Status> {
+    let row = method.description();
+    let header = |name: &str| std::str::from_utf8(first_value(credentials.headers, name)?).ok();
+    let trace = tracer.begin((row.service, row.name), credentials.remote.copied(), header);
+    let call = unary(context, method, credentials, message);
+    let Some(trace) = trace else { return call.await };
+    trace
+        .run(call, |answered| answered.as_ref().err().map(|it| (it.code() as i32, it.message())))
+        .await
 }
 
 /// A decoded request.

@@ -16,6 +16,7 @@ use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use super::access::{is_permitted, user};
 use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
@@ -169,31 +170,6 @@ fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
         "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
         "other_key": others.find(is_shown).map(|key| encode_truncated(key)),
     })
-}
-
-/// The user of a request that passes the checks of `method`; anonymous without authentication.
-async fn user<B: MemberApi>(
-    context: &Context<B>,
-    credentials: Credentials<'_>,
-    method: Method,
-) -> Result<AuthInfo, ApiError> {
-    grpc::check_call(context, method, credentials).await?;
-    let user = context.guard.caller(&context.api, credentials).await?;
-    let user = user.unwrap_or_else(AuthInfo::anonymous);
-    context.api.store().read().permit(&user, Access::Known)?;
-    Ok(user)
-}
-
-/// Whether the user has this access. Fails if the user has to log in again.
-fn is_permitted(
-    store: &ReadGuard<'_>,
-    user: &AuthInfo,
-    access: Access<'_>,
-) -> Result<bool, KvError> {
-    match store.permit(user, access) {
-        Err(KvError::PermissionDenied) => Ok(false),
-        verdict => verdict.map(|()| true),
-    }
 }
 
 /// Visits all leases, and releases the store's lock in between.

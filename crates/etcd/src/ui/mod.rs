@@ -11,7 +11,10 @@
 //! 2. No request below `/ui/` changes the store, unless `--ui=write` allows it.
 //! 3. A page of another origin can make none of the script's requests, whatever `--cors` says.
 
+mod access;
+mod clients;
 mod cluster;
+mod keys;
 mod leases;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -52,8 +55,8 @@ const PAGE_HEADER: &str = "jangada-page";
 /// The memory that building a summary takes at most, unless there are very many leases, in bytes.
 const SUMMARY_BYTES: usize = 1 << 20;
 
-/// The longest search text.
-const FILTER_BYTES_MAX: usize = 256;
+/// The longest search text, prefix or key in a query.
+const FILTER_BYTES_MAX: usize = 2048;
 
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
@@ -116,7 +119,13 @@ async fn answer_summary<B: MemberApi>(
         ("history", _) => cluster::history(context, credentials).await,
         ("leases", Ok(filter)) => leases::leases(context, credentials, &filter).await,
         ("locks", Ok(filter)) => leases::locks(context, credentials, &filter).await,
-        _ => return not_found(),
+        ("search", Ok(filter)) => keys::search(context, credentials, filter.needle()).await,
+        ("usage", Ok(prefix)) => keys::usage(context, credentials, prefix.needle()).await,
+        ("clients", _) => clients::clients(context, credentials).await,
+        (_, Ok(key)) => match name.strip_prefix("object/").and_then(|it| it.parse().ok()) {
+            Some(revision) => keys::object(context, credentials, key.needle(), revision).await,
+            None => return not_found(),
+        },
     };
     match summary {
         Ok(json) => with_type("application/json", context.share.count_response(json.into())),

@@ -203,7 +203,13 @@ function beginning(bytes, length) {
   return bytes.slice(0, length).replace(/[\xc0-\xff][\x80-\xbf]{0,3}$/, "") + bytesOf("…");
 }
 
+// Kubernetes' protobuf begins with this, and then names the object's API version and kind.
+const KUBERNETES_MAGIC = "k8s\0";
+const KUBERNETES_TYPE = /^k8s\0\n[^]\n[^]([\w./-]+)\x12[^](\w+)/;
+
 function preview(bytes) {
+  const [, version, kind] = bytes.slice(0, 256).match(KUBERNETES_TYPE) ?? [];
+  if (kind) return `(${size(bytes.length)}, ${kind} of ${version})`;
   const shown = beginning(bytes, 120);
   if (textOf(shown) === null || shown.includes("\0")) return `(${size(bytes.length)}, binary)`;
   return visible(shown).replace(/\s+/g, " ");
@@ -274,13 +280,15 @@ function asHex(bytes) {
 }
 
 // The formats that fit a value, the best first, each with a function that writes it.
-function formatsOf(value) {
+function formatsOf({ value, object }) {
   const bytes = beginning(value, VALUE_BYTES_MAX);
   const text = textOf(bytes);
   const plain = { Text: () => visible(bytes), Hex: () => asHex(value.slice(0, VALUE_BYTES_MAX)) };
-  if (text === null || text.includes("\0")) return { Hex: plain.Hex, Text: plain.Text };
-  const node = parseJson(text);
+  const isBinary = text === null || text.includes("\0");
+  const node = parseJson(object ?? (isBinary ? "" : text));
   const written = (write) => () => write(node).replace(INVISIBLE, escaped);
+  if (node && object) return { YAML: written(asYaml), JSON: written(asJson), Hex: plain.Hex };
+  if (isBinary) return { Hex: plain.Hex, Text: plain.Text };
   if (node) return { JSON: written(asJson), YAML: written(asYaml), ...plain };
   return /^(---|[\w.-]+:( .*)?)\n/m.test(text) ? { YAML: plain.Text, ...plain } : plain;
 }
@@ -530,9 +538,9 @@ function verdict() {
 // A member publishes its own URLs, so only those of the web become links.
 const pageOf = (member) => member.client_urls.find((url) => /^https?:\/\//.test(url));
 
-const otherPages = ({ members, own }) => members
+const otherPages = ({ members, own }, fragment = "") => members
   .filter((member) => member !== own && pageOf(member))
-  .map((member) => [" ", h("a", { href: pageOf(member) }, `Open ${member.name}`)]);
+  .map((member) => [" ", h("a", { href: pageOf(member) + fragment }, `Open ${member.name}`)]);
 
 function failureNotice() {
   const { failure, cluster, clusterAt } = state;
@@ -546,6 +554,17 @@ function failureNotice() {
     : `${name} does not answer.`;
   const links = cluster && otherPages(cluster);
   return notice({ tone: "bad", what, remedy: stale + remedy, links });
+}
+
+// The newest scheduled backup that any member knows of, if backups are configured.
+function backupOf({ members }) {
+  const reporting = members.filter(({ isCurrent, report }) => isCurrent && report.backup);
+  const aged = ({ report: { backup }, report_age_ms }) =>
+    ({ ...backup, age_ms: backup.age_ms + report_age_ms });
+  const [newest] = reporting.map(aged)
+    .sort((a, b) => (a.bytes === null) - (b.bytes === null) || a.age_ms - b.age_ms);
+  const failing = reporting.filter(({ report }) => report.backup.is_failing);
+  return newest && { ...newest, failing };
 }
 
 // Each problem as a sentence, with what to do. The worst come first.
@@ -588,6 +607,14 @@ function problemsOf(cluster) {
   for (const member of members.filter(({ isCurrent }) => isCurrent)) {
     problemsOfMember(member, alarms, (tone, what, remedy) =>
       problems.push({ tone, what, remedy, member }));
+  }
+  const backup = backupOf(cluster);
+  if (backup?.failing.length || 2 * backup?.interval_ms < backup?.age_ms) {
+    const newest = backup.bytes === null ? "There is no backup yet"
+      : `The newest backup is ${duration(backup.age_ms)} old`;
+    const failing = backup.failing.length ? `, and ${namesOf(backup.failing)} cannot take one` : "";
+    add("warn", `${newest}${failing}.`,
+      "The members' logs say why. Check `--backup-url` and its credentials. They keep trying.");
   }
   const led = terms.filter(({ leader, at_ms }) => leader && now_ms < at_ms + 600_000);
   const elected = new Set(led.map(({ term }) => term)).size;
@@ -662,13 +689,16 @@ function clusterView() {
   const problems = state.failure ? [] : problemsOf(cluster);
   const card = (member) => memberCard(member, problems.find((one) => one.member === member));
   const chosen = Object.keys(SPANS_MS).find((name) => SPANS_MS[name] === spanMs);
+  const backup = backupOf(cluster);
   return [
     h(`div.verdict.${tone}`, h("h1", text), h("p.muted", [
       `Term ${number(cluster.term)}`,
       `revision ${number(cluster.revision)}`,
       count(cluster.keys, "key"),
       `cluster ${cluster.cluster}`,
-    ].join(" · "))),
+      backup && (backup.bytes === null ? "no backup yet"
+        : `backup of ${size(backup.bytes)}, ${duration(backup.age_ms)} ago`),
+    ].filter(Boolean).join(" · "))),
     h("div.notices", problems.map(notice)),
     h("ul.members", { "aria-label": "Members" }, cluster.members.map(card)),
     h("div.heading", h("h2", "Leaders and load"), choice("Period", Object.keys(SPANS_MS), chosen,
@@ -838,9 +868,6 @@ function chart({ title, of, write, lines }, points, pointed) {
 const FOLDER_PAGE = 50;
 const FOLDER_DEPTH_MAX = 32;
 const HISTORY_PAGE = 10;
-const SEARCH_BATCH = 2000;
-const SEARCH_KEYS_MAX = 1_000_000;
-const MATCHES_MAX = 200;
 
 // The first keys and folders directly below a prefix. Skips over the keys of each folder, so the
 // cost depends on what is shown and not on the size of the store.
@@ -886,26 +913,17 @@ async function listTree(prefix, known, signal, depth = 0) {
   return { ...folder, entries: await Promise.all(folder.entries.map(withContent)) };
 }
 
-// The API finds only prefixes. For other matches the page reads the names of all keys, once.
-async function search(text, data, signal) {
-  const [part, keys] = [bytesOf(text), new Set()];
-  const found = { text, keys, examined: 0, isDone: false };
-  data.found = found;
-  for (const prefix of [part, ""]) {
-    found.examined = 0;
-    for (let { from, end } of await readable(prefix, signal)) {
-      while (from < end && keys.size < MATCHES_MAX && found.examined < SEARCH_KEYS_MAX) {
-        const limit = prefix ? MATCHES_MAX : SEARCH_BATCH;
-        const { kvs, more } = await range({ ...bounds(from, end), limit, keys_only: true }, signal);
-        const matches = kvs.filter(({ key }) => key.toLowerCase().includes(part.toLowerCase()));
-        matches.slice(0, MATCHES_MAX - keys.size).forEach(({ key }) => keys.add(key));
-        found.examined += kvs.length;
-        from = more ? `${kvs.at(-1).key}\0` : end;
-        render();
-      }
-    }
-  }
-  found.isDone = true;
+// The API finds only prefixes, so the member has a search of its own for the page.
+async function search(text, signal) {
+  const { keys, examined, more } = await summary(`search?${btoa(bytesOf(text))}`, signal);
+  return { text, keys: keys.map(atob), examined, more };
+}
+
+// Adds `object` to a version that holds an object of Kubernetes: the member's JSON of it.
+async function withObject(kv, revision, signal) {
+  if (!kv?.value.startsWith(KUBERNETES_MAGIC)) return kv;
+  const response = await send(`data/object/${revision}?${btoa(kv.key)}`, null, signal);
+  return { ...kv, object: await response.text() };
 }
 
 // The versions of a key, the newest first and without values, and the values of two of them.
@@ -930,9 +948,11 @@ async function loadKey(known, signal) {
     versions.push(previous);
   }
   // A compaction keeps the version that was current at its revision, but only under that revision.
-  const valueAt = async (revision) => revision &&
-    (kept.values.find((value) => value?.revision === Number(revision)) ??
-      read(Math.max(revision, state.cluster.compact_revision), false));
+  const valueAt = async (revision) => {
+    const at = Math.max(revision, state.cluster.compact_revision);
+    return revision && (kept.values.find((value) => value?.revision === Number(revision)) ??
+      withObject(await read(at, false), at, signal));
+  };
   const shown = await valueAt(rev ?? newest?.revision);
   const preceding = versions.find(({ revision }) => revision < shown?.revision);
   const before = await valueAt(base ?? preceding?.revision);
@@ -950,7 +970,7 @@ async function loadKeys(data, signal) {
   // After a click, only what is new is loaded, so that it appears at once. The rest follows.
   const known = data.stamp === null && data.tree;
   if (!find) data.tree = await listTree("", known, signal);
-  else if (data.found?.text !== find || !data.found.isDone) await search(find, data, signal);
+  else if (data.found?.text !== find) data.found = await search(find, signal);
   data.stamp = known ? "" : stamp;
 }
 
@@ -998,26 +1018,27 @@ function folderList({ prefix, entries, more }) {
     more && h("li.more", button("Show more", () => show(prefix, 2 * entries.length))));
 }
 
-function matchList({ keys, examined, isDone }) {
-  let status = `${count(keys.size, "match", "matches")} among ${count(examined, "key")}`;
-  if (!isDone) status += " so far…";
-  else if (keys.size === MATCHES_MAX) status = `The first ${MATCHES_MAX} matches`;
-  return [h("p.muted", status), h("ul", [...keys].map((key) => keyItem(key, key)))];
+function matchList({ keys, examined, more }) {
+  const matches = count(keys.length, "match", "matches");
+  const status = more ? `The first ${matches}` : `${matches} among ${count(examined, "key")}`;
+  return [h("p.muted", status), h("ul", keys.map((key) => keyItem(key, key)))];
 }
 
 // Formats and compares values only when they change, not for each frame.
 function valuePanels({ values: [shown, before] }, known) {
   const stamp = [shown?.key, shown?.revision, before?.revision, state.route.format].join();
   if (!shown || known?.stamp === stamp) return shown && known;
-  const formats = formatsOf(shown.value);
+  const formats = formatsOf(shown);
   const names = Object.keys(formats);
   const format = names.includes(state.route.format) ? state.route.format : names[0];
   const text = formats[format]();
   const isStructured = format === "JSON" || format === "YAML";
   const value = h(`pre.value.${format}`, { tabindex: 0 }, isStructured ? coloured(text) : text);
-  const earlier = before && formatsOf(before.value);
-  const diff = before && diffPanel(difference((earlier[format] ?? earlier.Text)(), text));
-  return { stamp, names, format, value, diff };
+  const earlier = before && formatsOf(before);
+  const write = earlier && (earlier[format] ?? earlier.Text ?? earlier.YAML);
+  const diff = before && diffPanel(difference(write(), text));
+  const isWhole = shown.value.length <= VALUE_BYTES_MAX || (shown.object && isStructured);
+  return { stamp, names, format, value, diff, isWhole };
 }
 
 // Changed lines, with three unchanged ones around them.
@@ -1082,8 +1103,7 @@ function keyDetail({ key, newest, versions, values: [shown, before], isCompacted
         isEditable && button("Edit", () => adjust({ rev: shown.revision, edit: "value" })),
         button("Delete", remove, { class: "danger" }))),
     shown.value ? panel.value.cloneNode(true) : empty("The value is empty."),
-    VALUE_BYTES_MAX < shown.value.length &&
-      h("p.muted", `Only the first ${size(VALUE_BYTES_MAX)} are shown.`),
+    !panel.isWhole && h("p.muted", `Only the first ${size(VALUE_BYTES_MAX)} are shown.`),
     h("h3", "History, by revision"),
     h("ol.versions", versions.map(version),
       isCompacted && h("li.muted", "Older ones are compacted."),
@@ -1125,6 +1145,119 @@ function change({ key, revision }, operation, next) {
     if (succeeded) return go("keys", next);
     throw new Refusal(revision ? "another client has changed the key meanwhile" : "the key exists");
   });
+}
+
+// ---- Usage -------------------------------------------------------------------------------------
+
+async function loadUsage(data, signal) {
+  const { key: prefix = "" } = state.route;
+  const { revision, compact_revision, auth_revision } = state.cluster;
+  const stamp = [revision, compact_revision, auth_revision].join();
+  if (data.stamp === stamp) return;
+  Object.assign(data, await summary(`usage?${btoa(prefix)}`, signal), { prefix, stamp });
+}
+
+// A link for the whole store, and one for each folder on the way to `prefix`.
+function breadcrumbs(prefix) {
+  let key = "";
+  const crumb = (part) => h("a.mono", { href: href("usage", { key: key += part }) }, oneLine(part));
+  return h("nav.crumbs", { "aria-label": "Prefix" }, h("a", { href: href("usage") }, "All keys"),
+    (prefix.match(/[^][^/]*\/?/g) ?? []).map(crumb));
+}
+
+function usageView({ prefix, total, revisions, largest, busiest }) {
+  const shown = state.route.key ?? "";
+  const title = [heading("Usage"), breadcrumbs(shown)];
+  if (prefix !== shown) return [title, loading()];
+  const weight = ({ bytes, older_bytes }) => bytes + older_bytes;
+  const meter = (value, max, text) =>
+    [h("progress", { value, max, "aria-hidden": true }), ` ${text}`];
+  const ranking = (name, rows, headings, cells, none) => {
+    const row = ([id, figures]) => {
+      const key = atob(id);
+      const view = key.endsWith("/") && key !== prefix ? "usage" : "keys";
+      const link = h("a.mono", { href: href(view, { key }) }, oneLine(beginning(key, 512)));
+      return { id, cells: [link, ...cells(figures)] };
+    };
+    return h("section.card", h("h2", name),
+      rows.length ? table(["Prefix", ...headings], rows.map(row)) : empty(none));
+  };
+  return [
+    title,
+    h("p.muted", withCode(`${count(total.keys, "key")} of ${size(total.bytes)}, and ` +
+      `${count(total.older_versions, "older version")} of about ${size(total.older_bytes)}, ` +
+      "which `jangada compact` would remove.")),
+    h("div.usage",
+      ranking("What fills the store", largest, ["With history", "Now", "Keys"], (figures) => [
+        meter(weight(figures), weight(total), size(weight(figures))),
+        size(figures.bytes), number(figures.keys),
+      ], "There are no keys here."),
+      ranking(`What changed most in ${count(revisions, "revision")}`, busiest, ["Changes", "Keys"],
+        ({ changes, keys }) => [meter(changes, total.changes, number(changes)), number(keys)],
+        "Nothing here has changed lately.")),
+  ];
+}
+
+// ---- Clients -----------------------------------------------------------------------------------
+
+const LIMITS = {
+  stream_bytes: "memory for calls and watchers",
+  request_bytes: "memory for requests",
+  response_bytes: "memory for responses",
+  write_bytes: "memory for writes",
+  disk_reads: "reads from the disk",
+  rate: "requests a second",
+};
+
+// A rate is the difference between two responses. A closed connection takes its count with it.
+async function loadClients(data, signal) {
+  const response = await summary("clients", signal);
+  const seconds = (response.now_ms - data.now_ms) / 1000;
+  for (const client of response.clients) {
+    const before = data.clients?.find((other) => other.client === client.client);
+    const added = before && Math.max(0, client.requests - before.requests);
+    if (before && 0 < seconds) client.rate = added / seconds;
+  }
+  Object.assign(data, response);
+}
+
+function clientsView({ clients, count: total, limited, slow, slow_ms }) {
+  const title = [heading(`Clients of ${state.cluster.own.name}`),
+    h("p.muted", "Each member knows its own clients.", otherPages(state.cluster, "#clients"),
+      state.cluster.user && " Only the role root sees them.")];
+  if (!clients) return [title, loading()];
+  const name = (text) => oneLine(bytesOf(text));
+  const ago = (ms) => `${duration(ms)} ago`;
+  const section = (id, text, headings, rows, none) =>
+    h(`section.card.${id}`, h("h2", text), rows.length ? table(headings, rows) : empty(none));
+  const connected = (client) => ({ id: client.client, cells: [
+    h("strong", name(client.client)), h("span.mono", client.addresses.join(" ")),
+    number(client.connections), number(client.requests),
+    client.rate === undefined ? "–" : rate(client.rate), size(client.memory_bytes),
+  ] });
+  const incident = ({ client, limit, action, count, age_ms }) => ({
+    id: [client, limit, action].join(),
+    cells: [h("strong", name(client)), badge(action === "waited" ? "warn" : "bad", action),
+      LIMITS[limit] ?? limit, number(count), ago(age_ms)],
+  });
+  const call = ({ age_ms, took_ms, method, remote, request, response_bytes, error }, id) => ({
+    id,
+    cells: [ago(age_ms), latency(took_ms), h("span.mono", remote ?? ""), method,
+      h("code", name(request ?? "")),
+      error ? [badge("bad", "failed"), " ", name(error)] : size(response_bytes)],
+  });
+  const listed = clients.length < total ? `, the busiest ${clients.length} of them` : "";
+  return [
+    title,
+    section("connected", `${number(total)} connected${listed}`,
+      ["Client", "From", "Connections", "Requests", "Rate", "Memory"], clients.map(connected),
+      "No client is connected."),
+    section("limited", "Limited", ["Client", "Outcome", "Limit", "Times", "Last"],
+      limited.map(incident), "No limit has acted on a client since the member started."),
+    section("slow", `Slower than ${latency(slow_ms)}`,
+      ["Ended", "Took", "From", "Call", "Request", "Response"], slow.map(call),
+      "No request has been that slow since the member started."),
+  ];
 }
 
 // ---- Watch -------------------------------------------------------------------------------------
@@ -1372,9 +1505,11 @@ function logOut(loginError = null) {
 const VIEWS = new Map([
   ["cluster", { title: "Cluster", show: clusterView }],
   ["keys", { title: "Keys", show: keysView, load: loadKeys }],
+  ["usage", { title: "Usage", show: usageView, load: loadUsage }],
   ["watch", { title: "Watch", show: watchView, load: loadWatch, isStream: true }],
   ["leases", { title: "Leases", show: leasesView, load: filtered("leases") }],
   ["locks", { title: "Locks", show: locksView, load: filtered("locks") }],
+  ["clients", { title: "Clients", show: clientsView, load: loadClients }],
   ["users", { title: "Users", show: usersView, load: loadUsers }],
 ]);
 
