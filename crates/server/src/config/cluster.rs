@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
+use std::path::Path;
 
 use super::error::ConfigError;
 use super::{ClusterId, MemberId, Url};
@@ -66,6 +67,15 @@ impl InitialCluster {
         assert_eq!(distinct.len(), members.len(), "cluster invariant 2");
         let id = ClusterId::of_first_members(distinct);
         Ok(InitialCluster { members, id })
+    }
+
+    /// As [`InitialCluster::parse`], for the content of a file. A line break counts as a comma.
+    pub(crate) fn read(path: &Path, token: &str) -> Result<InitialCluster, ConfigError> {
+        let unusable = |problem: &dyn std::fmt::Display| {
+            ConfigError::unusable("initial-cluster-file", &format!("{}: {problem}", path.display()))
+        };
+        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
+        InitialCluster::parse(&text.replace('\n', ","), token).map_err(|error| unusable(&error))
     }
 
     /// The member with this name, if its URLs equal the advertised ones.

@@ -237,6 +237,14 @@ pub enum ConfigError {
          written, or stdout"
     )]
     AuditLog(io::Error),
+    /// A location or a file that a flag names cannot be used.
+    #[error("--{name} cannot be used: {problem}")]
+    Unusable {
+        /// The flag.
+        name: &'static str,
+        /// The reason and the remedy.
+        problem: String,
+    },
     /// `--auth-token` is invalid.
     #[error(
         "--auth-token cannot be used: {problem}; write simple, or \
@@ -258,6 +266,10 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
+    pub(crate) fn unusable(name: &'static str, problem: &dyn std::fmt::Display) -> ConfigError {
+        ConfigError::Unusable { name, problem: problem.to_string() }
+    }
+
     /// Whether the settings are at fault rather than the host (exit status 2).
     #[must_use]
     pub fn is_usage(&self) -> bool {

@@ -21,6 +21,7 @@ mod error;
 mod feature_gates;
 mod file;
 mod help;
+mod joining;
 mod listen;
 mod log;
 mod log_output;
@@ -45,6 +46,8 @@ use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 use jangada_kv::MEMORY_BUDGET_MIN;
 use jangada_ops::audit::AuditSettings;
+use jangada_ops::backup::BackupSettings;
+use jangada_ops::traces::TraceSettings;
 use jangada_store::MEMORY_LIMIT_MIN;
 
 pub use client_limits::ClientLimits;
@@ -56,6 +59,7 @@ pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
 pub use error::ConfigError;
 pub use jangada_ops::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
+pub use joining::Joining;
 pub(crate) use listen::{Listener, Listeners};
 pub(crate) use log::flush_log;
 pub use log::{LogConfig, LogFormat, LogGuard, LogLevel, install_log};
@@ -124,6 +128,8 @@ pub enum ClusterState {
     New,
     /// A member without data joins the cluster.
     Existing,
+    /// A member without data finds out which of the two to do ([`Joining`]).
+    Auto,
 }
 
 /// Limits for clients.
@@ -189,6 +195,8 @@ pub struct Config {
     pub cluster_token: String,
     /// Whether to bootstrap a cluster.
     pub cluster_state: ClusterState,
+    /// Set if that state is [`ClusterState::Auto`].
+    pub joining: Option<Joining>,
     /// Whether to drop all other members and continue alone with the existing data.
     pub force_new_cluster: bool,
     /// Whether peers with a known key must prove that they have it.
@@ -239,6 +247,14 @@ pub struct Config {
     pub log: LogConfig,
     /// The audit log; `None` for none.
     pub audit: Option<AuditSettings>,
+    /// The schedule of backups; `None` for none.
+    pub backup: Option<BackupSettings>,
+    /// The file with the key for writing and reading backups.
+    pub backup_key_file: Option<PathBuf>,
+    /// The file with the password of root, if the member enables authentication itself.
+    pub root_password_file: Option<PathBuf>,
+    /// Where traces go; `None` for none.
+    pub traces: Option<TraceSettings>,
     /// Warnings to log once the log is set up.
     pub warnings: Vec<Warning>,
 }
@@ -269,6 +285,7 @@ impl Config {
             &listen_peer_urls,
             &listen_metrics_urls,
         ]));
+        let joining = Joining::from_settings(settings, &tls)?;
         Ok(Config {
             data_dir,
             wal_dir,
@@ -283,13 +300,17 @@ impl Config {
             advertise_client_urls,
             initial,
             names_cluster: !settings.text("initial-cluster").is_empty()
+                || joining.is_some()
                 || discovery.is_some()
                 || discovery_service.is_some(),
             discovery_service,
             discovery,
             cluster_token: token.to_owned(),
             cluster_state: cluster_state(settings),
-            force_new_cluster: settings.flag("force-new-cluster"),
+            joining,
+            force_new_cluster: settings.flag("force-new-cluster")
+                || settings.is_changed("force-new-cluster-on")
+                    && settings.text("force-new-cluster-on") == settings.text("name"),
             peer_proof: settings.flag("peer-proof"),
             heartbeat_interval,
             election_timeout,
@@ -316,6 +337,10 @@ impl Config {
             reported_version: reported_version(settings)?,
             log: LogConfig::from_settings(settings),
             audit: audit::from_settings(settings)?,
+            backup: joining::backup(settings)?,
+            backup_key_file: settings.path("backup-key-file"),
+            root_password_file: settings.path("root-password-file"),
+            traces: traces(settings)?,
             warnings,
             name,
         })
@@ -357,6 +382,14 @@ impl Config {
         let members = members.map_err(ConfigError::Discovery)?;
         tracing::info!(domain = discovery.domain, "the records name the members {members}");
         self.set_initial_members(&members)
+    }
+
+    /// Takes the initial members from `--initial-cluster-file`, if that is set.
+    pub(crate) fn read_members_file(&mut self) -> Result<(), ConfigError> {
+        if let Some(path) = self.joining.as_ref().and_then(|it| it.members_file.as_ref()) {
+            self.initial = InitialCluster::read(path, &self.cluster_token)?;
+        }
+        Ok(())
     }
 
     /// Replaces the initial members, given in the form of `--initial-cluster`.
@@ -438,8 +471,31 @@ fn cluster_token<'a>(settings: &'a Settings, service: Option<&DiscoveryService>)
 fn cluster_state(settings: &Settings) -> ClusterState {
     match settings.text("initial-cluster-state") {
         "existing" => ClusterState::Existing,
+        "auto" => ClusterState::Auto,
         _ => ClusterState::New,
     }
+}
+
+fn traces(settings: &Settings) -> Result<Option<TraceSettings>, ConfigError> {
+    if !settings.flag("enable-distributed-tracing") {
+        return Ok(None);
+    }
+    let name = "distributed-tracing-address";
+    let address = settings.text(name).to_owned();
+    if !format!("http://{address}").parse::<Url>().is_ok_and(|url| !url.host().is_empty()) {
+        let expected = "a host and a port without a scheme, such as localhost:4317".to_owned();
+        let source = settings.source(name);
+        return Err(ConfigError::InvalidValue { name, source, value: address, expected });
+    }
+    let instance =
+        Some(settings.text("distributed-tracing-instance-id")).filter(|it| !it.is_empty());
+    let rate = settings.integer("distributed-tracing-sampling-rate");
+    Ok(Some(TraceSettings {
+        address,
+        service_name: settings.text("distributed-tracing-service-name").to_owned(),
+        instance_id: instance.unwrap_or(settings.text("name")).to_owned(),
+        samples_per_million: u32::try_from(rate).expect("the table bounds the setting"),
+    }))
 }
 
 fn ui_mode(settings: &Settings) -> UiMode {

@@ -161,6 +161,11 @@ impl Settings {
         self.values.get(name).expect("settings invariant 1").1
     }
 
+    /// Whether a setting differs from its default. A printed configuration names them all.
+    pub(super) fn is_changed(&self, name: &str) -> bool {
+        *self.value(name) != default_of(table::find(name).expect("settings invariant 1"))
+    }
+
     pub(super) fn value(&self, name: &str) -> &Value {
         &self.values.get(name).expect("settings invariant 1").0
     }

@@ -12,6 +12,8 @@ const SIZE: Kind = Size { min: 0, max: i64::MAX };
 /// The type of `--client-memory`. Its maximum is more than any machine has to spare, so a larger
 /// value is a mistake, such as a number of bytes with a unit after it.
 const CLIENT_MEMORY: Kind = Size { min: 0, max: 16 << 40 };
+/// The type of a rate of sampling.
+const PER_MILLION: Kind = Integer { min: 0, max: 1_000_000 };
 /// The type of the Raft timers: from a millisecond to ten minutes.
 const MILLISECONDS: Kind = Integer { min: 1, max: 600_000 };
 
@@ -21,7 +23,6 @@ const DISCOVERY_POLLS: &str = "--discovery-request-timeout limits each request";
 const PROXY: &str = "there is no v2 proxy; any member takes any request";
 const GONE: &str = "etcd no longer has it";
 const NO_BBOLT: &str = "the storage engine is not bbolt";
-const NO_TRACING: &str = "there is no tracing; metrics show how long calls take";
 const NO_PROXY_EFFECT: &str = "there is no v2 proxy";
 const NO_LEASE: &str =
     "a new leader always knows the remaining time of leases to within five minutes";
@@ -37,6 +38,7 @@ pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Limits", settings: LIMITS },
     Group { title: "Security", settings: SECURITY },
     Group { title: "Logging and monitoring", settings: MONITORING },
+    Group { title: "Backups", settings: BACKUPS },
     Group { title: "Audit log", settings: AUDIT },
     Group { title: "Features", settings: FEATURES },
     Group { title: "Deprecated flags", settings: OLDER },
@@ -87,6 +89,12 @@ const MEMBER: &[Setting] = &[
         Bool,
         "false",
         "continue alone after a quorum loss; use it for one start only",
+    ),
+    Setting::supported(
+        "force-new-cluster-on",
+        Text,
+        "",
+        "the same, but only on the member of this name",
     ),
     Setting::supported("socket-reuse-port", Bool, "false", "set SO_REUSEPORT on listening sockets"),
     Setting::supported(
@@ -154,9 +162,21 @@ const CLUSTERING: &[Setting] = &[
     ),
     Setting::supported(
         "initial-cluster-state",
-        Choice(&["new", "existing"]),
+        Choice(&["new", "existing", "auto"]),
         "new",
-        "new to create a cluster, existing to join one or to restart",
+        "new to create a cluster, existing to join one, auto to let members find out",
+    ),
+    Setting::supported(
+        "initial-cluster-file",
+        Path,
+        "",
+        "with auto: file with --initial-cluster; its changes are followed",
+    ),
+    Setting::supported(
+        "cluster-secret-file",
+        Path,
+        "",
+        "with auto: file with the secret of members that have no certificates",
     ),
     Setting::supported(
         "initial-cluster-token",
@@ -473,6 +493,12 @@ const SECURITY: &[Setting] = &[
         "10",
         "cost of a password hash, as a power of two",
     ),
+    Setting::supported(
+        "root-password-file",
+        Path,
+        "",
+        "enable authentication at the start, with this password for root",
+    ),
 ];
 
 const MONITORING: &[Setting] = &[
@@ -533,11 +559,76 @@ const MONITORING: &[Setting] = &[
         "300ms",
         "log calls that take longer, with client and keys",
     ),
-    Setting::ignored("enable-distributed-tracing", Bool, "false", NO_TRACING),
-    Setting::ignored("distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
-    Setting::ignored("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
-    Setting::ignored("distributed-tracing-instance-id", Text, "", NO_TRACING),
-    Setting::ignored("distributed-tracing-sampling-rate", COUNT, "0", NO_TRACING),
+    Setting::supported(
+        "enable-distributed-tracing",
+        Bool,
+        "false",
+        "send OpenTelemetry traces of calls to a collector",
+    ),
+    Setting::supported(
+        "distributed-tracing-address",
+        Text,
+        "localhost:4317",
+        "host and port at which the collector takes OTLP over gRPC",
+    ),
+    Setting::supported(
+        "distributed-tracing-service-name",
+        Text,
+        "etcd",
+        "name of the service in traces",
+    ),
+    Setting::supported(
+        "distributed-tracing-instance-id",
+        Text,
+        "",
+        "name of this instance in traces (\"\": --name)",
+    ),
+    Setting::supported(
+        "distributed-tracing-sampling-rate",
+        PER_MILLION,
+        "0",
+        "calls per million that are traced, of those whose client has no trace",
+    ),
+];
+
+const BACKUPS: &[Setting] = &[
+    Setting::supported(
+        "backup-url",
+        Text,
+        "",
+        "directory or s3://, gs:// or az:// URL for scheduled backups (\"\": none)",
+    ),
+    Setting::supported("backup-interval", Duration, "1h", "time between two backups"),
+    Setting::supported(
+        "backup-keep",
+        Integer { min: 1, max: 100_000 },
+        "24",
+        "how many of the newest backups are kept",
+    ),
+    Setting::supported(
+        "backup-keep-daily",
+        Integer { min: 0, max: 100_000 },
+        "7",
+        "for how many days the last backup of each day is kept as well",
+    ),
+    Setting::supported(
+        "backup-key-file",
+        Path,
+        "",
+        "file of age-keygen, which encrypts and decrypts backups (\"\": no encryption)",
+    ),
+    Setting::supported(
+        "restore-from",
+        Text,
+        "",
+        "with auto: backup, or folder of backups, that a new cluster starts from",
+    ),
+    Setting::supported(
+        "restore-standby",
+        Bool,
+        "false",
+        "make that cluster a standby for jangada migrate",
+    ),
 ];
 
 const AUDIT: &[Setting] = &[
@@ -678,16 +769,36 @@ const OLDER: &[Setting] = &[
         "false",
         "defragmentation stops nothing",
     ),
-    Setting::ignored("experimental-enable-distributed-tracing", Bool, "false", NO_TRACING),
-    Setting::ignored(
+    Setting::supported(
+        "experimental-enable-distributed-tracing",
+        Bool,
+        "false",
+        "same as --enable-distributed-tracing",
+    ),
+    Setting::supported(
         "experimental-distributed-tracing-address",
         Text,
         "localhost:4317",
-        NO_TRACING,
+        "same as --distributed-tracing-address",
     ),
-    Setting::ignored("experimental-distributed-tracing-service-name", Text, "etcd", NO_TRACING),
-    Setting::ignored("experimental-distributed-tracing-instance-id", Text, "", NO_TRACING),
-    Setting::ignored("experimental-distributed-tracing-sampling-rate", COUNT, "0", NO_TRACING),
+    Setting::supported(
+        "experimental-distributed-tracing-service-name",
+        Text,
+        "etcd",
+        "same as --distributed-tracing-service-name",
+    ),
+    Setting::supported(
+        "experimental-distributed-tracing-instance-id",
+        Text,
+        "",
+        "same as --distributed-tracing-instance-id",
+    ),
+    Setting::supported(
+        "experimental-distributed-tracing-sampling-rate",
+        PER_MILLION,
+        "0",
+        "same as --distributed-tracing-sampling-rate",
+    ),
     Setting::ignored("experimental-snapshot-catchup-entries", COUNT, "5000", NO_SNAPSHOT),
     Setting::ignored("experimental-snapshot-catch-up-entries", COUNT, "5000", NO_SNAPSHOT),
     Setting::ignored("experimental-downgrade-check-time", Duration, "5s", GONE),

@@ -116,7 +116,13 @@ fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
     };
     let snapshot = folder.join(SNAPSHOT);
     let file = SnapshotFile::open(&snapshot, Check::Never).map_err(io::Error::other)?;
-    let what = Restoration { snapshot, skip_hash_check: true, bump_revision: 0, standby: false };
+    let what = Restoration {
+        snapshot,
+        skip_hash_check: true,
+        bump_revision: 0,
+        revision_min: 0,
+        standby: false,
+    };
     remove_if_present(&partial_store(config))?;
     remove_if_present(&config.store_dir().join(VALUES_FOLDER))?;
     let restored = import_store(config, &what, &start, &file).map_err(io::Error::other)?;

@@ -18,7 +18,7 @@ use crate::config::Config;
 
 /// How far the revision jumps: more writes than a member can lag by. It is also the default of
 /// `snapshot restore --bump-revision`.
-const REVISION_BUMP: u64 = 1_000_000_000;
+pub(super) const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// The entry that follows the forced configuration.
 pub(super) fn command() -> Vec<u8> {

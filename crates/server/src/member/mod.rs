@@ -8,17 +8,21 @@
 //! (`docs/adr/007-threads.md`).
 
 mod adopt;
+mod backups;
 mod clean_shutdown;
 mod compaction;
 mod forced;
 mod join;
 mod joined_members;
+mod joining;
 mod layout;
 mod machine;
 mod restore;
 mod rollback;
+mod root_user;
 mod security;
 mod serve;
+mod signals;
 mod start;
 
 #[cfg(test)]
@@ -39,6 +43,7 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::audit::AuditLog;
+use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{
     BeforeChange, IndexLimits, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting,
@@ -49,6 +54,7 @@ use tokio::task::LocalSet;
 use crate::config::{ClusterState, Config, ConfigError, Url, table};
 pub(crate) use clean_shutdown::CleanShutdown;
 use join::JoinError;
+use joining::{Outcome, Servers};
 pub use restore::{Restoration, Restored, restore};
 pub(crate) use start::Start;
 pub use start::has_data;
@@ -104,22 +110,82 @@ pub fn run(config: Config) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| broken(panic)));
     let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &config.name));
     let audit_log = audit_log.transpose().map_err(ConfigError::AuditLog)?;
-    let ended = run_member(config, audit_log.clone());
-    audit_log.inspect(AuditLog::close);
-    ended
-}
-
-fn run_member(mut config: Config, audit_log: Option<AuditLog>) -> Result<(), RunError> {
+    let tracer = config.traces.as_ref().map(Tracer::start).transpose();
+    let tracer =
+        tracer.map_err(|error| ConfigError::unusable("enable-distributed-tracing", &error))?;
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    let has_log = has_data(&config)?;
+    let ended = run_members(config, audit_log.as_ref(), tracer.as_ref());
+    audit_log.inspect(AuditLog::close);
+    tracer.inspect(Tracer::stop);
+    ended
+}
+
+/// Runs a member. If that is removed while its server is still declared, the server joins again as
+/// a new member.
+fn run_members(
+    mut config: Config,
+    audit_log: Option<&AuditLog>,
+    tracer: Option<&Tracer>,
+) -> Result<(), RunError> {
+    use {NodeError::Ended, StopReason::Removed, StopReason::Wiped};
+    config.read_members_file()?;
+    loop {
+        let error = match run_member(config.clone(), audit_log.cloned(), tracer.cloned()) {
+            Ok(()) => {
+                tracing::info!("stopped");
+                return Ok(());
+            }
+            Err(RunError::Node(error)) => error,
+            Err(error) => return Err(error),
+        };
+        let is_over = matches!(
+            error,
+            Ended(Removed(_) | Wiped { .. }) | NodeError::Start(StartError::Removed(_))
+        );
+        config.read_members_file()?;
+        if is_over && config.joining.is_some() && config.own().is_ok() {
+            tracing::warn!("this member has been removed, but is declared; joining as a new one");
+            joining::vacate(&config)?;
+        } else if let Ended(Removed(_)) = error {
+            // It has stopped as intended, so that is no error.
+            tracing::warn!("the member has been permanently removed from the cluster");
+            eprintln!("jangada: {}", RunError::Node(error));
+            return Ok(());
+        } else {
+            return Err(error.into());
+        }
+    }
+}
+
+fn run_member(
+    mut config: Config,
+    audit_log: Option<AuditLog>,
+    tracer: Option<Tracer>,
+) -> Result<(), RunError> {
+    let mut has_log = has_data(&config)?;
     if !has_log {
         config.discover()?;
     }
     start::check_flags(&config, has_log)?;
     raise_open_files_limit();
     let mut listeners = config.listen()?;
+    let backups =
+        config.backup.as_ref().map(|it| backups::open(&config, "backup-url", &it.location));
+    let backups = backups.transpose()?;
+    let root_password = config.root_password_file.as_deref().map(root_user::read_password);
+    let root_password = root_password.transpose()?;
+    let mut arranged = None;
+    if !has_log && config.joining.is_some() {
+        match joining::wait(&config, &listeners)? {
+            Outcome::Admitted(start, member_list) => arranged = Some((start, Some(member_list))),
+            Outcome::Founds(start) => arranged = Some((start, None)),
+            Outcome::Restored => has_log = true,
+            Outcome::Stopped => return Ok(()),
+        }
+        config.read_members_file()?;
+    }
     // Scripts take the folders for data, so a server that fails to join must not create them.
     let has_folders = config.member_dir().exists() || config.wal_dir.exists();
     let existing = has_folders.then(|| config.open_directories()).transpose()?;
@@ -135,7 +201,9 @@ fn run_member(mut config: Config, audit_log: Option<AuditLog>) -> Result<(), Run
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
     let owner = existing.as_ref().map(|it| jangada::wal::owner(&it.log)).transpose()?.flatten();
-    let (mut start, member_list) = find_start(&config, owner, has_log, &*peer_security)?;
+    let servers = Servers::of(&config, Arc::clone(&peer_security))?;
+    let (mut start, member_list) =
+        arranged.map_or_else(|| find_start(&config, owner, has_log, &*peer_security), Ok)?;
     // Holds the locks until the member has stopped.
     let directories = existing.map_or_else(|| config.open_directories(), Ok)?;
     let disk = directories.log.clone();
@@ -173,6 +241,7 @@ fn run_member(mut config: Config, audit_log: Option<AuditLog>) -> Result<(), Run
     let opened = jangada::raw::open(node, machine)?;
     forced.record(&config, &opened.record())?;
     layout::guard_log(&config);
+    let incarnation = jangada::wal::owner(&directories.log)?.map(|owner| owner.incarnation);
     tracing::info!(found = opened.recovered(), "opened the log");
     rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
     let applied = opened.handle().status().applied_state.applied;
@@ -183,11 +252,20 @@ fn run_member(mut config: Config, audit_log: Option<AuditLog>) -> Result<(), Run
         LocalStore::new(store_options(&config, store, index_limits, Arc::clone(&store_metrics)));
     let api = KvMember::new(member, store, TokioRuntime);
     let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
-    let service =
-        ApiService::new(api.clone(), settings(&config), metrics).with_audit_log(audit_log);
+    let service = ApiService::new(api.clone(), settings(&config), metrics);
+    let service = service.with_audit_log(audit_log).with_tracer(tracer);
     let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
     let clients = client_runtime.handle().clone();
-    let outside = serve::ServeResources { listeners, acceptor, security, clients, clean_shutdown };
+    let outside = serve::ServeResources {
+        listeners,
+        acceptor,
+        security,
+        clients,
+        clean_shutdown,
+        servers,
+        backups: backups.zip(incarnation),
+        root_password,
+    };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let serving = serve::serve(config.clone(), opened, engine, api, service, outside);
     let ended = run_locally(&runtime, serving)?;

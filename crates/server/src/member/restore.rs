@@ -46,6 +46,8 @@ pub struct Restoration {
     /// clients of the old cluster get an error instead of confusing them. With 0, the history
     /// stays.
     pub bump_revision: u64,
+    /// If the file's revision is below this one, it is raised to that instead, and compacted alike.
+    pub revision_min: u64,
     /// Whether the new cluster is a standby for `jangada migrate`, which needs the revisions kept.
     pub standby: bool,
 }
@@ -115,7 +117,9 @@ pub(super) fn import_store(
     check_complete(&restoration.snapshot, metadata.consistent_index)?;
     let newest = import.revision().max(metadata.compacted.unwrap_or_default());
     let bump = i64::try_from(restoration.bump_revision).unwrap_or(i64::MAX);
+    let revision_min = i64::try_from(restoration.revision_min).unwrap_or(i64::MAX);
     let compacted = match bump {
+        _ if newest < revision_min => Some(revision_min.min(REVISION_MAX)),
         0 => metadata.compacted,
         bump => Some(newest.saturating_add(bump).min(REVISION_MAX)),
     };

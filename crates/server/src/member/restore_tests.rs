@@ -99,7 +99,13 @@ fn restored(
     let snapshot = snapshot.to_owned();
     restore(
         &config(data),
-        &Restoration { snapshot, skip_hash_check: false, bump_revision, standby: false },
+        &Restoration {
+            snapshot,
+            skip_hash_check: false,
+            bump_revision,
+            revision_min: 0,
+            standby: false,
+        },
     )
 }
 
@@ -185,8 +191,13 @@ fn corrupted_snapshots_and_existing_data_directories_are_rejected() {
     assert!(status(&path).expect_err("it is corrupt").to_string().contains("checksum"));
     std::fs::write(&path, &file[..file.len() - 32]).expect("there is space");
     assert!(refused("three").contains("--skip-hash-check"));
-    let what =
-        Restoration { snapshot: path, skip_hash_check: true, bump_revision: 0, standby: false };
+    let what = Restoration {
+        snapshot: path,
+        skip_hash_check: true,
+        bump_revision: 0,
+        revision_min: 0,
+        standby: false,
+    };
     restore(&config(&folder.path().join("four")), &what).expect("it need not have a checksum");
     let unknown = Restoration { snapshot: folder.path().join("none"), ..what };
     restore(&config(&folder.path().join("five")), &unknown).expect_err("there is no such file");

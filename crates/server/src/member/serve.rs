@@ -4,6 +4,7 @@
 //! and stops its event loop and finally the storage engine. A second signal exits at once, which
 //! the log and the storage engine tolerate like any crash.
 
+use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -17,21 +18,23 @@ use jangada::driver::runtime::StateRecord;
 use jangada::net::Security as PeerSecurity;
 use jangada::raw::Handle;
 use jangada::wal::FileDisk;
-use jangada::{NodeError, StopReason};
 use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
+use jangada_ops::backup::Repository;
+use jangada_ops::joining::reconciler;
 use jangada_ops::{
     Cluster, LeaderCallRouter, Monitored, Spawn, Startup, TokioRuntime, cluster_tasks,
 };
 use jangada_store::{KvMachine, KvMember, Lessor, LessorDriver, Store};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{JoinHandle, spawn_local};
 
+use super::joining::{Servers, wait_until_shared};
 use super::security::certificate_files;
-use super::{CleanShutdown, RunError, compaction, texts};
+use super::signals::Signals;
+use super::{CleanShutdown, RunError, backups, compaction, root_user, texts};
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 
 /// The exit status after a second signal, when requests in flight were not completed.
@@ -46,6 +49,12 @@ pub(super) struct ServeResources {
     /// The runtime that serves clients.
     pub(super) clients: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
+    /// The declared servers, if members join by themselves.
+    pub(super) servers: Option<Servers>,
+    /// Where scheduled backups go, and this member's incarnation.
+    pub(super) backups: Option<(Repository, u64)>,
+    /// The password of root, if this member enables authentication.
+    pub(super) root_password: Option<String>,
 }
 
 /// Serves clients until a termination signal arrives or the member stops by itself.
@@ -59,21 +68,44 @@ pub(super) async fn serve(
 ) -> Result<(), RunError> {
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
-    let ServeResources { listeners, acceptor, security, clients, clean_shutdown } = resources;
+    let ServeResources { listeners, acceptor, security, clients, clean_shutdown, .. } = resources;
+    let ServeResources { servers, backups, root_password, .. } = resources;
     // Whoever has had a response may stop the member, and expects an orderly shutdown.
     let mut signals = Signals::open()?;
     wake_watches_on(&api, clients.clone());
-    let clients = accept_clients(&service, listeners, &acceptor, clients)?;
+    let mut clients = Server::new(clients);
+    accept(&mut clients, &service.for_metrics(), listeners.metrics, &acceptor, "metrics")?;
     let ids = api.status();
     tracing::info!(
         local_member_id = %MemberId(ids.member_id),
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let mut background = spawn_cluster_tasks(&api);
+    let mut background = spawn_cluster_tasks(&api, servers.clone());
     let mut member = spawn_local(opened.run());
-    background.extend(spawn_tasks(config, &api, service.settings().has_page(), security, record)?);
+    background.extend(spawn_tasks(
+        &config,
+        &api,
+        service.settings().has_page(),
+        security,
+        backups,
+    )?);
+    let serving = async {
+        // This comes first, so that a new cluster has it before a second member serves.
+        if let Some(password) = &root_password {
+            root_user::enable_authentication(&api, &service, password).await;
+        }
+        if let Some(servers) = &servers {
+            wait_until_shared(&api, servers, &config.name).await;
+        }
+        accept(&mut clients, &service, listeners.client, &acceptor, "client requests")?;
+        accept(&mut clients, &service.without_grpc(), listeners.http, &acceptor, "HTTP requests")?;
+        publish(api.clone(), config, record).await;
+        std::future::pending::<io::Result<Infallible>>().await
+    };
     let ended = tokio::select! {
+        biased;
+        Err(error) = serving => return Err(error.into()),
         () = signals.stop() => None,
         ended = &mut member => Some(ended),
     };
@@ -96,7 +128,7 @@ pub(super) async fn serve(
         let stopped = tokio::task::spawn_blocking(|| engine.stop()).await;
         stopped.map_err(std::io::Error::other)??;
         record_clean_shutdown(&clean_shutdown, &handle, &api);
-        run_result(ended)
+        Ok(ended?)
     };
     tokio::select! {
         ended = orderly => ended,
@@ -116,57 +148,57 @@ fn wake_watches_on(api: &KvMember, runtime: Runtime) {
     });
 }
 
-/// Accepts and serves connections on `runtime`.
-fn accept_clients(
+/// Accepts and serves connections on `listeners`. `what` names their purpose in the log.
+fn accept(
+    server: &mut Server,
     service: &ApiService<KvMember>,
-    listeners: Listeners,
+    listeners: Vec<Listener>,
     acceptor: &Option<Arc<Handshakes>>,
-    runtime: Runtime,
-) -> io::Result<Server> {
-    let mut server = Server::new(runtime);
-    for (listeners, service, what) in [
-        (listeners.client, service.clone(), "client requests"),
-        (listeners.http, service.without_grpc(), "HTTP requests"),
-        (listeners.metrics, service.for_metrics(), "metrics"),
-    ] {
-        for listener in listeners {
-            tracing::info!("listening for {what} on {}", listener.url.authority());
-            let security = security_of(&listener, acceptor.clone())?;
-            server.listen(service.clone(), listener.socket, security)?;
-        }
+    what: &str,
+) -> io::Result<()> {
+    for listener in listeners {
+        tracing::info!("listening for {what} on {}", listener.url.authority());
+        let security = security_of(&listener, acceptor.clone())?;
+        server.listen(service.clone(), listener.socket, security)?;
     }
-    Ok(server)
+    Ok(())
 }
 
-/// Spawns the tasks that expire leases, react to full disks and answer leader calls.
-fn spawn_cluster_tasks(api: &KvMember) -> Vec<JoinHandle<()>> {
+/// Spawns the tasks that expire leases, react to full disks, admit servers and answer leader calls.
+fn spawn_cluster_tasks(api: &KvMember, servers: Option<Servers>) -> Vec<JoinHandle<()>> {
     let spawn: Spawn = Rc::new(|task| drop(spawn_local(task)));
     let mut router = LeaderCallRouter::default();
     let mut tasks = cluster_tasks(api, &TokioRuntime, &spawn, &mut router);
     let lessor = Lessor::new(api.election_timeout());
     let lessor = LessorDriver::new(api.clone(), lessor, TokioRuntime, Rc::clone(&spawn));
     tasks.push(lessor.start(&mut router));
+    if let Some(servers) = servers {
+        tasks.push(reconciler(api, &TokioRuntime, servers.clone(), &mut router));
+        tasks.push(Box::pin(servers.follow_file()));
+    }
     tasks.push(router.into_task(api.handle().clone(), spawn));
     tasks.into_iter().map(spawn_local).collect()
 }
 
-/// Spawns the monitors and the compactor, and publishes this member's name.
+/// Spawns the monitors, the compactor and the schedule of backups.
 fn spawn_tasks(
-    config: Config,
+    config: &Config,
     api: &KvMember,
     has_page: bool,
     security: Arc<dyn PeerSecurity>,
-    record: StateRecord<FileDisk>,
+    repository: Option<(Repository, u64)>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
-    let monitored = Monitored { certificates: certificate_files(&config), security, has_page };
+    let monitored = Monitored { certificates: certificate_files(config), security, has_page };
     let mut tasks = jangada_ops::spawn_monitors(api, monitored);
     tasks.extend(jangada_store::spawn_monitors(api, data, log));
     if let Some(settings) = config.auto_compaction {
         tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
-    tasks.push(spawn_local(publish(api.clone(), config, record)));
+    if let Some((settings, (repository, incarnation))) = config.backup.clone().zip(repository) {
+        tasks.push(spawn_local(backups::run(api.clone(), settings, repository, incarnation)));
+    }
     Ok(tasks)
 }
 
@@ -210,27 +242,6 @@ fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Re
     Ok(security)
 }
 
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn open() -> std::io::Result<Signals> {
-        // The parent may have left SIGPIPE fatal. With a handler, the write returns an error.
-        let _ = signal(SignalKind::pipe())?;
-        let terminate = signal(SignalKind::terminate())?;
-        Ok(Signals { terminate, interrupt: signal(SignalKind::interrupt())? })
-    }
-
-    async fn stop(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
-    }
-}
-
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let soft_state = handle.status().soft_state;
@@ -247,22 +258,6 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
         }
         Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
         Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
-    }
-}
-
-/// Logs why the member stopped. A removed member has stopped as intended, so that is no error.
-fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
-    match ended {
-        Ok(()) => {
-            tracing::info!("stopped");
-            Ok(())
-        }
-        Err(removed @ NodeError::Ended(StopReason::Removed(_))) => {
-            tracing::warn!("the member has been permanently removed from the cluster");
-            eprintln!("jangada: {}", RunError::Node(removed));
-            Ok(())
-        }
-        Err(error) => Err(error.into()),
     }
 }
 

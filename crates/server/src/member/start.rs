@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use jangada::net::MemberList;
 use jangada::net::handshake::PublicKey;
 use jangada::raft::{Configuration, LogId, NodeId};
 use jangada::raw::{InitialClusterState, MemberAddress};
@@ -63,7 +64,13 @@ pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
 
 /// Checks the flags of a member without data, with etcd's errors, before anything is created.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
-    if has_log { Ok(()) } else { config.own_urls().map(|_| ()) }
+    let follows_file = config.joining.as_ref().is_some_and(|it| it.members_file.is_some());
+    match config.own_urls() {
+        _ if has_log => Ok(()),
+        // The file may be about to name this server.
+        Err(ConfigError::NameNotInCluster { .. }) if follows_file => Ok(()),
+        own => own.map(drop),
+    }
 }
 
 /// Rejects a copy of a single member's directory on a server meant to join it. No third member
@@ -154,6 +161,22 @@ impl Start {
             members: addresses(&config.initial.members),
             initial_cluster_state: InitialClusterState::Bootstrap,
             peer_keys: BTreeMap::new(),
+        })
+    }
+
+    /// The start of a new member, which a leader has admitted; `None` if the list lacks it.
+    pub(super) fn admitted(id: NodeId, list: &MemberList) -> Option<Start> {
+        let members = list.members.iter();
+        let members =
+            members.map(|it| MemberAddress { id: it.id, addresses: it.addresses.clone() });
+        Some(Start {
+            cluster: list.cluster,
+            member: id.0,
+            seeds: Vec::new(),
+            advertised: members.clone().find(|member| member.id == id)?.addresses,
+            members: members.collect(),
+            initial_cluster_state: InitialClusterState::Join,
+            peer_keys: list.keys.clone(),
         })
     }
 

@@ -1,0 +1,127 @@
+//! Founds a cluster of one, empty or from a backup, and holds clients back until it has grown.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::time::Duration;
+
+use jangada_kv::{Command, MemberAttributes};
+use jangada_ops::joining::{Declaration, Site};
+use jangada_ops::timestamp::unix_ms;
+use jangada_ops::{Cluster, Runtime, TokioRuntime};
+use jangada_store::{KvMember, Store};
+
+use super::Servers;
+use super::vacate::{remove_if_there, staging_dir};
+use crate::config::{Config, Joining, default_wal_dir};
+use crate::member::forced::REVISION_BUMP;
+use crate::member::{Restoration, RunError, backups, restore as restore_file};
+
+/// The time from which a restored cluster's revision is counted: 2026-01-01, in Unix milliseconds.
+const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
+
+/// How fast that count rises. No cluster keeps this up on average from its start, so its revision
+/// never overtakes the count. A higher rate would soon exceed the 14 digits that Lua prints.
+const REVISIONS_PER_MS: u64 = 250;
+
+/// How often a founder checks whether it has a second voter.
+const SHARED_POLL: Duration = Duration::from_millis(20);
+
+/// The configuration of a cluster that has only this server, and IDs that none had before.
+pub(super) fn alone(config: &Config, declaration: &Declaration) -> Result<Config, RunError> {
+    let (mut alone, mut random) = (config.clone(), [0; 16]);
+    TokioRuntime.draw_secret(&mut random)?;
+    alone.cluster_token = format!("{:x}", u128::from_le_bytes(random));
+    let urls = declaration.named(&config.name).into_iter().flat_map(|own| &own.peer_urls);
+    let own: Vec<String> = urls.map(|url| format!("{}={url}", config.name)).collect();
+    alone.set_initial_members(&own.join(","))?;
+    Ok(alone)
+}
+
+/// Restores the backup of `--restore-from`. Returns false if the cluster is to start empty, because
+/// that is the folder of its own backups, and it has taken none yet. Any other empty folder is
+/// more likely a typing error.
+///
+/// The member's folder is built next to its place, and then renamed. So a server that is killed
+/// meanwhile has no data, and starts again.
+pub(super) fn restore(
+    config: &Config,
+    settings: &Joining,
+) -> Result<bool, Box<dyn Error + Send + Sync>> {
+    let Some(location) = &settings.restore_from else { return Ok(false) };
+    let repository = backups::open(config, "restore-from", location)?;
+    let Some(name) = repository.chosen()? else {
+        if settings.is_standby || config.backup.as_ref().is_none_or(|it| it.location != *location) {
+            let advice = "correct it, or remove the flag to start an empty cluster";
+            return Err(format!("{location} has no backup; {advice}").into());
+        }
+        tracing::warn!(%location, "there is no backup to start from");
+        return Ok(false);
+    };
+    let location = location.with_object(&name);
+    tracing::info!(%location, "all declared members are empty; restoring a backup");
+    let staging = staging_dir(config);
+    remove_if_there(&staging)?;
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(&staging)?;
+    let snapshot = staging.join("backup.db");
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&snapshot)?;
+    repository.get(&name, &mut file)?;
+
+    let mut staged = Config { data_dir: staging.join("data"), ..config.clone() };
+    if config.wal_dir == default_wal_dir(&config.data_dir) {
+        staged.wal_dir = default_wal_dir(&staged.data_dir);
+    }
+    // A fixed jump would give out the same revisions again if this backup was restored before, and
+    // nothing but the clock outlasts the loss of all disks.
+    let standby = settings.is_standby;
+    let (bump_revision, revision_min) = match standby {
+        true => (0, 0),
+        false => (REVISION_BUMP, unix_ms().saturating_sub(REVISION_EPOCH_MS) * REVISIONS_PER_MS),
+    };
+    let what =
+        Restoration { snapshot, skip_hash_check: false, bump_revision, revision_min, standby };
+    let restored = restore_file(&staged, &what)?;
+    fs::rename(staged.member_dir(), config.member_dir())?;
+    File::open(&config.data_dir)?.sync_all()?;
+    remove_if_there(&staging)?;
+    let (revision, cluster) = (restored.revision, format!("{:x}", restored.cluster_id));
+    tracing::info!(%location, revision, cluster, standby, "restored a backup as a new cluster");
+    if !standby && revision.unsigned_abs() > revision_min {
+        tracing::warn!(
+            "the backup's revision is ahead of this machine's clock; if it was restored before, \
+             revisions may be used twice, so restart the clients that watch or cache keys"
+        );
+    }
+    Ok(true)
+}
+
+/// Returns once clients may be served. A founder is the only voter at first, and would acknowledge
+/// writes that one disk holds, although several members are declared. So it waits for a second.
+///
+/// A member that has served before, such as one that grows from a single member or was forced, does
+/// not wait. It has published its client URLs, whereas a founder publishes only its name.
+pub(in crate::member) async fn wait_until_shared(api: &KvMember, servers: &Servers, name: &str) {
+    let id = api.status().member_id;
+    let published = || api.store().read().members().into_iter().find(|member| member.id == id);
+    let must_wait = || {
+        let is_alone = api.handle().with_status(|status| {
+            let applied = status.applied_state.membership.configuration();
+            let own = [jangada::NodeId(id)];
+            status.configuration.voters == own || applied.voters == own
+        });
+        is_alone
+            && servers.declaration().0.len() > 1
+            && published().is_none_or(|own| own.client_urls.is_empty())
+    };
+    if must_wait() {
+        tracing::info!("clients wait until the new cluster has a second voter");
+    }
+    while must_wait() {
+        // No learner is promoted before the voters count as started.
+        if api.read_barrier().await.is_ok() && published().is_none() {
+            let own = MemberAttributes { id, name: name.to_owned(), client_urls: Vec::new() };
+            let _ = api.propose(Command::Member(own)).await;
+        }
+        tokio::time::sleep(SHARED_POLL).await;
+    }
+}
