@@ -90,6 +90,7 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::MakeMirror(mirror) => commands::mirror::run(client, mirror),
         Command::Endpoint(endpoint) => commands::endpoint::run(client, endpoint),
         Command::Gateway(arguments::Gateway::Start(start)) => commands::gateway::run(client, start),
+        Command::Ui(ui) => commands::ui::run(client, ui),
         Command::Defrag(defrag) => commands::endpoint::defrag(client, defrag),
         Command::Check(check) => commands::check::run(client, check),
         Command::Cert(cert) => commands::cert::run(client, cert),

@@ -19,6 +19,7 @@ Examples:
   jangada snapshot save backup.db
   jangada snapshot save etcd.db --endpoints 10.0.0.1:2379
   jangada snapshot save - | gzip > backup.db.gz
+  jangada snapshot save s3://backups/prod/ --backup-key-file key.txt
 
 The member can be Jangada or etcd. The endpoints must belong to one cluster.
 They are tried in turn until one has sent a complete snapshot. --timeout limits
@@ -26,10 +27,25 @@ how long it may pause. etcdctl and etcdutl can read the file, and etcd can
 restore it.
 
 A pipe receives the checksum at the end only if it matches. Check the exit
-status, because a pipe cannot take back an incomplete snapshot.")]
+status, because a pipe cannot take back an incomplete snapshot.
+
+A URL that ends in / gets a new backup, whose name has the time. Credentials
+come from variables, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT. The snapshot
+passes through a file in TMPDIR.")]
     Save {
-        /// The file to write, or - for standard output
+        /// The file or URL to write, or - for standard output
         file: PathBuf,
+        #[command(flatten)]
+        key: BackupKey,
+    },
+    /// List the backups in a directory or a bucket, oldest first.
+    #[command(after_help = "\
+Examples:
+  jangada snapshot list /var/backups/jangada
+  jangada snapshot list s3://backups/prod/ -o json")]
+    List {
+        /// The directory or URL
+        folder: String,
     },
     /// Verify a snapshot; print its hash, revision, keys and size.
     #[command(after_help = "\
@@ -37,13 +53,16 @@ Examples:
   jangada snapshot status backup.db
   jangada snapshot status backup.db -o json")]
     Status {
-        /// The file
+        /// The file or URL; the newest backup if that ends in /
         file: PathBuf,
+        #[command(flatten)]
+        key: BackupKey,
     },
     /// Restore a snapshot as a member of a new cluster.
     #[command(after_help = "\
 Examples:
   jangada snapshot restore backup.db --data-dir data
+  jangada snapshot restore s3://backups/prod/ --data-dir data
   jangada snapshot restore backup.db --name a --data-dir a.data \\
     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
 
@@ -60,9 +79,18 @@ It is refused if the log next to it has later writes.")]
 }
 
 #[derive(Args, Clone, Debug)]
+pub(crate) struct BackupKey {
+    /// Key file of age-keygen
+    #[arg(long, value_name = "FILE")]
+    pub(crate) backup_key_file: Option<PathBuf>,
+}
+
+#[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotRestore {
-    /// The snapshot file
+    /// The file or URL; the newest backup if that ends in /
     pub(crate) file: PathBuf,
+    #[command(flatten)]
+    pub(crate) key: BackupKey,
     /// Directory [default: NAME.etcd]
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,

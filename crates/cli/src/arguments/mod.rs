@@ -35,8 +35,8 @@ pub(crate) use gateway::{Gateway, GatewayStart};
 pub(crate) use lab::*;
 pub(crate) use leases::{Elect, Lease, LeaseCommand, Lock};
 pub(crate) use maintenance::{
-    CheckCommand, CheckPerf, ClusterCheck, Completion, Defrag, Endpoint, EndpointCommand, PerfLoad,
-    SnapshotCommand, SnapshotFile, SnapshotRestore,
+    BackupKey, CheckCommand, CheckPerf, ClusterCheck, Completion, Defrag, Endpoint,
+    EndpointCommand, PerfLoad, SnapshotCommand, SnapshotFile, SnapshotRestore,
 };
 pub(crate) use members::{
     Alarm, AlarmCommand, Member, MemberAdd, MemberCommand, MemberRef, MemberUpdate,
@@ -366,6 +366,16 @@ Example:
     /// Run a TCP proxy in front of the members.
     #[command(subcommand)]
     Gateway(Gateway),
+    /// Serve a member's web page here, with your certificate.
+    #[command(after_help = "\
+Example:
+  jangada ui --endpoints https://10.0.0.1:2379 \\
+    --cacert ca.crt --cert client.crt --key client.key
+
+A member that demands client certificates shuts a browser out. This command
+prints a local address at which the page works. Whoever knows the address sees
+what the certificate may see, until the command ends.")]
+    Ui(Ui),
     /// Show the health, status or hash of each endpoint.
     Endpoint(Endpoint),
     /// Release unused space; members also do this by themselves.
@@ -423,6 +433,13 @@ Examples:
 pub(crate) struct NotBuilt {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     _words: Vec<OsString>,
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct Ui {
+    /// Port on 127.0.0.1; 0 for any free one
+    #[arg(long, default_value_t = 0)]
+    pub(crate) port: u16,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -491,7 +508,7 @@ pub(crate) struct Get {
     /// Print only the number of keys
     #[arg(long)]
     pub(crate) count_only: bool,
-    /// Print only values
+    /// Print only values, exactly as stored
     #[arg(long)]
     pub(crate) print_value_only: bool,
     /// l: linearizable, s: serializable

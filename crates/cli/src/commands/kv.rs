@@ -223,6 +223,8 @@ pub(crate) fn print_put(out: &mut impl Write, response: &PutResponse) -> io::Res
     response.prev_kv.iter().try_for_each(|kv| print_key(out, kv))
 }
 
+/// Prints keys and values. An object of Kubernetes is printed as JSON, except that values alone
+/// stay as they are stored, because scripts copy them.
 pub(crate) fn print_range(
     out: &mut impl Write,
     get: &Get,
@@ -235,7 +237,10 @@ pub(crate) fn print_range(
         match (get.keys_only, get.print_value_only) {
             (_, true) => print_line(out, &kv.value)?,
             (true, _) => print_line(out, &kv.key)?,
-            _ => print_key(out, kv)?,
+            _ => match jangada_etcd::kubernetes::to_json(&kv.value) {
+                Some(json) => print_key(out, &KeyValue { value: json.into(), ..kv.clone() })?,
+                None => print_key(out, kv)?,
+            },
         }
     }
     Ok(())

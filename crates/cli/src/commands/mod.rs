@@ -30,6 +30,7 @@ pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod txn;
 pub(crate) mod txn_text;
+pub(crate) mod ui;
 pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod watch;

@@ -23,6 +23,7 @@ Worlds:
   tally       a counter that keeps nothing but its log
   core        the consensus module, compared with a specification
   operator    the store, while an operator changes its servers; takes longer
+  joining     the store, on servers that lose disks and join by themselves
   sharded     many groups that split and move between hosts; takes longer
 
 Examples:

@@ -1,6 +1,7 @@
 //! `snapshot`: saves, checks and restores snapshot files.
 
 mod pipe;
+mod stored;
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -22,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
 use super::endpoint::of_one_cluster;
-use crate::arguments::{self, Format, SnapshotCommand, SnapshotFile, SnapshotRestore};
+use crate::arguments::{self, BackupKey, Format, SnapshotCommand, SnapshotFile, SnapshotRestore};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
@@ -33,8 +34,9 @@ const SYNC_BYTES: u64 = 4 << 20;
 
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
     match &snapshot.command {
-        SnapshotCommand::Save { file } => save(options, file),
-        SnapshotCommand::Status { file } => status(options, file),
+        SnapshotCommand::Save { file, key } => save(options, file, key),
+        SnapshotCommand::List { folder } => stored::list(options, folder),
+        SnapshotCommand::Status { file, key } => status(options, &stored::fetch(file, key)?.path),
         SnapshotCommand::Restore(what) => restore(options, what),
     }
 }
@@ -48,19 +50,25 @@ pub(crate) struct Saved {
 }
 
 /// Saves a snapshot and prints where it is. A file gets its final name only when it is complete.
-fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
-    let Some((saved, revision)) = save_within(options, path, None)? else { return Ok(()) };
+fn save(options: &arguments::Client, path: &Path, key: &BackupKey) -> Result<(), Failure> {
+    let (saved, revision, path) = match stored::repository_of(path, key)? {
+        Some(repository) => stored::save(options, &repository)?,
+        None => match save_within(options, path, None)? {
+            Some((saved, revision)) => (saved, revision, path.display().to_string()),
+            None => return Ok(()),
+        },
+    };
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "endpoint": saved.endpoint,
-            "path": path.display().to_string(),
+            "path": path,
             "version": saved.version,
             "size": saved.bytes,
             "revision": revision,
         }))?,
         Format::Simple | Format::Table => {
             let mut out = io::stdout().lock();
-            writeln!(out, "Snapshot saved at {}", path.display())?;
+            writeln!(out, "Snapshot saved at {path}")?;
             writeln!(out, "Revision {revision} from {}", saved.endpoint)?;
             if !saved.version.is_empty() {
                 writeln!(out, "Server version {}", saved.version)?;
@@ -242,6 +250,7 @@ pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
     let problem = match &start {
         _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
         [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
+        b"age-" => "is encrypted; name its key with --backup-key-file",
         b"redb" => {
             "is the store of a Jangada member, not a snapshot: unlike etcd's, its member/snap/db is \
              no backup, since it lacks the large values and the latest writes; back up with \
@@ -285,7 +294,8 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
             "--mark-compacted goes with a --bump-revision above 0".to_owned(),
         ));
     }
-    check_kind(&what.file)?;
+    let file = stored::fetch(&what.file, &what.key)?;
+    check_kind(&file.path)?;
     // Uses the server's parser, so that the options mean the same.
     let flag = |name: &str, value: &OsString| {
         let mut word = OsString::from(format!("--{name}="));
@@ -309,9 +319,10 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
     let restored = jangada_server::restore(
         &config,
         &Restoration {
-            snapshot: what.file.clone(),
+            snapshot: file.path.clone(),
             skip_hash_check: what.skip_hash_check,
             bump_revision: if what.standby { 0 } else { what.bump_revision },
+            revision_min: 0,
             standby: what.standby,
         },
     )?;
