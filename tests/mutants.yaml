@@ -206,3 +206,23 @@ mutants:
   - file: crates/jangada/src/member/received.rs
     before: PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
     after: ""
+
+- name: absent_member_is_replaced
+  bug: A leader replaces a member whose server only does not answer
+  find: jangada sim --seed 0 --world joining
+  prints: absence alone removes no member
+  edits:
+  - file: crates/ops/src/joining/reconcile.rs
+    before: Err(problem) => Err(problem),
+    after: >-
+      Err(_) => self.admit(server, Newcomer { ticket: 1, declaration: 0, has_old_data: false },
+      &members).await,
+
+- name: silent_server_counts_as_empty
+  bug: A server without data founds a second cluster while the members are down
+  find: jangada sim --seed 0 --world joining
+  prints: no second cluster is founded
+  edits:
+  - file: crates/ops/src/joining/founding.rs
+    before: "Err(problem) => Err(Obstacle::Silent { name: name.clone(), problem }),"
+    after: Err(_) => Ok(0),

@@ -9,7 +9,7 @@ use jangada_sim::{Plan, WorldOptions};
 
 use crate::store::StoreApplication;
 use crate::store_clients::{StoreClients, StoreLoad};
-use crate::workload::operations::Operations;
+use crate::workload::operations::{Operations, fleet};
 use crate::workload::{Workload, WorkloadOptions};
 
 /// The production store with the server's request handling. A model checks every response.
@@ -24,17 +24,31 @@ pub struct HistoryScenario;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OperatorScenario;
 
+/// The production store on servers whose members join and rejoin by themselves.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JoiningScenario;
+
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 4] =
     [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario];
 
 /// All scenarios, including those of [`jangada_sim`].
-pub const WORLDS: [&dyn Scenario; 5] =
-    [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario, &OperatorScenario];
+pub const WORLDS: [&dyn Scenario; 6] = [
+    &StoreScenario,
+    &HistoryScenario,
+    &TallyScenario,
+    &CoreScenario,
+    &OperatorScenario,
+    &JoiningScenario,
+];
 
 /// How many times longer than planned the operator's scenario runs. It needs the time, because the
 /// rule of service lets writes fail for ten seconds.
 const OPERATOR_TIMES: u64 = 6;
+
+/// The least rate at which the operator of the scenario `joining` acts, in parts of a million: once
+/// in five seconds.
+const DECLARING_PARTS_MIN: u32 = 20_000;
 
 /// Keeps the operator's decisions separate from those about failures.
 const OPERATIONS_LABEL: u64 = 0x6f70_7320_7261_7465;
@@ -109,13 +123,46 @@ impl Scenario for OperatorScenario {
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        let mut world = WorldOptions { rates: self.rates(plan), ..plan.world() };
-        if world.rates.of(Fault::BulkLoaded) > 0 {
-            // A seed may draw a queue that is too short for the load.
-            world.member.held_bytes_max = jangada::raw::Options::default().held_bytes_max;
-        }
-        let (duration_us, mut clients) = (OPERATOR_TIMES * plan.duration_us, Operations::default());
-        let report = run(StoreApplication, world, plan.seed.choices(), duration_us, &mut clients)?;
-        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
+        let world = WorldOptions { rates: self.rates(plan), ..plan.world() };
+        operate(plan, world, Operations::default())
     }
+}
+
+impl Scenario for JoiningScenario {
+    fn name(&self) -> &'static str {
+        "joining"
+    }
+
+    fn about(&self) -> &'static str {
+        "the key-value store on servers that lose their disks and join by themselves; runs six \
+         times as long"
+    }
+
+    /// Those of the operator, except for the actions that replace or move servers.
+    fn rates(&self, plan: &Plan) -> FaultRates {
+        use Fault::{AddressChanged, BackupRestored, ClusterForced, DiskRolledBack, MemberCloned};
+        let others = [AddressChanged, BackupRestored, ClusterForced, DiskRolledBack, MemberCloned];
+        let rates = others.into_iter().fold(OperatorScenario.rates(plan), |it, of| it.with(of, 0));
+        let parts = rates.of(Fault::MembershipRequested).max(DECLARING_PARTS_MIN);
+        rates.with(Fault::MembershipRequested, parts)
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        let (members, rates) = (fleet::SIZES[0] as u64, self.rates(plan));
+        operate(plan, WorldOptions { members, rates, ..plan.world() }, Operations::declaring())
+    }
+}
+
+fn operate(
+    plan: &Plan,
+    mut world: WorldOptions,
+    mut clients: Operations,
+) -> Result<Held, Box<Failure>> {
+    if world.rates.of(Fault::BulkLoaded) > 0 {
+        // A seed may draw a queue that is too short for the load.
+        world.member.held_bytes_max = jangada::raw::Options::default().held_bytes_max;
+    }
+    let duration_us = OPERATOR_TIMES * plan.duration_us;
+    let report = run(StoreApplication, world, plan.seed.choices(), duration_us, &mut clients)?;
+    Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
 }

@@ -99,6 +99,7 @@ impl<T> PendingRequests<T> {
             }
             Happened::Timer(token) => vec![Response::Timer(token)],
             Happened::Started { .. }
+            | Happened::Administered { .. }
             | Happened::LeaderCalled { .. }
             | Happened::LeaderResponded { .. } => Vec::new(),
         }

@@ -54,6 +54,7 @@ impl Backup {
                 snapshot: snapshot.clone(),
                 skip_hash_check: false,
                 bump_revision: 0,
+                revision_min: 0,
                 standby: false,
             };
             let done = jangada_server::restore(&config, &what).expect("a sound backup is restored");

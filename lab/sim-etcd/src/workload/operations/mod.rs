@@ -6,6 +6,8 @@
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.
 
+pub(crate) mod fleet;
+
 mod backups;
 mod migrations;
 mod probes;
@@ -34,6 +36,7 @@ use super::credentials::Credential;
 use super::service::{Answered, CallEvent, CallId, Refusal, Service};
 use crate::store::StoreApplication;
 use backups::Backup;
+use fleet::Fleet;
 use tokens::Tokens;
 
 /// The number of writing clients, each with one request in flight at a time.
@@ -66,6 +69,7 @@ const CLOCK_TOKEN: u64 = STATUS_TOKEN + 1;
 const SPACE_TOKEN: u64 = STATUS_TOKEN + 2;
 const CHANGE_TOKEN: u64 = STATUS_TOKEN + 3;
 const TOKEN_TOKEN: u64 = STATUS_TOKEN + 4;
+const FLEET_TOKEN: u64 = STATUS_TOKEN + 5;
 const PUBLISH_TOKENS: u64 = 1 << 41;
 
 /// One run in this many enables authentication and tests auth tokens.
@@ -151,6 +155,8 @@ pub struct Operations {
     frozen_until_us: u64,
     /// Whether a member had the alarm CORRUPT at the last check.
     is_frozen: bool,
+    /// Whether the members differed from the declared servers at the last check.
+    is_reconciling: bool,
     call_events: Vec<(CallId, CallEvent)>,
 }
 
@@ -184,6 +190,7 @@ impl Default for Operations {
             watch: None,
             frozen_until_us: 0,
             is_frozen: false,
+            is_reconciling: false,
             call_events: Vec::new(),
         }
     }
@@ -198,6 +205,22 @@ fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
 }
 
 impl Operations {
+    /// An operator who only declares servers, whose members join by themselves.
+    #[must_use]
+    pub fn declaring() -> Operations {
+        let mut operations = Operations::default();
+        operations.service.fleet = Some(Fleet::new());
+        operations
+    }
+
+    fn step_fleet(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
+        let Some(fleet) = &self.service.fleet else { return Ok(()) };
+        world.set_timer(jangada_sim::world::FAULT_PERIOD, FLEET_TOKEN);
+        fleet.step(world, &mut self.choices, self.finished)?;
+        self.is_reconciling = !fleet.has_settled(world);
+        Ok(())
+    }
+
     fn call(
         &mut self,
         world: &World<StoreApplication>,
@@ -322,7 +345,9 @@ impl Operations {
 
     fn check_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_US, SPACE_TOKEN);
-        world.start_listed_servers();
+        if self.service.fleet.is_none() {
+            world.start_listed_servers();
+        }
         self.thaw(world);
         for member in world.standing_members() {
             if let Some((_, command)) = self.service.alarm_for_space(world, member) {
@@ -382,7 +407,7 @@ impl Operations {
             self.back_up(world);
         }
         self.migrate(world);
-        if world.should_inject(Fault::MembershipRequested) {
+        if self.service.fleet.is_none() && world.should_inject(Fault::MembershipRequested) {
             // Sometimes two operators act independently.
             for _ in 0..=u64::from(self.choices.below(4) == 0) {
                 self.change(world);
@@ -587,6 +612,9 @@ impl Clients<StoreApplication> for Operations {
         for token in [STATUS_TOKEN, SPACE_TOKEN, CHANGE_TOKEN, TOKEN_TOKEN] {
             world.set_timer(SPACE_US, token);
         }
+        if self.service.fleet.is_some() {
+            world.set_timer(0, FLEET_TOKEN);
+        }
     }
 
     fn turn(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
@@ -605,7 +633,11 @@ impl Clients<StoreApplication> for Operations {
             }
             let token = self.service.happened(happened, &mut ended);
             ended.drain(..).for_each(|id| self.unanswered(world, id));
-            token.into_iter().for_each(|token| self.timer(world, token));
+            match token {
+                Some(FLEET_TOKEN) => self.step_fleet(world)?,
+                Some(token) => self.timer(world, token),
+                None => {}
+            }
         }
         let mut call_events = std::mem::take(&mut self.call_events);
         let mut updates = Vec::new();
@@ -637,7 +669,7 @@ impl Clients<StoreApplication> for Operations {
     }
 
     fn is_idle(&self) -> bool {
-        self.service.is_idle() && !self.is_frozen
+        self.service.is_idle() && !self.is_frozen && !self.is_reconciling
     }
 
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {

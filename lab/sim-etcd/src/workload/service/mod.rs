@@ -40,6 +40,7 @@ use prost::Message;
 
 use super::credentials::Credential;
 use super::model::LEASE_TTL_MIN;
+use super::operations::fleet::Fleet;
 use super::request::Request;
 use super::users::Caller;
 use crate::store::StoreApplication;
@@ -321,6 +322,8 @@ pub struct Service {
     settings: Settings,
     with_leader: HeaderMap,
     events: Vec<Event>,
+    /// The declared servers, if members join by themselves.
+    pub(super) fleet: Option<Fleet>,
 }
 
 impl std::fmt::Debug for Service {
@@ -369,6 +372,7 @@ impl Service {
             },
             with_leader,
             events: Vec::new(),
+            fleet: None,
         }
     }
 
@@ -583,7 +587,7 @@ impl Service {
                 lease_ttl_min: LEASE_TTL_MIN,
             });
             let api = KvMember::new(served, store, self.timer.clone());
-            let lessor = ProcessLessor::new(&api, number, &self.ready);
+            let lessor = ProcessLessor::new(&api, number, &self.ready, self.fleet.as_ref());
             let service =
                 ApiService::new(api.clone(), self.settings.clone(), Arc::clone(&self.metrics));
             self.processes.insert(
@@ -644,7 +648,11 @@ impl Service {
             Happened::LeaderResponded { boot_id, request_id, outcome } => {
                 (boot_id, Response::LeaderResponded { request_id, outcome })
             }
-            Happened::Started { .. } => return None,
+            // The reconciler acts on the result. An operator looks at the member list instead.
+            Happened::Administered { boot_id, response } if self.fleet.is_some() => {
+                (boot_id, response)
+            }
+            Happened::Administered { .. } | Happened::Started { .. } => return None,
             Happened::Timer(token) => return Some(token),
         };
         let process = self.processes.values_mut().find(|process| process.number == number);
