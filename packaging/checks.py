@@ -1,12 +1,12 @@
 """The checks of packaging/test, which prepares the working directory and the namespaces.
 
-They stand in for systemd and the kubelet: they read the released units, image and manifests, and
-start the commands with the user, variables and writable paths that those files name.
+They stand in for systemd and a container engine: they read the released units and image, and start
+the commands with the user, variables and writable paths that those files name. tests/chart runs the
+chart.
 """
 
 import contextlib
 import hashlib
-import http.client
 import json
 import os
 import re
@@ -18,15 +18,13 @@ import time
 import unittest
 from pathlib import Path
 
-import yaml
-
 WORK = Path.cwd()
 DEBIAN = WORK / "debian"
 # Ends a test that hangs. It is far above what a step needs.
 WAIT_SECONDS = 60
 # On the scale of `systemd-analyze security`, where a unit without hardening has 96.
 EXPOSURE_MAX = 20
-# This host's address on the pods' network, and their DNS server.
+# An address of this host, and its DNS server.
 GATEWAY = "10.0.0.1"
 
 
@@ -217,10 +215,10 @@ class Image(unittest.TestCase):
         # Without resolver.c, no name would resolve.
         Path("image/etc/nsswitch.conf").write_text("hosts: resolve\n")
 
-    def container(self, command, variables, mounts, user=(0, 0), wrapper=()):
+    def container(self, command, variables, mounts, user=(0, 0)):
         variables = assignments("\n".join(self.config["Env"])) | variables
         directory = self.config["WorkingDir"]
-        process = start(WORK / "image", user, command, variables, mounts, directory, wrapper)
+        process = start(WORK / "image", user, command, variables, mounts, directory)
         self.addCleanup(stop, process)
         return process
 
@@ -236,82 +234,15 @@ class Image(unittest.TestCase):
         self.exec("etcdutl snapshot status /tmp/a.db")
         self.assertEqual(os.listdir("volume"), ["a.etcd"])
 
-    def test_the_manifests_form_a_cluster(self):
-        sh("mkdir -p plain/tls")
-        self.check_cluster("plain", Path("release/kubernetes.yaml").read_text(), "")
-
-    def test_the_manifests_form_a_cluster_with_tls(self):
-        hosts = "--hosts=jangada --hosts=jangada-{0,1,2}.jangada-peers.secure.svc"
-        for command in ["ca", f"member jangada {hosts}", "client root"]:
-            self.exec(f"jangada cert {command}")
-        sh("install -D -m 644 -t secure/tls image/certs/{ca.pem,peer-ca.pem,jangada-*}")
-        text = Path("release/kubernetes.yaml").read_text()
-        text = text.replace("#- ", "- ").replace("value: http}", "value: https}")
-        files = "--cacert certs/ca.pem --cert certs/root-client.pem --key certs/root-client-key.pem"
-        self.check_cluster("secure", text, files)
-
-    def check_cluster(self, namespace, text, options):
-        specs = {(o["kind"], o["metadata"]["name"]): o["spec"] for o in yaml.safe_load_all(text)}
-        members = specs["StatefulSet", "jangada"]
-        for service in ["jangada", members["serviceName"]]:
-            labels = members["template"]["metadata"]["labels"]
-            self.assertEqual(specs["Service", service]["selector"], labels)
-        domain = f"{members['serviceName']}.{namespace}.svc"
-        addresses = {f"jangada-{n}": f"10.0.0.1{n}" for n in range(members["replicas"])}
-        pod = members["template"]["spec"]
-        running = {name: self.pod(pod, namespace, name) for name in addresses}
-        # As in Kubernetes, the pods run before their names resolve.
-        for address in addresses.values():
-            until(lambda: self.probe(pod, address, "startupProbe"))
-            self.probe(pod, address, "livenessProbe")
-        records = [f"--host-record={n}.{domain}.cluster.local,{a}" for n, a in addresses.items()]
+    def test_a_server_without_root_is_found_by_its_name(self):
+        sh("install -d -o 65532 data")
+        variables = {"ETCD_LISTEN_CLIENT_URLS": f"http://{GATEWAY}:2379"}
+        variables["ETCD_ADVERTISE_CLIENT_URLS"] = "http://store.default.svc:2379"
+        self.container(self.config["Cmd"], variables, {"/var/lib/etcd": "data"}, (65532, 65532))
         dns = ["dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--local=/#/"]
-        self.addCleanup(stop, subprocess.Popen(dns + records, stderr=subprocess.DEVNULL))
-
-        for name, address in addresses.items():
-            client = f"etcdctl {options} --endpoints {name}.{domain}:2379"
-            until(lambda: self.exec(f"{client} put {name} written"))
-            stop(running[name])
-            running[name] = self.pod(pod, namespace, name)
-            until(lambda: self.probe(pod, address, "readinessProbe"))
-
-        # The last pod loses its volume, and returns as docs/getting-started/install.md describes.
-        stop(running[name])
-        sh(f"rm -r {namespace}/{name}")
-        variables = {entry["name"]: entry for entry in pod["containers"][0]["env"]}
-        variables["ETCD_INITIAL_CLUSTER_STATE"]["value"] = "existing"
-        url = f"{variables['SCHEME']['value']}://{name}.{domain}:2380"
-        first = f"jangada {options} --endpoints jangada-0.{domain}:2379"
-        for change in [f"remove {name}", f"add {name} --peer-urls {url}"]:
-            until(lambda: self.exec(f"{first} member {change}"))
-        self.pod(pod, namespace, name)
-        until(lambda: self.probe(pod, address, "readinessProbe"))
-        self.assertEqual(self.exec(f"{client} get jangada --prefix").count("written"), 3)
-        status = f"{first} status --cluster --output json"
-        until(lambda: self.assertEqual(self.exec(status).count("follower"), 2))
-
-    def pod(self, pod, namespace, name):
-        [container] = pod["containers"]
-        fields, variables = {"metadata.name": name, "metadata.namespace": namespace}, {}
-        for entry in container["env"]:
-            value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-            variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda m: variables[m[1]], value)
-        security = pod["securityContext"]
-        volumes = {"data": f"{namespace}/{name}", "tls": f"{namespace}/tls"}
-        sh(f"install -d -g {security['fsGroup']} -m 2775 {volumes['data']}")
-        mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
-        user = security["runAsUser"], security["runAsGroup"]
-        network = ["nsenter", f"--net=/run/netns/{name}"]
-        return self.container(container["command"], variables, mounts, user, network)
-
-    def probe(self, pod, address, kind):
-        [container] = pod["containers"]
-        request = container[kind]["httpGet"]
-        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-        connection = http.client.HTTPConnection(address, ports[request["port"]], WAIT_SECONDS)
-        with contextlib.closing(connection):
-            connection.request("GET", request["path"])
-            self.assertEqual(connection.getresponse().status, 200)
+        dns.append(f"--host-record=store.default.svc.cluster.local,{GATEWAY}")
+        self.addCleanup(stop, subprocess.Popen(dns, stderr=subprocess.DEVNULL))
+        until(lambda: self.exec("etcdctl --endpoints store.default.svc:2379 put a 1"))
 
 
 def setUpModule():
@@ -319,15 +250,7 @@ def setUpModule():
     sh(
         f"""touch log; mount -t tmpfs tmpfs /run
         ip link set lo up
-        ip link add pods up type bridge
-        ip address add {GATEWAY}/24 dev pods
-        for n in 0 1 2; do
-            ip netns add jangada-$n
-            ip link add pod$n up master pods type veth peer name eth0 netns jangada-$n
-            ip -n jangada-$n address add 10.0.0.1$n/24 dev eth0
-            ip -n jangada-$n link set eth0 up
-            ip -n jangada-$n link set lo up
-        done"""
+        ip address add {GATEWAY} dev lo"""
     )
 
 

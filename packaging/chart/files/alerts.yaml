@@ -1,0 +1,131 @@
+# Prometheus' alert rules for Jangada (docs/operating/monitoring.md). The chart replaces the
+# selector job="jangada" by that of its release. Without the chart, give the scrape job that name.
+groups:
+  - name: jangada
+    rules:
+      - alert: JangadaNoLeader
+        expr: max by (namespace, job) (etcd_server_has_leader{job="jangada"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No member of {{ $labels.job }} has a leader, so writes fail.
+          description: Start the missing members. Their logs say whether a majority is lost.
+      # Also a server that waits without data, because it has no metrics.
+      - alert: JangadaMemberDown
+        expr: up{job="jangada"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is down, or waits to join."
+          description: Its log and its /readyz say why.
+      - alert: JangadaAllMembersDown
+        expr: absent(up{job="jangada"} == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No member answers Prometheus.
+          description: Check the members, and whether Prometheus may reach their metrics port.
+      - alert: JangadaMemberWithoutLeader
+        expr: etcd_server_has_leader{job="jangada"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader."
+          description: Check the network between its peer port and those of the others.
+      - alert: JangadaFrequentElections
+        expr: >-
+          max by (namespace, job)
+          (increase(etcd_server_leader_changes_seen_total{job="jangada"}[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader of {{ $labels.job }} keeps changing.
+          description: Look for slow disks and lost packets, or raise --election-timeout.
+      - alert: JangadaAlarm
+        expr: >-
+          max by (namespace, job, alarm_type) (etcd_debugging_server_alarms{job="jangada"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The alarm {{ $labels.alarm_type }} stops the writes of {{ $labels.job }}.
+          description: The web page of any member says what to do.
+      - alert: JangadaQuotaNearlyReached
+        expr: >-
+          etcd_mvcc_db_total_size_in_use_in_bytes{job="jangada"}
+          / (etcd_server_quota_backend_bytes{job="jangada"} > 0) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
+          description: The view Usage of the web page shows what fills it.
+      - alert: JangadaIndexNearLimit
+        expr: >-
+          jangada_index_bytes{job="jangada"} / (jangada_index_limit_bytes{job="jangada"} > 0) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The keys of {{ $labels.instance }} will soon fill its memory.
+          description: Delete keys and compact, or give the member more memory.
+      - alert: JangadaDiskFull
+        expr: max by (namespace, job, server_id) (jangada_disk_full{job="jangada"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of the member {{ $labels.server_id }} is full.
+          description: Free some space. The member then catches up by itself.
+      - alert: JangadaSlowDisk
+        expr: >-
+          histogram_quantile(0.99,
+          rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="jangada"}[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A sync of {{ $labels.instance }} takes {{ $value | humanizeDuration }}.
+          description: Give the member a faster disk, or one of its own.
+      - alert: JangadaClientsRejected
+        expr: >-
+          increase(jangada_client_limited_total{job="jangada", action!="waited", limit!="rate"}[10m])
+          > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects clients at its limit of {{ $labels.limit }}."
+          description: The view Clients of its web page names them.
+      - alert: JangadaBackupOverdue
+        expr: >-
+          min by (namespace, job) (jangada_backup_age_seconds{job="jangada"}
+          / jangada_backup_interval_seconds{job="jangada"}) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has missed a backup."
+          description: The leader's log says why. It keeps trying.
+      - alert: JangadaBackupsFail
+        expr: >-
+          sum by (namespace, job) (increase(jangada_backup_failures_total{job="jangada"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The members of {{ $labels.job }} cannot use the location of their backups.
+          description: Check --backup-url, the credentials and the free space.
+      - alert: JangadaCertificateExpires
+        expr: jangada_certificate_not_after_timestamp_seconds{job="jangada"} - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks."
+          description: Replace the file. No restart is needed.
+      - alert: JangadaAuditLogFull
+        expr: jangada_audit_log_full{job="jangada"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log."
+          description: Free some space on that disk.
+      - alert: JangadaStandbyStalls
+        expr: >-
+          jangada_standby{job="jangada"} == 1
+          and time() - jangada_standby_last_report_timestamp_seconds{job="jangada"} > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Nothing keeps the standby {{ $labels.job }} up to date.
+          description: Run jangada migrate before the source compacts its history.

@@ -1,0 +1,44 @@
+# For `promtool test rules`, next to the unpacked chart.
+rule_files: [jangada/files/alerts.yaml]
+tests:
+  - name: a healthy cluster raises nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="jangada"}', values: 1x60}
+      - {series: 'etcd_server_has_leader{job="jangada"}', values: 1x60}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="jangada"}', values: 900x60}
+      - {series: 'etcd_server_quota_backend_bytes{job="jangada"}', values: -1x60}
+      - {series: 'jangada_backup_age_seconds{job="jangada"}', values: 0+60x60}
+      - {series: 'jangada_backup_interval_seconds{job="jangada"}', values: 3600x60}
+      - {series: 'jangada_client_limited_total{job="jangada",action="waited"}', values: 0+9x60}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 1h, exp_samples: []}
+
+  - name: one member is down, and the others have no leader and no backups
+    interval: 1m
+    input_series:
+      - {series: 'up{job="jangada",instance="a"}', values: 0x60}
+      - {series: 'up{job="jangada",instance="b"}', values: 1x60}
+      - {series: 'etcd_server_has_leader{job="jangada",instance="b"}', values: 0x60}
+      - {series: 'jangada_backup_age_seconds{job="jangada"}', values: 0+60x60}
+      - {series: 'jangada_backup_interval_seconds{job="jangada"}', values: 600x60}
+      - {series: 'jangada_backup_failures_total{job="jangada"}', values: 0+1x60}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="JangadaNoLeader"}', value: 1}
+          - {labels: '{alertname="JangadaMemberDown"}', value: 1}
+          - {labels: '{alertname="JangadaMemberWithoutLeader"}', value: 1}
+          - {labels: '{alertname="JangadaBackupOverdue"}', value: 1}
+          - {labels: '{alertname="JangadaBackupsFail"}', value: 1}
+
+  - name: all members are gone
+    interval: 1m
+    input_series:
+      - {series: 'up{job="jangada"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="JangadaAllMembersDown"}', value: 1}
