@@ -22,7 +22,7 @@ async fn one() -> Cluster {
     Plan::new(Program::Jangada, 1).start().await
 }
 
-async fn refused(cluster: &Cluster, command: Command) -> String {
+pub(crate) async fn refused(cluster: &Cluster, command: Command) -> String {
     let log = cluster.home().join("refused.log");
     let mut process = Process::start("refused", command, &log);
     let status = process.ended().await;
@@ -33,7 +33,7 @@ async fn refused(cluster: &Cluster, command: Command) -> String {
     said
 }
 
-fn assert_says(said: &str, words: &[&str]) {
+pub(crate) fn assert_says(said: &str, words: &[&str]) {
     for word in words {
         assert!(said.contains(word), "{word:?} is missing in:\n{said}");
     }

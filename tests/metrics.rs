@@ -117,7 +117,9 @@ fn documented(part: &str) -> BTreeMap<String, String> {
 fn served_metrics_are_documented() {
     run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 1).flag("metrics", "extensive");
-        let cluster = plan.flag("audit-log", "audit.log").start().await;
+        let plan = plan.flag("audit-log", "audit.log").flag("backup-url", "backups");
+        let cluster = plan.start().await;
+        until(async || cluster.metric(0, "jangada_backup_size_bytes").await).await;
         let served = exposition(&cluster, 0).await.kinds;
         let documented = documented("Served");
         for (name, kind) in &served {

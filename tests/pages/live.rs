@@ -19,7 +19,8 @@ use crate::support::{run, until, users};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-const VIEWS: [&str; 6] = ["cluster", "keys", "watch", "leases", "locks", "users"];
+const VIEWS: [&str; 8] =
+    ["cluster", "keys", "usage", "watch", "leases", "locks", "clients", "users"];
 
 const PAGE_HEADER: (&str, &str) = ("jangada-page", "1");
 
@@ -210,7 +211,8 @@ fn the_page_of_a_follower_shows_the_cluster_while_its_members_die() {
 fn keys_watches_leases_and_locks_appear_by_themselves() {
     run(LIMIT, async {
         let Some(browser) = Browser::start().await else { return };
-        let cluster = Plan::new(Program::Jangada, 1).flag("ui", "write").start().await;
+        let plan = Plan::new(Program::Jangada, 1).flag("backup-url", "backups");
+        let cluster = plan.flag("ui", "write").start().await;
         let api = Api::of(&cluster, 0);
         browser.open(&format!("{}/#keys", api.url)).await;
         browser.wait_for_text("main", "There are no keys yet").await;
@@ -218,7 +220,10 @@ fn keys_watches_leases_and_locks_appear_by_themselves() {
         see_locks_and_leases(&browser, &api).await;
         fill(&mut cluster.client(0), 3000).await;
         see_tree_and_history(&browser, &api).await;
+        see_objects_of_kubernetes(&browser, &api).await;
+        see_what_fills_the_store(&browser, &api).await;
         see_hostile_data(&browser, &api).await;
+        visit(&browser, "cluster", "backup of ").await;
         browser.resize(360, 740).await;
         for view in VIEWS {
             browser.click(&format!("header nav a[href='#{view}']")).await;
@@ -310,6 +315,93 @@ async fn see_tree_and_history(browser: &Browser, api: &Api) {
     assert_eq!(browser.text(".tree a").await, "load/002999");
 }
 
+/// A `ConfigMap` with one entry, as an API server stores it.
+fn config_map(level: &str) -> Vec<u8> {
+    let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, bytes.len() as u8], bytes].concat();
+    let pair = |first: &str, second: &str| {
+        [field(1, first.as_bytes()), field(2, second.as_bytes())].concat()
+    };
+    let object = [field(1, &field(1, b"logging")), field(2, &pair("level", level))].concat();
+    [&b"k8s\0"[..], &field(1, &pair("v1", "ConfigMap")), &field(2, &object)].concat()
+}
+
+async fn see_objects_of_kubernetes(browser: &Browser, api: &Api) {
+    const KEY: &str = "/registry/configmaps/default/logging";
+    visit(browser, "watch", "Watching").await;
+    for level in ["info", "debug"] {
+        let value = BASE64_STANDARD.encode(config_map(level));
+        api.call("kv/put", json!({"key": base64(KEY), "value": value})).await;
+    }
+    browser.wait_for_text("main", "ConfigMap of v1").await;
+    visit(browser, &format!("keys?key={KEY}"), "kind: ConfigMap").await;
+    browser.wait_for_text(".value", "metadata:\n  name: logging\ndata:\n  level: debug").await;
+    assert_eq!(browser.text("del").await, "-   level: info");
+    assert_eq!(browser.text("ins").await, "+   level: debug");
+
+    let mut get = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let printed = get.args(["get", KEY, "--endpoints", &api.url]).output().expect("it runs").stdout;
+    let object: Value = serde_json::from_slice(&printed[KEY.len()..]).expect("it is JSON");
+    assert_eq!(object["data"], json!({"level": "debug"}));
+    let stored = get.arg("--print-value-only").output().expect("it runs").stdout;
+    assert_eq!(stored, [config_map("debug"), b"\n".to_vec()].concat());
+}
+
+async fn see_what_fills_the_store(browser: &Browser, api: &Api) {
+    let first_row = |card: usize| format!(".usage section:nth-child({card}) tbody tr:first-child");
+    for round in 0..40 {
+        api.put("workers/heartbeat", &round.to_string(), 0).await;
+    }
+    visit(browser, "usage", "What fills the store").await;
+    // 3,000 keys of 11 bytes, with values of 256.
+    browser.wait_for_text(&first_row(1), "load/").await;
+    browser.wait_for_text(&first_row(1), "782 KiB").await;
+    browser.wait_for_text(&first_row(2), "3,000").await;
+    browser.prefer("light").await;
+    browser.resize(1280, 520).await;
+    browser.screenshot("usage").await;
+    browser.resize(1280, 800).await;
+    browser.click(".usage a[href='#usage?key=workers/']").await;
+    browser.wait_for_text(&first_row(2), "workers/heartbeat").await;
+    browser.wait_for_text(&first_row(2), "40").await;
+    browser.click(&format!("{} a", first_row(2))).await;
+    browser.wait_for_text(".value", "39").await;
+}
+
+#[test]
+fn the_page_names_the_clients_that_are_connected_limited_and_slow() {
+    run(LIMIT, async {
+        let Some(browser) = Browser::start().await else { return };
+        let plan = Plan::new(Program::Jangada, 1).flag("client-rates", "ada=5");
+        // A login is slow on purpose.
+        let plan = plan.flag("bcrypt-cost", 11).flag("warning-unary-request-duration", "40ms");
+        let (_cluster, api) = with_users(plan).await;
+        let (root, ada) = (api.log_in("root").await, api.log_in("ada").await);
+        let _reads = tokio::task::JoinSet::from_iter((0..4).map(|_| {
+            let ada = ada.clone();
+            async move {
+                let mut http = Http::connect(&ada.url).await;
+                let token = [("authorization", ada.token.as_deref().expect("ada has logged in"))];
+                let range = json!({"key": base64("app/key")}).to_string();
+                loop {
+                    http.ask("POST", "/v3/kv/range", &token, range.clone()).await;
+                }
+            }
+        }));
+        browser.open(&api.url).await;
+        browser.run(&format!("sessionStorage.setItem('token', {})", json!(root.token))).await;
+        visit(&browser, "clients", "connected").await;
+        browser.wait_for_text(".connected [data-id=ada] [data-label=Connections]", "4").await;
+        browser.wait_for_text(".connected [data-id=ada]", "/s").await;
+        browser.wait_for_text(".limited [data-id^=ada]", "requests a second").await;
+        browser.wait_for_text(".slow", "Authenticate").await;
+        browser.resize(1280, 760).await;
+        browser.screenshot("clients").await;
+        browser.resize(360, 740).await;
+        browser.assert_accessible().await;
+        browser.assert_clean(&api.url).await;
+    });
+}
+
 async fn see_hostile_data(browser: &Browser, api: &Api) {
     visit(browser, "watch", "Watching").await;
     api.grant(7).await;
@@ -321,9 +413,12 @@ async fn see_hostile_data(browser: &Browser, api: &Api) {
     browser.wait_for_text(".value", "[[[[").await;
     let encoded = browser.run(&format!("return encodeURIComponent({})", json!(MARKUP))).await;
     let key = format!("keys?key={}", encoded.as_str().expect("it is text"));
-    for (fragment, selector) in [(&*key, ".value"), ("leases", "tbody"), ("locks", ".lock li")] {
-        visit(browser, fragment, MARKUP).await;
-        browser.wait_for_text(selector, MARKUP).await;
+    let tables = [("leases", "tbody"), ("locks", ".lock li"), ("usage?key=<img", "tbody")];
+    for (fragment, selector) in [(&*key, ".value")].into_iter().chain(tables) {
+        // A prefix ends at the slash of the closing tag.
+        let text = if fragment.starts_with("usage") { "<script>window.ran=1</" } else { MARKUP };
+        visit(browser, fragment, text).await;
+        browser.wait_for_text(selector, text).await;
         let harm = "return window.ran ?? document.querySelector('main img, main script')";
         assert_eq!(browser.run(harm).await, Value::Null, "{fragment}");
     }
@@ -362,9 +457,13 @@ async fn see_an_alarm_and_the_samples(browser: &Browser, api: &Api) {
     until(async || has_sizes(&api.get("/ui/data/history").await.json()[0]).then_some(())).await;
 }
 
+fn fast_logins() -> Plan {
+    Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)
+}
+
 /// `ada` may read `app/`, but not `secret/`.
-async fn with_users() -> (Cluster, Api) {
-    let cluster = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).start().await;
+async fn with_users(plan: Plan) -> (Cluster, Api) {
+    let cluster = plan.start().await;
     let api = Api::of(&cluster, 0);
     api.grant(0xe0e0).await;
     for (lease, prefix) in [(0xa1a1, "app"), (0x5ec2, "secret")] {
@@ -389,7 +488,7 @@ async fn with_users() -> (Cluster, Api) {
 fn a_user_sees_only_what_its_roles_allow() {
     run(LIMIT, async {
         let Some(browser) = Browser::start().await else { return };
-        let (_cluster, api) = with_users().await;
+        let (_cluster, api) = with_users(fast_logins()).await;
         let root = api.log_in("root").await;
         let log_in = async |name: &str, password: &str| {
             browser.fill("input[name=name]", name).await;
@@ -412,6 +511,7 @@ fn a_user_sees_only_what_its_roles_allow() {
             ("watch", "app/new"),
             ("keys", "lock/"),
             ("keys?find=key", "app/key"),
+            ("usage", "app/"),
             ("leases", "a1a1"),
             ("locks", "app/lock"),
             ("users", "keys with the prefix app/"),
@@ -435,11 +535,11 @@ fn a_user_sees_only_what_its_roles_allow() {
 #[test]
 fn the_summaries_reveal_nothing_that_the_api_would_refuse() {
     run(LIMIT, async {
-        let (_cluster, stranger) = with_users().await;
+        let (_cluster, stranger) = with_users(fast_logins()).await;
         assert_eq!(stranger.get("/ui/data/cluster").await.json(), json!({"needs_login": true}));
         let forger = Api { token: Some("forged.1".into()), ..stranger.clone() };
         assert_eq!(forger.get("/ui/data/cluster").await.status, 401);
-        for summary in ["history", "leases", "locks"] {
+        for summary in ["history", "leases", "locks", "search", "usage", "clients", "object/0"] {
             let path = format!("/ui/data/{summary}");
             let statuses = [stranger.get(&path).await.status, forger.get(&path).await.status];
             assert_eq!(statuses, [400, 401], "{summary}");
@@ -451,6 +551,19 @@ fn the_summaries_reveal_nothing_that_the_api_would_refuse() {
         assert_eq!((&leases["count"], &leases["leases"][0]["id"]), (&json!(1), &json!("a1a1")));
         let probe = format!("/ui/data/leases?{}", base64("secret"));
         assert_eq!(ada.get(&probe).await.json()["count"], 0);
+
+        let about = |summary: &str, text: &str| format!("/ui/data/{summary}?{}", base64(text));
+        assert_eq!(
+            root.get(&about("search", "T/KEY")).await.json()["keys"][0],
+            base64("secret/key")
+        );
+        let nothing = json!({"keys": [], "examined": 3, "more": false});
+        assert_eq!(ada.get(&about("search", "secret")).await.json(), nothing);
+        assert_eq!(root.get(&about("usage", "")).await.json()["total"]["keys"], 5);
+        assert_eq!(ada.get(&about("usage", "")).await.json()["total"]["keys"], 3);
+        for path in [about("object/0", "secret/key"), about("clients", "")] {
+            assert_eq!([root.get(&path).await.status, ada.get(&path).await.status], [200, 403]);
+        }
 
         let locks = root.get("/ui/data/locks").await.json()["locks"].take();
         assert_eq!(locks[0]["queue"][1]["other_key"], base64("secret/key"));

@@ -2,6 +2,6 @@
 //!
 //! `JANGADA_REWRITE=1` updates `docs/screenshots`.
 
-mod browser;
+pub(crate) mod browser;
 mod live;
 mod play;

@@ -19,6 +19,11 @@ use super::until;
 /// The time limit of an HTTP request, longer than any single response takes. Callers then retry.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
+/// The flag of members that join by themselves, and their files in the cluster's folder.
+const AUTO: &str = "--initial-cluster-state=auto";
+const MEMBERS_FILE: &str = "members";
+const SECRET_FILE: &str = "secret";
+
 #[derive(Clone, Debug)]
 pub(crate) enum Program {
     Jangada,
@@ -68,6 +73,13 @@ impl Plan {
         Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
 
+    /// Members that join by themselves. All are declared, until [`Cluster::declare`] changes that.
+    pub(crate) fn joining(members: usize) -> Plan {
+        let mut plan = Plan::new(Program::Jangada, members);
+        plan.flags.push(AUTO.to_owned());
+        plan.flag("initial-cluster-file", MEMBERS_FILE).flag("cluster-secret-file", SECRET_FILE)
+    }
+
     pub(crate) fn flag(mut self, flag: &str, value: impl ToString) -> Plan {
         self.flags.push(format!("--{flag}={}", value.to_string()));
         self
@@ -99,7 +111,14 @@ impl Plan {
                 }
             })
             .collect();
-        Cluster { program: self.program, flags: self.flags, token: self.token, members, home }
+        let Plan { program, flags, token, folders } = self;
+        let cluster = Cluster { program, flags, token, members, home };
+        if cluster.is_joining() {
+            let secret = cluster.home().join(SECRET_FILE);
+            std::fs::write(secret, "the secret of this cluster").expect("a file can be written");
+            cluster.declare(folders.len());
+        }
+        cluster
     }
 
     pub(crate) async fn start(self) -> Cluster {
@@ -144,6 +163,18 @@ impl Cluster {
         urls.join(",")
     }
 
+    fn is_joining(&self) -> bool {
+        self.flags.iter().any(|flag| flag == AUTO)
+    }
+
+    /// Declares the first `count` servers as the members.
+    pub(crate) fn declare(&self, count: usize) {
+        let line = |member: &Member| format!("{}={}\n", member.name, member.peer_url);
+        let (file, text) = (self.home().join(MEMBERS_FILE), self.members[..count].iter().map(line));
+        std::fs::write(file.with_extension("new"), text.collect::<String>()).expect("it fits");
+        std::fs::rename(file.with_extension("new"), file).expect("a file can be moved");
+    }
+
     pub(crate) fn command(&self, member: usize) -> Command {
         let first = self.members.iter().filter(|member| member.joins.is_none());
         let initial: Vec<String> =
@@ -153,6 +184,11 @@ impl Cluster {
             Some(initial) => (initial.clone(), "existing"),
             None => (initial.join(","), "new"),
         };
+        let bootstrap = [
+            format!("--initial-cluster={initial}"),
+            format!("--initial-cluster-token={}", self.token),
+            format!("--initial-cluster-state={state}"),
+        ];
         let mut command = self.program.command();
         command
             .arg(format!("--name={}", member.name))
@@ -161,9 +197,7 @@ impl Cluster {
             .arg(format!("--advertise-client-urls={}", member.client_url))
             .arg(format!("--listen-peer-urls={}", member.peer_url))
             .arg(format!("--initial-advertise-peer-urls={}", member.peer_url))
-            .arg(format!("--initial-cluster={initial}"))
-            .arg(format!("--initial-cluster-token={}", self.token))
-            .arg(format!("--initial-cluster-state={state}"))
+            .args(if self.is_joining() { &[][..] } else { &bootstrap })
             .args(&self.flags)
             .current_dir(self.home.path());
         command
@@ -282,6 +316,12 @@ impl Cluster {
 
     pub(crate) async fn kill(&mut self, member: usize) {
         self.process(member).kill().await;
+    }
+
+    /// Kills a member, and deletes its data.
+    pub(crate) async fn wipe(&mut self, member: usize) {
+        self.kill(member).await;
+        std::fs::remove_dir_all(&self.members[member].data).expect("the member had data");
     }
 
     pub(crate) async fn terminate(&mut self, member: usize) -> ExitStatus {

@@ -2,8 +2,12 @@
 
 use std::process::Command;
 
+use rustix::process::Signal;
+
 use super::{Access, LIMIT, Members, text};
+use crate::pages::browser::Browser;
 use crate::support::certificates::{Authority, Issued};
+use crate::support::http::Http;
 use crate::support::process::Process;
 use crate::support::third_party::{self, Etcd};
 use crate::support::{run, until};
@@ -191,5 +195,43 @@ fn a_client_whose_certificate_is_for_another_host_is_rejected() {
         with(ours.issue("client", &["elsewhere.test"])).refused(&endpoint).await;
         members.process(0).logged("rejected connection on client endpoint").await;
         with(ours.issue("client", &["other.test"])).put(&endpoint, "a", "2").await;
+    });
+}
+
+#[test]
+fn jangada_ui_serves_the_page_of_a_member_that_demands_a_certificate() {
+    run(LIMIT, async {
+        let mut members = Members::new(1, "https", "http");
+        let authority = Authority::new(members.folder(), "ours");
+        members.pair(0, "", &authority.issue("server", &["127.0.0.1"]));
+        members.flag(0, "trusted-ca-file", &authority.file);
+        members.flag(0, "client-cert-auth", "true");
+        members.start(0);
+        let endpoint = members.members[0].client.clone();
+        let own = Some(authority.issue("operator", &[]));
+        let access = Access { trusted: authority.file.clone(), own };
+        access.put(&endpoint, "greeting", "hello").await;
+        let refused = Access { own: None, ..access.clone() }.jangada(&endpoint, &["ui"]);
+        assert!(!refused.status.success() && text(&refused).contains("--cert"), "{refused:?}");
+
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        command.args(["ui", "--endpoints", &endpoint]).args(access.arguments());
+        let mut relay = Process::start("ui", command, &members.folder().join("ui.log"));
+        relay.logged("Open this address").await;
+        let url = relay.log().lines().next().expect("it has printed a line").to_owned();
+        let (origin, secret) = url.split_at(url.trim_end_matches('/').rfind('/').expect("a path"));
+        let mut http = Http::connect(origin).await;
+        for path in
+            ["/", "/ui/page.js", &format!("{secret}v3/kv/range"), &format!("{secret}metrics")]
+        {
+            assert_eq!(http.ask("GET", path, &[], "").await.status, 404, "{path}");
+        }
+        if let Some(browser) = Browser::start().await {
+            browser.open(&format!("{url}#keys?key=greeting")).await;
+            browser.wait_for_text(".value", "hello").await;
+            browser.assert_clean(origin).await;
+        }
+        relay.signal(Signal::INT);
+        assert!(relay.ended().await.success());
     });
 }
