@@ -551,6 +551,7 @@ fn floods_of_handshakes_cause_no_election() {
         let dialer = Dialer::open(DialerSettings {
             own: None,
             trust: Trust::Any,
+            passwords: jangada_tls::Passwords::default(),
             server_name: None,
             protocol: Protocol::default(),
             alpn_protocols: vec![b"h2".to_vec()],

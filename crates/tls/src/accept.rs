@@ -14,6 +14,7 @@ use tokio_rustls::server::TlsStream;
 use crate::certificate::{Certificate, serial};
 use crate::error::TlsError;
 use crate::files::{self, KeyPair};
+use crate::key_store::Passwords;
 use crate::protocol::Protocol;
 use crate::reload::Reload;
 use crate::san_check::check_san;
@@ -31,6 +32,10 @@ pub struct AcceptorSettings {
     pub own: KeyPair,
     /// The trusted certificate authorities. Without them, clients need no certificate.
     pub trusted: Option<PathBuf>,
+    /// Whether a client may also come without a certificate, although there are authorities.
+    pub admits_anonymous: bool,
+    /// The passwords, if `own` or `trusted` is a key store.
+    pub passwords: Passwords,
     /// The certificate revocation list.
     pub revoked: Option<PathBuf>,
     /// The allowed common names of client certificates; empty for any.
@@ -76,19 +81,15 @@ impl Acceptor {
     pub fn open(settings: AcceptorSettings) -> Result<Acceptor, TlsError> {
         let mut paths: Vec<PathBuf> = settings.own.paths().collect();
         paths.extend(settings.trusted.iter().chain(&settings.revoked).cloned());
-        let (check_origin, own) = (settings.check_origin, settings.own.certificate.clone());
-        let names = settings.names();
+        let own = settings.passwords.own.is_empty().then(|| settings.own.certificate.clone());
+        let (check_origin, names) = (settings.check_origin, settings.names());
         let files = move || {
             let revoked = settings.revoked.as_deref().map(files::revoked).transpose()?;
             let revoked = Arc::new(revoked.unwrap_or_default().into_iter().collect());
             let config = Arc::new(config(&settings, &revoked)?);
             Ok(Files { config, revoked })
         };
-        Ok(Acceptor {
-            files: Reload::new(paths, files)?.presenting(Some(own)),
-            check_origin,
-            names,
-        })
+        Ok(Acceptor { files: Reload::new(paths, files)?.presenting(own), check_origin, names })
     }
 
     pub(crate) fn revoked(&self) -> Revoked {
@@ -122,15 +123,15 @@ impl Acceptor {
 
 /// Reads the certificate, the key and the trusted CAs into a rustls configuration.
 fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig, TlsError> {
-    let (chain, key) = settings.own.read()?;
     let provider = settings.protocol.provider();
+    let own = settings.own.load(&settings.passwords.own, &provider)?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(settings.protocol.versions())
         .map_err(|error| TlsError::Refused(error.to_string()))?;
     let builder = match &settings.trusted {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let trusted = TrustAnchors::read(path)?;
+            let trusted = TrustAnchors::read(path, &settings.passwords.trusted)?;
             let roots = Arc::clone(&trusted.roots);
             let by_authority = WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .build()
@@ -140,11 +141,11 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
                 by_authority,
                 revoked: Arc::clone(revoked),
                 names: settings.names(),
+                admits_anonymous: settings.admits_anonymous,
             }))
         }
     };
-    let mut config =
-        builder.with_single_cert(chain, key).map_err(|error| settings.own.refused(&error))?;
+    let mut config = builder.with_cert_resolver(own);
     config.alpn_protocols = settings.alpn_protocols.clone();
     // A resumed session would skip verification against the current files (crate invariant 2).
     config.session_storage = Arc::new(NoServerSessionStorage {});

@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 
 use rustls::pki_types::CertificateDer;
+use x509_parser::asn1_rs::ToDer;
 use x509_parser::extensions::GeneralName;
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
 /// The relevant fields of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -11,6 +13,8 @@ pub struct Certificate {
     /// The subject's common name, empty if there is none. As in Go, the last one counts if there
     /// are several. It can identify an etcd user.
     pub common_name: String,
+    /// The whole subject, written as Java writes it (RFC 2253): `CN=ann,O=Example`.
+    pub subject: String,
     /// The host names among the subject alternative names.
     pub host_names: Vec<String>,
     /// The IP addresses among the subject alternative names.
@@ -29,8 +33,8 @@ impl Certificate {
             .map_err(|error| format!("the certificate cannot be read: {error}"))?;
         let common_name = parsed.subject().iter_common_name().last();
         let common_name = common_name.and_then(|name| name.as_str().ok()).unwrap_or_default();
-        let mut certificate =
-            Certificate { common_name: common_name.to_owned(), ..Certificate::default() };
+        let (common_name, subject) = (common_name.to_owned(), distinguished_name(parsed.subject()));
+        let mut certificate = Certificate { common_name, subject, ..Certificate::default() };
         let names = parsed
             .subject_alternative_name()
             .map_err(|error| format!("the certificate's names cannot be read: {error}"))?;
@@ -43,6 +47,45 @@ impl Certificate {
         }
         Ok(certificate)
     }
+}
+
+/// The parts of a name from the last to the first (RFC 2253, section 2.1).
+fn distinguished_name(name: &X509Name<'_>) -> String {
+    let parts =
+        name.iter_rdn().map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+"));
+    parts.collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join(",")
+}
+
+/// One `TYPE=value`. A type without a keyword shows its encoded value (RFC 2253, section 2.4).
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let oid = attribute.attr_type().to_id_string();
+    let keyword = match &*oid {
+        "2.5.4.3" => Some("CN"),
+        "2.5.4.6" => Some("C"),
+        "2.5.4.7" => Some("L"),
+        "2.5.4.8" => Some("ST"),
+        "2.5.4.9" => Some("STREET"),
+        "2.5.4.10" => Some("O"),
+        "2.5.4.11" => Some("OU"),
+        "0.9.2342.19200300.100.1.1" => Some("UID"),
+        "0.9.2342.19200300.100.1.25" => Some("DC"),
+        _ => None,
+    };
+    let (Some(keyword), Ok(value)) = (keyword, attribute.as_str()) else {
+        let encoded = attribute.attr_value().to_der_vec().unwrap_or_default();
+        let digits: String = encoded.iter().map(|byte| format!("{byte:02x}")).collect();
+        return format!("{}=#{digits}", keyword.unwrap_or(&oid));
+    };
+    let inner =
+        value.len() - value.trim_start_matches(' ').len()..value.trim_end_matches(' ').len();
+    let mut text = format!("{keyword}=");
+    for (at, letter) in value.char_indices() {
+        if ",=+<>#;\"\\".contains(letter) || !inner.contains(&at) {
+            text.push('\\');
+        }
+        text.push(letter);
+    }
+    text
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
@@ -83,5 +126,6 @@ mod tests {
         let presented = params.self_signed(&key).expect("it is whole");
         let certificate = Certificate::read(presented.der()).expect("it can be read");
         assert_eq!(certificate.common_name, "ann");
+        assert_eq!(certificate.subject, "CN=ann,CN=Users");
     }
 }

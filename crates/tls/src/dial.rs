@@ -13,6 +13,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::error::TlsError;
 use crate::files::{self, KeyPair};
+use crate::key_store::Passwords;
 use crate::protocol::Protocol;
 use crate::reload::Reload;
 use crate::trust_anchors::ServerVerifier;
@@ -24,6 +25,8 @@ use crate::verify::AnyServerVerifier;
 pub enum Trust {
     /// Those signed by the authorities in this file.
     File(PathBuf),
+    /// As [`Trust::File`], whatever host they are for.
+    FileForAnyHost(PathBuf),
     /// Those signed by the authorities that the operating system trusts.
     System,
     /// Any certificate: this protects from eavesdropping, but not from a man in the middle.
@@ -37,6 +40,8 @@ pub struct DialerSettings {
     pub own: Option<KeyPair>,
     /// Which server certificates to trust.
     pub trust: Trust,
+    /// The passwords, if `own` or `trust` names a key store.
+    pub passwords: Passwords,
     /// The name that server certificates must be for, instead of the dialled host.
     pub server_name: Option<String>,
     /// Protocol versions and cipher suites.
@@ -59,11 +64,12 @@ impl Dialer {
     /// A file cannot be read or used.
     pub fn open(settings: DialerSettings) -> Result<Dialer, TlsError> {
         let mut paths: Vec<PathBuf> = settings.own.iter().flat_map(KeyPair::paths).collect();
-        if let Trust::File(path) = &settings.trust {
+        if let Trust::File(path) | Trust::FileForAnyHost(path) = &settings.trust {
             paths.push(path.clone());
         }
         let server_name = settings.server_name.clone();
         let own = settings.own.as_ref().map(|own| own.certificate.clone());
+        let own = own.filter(|_| settings.passwords.own.is_empty());
         let config = Reload::new(paths, move || config(&settings))?.presenting(own);
         Ok(Dialer { config, server_name })
     }
@@ -105,8 +111,9 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
         .with_protocol_versions(settings.protocol.versions())
         .map_err(|error| TlsError::Refused(error.to_string()))?;
     let builder = match &settings.trust {
-        Trust::File(path) => {
-            let servers = ServerVerifier::read(path, provider)?;
+        Trust::File(path) | Trust::FileForAnyHost(path) => {
+            let mut servers = ServerVerifier::read(path, &settings.passwords.trusted, provider)?;
+            servers.checks_host = matches!(settings.trust, Trust::File(_));
             builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
         }
         Trust::System => builder.with_root_certificates(files::system_roots()),
@@ -117,8 +124,8 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
     let mut config = match &settings.own {
         None => builder.with_no_client_auth(),
         Some(own) => {
-            let (chain, key) = own.read()?;
-            builder.with_client_auth_cert(chain, key).map_err(|error| own.refused(&error))?
+            let own = own.load(&settings.passwords.own, &settings.protocol.provider())?;
+            builder.with_client_cert_resolver(own)
         }
     };
     config.alpn_protocols = settings.alpn_protocols.clone();

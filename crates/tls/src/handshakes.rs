@@ -291,6 +291,8 @@ mod tests {
         let settings = AcceptorSettings {
             own: own.expect("it can be made"),
             trusted: None,
+            admits_anonymous: false,
+            passwords: crate::Passwords::default(),
             revoked: None,
             common_names: Vec::new(),
             host_names: Vec::new(),
@@ -307,6 +309,7 @@ mod tests {
         let settings = DialerSettings {
             own: None,
             trust: Trust::Any,
+            passwords: crate::Passwords::default(),
             server_name: None,
             protocol: Protocol::default(),
             alpn_protocols: Vec::new(),

@@ -56,6 +56,8 @@ impl PeerSecurity {
         let acceptor = Acceptor::open(AcceptorSettings {
             own: own.clone(),
             trusted: Some(trusted.to_owned()),
+            admits_anonymous: false,
+            passwords: crate::Passwords::default(),
             revoked: None,
             common_names: Vec::new(),
             host_names: Vec::new(),
@@ -66,6 +68,7 @@ impl PeerSecurity {
         let dialer = Dialer::open(DialerSettings {
             own: Some(own),
             trust: Trust::File(trusted.to_owned()),
+            passwords: crate::Passwords::default(),
             server_name: None,
             protocol: Protocol::default(),
             alpn_protocols: Vec::new(),
@@ -310,6 +313,8 @@ mod tests {
             let acceptor = Acceptor::open(AcceptorSettings {
                 own: own.clone(),
                 trusted: Some(self.folder.path().join("ca")),
+                admits_anonymous: false,
+                passwords: crate::Passwords::default(),
                 revoked: Some(self.folder.path().join("crl")),
                 common_names: vec!["member".to_owned()],
                 host_names: Vec::new(),

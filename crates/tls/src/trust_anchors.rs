@@ -33,8 +33,8 @@ pub(crate) enum Purpose {
 }
 
 impl TrustAnchors {
-    pub(crate) fn read(path: &Path) -> Result<TrustAnchors, TlsError> {
-        let certificates = files::certificates(path)?;
+    pub(crate) fn read(path: &Path, password: &str) -> Result<TrustAnchors, TlsError> {
+        let certificates = files::trusted(path, password)?;
         let mut roots = RootCertStore::empty();
         for certificate in &certificates {
             roots
@@ -88,19 +88,22 @@ impl TrustAnchors {
 pub(crate) struct ServerVerifier {
     trusted: TrustAnchors,
     by_authority: Arc<WebPkiServerVerifier>,
+    /// Whether the certificate must be for the dialled host.
+    pub(crate) checks_host: bool,
 }
 
 impl ServerVerifier {
     pub(crate) fn read(
         path: &Path,
+        password: &str,
         provider: Arc<CryptoProvider>,
     ) -> Result<ServerVerifier, TlsError> {
-        let trusted = TrustAnchors::read(path)?;
+        let trusted = TrustAnchors::read(path, password)?;
         let roots = Arc::clone(&trusted.roots);
         let by_authority = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
-        Ok(ServerVerifier { trusted, by_authority })
+        Ok(ServerVerifier { trusted, by_authority, checks_host: true })
     }
 }
 
@@ -113,13 +116,23 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.trusted.trusts_directly(end_entity, now, Purpose::Server)? {
+        use CertificateError::{NotValidForName, NotValidForNameContext};
+        let ServerVerifier { trusted, by_authority, checks_host } = self;
+        let verified = if trusted.trusts_directly(end_entity, now, Purpose::Server)? {
             let parsed = ParsedCertificate::try_from(end_entity)?;
-            rustls::client::verify_server_name(&parsed, server_name)?;
-            return Ok(ServerCertVerified::assertion());
+            rustls::client::verify_server_name(&parsed, server_name)
+        } else {
+            by_authority
+                .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+                .map(drop)
+        };
+        match verified {
+            // The name is checked last, so all else was in order.
+            Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
+                if !checks_host => {}
+            verified => verified?,
         }
-        let ServerVerifier { by_authority, .. } = self;
-        by_authority.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -180,7 +193,7 @@ mod tests {
         let path = folder.path().join("trusted.pem");
         std::fs::write(&path, own.pem() + &for_clients.pem()).expect("it can be written");
         let provider = crate::Protocol::default().provider();
-        let servers = ServerVerifier::read(&path, provider).expect("it holds certificates");
+        let servers = ServerVerifier::read(&path, "", provider).expect("it holds certificates");
         let name = |name: &'static str| ServerName::try_from(name).expect("it is a name");
         let judge = |presented: &rcgen::Certificate, host, seconds| {
             servers

@@ -25,6 +25,7 @@ pub(crate) struct ClientVerifier {
     pub(crate) by_authority: Arc<dyn ClientCertVerifier>,
     pub(crate) revoked: Revoked,
     pub(crate) names: AllowedNames,
+    pub(crate) admits_anonymous: bool,
 }
 
 /// The names that a certificate may have. An empty list allows any name.
@@ -79,6 +80,10 @@ pub(crate) fn check_unrevoked<'a>(
 }
 
 impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.admits_anonymous
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.by_authority.root_hint_subjects()
     }

@@ -97,7 +97,9 @@ impl Tls {
         let alpn_protocols = vec![application.to_vec()];
         let protocol = Protocol::default();
         let server_name = self.server_name.clone();
-        let settings = DialerSettings { own, trust, server_name, protocol, alpn_protocols };
+        let passwords = jangada_tls::Passwords::default();
+        let settings =
+            DialerSettings { own, trust, passwords, server_name, protocol, alpn_protocols };
         Dialer::open(settings).map_err(|error| error.to_string())
     }
 

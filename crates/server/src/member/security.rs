@@ -64,6 +64,8 @@ impl<'a> Files<'a> {
         let settings = AcceptorSettings {
             own,
             trusted: side.trusted.clone().filter(|_| !is_self_signed),
+            admits_anonymous: false,
+            passwords: jangada_tls::Passwords::default(),
             revoked: side.revoked.clone(),
             common_names: side.common_names.clone(),
             host_names: side.host_names.clone(),
@@ -89,6 +91,7 @@ impl<'a> Files<'a> {
         // authorities.
         let discovery = self.config.discovery.as_ref().filter(|_| side.trusted.is_none());
         Dialer::open(DialerSettings {
+            passwords: jangada_tls::Passwords::default(),
             server_name: discovery.map(|discovery| discovery.domain.clone()),
             own: side.dialling.clone().or_else(|| self.own.clone()),
             trust,
