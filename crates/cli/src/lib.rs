@@ -2,7 +2,8 @@
 //!
 //! If the program is called `etcd`, or given only server flags, it runs the server. So a link can
 //! replace etcd's binary. Under the names `etcdctl` and `etcdutl` it has the syntax, the output and
-//! the exit statuses of those programs (the module `etcdctl`).
+//! the exit statuses of those programs (the module `etcdctl`). As `zkServer.sh` it takes the
+//! commands of ZooKeeper's script.
 //!
 //! Otherwise the exit status is 1 for a failure and 2 for an invalid command line. Only results go
 //! to standard output.
@@ -20,6 +21,7 @@ mod failure;
 mod go;
 mod server;
 mod signals;
+mod zookeeper;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -52,6 +54,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
+    if name_of(program) == zookeeper::SCRIPT_NAME {
+        return zookeeper::run_script(program, &words);
+    }
     if let Some(flags) = server_flags(program, &words) {
         return server::run(flags.to_vec());
     }
@@ -68,6 +73,7 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
     let client = &arguments.client;
     match &arguments.command {
         Command::Server { flags } => server::run(flags.clone()),
+        Command::ZooKeeper(options) => zookeeper::run(options),
         Command::Dev(options) => dev::run(options, program),
         Command::Put(put) => commands::kv::put(client, put),
         Command::Get(get) => commands::kv::get(client, get),

@@ -44,7 +44,7 @@ fn serve(mut config: Config) -> Result<(), Failure> {
 }
 
 /// Requests SIGTERM for this process when its parent ends.
-fn stop_with_parent() -> Result<(), Failure> {
+pub(crate) fn stop_with_parent() -> Result<(), Failure> {
     let Some(parent) = std::env::var_os(PARENT_VARIABLE) else { return Ok(()) };
     rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|error| Failure::Failed(format!("the parent cannot be watched: {error}")))?;

@@ -151,9 +151,14 @@ struct Member {
 
 impl Member {
     fn last_log_line(&self) -> String {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines().last().unwrap_or_default().to_owned()
+        last_line(&self.log)
     }
+}
+
+/// The last line of a log file; empty if the file cannot be read.
+pub(crate) fn last_line(log: &Path) -> String {
+    let log = std::fs::read_to_string(log).unwrap_or_default();
+    log.lines().last().unwrap_or_default().to_owned()
 }
 
 /// A temporary cluster. Its processes are killed on drop.

@@ -39,6 +39,7 @@ mod runtime;
 pub mod status;
 pub mod watch;
 mod writers;
+mod zookeeper;
 
 pub use commands::{Bench, CommandLine, Target};
 pub use connection::Access;

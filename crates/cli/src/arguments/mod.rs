@@ -74,7 +74,7 @@ impl Command {
     pub(crate) fn asks_a_cluster(&self) -> bool {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
-            Command::Version | Command::Cert(_) => false,
+            Command::ZooKeeper(_) | Command::Version | Command::Cert(_) => false,
             Command::Log(_) | Command::Sim(_) | Command::Play(_) => false,
             #[cfg(not(feature = "lab"))]
             Command::Bench(_) => false,
@@ -236,15 +236,33 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<OsString>,
     },
+    /// Run a server for ZooKeeper's clients, from its zoo.cfg.
+    #[command(
+        name = "zookeeper",
+        after_help = "\
+Examples:
+  jangada zookeeper conf/zoo.cfg
+  SERVER_JVMFLAGS=-Dzookeeper.enforceQuota=true jangada zookeeper zoo.cfg
+  jangada zookeeper zoo.cfg --restore-from /backups/
+
+At its first start, an ensemble takes over the nodes and the sessions that a
+stopped ZooKeeper has left in dataDir. It never writes to ZooKeeper's files.
+Through a link named zkServer.sh, the program takes the commands of that
+script: start, start-foreground, stop, restart, status and version."
+    )]
+    ZooKeeper(ZooKeeper),
     /// Run a durable cluster on this machine, to try things out.
     #[command(after_help = "\
 Examples:
   jangada dev
   jangada dev --members 5 --dir /tmp/five
   jangada dev --fresh            delete the data of the last run
+  jangada dev --zookeeper        an ensemble for ZooKeeper's clients
 
 Members listen on 127.0.0.1. The first has the ports 2379 (clients) and 2380
 (peers), the second 22379 and 22380, the third 32379 and 32380, and so on.
+With --zookeeper the first has 2181 (clients), 2182 and 2183 (peers) and 2184
+(page and metrics), the second 22181 to 22184, and so on.
 Ctrl-C stops all members. Their data stays for the next run.")]
     Dev(Dev),
     /// Write a key.
@@ -444,8 +462,15 @@ pub(crate) struct Ui {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Dev {
+    /// Serve ZooKeeper's clients instead of etcd's
+    #[arg(long)]
+    pub(crate) zookeeper: bool,
     /// Directory for all data
-    #[arg(long, default_value = "jangada-dev")]
+    #[arg(
+        long,
+        default_value = "jangada-dev",
+        default_value_if("zookeeper", "true", "jangada-dev-zookeeper")
+    )]
     pub(crate) dir: PathBuf,
     /// Number of members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=6))]
@@ -454,8 +479,24 @@ pub(crate) struct Dev {
     #[arg(long)]
     pub(crate) fresh: bool,
     /// The first member's client port
-    #[arg(long, default_value_t = 2379)]
+    #[arg(long, default_value_t = 2379, default_value_if("zookeeper", "true", "2181"))]
     pub(crate) base_port: u16,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ZooKeeper {
+    /// ZooKeeper's configuration file
+    #[arg(value_name = "ZOO_CFG")]
+    pub(crate) config: PathBuf,
+    /// Begin a new ensemble with this backup, or a folder's newest
+    #[arg(long, value_name = "URL")]
+    pub(crate) restore_from: Option<String>,
+    /// Go on alone, after a majority is lost for good
+    #[arg(long)]
+    pub(crate) force_new_cluster: bool,
+    /// Also log why connections end
+    #[arg(long)]
+    pub(crate) verbose: bool,
 }
 
 #[derive(Args, Clone, PartialEq, Eq, Debug)]

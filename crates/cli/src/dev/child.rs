@@ -9,7 +9,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::folder::Folder;
-use super::plan::{Member, Plan};
+use super::plan::{Member, Plan, Protocol};
 use crate::failure::Failure;
 use crate::server::PARENT_VARIABLE;
 
@@ -35,16 +35,25 @@ impl Child {
         let failed = |path: &Path, error: io::Error| {
             Failure::Failed(format!("{} cannot be used: {error}", path.display()))
         };
-        let config = folder.config(&member.name);
-        let text = config_text(member, plan, &folder.data(&member.name));
+        let (config, data) =
+            (folder.config(&member.name, plan.protocol), folder.data(&member.name));
+        let text = match plan.protocol {
+            Protocol::Etcd => config_text(member, plan, &data),
+            Protocol::ZooKeeper => {
+                let id = member.name.trim_start_matches('m');
+                let written = std::fs::create_dir_all(&data)
+                    .and_then(|()| std::fs::write(data.join("myid"), id));
+                written.map_err(|error| failed(&data, error))?;
+                zoo_cfg(member, plan, &data)
+            }
+        };
         std::fs::write(&config, text).map_err(|error| failed(&config, error))?;
         let log = folder.log(&member.name);
         let output = append(&log).map_err(|error| failed(&log, error))?;
         let program = std::env::current_exe().map_err(|error| failed(Path::new("self"), error))?;
         let mut command = Command::new(&program);
         command
-            .arg("server")
-            .arg("--config-file")
+            .args(command_of(plan.protocol).split(' '))
             .arg(&config)
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .stdin(Stdio::null())
@@ -140,6 +149,28 @@ impl Child {
         let _ = self.process.kill();
         self.status = self.process.wait().ok();
     }
+}
+
+/// The words that run a member, before the path of its file.
+pub(super) fn command_of(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Etcd => "server --config-file",
+        Protocol::ZooKeeper => "zookeeper",
+    }
+}
+
+fn zoo_cfg(member: &Member, plan: &Plan, data: &Path) -> String {
+    let line =
+        |(id, it): (u32, &Member)| format!("server.{id}={}:{}\n", it.peer(), it.election_port());
+    format!(
+        "dataDir={}\ntickTime=2000\nclientPortAddress=127.0.0.1\nclientPort={}\n\
+         admin.serverAddress=127.0.0.1\nadmin.serverPort={}\n4lw.commands.whitelist=*\n\
+         extendedTypesEnabled=true\n{}",
+        data.to_string_lossy().replace('\\', "\\\\"),
+        member.port,
+        member.admin_port(),
+        (1..).zip(&plan.members).map(line).collect::<String>(),
+    )
 }
 
 fn append(path: &Path) -> io::Result<File> {

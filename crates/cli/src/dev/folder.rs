@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::cluster_file::ClusterFile;
-use super::plan::Plan;
+use super::plan::{Plan, Protocol};
 use crate::failure::Failure;
 
 #[derive(Clone, Debug)]
@@ -56,8 +56,8 @@ impl Folder {
         self.path.join(name)
     }
 
-    pub(super) fn config(&self, name: &str) -> PathBuf {
-        self.path.join(format!("{name}.yml"))
+    pub(super) fn config(&self, name: &str, protocol: Protocol) -> PathBuf {
+        self.path.join(name).with_extension(if protocol == Protocol::Etcd { "yml" } else { "cfg" })
     }
 
     pub(super) fn log(&self, name: &str) -> PathBuf {

@@ -22,10 +22,11 @@ use crate::client::Client;
 use crate::client::leader::leader_among;
 use crate::failure::Failure;
 use crate::signals::{Signals, Wake};
+use crate::zookeeper;
 use child::Child;
 use cluster_file::{ClusterFile, DevMember};
 use folder::Folder;
-use plan::Plan;
+use plan::{Plan, Protocol};
 
 /// How often the members are checked while they start or stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,7 +38,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
-    let plan = Plan::new(options.members, options.base_port)?;
+    let protocol = if options.zookeeper { Protocol::ZooKeeper } else { Protocol::Etcd };
+    let plan = Plan { protocol, ..Plan::new(options.members, options.base_port)? };
     check_ports(&plan)?;
     let folder = Folder::prepare(&options.dir, options.fresh, &plan)?;
     Client::block_on(async {
@@ -116,7 +118,11 @@ impl Cluster {
             let mut still = Vec::new();
             for number in waiting {
                 let member = &self.plan.members[number];
-                if let Err(reason) = health::check(&member.endpoint()).await {
+                let health = match self.plan.protocol {
+                    Protocol::Etcd => health::check(&member.endpoint()).await,
+                    Protocol::ZooKeeper => zookeeper::mode_of(&member.endpoint()).map(drop),
+                };
+                if let Err(reason) = health {
                     reasons.push(format!("{} is not ready: {reason}", member.name));
                     still.push(number);
                 }
@@ -152,11 +158,11 @@ impl Cluster {
         for child in &mut self.children {
             if let Some(how) = child.ended() {
                 tell!(
-                    "{} (process {}) {how}; start it again with:\n  {} server --config-file {} \
-                     2>>{}",
+                    "{} (process {}) {how}; start it again with:\n  {} {} {} 2>>{}",
                     child.name(),
                     child.pid(),
                     self.program,
+                    child::command_of(self.plan.protocol),
                     child.config_path().display(),
                     child.log_path().display()
                 );
@@ -167,11 +173,24 @@ impl Cluster {
     /// Prints the members, and some commands to try.
     async fn welcome(&self) -> io::Result<()> {
         let endpoints: Vec<String> = self.plan.members.iter().map(plan::Member::endpoint).collect();
-        let client = Client::new(&arguments::Client::of(endpoints.clone(), LEADER_TIMEOUT));
-        let leader = leader_among(&client, &endpoints).await.ok().map(|(endpoint, _)| endpoint);
+        let (leader, page) = match self.plan.protocol {
+            Protocol::Etcd => {
+                let client = Client::new(&arguments::Client::of(endpoints.clone(), LEADER_TIMEOUT));
+                let leader = leader_among(&client, &endpoints).await.ok();
+                (leader.map(|(endpoint, _)| endpoint), endpoints[0].clone())
+            }
+            Protocol::ZooKeeper => {
+                let leads =
+                    |it: &&String| zookeeper::mode_of(it).is_ok_and(|mode| mode != "follower");
+                (
+                    endpoints.iter().find(leads).cloned(),
+                    format!("127.0.0.1:{}", self.plan.members[0].admin_port()),
+                )
+            }
+        };
         let mut out = io::stdout().lock();
         let (bold, plain) = if out.is_terminal() { ("\x1b[1m", "\x1b[0m") } else { ("", "") };
-        writeln!(out, "{bold}See the cluster at http://{}/{plain}\n", endpoints[0])?;
+        writeln!(out, "{bold}See the cluster at http://{page}/{plain}\n")?;
         writeln!(
             out,
             "{bold}{} ready{plain} in {:.1} s; data and logs in {}\n",
@@ -203,14 +222,20 @@ impl Cluster {
         let all = endpoints.join(",");
         let last = endpoints.last().expect("there is at least one member");
         writeln!(out, "\n{bold}Try in another terminal:{plain}")?;
-        writeln!(out, "  export JANGADA_ENDPOINTS={all}")?;
-        writeln!(out, "  {program} put greeting hello")?;
-        writeln!(out, "  {program} get greeting --endpoints {last}")?;
-        writeln!(out, "  {program} status")?;
+        let is_etcd = self.plan.protocol == Protocol::Etcd;
+        if is_etcd {
+            writeln!(out, "  export JANGADA_ENDPOINTS={all}")?;
+            writeln!(out, "  {program} put greeting hello")?;
+            writeln!(out, "  {program} get greeting --endpoints {last}")?;
+            writeln!(out, "  {program} status")?;
+        } else {
+            writeln!(out, "  zkCli.sh -server {all}    # or any other client")?;
+            writeln!(out, "  curl http://{page}/commands/monitor")?;
+        }
         if let Some(pid) = leader_pid.filter(|_| self.children.len() > 2) {
             let folder = self.folder.path().display();
             writeln!(out, "  kill -9 {pid}    # the leader; the others continue")?;
-            if cfg!(feature = "lab") {
+            if cfg!(feature = "lab") && is_etcd {
                 writeln!(out, "  {program} bench failover --dir {folder}    # measures just that")?;
             }
         }

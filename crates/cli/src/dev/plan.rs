@@ -5,6 +5,13 @@ use crate::failure::Failure;
 /// The distance between members' ports, as in etcd's documentation.
 const STEP: u32 = 10_000;
 
+/// Whose clients a cluster serves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Protocol {
+    Etcd,
+    ZooKeeper,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Member {
     /// `m1`, `m2`, ...
@@ -21,12 +28,22 @@ impl Member {
     pub(super) fn peer(&self) -> String {
         format!("127.0.0.1:{}", self.port + 1)
     }
+
+    /// The two further ports of a server for ZooKeeper's clients.
+    pub(super) fn election_port(&self) -> u16 {
+        self.port.saturating_add(2)
+    }
+
+    pub(super) fn admin_port(&self) -> u16 {
+        self.port.saturating_add(3)
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
     /// The members, in the order of their ports.
     pub(super) members: Vec<Member>,
+    pub(super) protocol: Protocol,
 }
 
 impl Plan {
@@ -40,7 +57,7 @@ impl Plan {
                 port.map(|port| Member { name: format!("m{}", number + 1), port })
             })
             .collect::<Option<Vec<_>>>();
-        members.map(|members| Plan { members }).ok_or_else(|| {
+        members.map(|members| Plan { members, protocol: Protocol::Etcd }).ok_or_else(|| {
             Failure::Usage(format!(
                 "{count} members do not fit above port {base_port}: the last one would need a \
                  port above 65535; choose a lower --base-port or fewer --members"

@@ -19,6 +19,7 @@ mod snapshot;
 mod table;
 mod targets;
 mod watch;
+mod zookeeper;
 
 use std::path::Path;
 use std::time::Duration;
@@ -115,6 +116,7 @@ impl Bench {
             BenchCommand::IdleWatchers(options) => idle_watchers::run(line, options),
             BenchCommand::Groups(options) => groups::run(line, options),
             BenchCommand::GroupsHost(options) => groups::run_host(options),
+            BenchCommand::Zookeeper(options) => zookeeper::run(line, options),
         }
     }
 }

@@ -253,6 +253,7 @@ fn secured(members: usize, folder: &Path) -> Result<Setup, BenchError> {
     let dialer = Dialer::open(DialerSettings {
         own: None,
         trust: Trust::Any,
+        passwords: jangada_tls::Passwords::default(),
         server_name: None,
         protocol: Protocol::default(),
         alpn_protocols: vec![b"h2".to_vec()],

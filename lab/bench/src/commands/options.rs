@@ -248,6 +248,51 @@ disk. The source of the host for --dragonboat is in lab/bench/dragonboat.")]
     /// Run one host for 'jangada bench groups'.
     #[command(hide = true)]
     GroupsHost(GroupsHost),
+    /// Compare the ZooKeeper front with Apache ZooKeeper.
+    #[command(after_help = "\
+Examples:
+  jangada bench zookeeper --zookeeper /opt/zookeeper/bin/zkServer.sh
+  jangada bench zookeeper --runs 3 --output json
+  jangada bench zookeeper --nodes 1000 --seconds 1 --warm-up 1s
+
+Each run starts three members with a default zoo.cfg in a temporary folder in
+--dir. It measures setData and getData of 256 B, a killed leader, and the memory
+and the restart of a member with --nodes nodes. Without --zookeeper the command
+measures only Jangada.
+
+The script must exec the JVM, as ZooKeeper's own does. It inherits the
+environment, in which ZK_JVM is -Xmx1000m unless you set it. The zkServer.sh of
+Jangada's test suites takes the options of the JVM from that variable.")]
+    Zookeeper(Zookeeper),
+}
+
+/// Options of `bench zookeeper`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Zookeeper {
+    /// Also measure this zkServer.sh
+    #[arg(long, value_name = "PATH")]
+    pub(super) zookeeper: Option<PathBuf>,
+    /// Number of nodes
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) nodes: u64,
+    /// Duration of each load
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) seconds: u64,
+    /// Duration of the warm-up
+    #[arg(long, default_value = "20s", value_parser = duration, value_name = "TIME")]
+    pub(super) warm_up: Duration,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    /// Time limit of each step
+    #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+    pub(super) patience: Duration,
+    /// Directory on the disk to measure
+    #[arg(long, default_value = ".")]
+    pub(super) dir: PathBuf,
+    /// The first of nine ports
+    #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_527))]
+    pub(super) base_port: u16,
 }
 
 /// Options of `bench groups`.

@@ -10,6 +10,7 @@ use jangada_sim::run::explore::SHRINK_RUNS_MAX;
 use jangada_sim::{FaultPlan, Scenario, Seed};
 use jangada_sim_etcd::WORLDS;
 use jangada_sim_sharded::ShardedScenario;
+use jangada_sim_zookeeper::ZooKeeperScenario;
 
 use super::sim_check::{Check, SIM_CHECK_AFTER_HELP};
 
@@ -25,6 +26,7 @@ Worlds:
   operator    the store, while an operator changes its servers; takes longer
   joining     the store, on servers that lose disks and join by themselves
   sharded     many groups that split and move between hosts; takes longer
+  zookeeper   ZooKeeper's sessions, pipelines and watches
 
 Examples:
   jangada sim                                   100 seeds in every world
@@ -134,7 +136,7 @@ impl Sweep {
 }
 
 fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    WORLDS.into_iter().chain([&ShardedScenario as &dyn Scenario])
+    WORLDS.into_iter().chain([&ShardedScenario as &dyn Scenario, &ZooKeeperScenario])
 }
 
 fn worlds() -> impl Iterator<Item = PossibleValue> {

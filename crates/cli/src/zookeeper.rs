@@ -1,0 +1,243 @@
+//! The server for ZooKeeper's clients: `jangada zookeeper`, and the commands of `zkServer.sh`.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use jangada_ops::backup::Location;
+use jangada_server::config::{FATAL_TARGET, LogConfig, LogFormat, LogLevel, install_log};
+use jangada_zookeeper::{Config, VERSION};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use crate::arguments::ZooKeeper;
+use crate::failure::Failure;
+use crate::{allocator, server};
+
+/// The name under which the program takes the commands of ZooKeeper's script.
+pub(crate) const SCRIPT_NAME: &str = "zkServer.sh";
+
+const SCRIPT_USAGE: &str = "usage: zkServer.sh [--config DIR] \
+                            start|start-foreground|stop|restart|status|version [zoo.cfg]";
+
+/// The files beside `zoo.cfg` in which ZooKeeper's script finds variables.
+const ENVIRONMENT_FILES: [&str; 2] = ["zookeeper-env.sh", "java.env"];
+
+/// The variables that ZooKeeper's script heeds, and that mean something here.
+const VARIABLES: [&str; 5] =
+    ["JVMFLAGS", "SERVER_JVMFLAGS", "JMXPORT", "ZOOPIDFILE", "ZOO_LOG_DIR"];
+
+/// How long a word may take, and how long a server may take to open its port or to stop.
+const WORD_TIMEOUT: Duration = Duration::from_secs(2);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The most bytes of a word's answer that are read, in case another program has the port.
+const ANSWER_BYTES_MAX: u64 = 4096;
+
+/// The values of the [`VARIABLES`].
+struct Environment {
+    jvm_flags: String,
+    pid_file: Option<PathBuf>,
+    log_dir: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &ZooKeeper) -> Result<(), Failure> {
+    let mut config = read_config(&options.config, &Environment::read(&options.config)?)?;
+    config.force_new_cluster = options.force_new_cluster;
+    let location = options.restore_from.as_deref().map(Location::parse).transpose();
+    config.restore_from =
+        location.map_err(|error| Failure::Usage(format!("--restore-from: {error}")))?;
+    serve(config, if options.verbose { LogLevel::Debug } else { LogLevel::Info })
+}
+
+/// Runs a command of `zkServer.sh`.
+pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), Failure> {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let (folder, words) = match words {
+        [flag, folder, rest @ ..] if flag == "--config" => (Some(PathBuf::from(folder)), rest),
+        _ => (variable("ZOOCFGDIR"), words),
+    };
+    let folder = folder.unwrap_or_else(|| script_path(program).with_file_name("../conf"));
+    let path = match words.get(1).map(PathBuf::from).or_else(|| variable("ZOOCFG")) {
+        Some(path) if path.exists() => path,
+        name => folder.join(name.unwrap_or_else(|| "zoo.cfg".into())),
+    };
+    let command = words.first().and_then(|word| word.to_str()).unwrap_or_default();
+    match command {
+        "version" => {
+            return Ok(writeln!(io::stdout(), "Jangada for ZooKeeper, version {VERSION}")?);
+        }
+        "start" | "start-foreground" | "stop" | "restart" | "status" => {}
+        _ => return Err(Failure::Usage(SCRIPT_USAGE.to_owned())),
+    }
+    let environment = Environment::read(&path)?;
+    let config = read_config(&path, &environment)?;
+    let pid_file =
+        environment.pid_file.unwrap_or_else(|| config.data_dir.join("zookeeper_server.pid"));
+    let log = environment.log_dir.unwrap_or_else(|| config.data_dir.clone()).join("jangada.out");
+    match command {
+        "start-foreground" => serve(config, LogLevel::Info),
+        "start" => start(&path, &config, &pid_file, &log),
+        "stop" => stop(&pid_file),
+        "restart" => stop(&pid_file).and_then(|()| start(&path, &config, &pid_file, &log)),
+        _ => {
+            let mode =
+                plain_address(&config).ok_or("the server has no port without TLS".to_owned());
+            let mode = mode.and_then(|address| mode_of(&address));
+            let mode = mode.map_err(|problem| {
+                Failure::Failed(format!("Error contacting service: {problem}"))
+            })?;
+            Ok(writeln!(io::stdout(), "Mode: {mode}")?)
+        }
+    }
+}
+
+/// The path of the link by which the program was called. A shell passes only the name of one that
+/// it has found on `PATH`.
+fn script_path(program: &OsString) -> PathBuf {
+    let folders = std::env::var_os("PATH").filter(|_| program == SCRIPT_NAME).unwrap_or_default();
+    let mut candidates = std::env::split_paths(&folders).map(|folder| folder.join(program));
+    candidates.find(|path| path.exists()).unwrap_or_else(|| program.into())
+}
+
+/// Asks a server for its role, such as `leader`. The error says why it has none.
+pub(crate) fn mode_of(address: &str) -> Result<String, String> {
+    let ask = || -> io::Result<String> {
+        let (mut stream, mut answer) = (TcpStream::connect(address)?, String::new());
+        stream.set_read_timeout(Some(WORD_TIMEOUT))?;
+        stream.write_all(b"srvr")?;
+        stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).map(|_| answer)
+    };
+    let answer = ask().map_err(|error| format!("{address}: {error}"))?;
+    let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
+    mode.map(str::to_owned)
+        .ok_or_else(|| format!("{address} serves no clients; it may lack a quorum"))
+}
+
+fn serve(config: Config, level: LogLevel) -> Result<(), Failure> {
+    server::stop_with_parent()?;
+    let log = LogConfig { level, format: LogFormat::Console, outputs: vec!["stderr".to_owned()] };
+    let _log = install_log(&log)?;
+    allocator::start_returning_memory()?;
+    jangada_zookeeper::run(config).map_err(|error| {
+        tracing::error!(target: FATAL_TARGET, %error, "the server cannot run");
+        Failure::Failed(error.to_string())
+    })
+}
+
+fn read_config(path: &Path, environment: &Environment) -> Result<Config, Failure> {
+    Config::read(path, &environment.jvm_flags).map_err(|error| Failure::Usage(error.to_string()))
+}
+
+impl Environment {
+    /// Lets a shell read the [`ENVIRONMENT_FILES`] first, if there are any. They often hold the
+    /// settings of authentication, which must not go unnoticed.
+    fn read(config: &Path) -> Result<Environment, Failure> {
+        let mut values = VARIABLES.map(|name| std::env::var(name).unwrap_or_default());
+        let files = ENVIRONMENT_FILES.map(|name| config.with_file_name(name));
+        let files: Vec<_> = files.iter().filter_map(|file| fs::canonicalize(file).ok()).collect();
+        if !files.is_empty() {
+            let words = VARIABLES.map(|name| format!("\"${name}\"")).join(" ");
+            let script = format!("for file; do . \"$file\" >&2; done; printf '%s\\0' {words}");
+            let mut shell = Command::new("bash");
+            shell.args(["-c", &script, "bash"]).args(&files).stderr(Stdio::inherit());
+            let printed = shell.output().map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+            let printed: Vec<_> = printed
+                .iter()
+                .flat_map(|it| it.split_terminator('\0'))
+                .map(str::to_owned)
+                .collect();
+            values = printed.try_into().map_err(|_| {
+                let advice =
+                    "set SERVER_JVMFLAGS in the environment instead, and move the file away";
+                Failure::Failed(format!("bash cannot read {}; {advice}", files[0].display()))
+            })?;
+        }
+        let [flags, server_flags, jmx_port, pid_file, log_dir] = values;
+        let jmx =
+            if jmx_port.is_empty() { "" } else { "-Dcom.sun.management.jmxremote.port=JMXPORT" };
+        let path = |text: String| (!text.is_empty()).then(|| text.into());
+        Ok(Environment {
+            jvm_flags: format!("{flags} {server_flags} {jmx}"),
+            pid_file: path(pid_file),
+            log_dir: path(log_dir),
+        })
+    }
+}
+
+/// Where this machine reaches the server without TLS.
+fn plain_address(config: &Config) -> Option<String> {
+    let (host, port) = config.client_address.as_ref()?;
+    Some(format!(
+        "{}:{port}",
+        if ["0.0.0.0", "[::]"].contains(&&**host) { "localhost" } else { host }
+    ))
+}
+
+/// Starts a server in the background, and waits until its port is open.
+fn start(path: &Path, config: &Config, pid_file: &Path, log: &Path) -> Result<(), Failure> {
+    if let Some(pid) = running(pid_file) {
+        return Err(Failure::Failed(format!(
+            "the server runs already, as process {}",
+            pid.as_raw_nonzero()
+        )));
+    }
+    let address = plain_address(config).filter(|address| TcpStream::connect(address).is_err());
+    let spawn = || {
+        [log, pid_file].iter().filter_map(|it| it.parent()).try_for_each(fs::create_dir_all)?;
+        let output = fs::File::options().create(true).append(true).open(log)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg0("jangada").arg("zookeeper").arg(path).process_group(0).stdin(Stdio::null());
+        let child = command.stdout(output.try_clone()?).stderr(output).spawn()?;
+        fs::write(pid_file, child.id().to_string()).map(|()| child)
+    };
+    let mut child = spawn()
+        .map_err(|error| Failure::Failed(format!("the server cannot be started: {error}")))?;
+    // Without a port to look at, a server counts as started if it survives for a moment.
+    let (began, limit) =
+        (Instant::now(), if address.is_some() { PROCESS_TIMEOUT } else { WORD_TIMEOUT });
+    let mut is_open = false;
+    while !is_open && began.elapsed() < limit {
+        is_open = address.as_ref().is_some_and(|address| TcpStream::connect(address).is_ok());
+        std::thread::sleep(10 * POLL_INTERVAL);
+        if child.try_wait().is_ok_and(|status| status.is_some()) {
+            let _ = fs::remove_file(pid_file);
+            return Err(Failure::Failed(format!("FAILED TO START; {} says why", log.display())));
+        }
+    }
+    Ok(writeln!(io::stdout(), "Starting zookeeper ... STARTED; its log is {}", log.display())?)
+}
+
+fn stop(pid_file: &Path) -> Result<(), Failure> {
+    let Some(pid) = running(pid_file) else {
+        return Ok(writeln!(io::stdout(), "no zookeeper to stop (see {})", pid_file.display())?);
+    };
+    let failed =
+        |problem: String| Failure::Failed(format!("process {} {problem}", pid.as_raw_nonzero()));
+    kill_process(pid, Signal::TERM)
+        .map_err(|error| failed(format!("cannot be stopped: {error}")))?;
+    let began = Instant::now();
+    while running(pid_file).is_some() {
+        if began.elapsed() > PROCESS_TIMEOUT {
+            return Err(failed(format!("has not stopped within {PROCESS_TIMEOUT:?}")));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let _ = fs::remove_file(pid_file);
+    Ok(writeln!(io::stdout(), "Stopping zookeeper ... STOPPED")?)
+}
+
+/// The process in the file, if it runs. After a reboot another program may have its ID, so its
+/// command line must name ZooKeeper, where the system shows that.
+fn running(pid_file: &Path) -> Option<Pid> {
+    let number: u32 = fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
+    let pid =
+        Pid::from_raw(number.try_into().ok()?).filter(|pid| test_kill_process(*pid).is_ok())?;
+    let line = fs::read(format!("/proc/{number}/cmdline"));
+    line.ok().is_none_or(|line| String::from_utf8_lossy(&line).contains("zookeeper")).then_some(pid)
+}

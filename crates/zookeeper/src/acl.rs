@@ -1,0 +1,274 @@
+//! Who may do what with a node.
+//!
+//! A connection collects *identities*, such as its address and the users whose passwords it has
+//! shown. A node's ACL grants permissions to identities, and says nothing about its children.
+//!
+//! Every member applies a write, but only one knows the connection. So the command carries the
+//! [`Caller`]: the identities, and those settings of that member which decide the result. Members
+//! whose files differ then still reach the same state.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+
+use crate::wire::{AclEntry, Code, Malformed, Put, Reader};
+
+pub(crate) const READ: i32 = 1;
+pub(crate) const WRITE: i32 = 2;
+pub(crate) const CREATE: i32 = 4;
+pub(crate) const DELETE: i32 = 8;
+pub(crate) const ADMIN: i32 = 16;
+pub(crate) const ALL: i32 = 31;
+
+/// The scheme of the identity that every ACL admits. No client can ask for it.
+pub(crate) const SUPER: &str = "super";
+
+/// Limits a connection's identities, which travel with each of its writes: hundreds of users.
+const IDENTITIES_BYTES_MAX: usize = 32 << 10;
+
+/// Limits an ACL once the scheme `auth` is expanded, which multiplies entries by identities.
+const ACL_BYTES_MAX: usize = 2 << 20;
+
+/// An ACL, which the nodes that have it share. The `Vec` keeps the pointer in each node thin.
+pub(crate) type Acl = Arc<Vec<AclEntry>>;
+
+/// The ACL that gives these permissions to everybody.
+pub(crate) fn for_anyone(permissions: i32) -> Vec<AclEntry> {
+    vec![AclEntry { permissions, scheme: "world".into(), id: "anyone".into() }]
+}
+
+/// A member's settings that decide the result of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Rules {
+    pub(crate) skips_acls: bool,
+    pub(crate) has_sasl: bool,
+    pub(crate) has_x509: bool,
+    pub(crate) has_ttls: bool,
+    pub(crate) enforces_quotas: bool,
+    pub(crate) has_reconfig: bool,
+    /// Whether reconfig may leave a single participant.
+    pub(crate) allows_one_voter: bool,
+}
+
+/// The encoded identities of a connection. Its writes share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Identities(Bytes);
+
+/// On whose behalf a request runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caller<'a> {
+    pub(crate) rules: Rules,
+    /// Schemes and IDs in turn, as strings. Most ACLs admit everybody, so they are decoded only if
+    /// that is needed.
+    identities: &'a [u8],
+}
+
+impl Identities {
+    /// Those with which a connection from this address begins.
+    pub(crate) fn of_address(address: IpAddr) -> Identities {
+        let mut identities = Identities::default();
+        identities.add("ip", &java_address(address));
+        identities
+    }
+
+    /// Adds an identity, unless it is there. Returns false if there is no room for it.
+    pub(crate) fn add(&mut self, scheme: &str, id: &str) -> bool {
+        if self.caller(Rules::default()).identities().any(|known| known == (scheme, id)) {
+            return true;
+        }
+        let mut bytes = self.0.to_vec();
+        bytes.put_string(scheme);
+        bytes.put_string(id);
+        let fits = bytes.len() <= IDENTITIES_BYTES_MAX;
+        if fits {
+            self.0 = bytes.into();
+        }
+        fits
+    }
+
+    pub(crate) fn caller(&self, rules: Rules) -> Caller<'_> {
+        Caller { rules, identities: &self.0 }
+    }
+}
+
+impl<'a> Caller<'a> {
+    /// Fails unless the ACL grants one of the `permissions`.
+    pub(crate) fn check(&self, acl: &[AclEntry], permissions: i32) -> Result<(), Code> {
+        let mut granting = acl.iter().filter(|entry| entry.permissions & permissions != 0);
+        let is_allowed = self.rules.skips_acls
+            || granting.any(|entry| is_anyone(entry) || self.is_named_by(entry))
+            || self.has(SUPER);
+        if is_allowed { Ok(()) } else { Err(Code::NoAuth) }
+    }
+
+    /// Whether the entry is for one of this caller's own identities.
+    pub(crate) fn is_named_by(&self, entry: &AclEntry) -> bool {
+        self.identities().any(|(scheme, id)| match scheme {
+            _ if scheme != entry.scheme => false,
+            "ip" => network(&entry.id).zip(id.parse().ok()).is_some_and(contains),
+            "sasl" => self.rules.has_sasl && (id == entry.id || id == "super"),
+            _ => id == entry.id,
+        })
+    }
+
+    pub(crate) fn has(&self, scheme: &str) -> bool {
+        self.identities().any(|(own, _)| own == scheme)
+    }
+
+    /// The schemes and IDs.
+    pub(crate) fn identities(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        let mut it = Reader(self.identities);
+        let mut next = move || std::str::from_utf8(it.buffer().ok()??).ok();
+        std::iter::from_fn(move || next().zip(next()))
+    }
+
+    /// The ACL that is stored for a requested one: without repeated entries, and with the caller's
+    /// users in place of the scheme `auth`.
+    pub(crate) fn resolve(&self, requested: &[AclEntry]) -> Result<Vec<AclEntry>, Code> {
+        let (mut acl, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        for entry in requested.iter().filter(|entry| seen.insert(*entry)) {
+            let before = acl.len();
+            if entry.scheme == "auth" {
+                let permissions = entry.permissions;
+                let users = self.identities().filter(|(scheme, _)| self.is_for_users(scheme));
+                let entry = |(scheme, id): (&str, &str)| AclEntry {
+                    permissions,
+                    scheme: scheme.into(),
+                    id: id.into(),
+                };
+                acl.extend(users.map(entry));
+            } else if self.is_valid(entry) {
+                acl.push(entry.clone());
+            }
+            bytes +=
+                acl[before..].iter().map(|it| 12 + it.scheme.len() + it.id.len()).sum::<usize>();
+            if acl.len() == before || bytes > ACL_BYTES_MAX {
+                return Err(Code::InvalidAcl);
+            }
+        }
+        if acl.is_empty() { Err(Code::InvalidAcl) } else { Ok(acl) }
+    }
+
+    fn is_for_users(&self, scheme: &str) -> bool {
+        match scheme {
+            "digest" => true,
+            "sasl" => self.rules.has_sasl,
+            "x509" => self.rules.has_x509,
+            _ => false,
+        }
+    }
+
+    fn is_valid(&self, entry: &AclEntry) -> bool {
+        match &*entry.scheme {
+            "world" => is_anyone(entry),
+            "ip" => network(&entry.id).is_some(),
+            "digest" => entry.id.trim_end_matches(':').matches(':').count() == 1,
+            "x509" => self.rules.has_x509 && entry.id.contains('='),
+            scheme => self.is_for_users(scheme),
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
+        let mut rules = self.rules;
+        let flags = rules.flags().into_iter();
+        out.put_u8(flags.fold(0, |bits, flag| bits << 1 | u8::from(*flag)));
+        out.put_buffer(Some(self.identities));
+    }
+
+    pub(crate) fn decode(it: &mut Reader<'a>) -> Result<Caller<'a>, Malformed> {
+        let (mut rules, [bits]) = (Rules::default(), it.array()?);
+        for (place, flag) in rules.flags().into_iter().rev().enumerate() {
+            *flag = bits >> place & 1 == 1;
+        }
+        Ok(Caller { rules, identities: it.buffer()?.unwrap_or_default() })
+    }
+}
+
+impl Rules {
+    /// The fields, from the highest bit of their encoding to the lowest.
+    fn flags(&mut self) -> [&mut bool; 7] {
+        [
+            &mut self.skips_acls,
+            &mut self.has_sasl,
+            &mut self.has_x509,
+            &mut self.has_ttls,
+            &mut self.enforces_quotas,
+            &mut self.has_reconfig,
+            &mut self.allows_one_voter,
+        ]
+    }
+}
+
+fn is_anyone(entry: &AclEntry) -> bool {
+    entry.scheme == "world" && entry.id == "anyone"
+}
+
+/// An address as Java prints it, which never leaves out zeros.
+pub(crate) fn java_address(address: IpAddr) -> String {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => address.segments().map(|it| format!("{it:x}")).join(":"),
+    }
+}
+
+/// Reads `ADDRESS` or `ADDRESS/BITS`. Returns the address, and how many low bits do not count.
+fn network(text: &str) -> Option<(IpAddr, u32)> {
+    let (address, bits) = text.split_once('/').map_or((text, None), |(it, bits)| (it, Some(bits)));
+    let address: IpAddr = address.parse().ok()?;
+    let width: u32 = if address.is_ipv4() { 32 } else { 128 };
+    Some((address, width.checked_sub(bits.map_or(Ok(width), str::parse).ok()?)?))
+}
+
+fn contains(((network, free_bits), address): ((IpAddr, u32), IpAddr)) -> bool {
+    let difference = match (network, address) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
+        (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
+        _ => return false,
+    };
+    difference.checked_shr(free_bits).unwrap_or(0) == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(scheme: &str, id: &str) -> AclEntry {
+        AclEntry { permissions: READ, scheme: scheme.into(), id: id.into() }
+    }
+
+    fn from(address: &str) -> Identities {
+        Identities::of_address(address.parse().expect("it is an address"))
+    }
+
+    #[test]
+    fn an_address_matches_the_networks_that_contain_it() {
+        let may_read = |address, network| {
+            from(address).caller(Rules::default()).check(&[entry("ip", network)], READ).is_ok()
+        };
+        assert!(may_read("10.1.2.3", "10.1.2.3") && may_read("::ffff:10.1.2.3", "10.0.0.0/15"));
+        assert!(may_read("10.1.2.3", "9.9.9.9/0") && may_read("fd00::1", "::/0"));
+        assert!(!may_read("10.1.2.3", "10.0.0.0/16") && !may_read("10.1.2.3", "::/0"));
+        assert!(!may_read("fd00::1", "fd00::2") && !may_read("10.1.2.3", "10.1.2.3/33"));
+    }
+
+    #[test]
+    fn auth_stands_for_the_users_of_the_connection_and_not_for_its_address() {
+        let (mut identities, requested) = (from("10.0.0.1"), [entry("auth", "")]);
+        assert_eq!(identities.caller(Rules::default()).resolve(&requested), Err(Code::InvalidAcl));
+        assert!(identities.add("digest", "ann:x") && identities.add("digest", "ann:x"));
+        let resolved = identities.caller(Rules::default()).resolve(&requested);
+        assert_eq!(resolved, Ok(vec![entry("digest", "ann:x")]));
+    }
+
+    #[test]
+    fn a_caller_survives_its_encoding() {
+        let rules = Rules { has_sasl: true, allows_one_voter: true, ..Rules::default() };
+        let mut bytes = Vec::new();
+        from("::1").caller(rules).encode(&mut bytes);
+        let caller = Caller::decode(&mut Reader(&bytes)).expect("it is whole");
+        assert_eq!(caller.rules, rules);
+        assert_eq!(caller.identities().collect::<Vec<_>>(), [("ip", "0:0:0:0:0:0:0:1")]);
+    }
+}

@@ -1,0 +1,435 @@
+//! ZooKeeper's configuration, and what it means here.
+//!
+//! Each setting is taken out of the [`Properties`] by the code that uses it. What is left at the
+//! end has no effect, and draws a warning. If it concerns security, the server does not start,
+//! because it might otherwise be more open than its operator believes.
+
+mod properties;
+mod security;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jangada_ops::backup::{BackupSettings, Location, Retention};
+use properties::{Properties, invalid};
+pub(crate) use security::Tls;
+
+use crate::acl::Rules;
+use crate::ensemble::{Ensemble, ServerId};
+use crate::import::Verification;
+use crate::service::Settings;
+
+/// ZooKeeper's default for `jute.maxbuffer`.
+const FRAME_BYTES_DEFAULT: usize = 0xf_ffff;
+
+/// The highest `jute.maxbuffer`, which leaves a command room within an entry of the log.
+const FRAME_BYTES_MAX: usize = 32 << 20;
+
+/// Settings that tune what Jangada does differently, or that are meant for clients. Most files have
+/// some, so they draw no warning.
+const IRRELEVANT: [&str; 22] = [
+    "initLimit",
+    "syncLimit",
+    "electionAlg",
+    "peerType",
+    "autopurge.",
+    "snapCount",
+    "preAllocSize",
+    "serverCnxnFactory",
+    "clientCnxnSocket",
+    "client.secure",
+    "sasl.client",
+    "fips-mode",
+    "localSessions",
+    "sslQuorumReloadCertFiles",
+    "client.certReload",
+    "requireClientAuthScheme",
+    "jaasLoginRenew",
+    "kerberos.",
+    "log.",
+    "root.logger",
+    "java.",
+    "com.sun.management.jmxremote",
+];
+
+/// A setting concerns security if its name contains one of these.
+const SECURITY_WORDS: [&str; 7] = ["ssl", "sasl", "auth", "acl", "secur", "audit", "x509"];
+
+/// Why a server does not start with its configuration.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigError {
+    /// A file cannot be read.
+    #[error("cannot read {}: {error}; check the path and its permissions", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        error: std::io::Error,
+    },
+    /// A setting is missing, or has a wrong value.
+    #[error("invalid setting {name}: {problem}")]
+    Invalid {
+        /// The setting.
+        name: String,
+        /// What is wrong, and what to do.
+        problem: String,
+    },
+    /// A setting asks for something that Jangada lacks.
+    #[error("the setting {name} needs {feature}, which Jangada does not have; {remedy}")]
+    Unsupported {
+        /// The setting.
+        name: String,
+        /// What it needs.
+        feature: &'static str,
+        /// What to do.
+        remedy: &'static str,
+    },
+}
+
+/// A host, which may be a wildcard, and a port.
+pub type Address = (String, u16);
+
+/// The configuration of a server.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The folder with `myid` and ZooKeeper's snapshots.
+    pub data_dir: PathBuf,
+    /// Where clients connect without TLS, unless a reconfig has moved that.
+    pub client_address: Option<Address>,
+    /// Makes this server the only voter, after the others are lost for good.
+    pub force_new_cluster: bool,
+    /// The backup with which a new ensemble begins.
+    pub restore_from: Option<Location>,
+    /// Sentences for the log, about settings without effect.
+    pub warnings: Vec<String>,
+
+    /// The folder with ZooKeeper's log, and with Jangada's own data.
+    pub(crate) log_dir: PathBuf,
+    pub(crate) id: ServerId,
+    /// The servers in the file. There are none for a standalone server.
+    pub(crate) ensemble: Ensemble,
+    pub(crate) service: Settings,
+    pub(crate) tick_ms: i32,
+    pub(crate) secure_address: Option<Address>,
+    /// Whether the plain port for clients also takes TLS.
+    pub(crate) has_unified_port: bool,
+    pub(crate) listens_on_all_addresses: bool,
+    pub(crate) client_tls: Option<Tls>,
+    pub(crate) peer_tls: Option<Tls>,
+    pub(crate) admin: Option<Admin>,
+    /// Where only the metrics are served.
+    pub(crate) metrics_address: Option<Address>,
+    /// The allowed four-letter words, or `*`.
+    pub(crate) words: Vec<String>,
+    pub(crate) frame_bytes_max: usize,
+    pub(crate) connections_max: Option<usize>,
+    pub(crate) connections_per_address_max: Option<usize>,
+    pub(crate) has_read_only_mode: bool,
+    /// How often the leader looks for containers and TTL nodes to delete.
+    pub(crate) collection_interval: Duration,
+    /// After how long a container goes that never had a child; 0 for never.
+    pub(crate) unused_container_ms: i64,
+    pub(crate) verification: Verification,
+    pub(crate) election_timeout: Duration,
+    pub(crate) backup: Option<BackupSettings>,
+    pub(crate) backup_key_file: Option<PathBuf>,
+}
+
+/// The server for HTTP.
+#[derive(Clone, Debug)]
+pub(crate) struct Admin {
+    pub(crate) address: Address,
+    /// The path below which the commands are.
+    pub(crate) commands: String,
+    pub(crate) tls: Option<Tls>,
+    /// Whether it takes plain HTTP although it has TLS.
+    pub(crate) is_unified: bool,
+    pub(crate) has_snapshots: bool,
+    pub(crate) browsing: Browsing,
+}
+
+/// To whom the page shows nodes. ACLs apply in any case.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Browsing {
+    Nobody,
+    ThisMachine,
+    Everybody,
+}
+
+impl Config {
+    /// Reads `zoo.cfg`, and the files that it names. `jvm_flags` are words such as `-Dname=value`.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn read(path: &Path, jvm_flags: &str) -> Result<Config, ConfigError> {
+        let it = &mut Properties::new(&properties::read(path)?, jvm_flags);
+        refuse_missing_features(it)?;
+        let data_dir: PathBuf =
+            it.text("dataDir").ok_or_else(|| invalid("dataDir", "it must be set"))?.into();
+        let allows_one_voter = !it.switch("standaloneEnabled", true)?;
+        let mut ensemble = ensemble(it)?;
+        let id = server_id(&data_dir, &ensemble)?;
+        let own_client = ensemble.servers.get(&id).and_then(|own| own.client.clone());
+        if ensemble.servers.len() == 1 && !allows_one_voter {
+            ensemble = Ensemble::default();
+        }
+        let client_address = address(it, "clientPortAddress", "clientPort")?.or(own_client);
+        let secure_address = address(it, "secureClientPortAddress", "secureClientPort")?;
+        if client_address.is_none() && secure_address.is_none() {
+            return Err(invalid(
+                "clientPort",
+                "set it or secureClientPort, or no client can connect",
+            ));
+        }
+        let has_unified_port = it.switch("client.portUnification", false)?;
+        let client_tls = security::tls(it, "ssl", secure_address.is_some() || has_unified_port)?;
+        let has_peer_tls = it.switch("sslQuorum", false)?;
+        let is_admin_unified = it.switch("admin.portUnification", false)?;
+        let has_admin_tls = it.switch("admin.forceHttps", false)? || is_admin_unified;
+        let quorum_tls = security::tls(it, "ssl.quorum", has_peer_tls || has_admin_tls)?;
+
+        let mut warnings = Vec::new();
+        let tick_ms = it.positive("tickTime")?.unwrap_or(3000);
+        let mut service = Settings { server: id, ..service(it, tick_ms, &mut warnings)? };
+        service.rules.has_x509 |= client_tls.is_some();
+        service.rules.allows_one_voter = allows_one_voter;
+        let is_open_to_all =
+            client_address.is_some() && service.authentication.required_schemes.is_empty();
+        let browsing = if is_open_to_all { Browsing::ThisMachine } else { Browsing::Nobody };
+        let admin_tls = quorum_tls.clone().filter(|_| has_admin_tls);
+        let has_read_only_mode = it.switch("readonlymode.enabled", false)?;
+        if has_read_only_mode && service.has_linearizable_reads {
+            return Err(invalid(
+                "readonlymode.enabled",
+                "it contradicts jangada.linearizableReads",
+            ));
+        }
+        let words = it.text("4lw.commands.whitelist").unwrap_or_default() + ",srvr";
+        let words = words.split(',').map(str::trim).chain(has_read_only_mode.then_some("isro"));
+        let mut config = Config {
+            log_dir: it.text("dataLogDir").map_or_else(|| data_dir.clone(), PathBuf::from),
+            data_dir,
+            client_address,
+            force_new_cluster: false,
+            restore_from: None,
+            warnings,
+            id,
+            ensemble,
+            service,
+            tick_ms,
+            secure_address,
+            has_unified_port,
+            listens_on_all_addresses: it.switch("quorumListenOnAllIPs", false)?,
+            client_tls,
+            peer_tls: quorum_tls.filter(|_| has_peer_tls),
+            admin: admin(it, admin_tls, is_admin_unified, browsing)?,
+            metrics_address: metrics_address(it)?,
+            words: words.map(str::to_owned).collect(),
+            frame_bytes_max: frame_bytes_max(it)?,
+            connections_max: it.positive("maxCnxns")?,
+            connections_per_address_max: it.positive("maxClientCnxns")?,
+            has_read_only_mode,
+            collection_interval: milliseconds(it, "znode.container.checkIntervalMs", 60_000)?,
+            unused_container_ms: it
+                .positive("znode.container.maxNeverUsedIntervalMs")?
+                .unwrap_or(0),
+            verification: match it.switch("digest.enabled", true)? {
+                true => Verification::Digest,
+                false => Verification::None,
+            },
+            election_timeout: milliseconds(it, "jangada.electionTimeout", 1000)?,
+            backup: backup(it)?,
+            backup_key_file: it.text("jangada.backup.keyFile").map(PathBuf::from),
+        };
+        config.warnings.extend(leftovers(it)?);
+        Ok(config)
+    }
+}
+
+fn refuse_missing_features(it: &mut Properties) -> Result<(), ConfigError> {
+    const MAJORITY: (&str, &str) = ("weighted quorums", "remove it, and a majority decides");
+    for (prefix, (feature, remedy)) in [
+        ("group.", MAJORITY),
+        ("weight.", MAJORITY),
+        ("oraclePath", MAJORITY),
+        ("com.sun.management.jmxremote.port", ("JMX", "remove it, and read mntr or /metrics")),
+        ("audit.enable", ("ZooKeeper's audit log", "remove it")),
+        ("quorum.auth.enableSasl", ("SASL or Kerberos between servers", "use sslQuorum instead")),
+    ] {
+        if let Some((name, _)) = it.all(prefix).into_iter().find(|(_, value)| value != "false") {
+            return Err(ConfigError::Unsupported { name, feature, remedy });
+        }
+    }
+    // These only refine the last one.
+    it.all("quorum.auth.");
+    Ok(())
+}
+
+/// The servers of `zoo.cfg`, or of the file that it names for them.
+fn ensemble(it: &mut Properties) -> Result<Ensemble, ConfigError> {
+    let mut dynamic = Properties::default();
+    if let Some(path) = it.text("dynamicConfigFile") {
+        dynamic.file = properties::parse(&properties::read(Path::new(&path))?);
+        refuse_missing_features(&mut dynamic)?;
+    }
+    let mut ensemble = Ensemble::default();
+    let (lines, others): (BTreeMap<_, _>, _) =
+        std::mem::take(&mut it.file).into_iter().partition(|(key, _)| key.starts_with("server."));
+    it.file = others;
+    for (key, value) in lines.into_iter().chain(dynamic.all("server.")) {
+        ensemble.insert(&key, &value).map_err(|problem| invalid("server.N", problem))?;
+    }
+    if !ensemble.servers.is_empty() {
+        ensemble.check().map_err(|problem| invalid("server.N", problem))?;
+    }
+    Ok(ensemble)
+}
+
+/// The number in `myid`. A standalone server needs no such file.
+fn server_id(data_dir: &Path, ensemble: &Ensemble) -> Result<ServerId, ConfigError> {
+    let path = data_dir.join("myid");
+    if ensemble.servers.len() <= 1 && !path.exists() {
+        return Ok(ensemble.servers.keys().next().copied().unwrap_or(1));
+    }
+    let id = properties::read(&path)?.trim().parse().ok();
+    let id = id.filter(|id| ensemble.servers.is_empty() || ensemble.servers.contains_key(id));
+    id.ok_or_else(|| {
+        invalid("myid", format!("{} must hold the N of a line server.N", path.display()))
+    })
+}
+
+fn service(
+    it: &mut Properties,
+    tick_ms: i32,
+    warnings: &mut Vec<String>,
+) -> Result<Settings, ConfigError> {
+    let shortest = it.positive("minSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(2));
+    let longest = it.positive("maxSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(20));
+    if shortest > longest {
+        return Err(invalid("minSessionTimeout", "it must not exceed maxSessionTimeout"));
+    }
+    let mut rules = Rules {
+        skips_acls: it.text("skipACL").is_some_and(|value| value == "yes"),
+        has_ttls: it.switch("extendedTypesEnabled", false)?,
+        enforces_quotas: it.switch("enforceQuota", false)?,
+        has_reconfig: it.switch("reconfigEnabled", false)?,
+        ..Rules::default()
+    };
+    if it.text("ssl.authProvider").is_some_and(|scheme| scheme != "x509") {
+        return Err(invalid("ssl.authProvider", "only x509 is supported"));
+    }
+    for (name, class) in it.all("authProvider.") {
+        match class.strip_prefix("org.apache.zookeeper.server.auth.") {
+            Some("SASLAuthenticationProvider") => rules.has_sasl = true,
+            Some("X509AuthenticationProvider") => rules.has_x509 = true,
+            Some("DigestAuthenticationProvider" | "IPAuthenticationProvider") => {}
+            // Without its provider, a scheme opens nothing.
+            _ => {
+                warnings.push(format!("{name} has no effect: nobody can authenticate with {class}"))
+            }
+        }
+    }
+    Ok(Settings {
+        session_timeout_ms: shortest..=longest,
+        has_linearizable_reads: it.switch("jangada.linearizableReads", false)?,
+        rules,
+        authentication: security::authentication(it)?,
+        ..Settings::default()
+    })
+}
+
+fn admin(
+    it: &mut Properties,
+    mut tls: Option<Tls>,
+    is_unified: bool,
+    browsing: Browsing,
+) -> Result<Option<Admin>, ConfigError> {
+    let needs_certificate = it.switch("admin.needClientAuth", false)?;
+    if let Some(Tls { acceptor, .. }) = &mut tls {
+        (acceptor.admits_anonymous, acceptor.check_origin) = (!needs_certificate, false);
+    }
+    let host = it.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned());
+    let admin = Admin {
+        address: (host, it.parsed("admin.serverPort")?.unwrap_or(8080)),
+        commands: it.text("admin.commandURL").unwrap_or_else(|| "/commands".to_owned()),
+        tls,
+        is_unified,
+        has_snapshots: it.switch("admin.snapshot.enabled", true)?,
+        browsing: match it.text("jangada.browse").as_deref() {
+            None => browsing,
+            Some("none") => Browsing::Nobody,
+            Some("local") => Browsing::ThisMachine,
+            Some("all") => Browsing::Everybody,
+            Some(_) => return Err(invalid("jangada.browse", "write none, local or all")),
+        },
+    };
+    Ok(it.switch("admin.enableServer", true)?.then_some(admin))
+}
+
+fn metrics_address(it: &mut Properties) -> Result<Option<Address>, ConfigError> {
+    let class = it.text("metricsProvider.className").unwrap_or_default();
+    let host = it.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned());
+    let port = it.parsed("metricsProvider.httpPort")?.unwrap_or(7000);
+    Ok(class.ends_with("PrometheusMetricsProvider").then_some((host, port)))
+}
+
+fn backup(it: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
+    let interval = it.parsed::<humantime::Duration>("jangada.backup.interval")?;
+    let interval =
+        interval.map_or(Duration::from_secs(3600), Duration::from).max(Duration::from_secs(1));
+    let retention = Retention {
+        last: it.positive("jangada.backup.keep")?.unwrap_or(24),
+        daily: it.parsed("jangada.backup.keepDaily")?.unwrap_or(7),
+    };
+    let location = it.text("jangada.backup.url").map(|text| Location::of_folder(&text)).transpose();
+    let location = location.map_err(|error| invalid("jangada.backup.url", error))?;
+    Ok(location.map(|location| BackupSettings { location, interval, retention }))
+}
+
+fn address(it: &mut Properties, host: &str, port: &str) -> Result<Option<Address>, ConfigError> {
+    let host = it.text(host).unwrap_or_else(|| "0.0.0.0".to_owned());
+    Ok(it.parsed(port)?.map(|port| (host, port)))
+}
+
+/// Java also reads this number in hexadecimal.
+fn frame_bytes_max(it: &mut Properties) -> Result<usize, ConfigError> {
+    let Some(text) = it.text("jute.maxbuffer") else { return Ok(FRAME_BYTES_DEFAULT) };
+    let bytes =
+        text.strip_prefix("0x").map_or_else(|| text.parse(), |it| usize::from_str_radix(it, 16));
+    let bytes = bytes.map_err(|error| invalid("jute.maxbuffer", format!("{text}: {error}")))?;
+    Ok(bytes.min(FRAME_BYTES_MAX))
+}
+
+fn milliseconds(it: &mut Properties, name: &str, default: u32) -> Result<Duration, ConfigError> {
+    Ok(Duration::from_millis(it.positive(name)?.unwrap_or(default).into()))
+}
+
+/// The warnings about the settings that nothing has used. They have no values, which may be secret.
+fn leftovers(it: &Properties) -> Result<Vec<String>, ConfigError> {
+    let mut warnings = Vec::new();
+    for (name, value) in it.file.iter().chain(&it.flags) {
+        if IRRELEVANT.iter().any(|prefix| name.starts_with(prefix)) {
+            continue;
+        }
+        if name.starts_with("jangada.") {
+            return Err(invalid(name, "there is no such setting; check its spelling"));
+        }
+        // ZooKeeper itself ignores a key of the file that begins with its name.
+        let is_switched_off = value == "false" || name.starts_with("zookeeper.");
+        if !is_switched_off && SECURITY_WORDS.iter().any(|word| name.to_lowercase().contains(word))
+        {
+            let remedy = "remove it if the server is safe without it";
+            return Err(ConfigError::Unsupported {
+                name: name.clone(),
+                feature: "a security feature",
+                remedy,
+            });
+        }
+        warnings.push(format!("the setting {name} has no effect"));
+    }
+    Ok(warnings)
+}

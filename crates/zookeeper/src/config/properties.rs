@@ -1,0 +1,122 @@
+//! Collects the settings from `zoo.cfg` and from the flags for the JVM.
+//!
+//! ZooKeeper turns each key of the file that it does not know into the system property
+//! `zookeeper.KEY`. So most settings can be given in both ways, and the file wins.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+use std::str::FromStr;
+
+use super::ConfigError;
+
+/// The settings that have not been used yet, by their names without `zookeeper.`.
+#[derive(Default)]
+pub(super) struct Properties {
+    pub(super) file: BTreeMap<String, String>,
+    pub(super) flags: BTreeMap<String, String>,
+}
+
+impl Properties {
+    /// `flags` are words for the JVM, of which only `-Dname=value` count.
+    pub(super) fn new(text: &str, flags: &str) -> Properties {
+        let definition = |word: &str| {
+            let definition = word.trim_matches(['"', '\'']).strip_prefix("-D")?;
+            let (name, value) = definition.split_once('=').unwrap_or((definition, ""));
+            let name = name.strip_prefix("zookeeper.").unwrap_or(name);
+            Some((name.to_owned(), value.trim_matches(['"', '\'']).to_owned()))
+        };
+        Properties {
+            file: parse(text),
+            flags: flags.split_whitespace().filter_map(definition).collect(),
+        }
+    }
+
+    /// A setting, from the file or else from the flags.
+    pub(super) fn text(&mut self, name: &str) -> Option<String> {
+        let flag = self.flags.remove(name);
+        self.file.remove(name).or(flag).filter(|value| !value.is_empty())
+    }
+
+    pub(super) fn parsed<T: FromStr<Err: Display>>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, ConfigError> {
+        let parse =
+            |text: String| text.parse().map_err(|error| invalid(name, format!("{text}: {error}")));
+        self.text(name).map(parse).transpose()
+    }
+
+    /// A number above 0. ZooKeeper writes 0 or -1 for none.
+    pub(super) fn positive<T: TryFrom<i64>>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, ConfigError> {
+        let number = self.parsed::<i64>(name)?.filter(|number| *number > 0);
+        number.map(|it| T::try_from(it).map_err(|_| invalid(name, "it is too large"))).transpose()
+    }
+
+    pub(super) fn switch(&mut self, name: &str, default: bool) -> Result<bool, ConfigError> {
+        match self.text(name).map(|text| text.to_ascii_lowercase()).as_deref() {
+            None => Ok(default),
+            Some("true") => Ok(true),
+            Some("false") => Ok(false),
+            Some(_) => Err(invalid(name, "write true or false")),
+        }
+    }
+
+    /// All settings whose names begin with `prefix`.
+    pub(super) fn all(&mut self, prefix: &str) -> Vec<(String, String)> {
+        let names =
+            self.file.keys().chain(self.flags.keys()).filter(|name| name.starts_with(prefix));
+        let names: Vec<String> = names.cloned().collect();
+        names.into_iter().filter_map(|name| self.text(&name).map(|value| (name, value))).collect()
+    }
+}
+
+pub(super) fn invalid(name: &str, problem: impl Display) -> ConfigError {
+    ConfigError::Invalid { name: name.to_owned(), problem: problem.to_string() }
+}
+
+/// Reads a file that a setting names. Bytes that are not UTF-8 can only matter in comments.
+pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
+    let bytes =
+        std::fs::read(path).map_err(|error| ConfigError::File { path: path.to_owned(), error })?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Reads the format of `java.util.Properties`.
+pub(super) fn parse(text: &str) -> BTreeMap<String, String> {
+    let (mut properties, mut lines) = (BTreeMap::new(), text.lines().map(str::trim_start));
+    while let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '!'])) {
+        let mut line = first.to_owned();
+        // A backslash that no other one escapes continues the line.
+        while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
+            line.pop();
+            line.push_str(lines.next().unwrap_or_default());
+        }
+        let (key, rest) = line.split_at(line.find(['=', ':', ' ', '\t']).unwrap_or(line.len()));
+        let rest = rest.trim_start();
+        properties
+            .insert(unescape(key), unescape(rest.strip_prefix(['=', ':']).unwrap_or(rest).trim()));
+    }
+    properties
+}
+
+fn unescape(text: &str) -> String {
+    let mut letters = text.chars();
+    let next = || match letters.next()? {
+        '\\' => match letters.next()? {
+            't' => Some('\t'),
+            'n' => Some('\n'),
+            'r' => Some('\r'),
+            'u' => {
+                let number = u32::from_str_radix(&letters.by_ref().take(4).collect::<String>(), 16);
+                Some(number.ok().and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER))
+            }
+            letter => Some(letter),
+        },
+        letter => Some(letter),
+    };
+    std::iter::from_fn(next).collect()
+}

@@ -1,0 +1,221 @@
+//! The settings of authentication and TLS.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use jangada_tls::{AcceptorSettings, KeyPair, Passwords, Protocol, TlsVersion};
+
+use super::ConfigError;
+use super::properties::{self, Properties, invalid};
+use crate::service::Authentication;
+
+/// TLS for clients (`ssl.*`) or between servers (`ssl.quorum.*`).
+#[derive(Clone, Debug)]
+pub(crate) struct Tls {
+    pub(crate) acceptor: AcceptorSettings,
+    /// Whether a server's certificate must be for its host.
+    pub(crate) checks_hosts: bool,
+}
+
+/// Takes the settings that begin with `prefix`. They are checked only if TLS `is_needed`.
+pub(super) fn tls(
+    properties: &mut Properties,
+    prefix: &str,
+    is_needed: bool,
+) -> Result<Option<Tls>, ConfigError> {
+    let name = |name: &str| format!("{prefix}.{name}");
+    let (own, own_password) = store(properties, &name("keyStore"))?;
+    let (trusted, trusted_password) = store(properties, &name("trustStore"))?;
+    let client_auth = properties.text(&name("clientAuth")).unwrap_or_default().to_ascii_lowercase();
+    let checks_hosts = properties.switch(&name("hostnameVerification"), true)?;
+    let checks_origin = properties.switch(&name("clientHostnameVerification"), prefix != "ssl")?;
+    let list = |text: Option<String>| -> Vec<String> {
+        text.iter().flat_map(|text| text.split(',')).map(|item| item.trim().to_owned()).collect()
+    };
+    let suites = list(properties.text(&name("ciphersuites")));
+    let versions = list(properties.text(&name("enabledProtocols")));
+    for unused in ["protocol", "handshakeDetectionTimeoutMillis", "allowReverseDnsLookup"] {
+        properties.text(&name(unused));
+    }
+    if !is_needed {
+        return Ok(None);
+    }
+
+    let own = own.ok_or_else(|| invalid(&name("keyStore.location"), "TLS needs it"))?;
+    let needs_trust = || {
+        invalid(
+            &name("trustStore.location"),
+            format!("TLS needs it, unless {prefix}.clientAuth=none"),
+        )
+    };
+    let trusted = match &*client_auth {
+        "none" if prefix == "ssl" => None,
+        "" | "need" | "want" | "none" => Some(trusted.ok_or_else(needs_trust)?),
+        _ => return Err(invalid(&name("clientAuth"), "write need, want or none")),
+    };
+    let only = |version, other: &str| {
+        (!versions.is_empty() && !versions.iter().any(|it| it == other)).then_some(version)
+    };
+    let (oldest, newest) = (only(TlsVersion::Tls13, "TLSv1.2"), only(TlsVersion::Tls12, "TLSv1.3"));
+    // Java's lists name many suites that have no forward secrecy. Those are not offered.
+    let is_known =
+        |suite: &&String| jangada_tls::CIPHER_SUITES.iter().any(|(name, _)| name == suite);
+    let known: Vec<String> = suites.iter().filter(is_known).cloned().collect();
+    let protocol = Protocol::new(if known.is_empty() { &suites } else { &known }, oldest, newest);
+    let acceptor = AcceptorSettings {
+        own: KeyPair { certificate: own.clone(), key: own },
+        trusted,
+        admits_anonymous: matches!(&*client_auth, "want" | "none"),
+        passwords: Passwords { own: own_password, trusted: trusted_password },
+        revoked: None,
+        common_names: Vec::new(),
+        host_names: Vec::new(),
+        check_origin: checks_hosts && checks_origin,
+        protocol: protocol.map_err(|error| invalid(&name("ciphersuites"), error))?,
+        alpn_protocols: Vec::new(),
+    };
+    Ok(Some(Tls { acceptor, checks_hosts }))
+}
+
+/// The path and the password of a key store. Its content tells its type.
+fn store(
+    properties: &mut Properties,
+    prefix: &str,
+) -> Result<(Option<PathBuf>, String), ConfigError> {
+    let mut take = |name: &str| properties.text(&format!("{prefix}.{name}"));
+    let (path, mut password) =
+        (take("location").map(PathBuf::from), take("password").unwrap_or_default());
+    if let Some(file) = take("passwordPath") {
+        password = properties::read(Path::new(&file))?.trim_end_matches(['\r', '\n']).to_owned();
+    }
+    if take("type").is_some_and(|kind| kind.eq_ignore_ascii_case("BCFKS")) {
+        return Err(invalid(&format!("{prefix}.type"), "convert the store to PKCS12, JKS or PEM"));
+    }
+    Ok((path, password))
+}
+
+pub(super) fn authentication(properties: &mut Properties) -> Result<Authentication, ConfigError> {
+    let has_digest = properties.switch("DigestAuthenticationProvider.enabled", true)?;
+    let name = "DigestAuthenticationProvider.digestAlg";
+    let algorithm =
+        match properties.text(name).map(|it| it.to_ascii_uppercase().replace('-', "")).as_deref() {
+            None | Some("SHA1") => &ring::digest::SHA1_FOR_LEGACY_USE_ONLY,
+            Some("SHA256") => &ring::digest::SHA256,
+            Some("SHA384") => &ring::digest::SHA384,
+            Some("SHA512") => &ring::digest::SHA512,
+            Some(_) => {
+                return Err(invalid(name, "only SHA1, SHA-256, SHA-384 and SHA-512 are supported"));
+            }
+        };
+
+    let section = properties.text("sasl.serverconfig").unwrap_or_else(|| "Server".to_owned());
+    let mut sasl_passwords = match properties.text("java.security.auth.login.config") {
+        Some(path) => sasl_passwords(&properties::read(Path::new(&path))?, &section)?,
+        None => None,
+    };
+    if let Some(password) = properties.text("SASLAuthenticationProvider.superPassword")
+        && let Some(own) = sasl_passwords.as_mut().and_then(|it| it.get_mut("super"))
+    {
+        *own = password;
+    }
+
+    let schemes = properties.text("enforce.auth.schemes").unwrap_or_default();
+    let mut required_schemes: Vec<String> =
+        schemes.split(',').map(|it| it.trim().to_owned()).collect();
+    if !properties.switch("enforce.auth.enabled", false)? {
+        required_schemes.clear();
+    } else if !required_schemes.iter().all(|it| ["digest", "ip", "sasl", "x509"].contains(&&**it)) {
+        return Err(invalid("enforce.auth.schemes", "list some of digest, ip, sasl and x509"));
+    }
+    if properties.switch("sessionRequireClientSASLAuth", false)? {
+        required_schemes = vec!["sasl".to_owned()];
+    }
+    Ok(Authentication {
+        digest_algorithm: has_digest.then_some(algorithm),
+        super_digest: properties.text("DigestAuthenticationProvider.superDigest"),
+        super_subject: properties.text("X509AuthenticationProvider.superUser"),
+        super_sasl_users: properties.all("superUser").into_iter().map(|(_, user)| user).collect(),
+        sasl_passwords,
+        forgives_sasl: properties.switch("allowSaslFailedClients", false)?,
+        required_schemes,
+    })
+}
+
+/// The options `user_NAME="PASSWORD"` in one section of a JAAS file; `None` without that section.
+fn sasl_passwords(
+    text: &str,
+    section: &str,
+) -> Result<Option<BTreeMap<String, String>>, ConfigError> {
+    let tokens = jaas_tokens(text);
+    let Some(begin) = tokens.windows(2).position(|it| it == [section, "{"]) else {
+        return Ok(None);
+    };
+    let own = &tokens[begin + 2..];
+    let own = &own[..own.iter().position(|token| token == "}").unwrap_or(own.len())];
+    if own.iter().any(|token| token.ends_with("Krb5LoginModule")) {
+        return Err(ConfigError::Unsupported {
+            name: "java.security.auth.login.config".to_owned(),
+            feature: "Kerberos",
+            remedy: "use DigestLoginModule or certificates",
+        });
+    }
+    let user = |option: &[String]| {
+        let name = option[0].strip_prefix("user_").filter(|_| option[1] == "=")?;
+        Some((name.to_owned(), option[2].strip_prefix('"').unwrap_or(&option[2]).to_owned()))
+    };
+    Ok(Some(own.windows(3).filter_map(user).collect()))
+}
+
+/// Splits a JAAS file into words, punctuation and strings. A string keeps its first quote, so that
+/// it is never taken for one of the others.
+fn jaas_tokens(text: &str) -> Vec<String> {
+    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let after = |end: &str| rest[2..].split_once(end).map_or("", |(_, rest)| rest);
+        rest = match first {
+            '/' if rest.starts_with("//") => after("\n"),
+            '/' if rest.starts_with("/*") => after("*/"),
+            '"' => {
+                let (mut token, mut letters) = (String::from(first), rest[1..].chars());
+                while let Some(letter) = letters.next().filter(|letter| *letter != '"') {
+                    token.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+                }
+                tokens.push(token);
+                letters.as_str()
+            }
+            _ => {
+                let end = rest.find(|it: char| it.is_whitespace() || "{}=;\"".contains(it));
+                let (token, rest) = rest.split_at(end.unwrap_or(rest.len()).max(first.len_utf8()));
+                tokens.push(token.to_owned());
+                rest
+            }
+        }
+        .trim_start();
+    }
+    tokens
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_users_of_the_named_section_count() {
+        let text = r#"
+            Client { DigestLoginModule required user_eve="1"; };
+            /* Server { user_old="2" } */
+            Server { // user_gone="3"
+                org.apache.zookeeper.server.auth.DigestLoginModule required
+                user_ann="}" user_bob = "a\"b//";
+            };
+            Other { com.sun.security.auth.module.Krb5LoginModule required; };"#;
+        let users =
+            sasl_passwords(text, "Server").expect("it has no Kerberos").expect("it is there");
+        let expected = [("ann", "}"), ("bob", "a\"b//")].map(|(a, b)| (a.to_owned(), b.to_owned()));
+        assert_eq!(users, expected.into());
+        assert!(sasl_passwords(text, "Missing").expect("it is not read").is_none());
+        assert!(
+            sasl_passwords(text, "Other").expect_err("Kerberos").to_string().contains("Kerberos")
+        );
+    }
+}

@@ -1,0 +1,86 @@
+use super::*;
+
+const SERVERS: &str = "server.1=0.0.0.0:2888:3888;2181\nserver.2=b:2888:3888\n";
+
+/// Reads these lines, in a folder in which `myid` is 1.
+fn read(lines: &str, flags: &str) -> Result<Config, ConfigError> {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (path, dynamic) = (folder.path().join("zoo.cfg"), folder.path().join("dynamic"));
+    let text = format!("dataDir={}\n{lines}", folder.path().display())
+        .replace("DYNAMIC", &dynamic.to_string_lossy());
+    for (path, text) in [(&path, &*text), (&dynamic, SERVERS), (&folder.path().join("myid"), "1\n")]
+    {
+        std::fs::write(path, text).expect("it is writable");
+    }
+    Config::read(&path, flags)
+}
+
+fn refusal(lines: &str, flags: &str) -> String {
+    read(&format!("clientPort=1\n{lines}"), flags).expect_err("it is refused").to_string()
+}
+
+#[test]
+fn the_sample_of_zookeeper_needs_no_warning() {
+    let config =
+        read("# comment\ntickTime=2000\ninitLimit=10\nsyncLimit = 5\nclientPort 2181\n", "")
+            .expect("valid");
+    assert_eq!(
+        (config.warnings, config.client_address),
+        (vec![], Some(("0.0.0.0".to_owned(), 2181)))
+    );
+    assert_eq!(config.service.session_timeout_ms, 4000..=40_000);
+    assert_eq!((config.connections_per_address_max, config.frame_bytes_max), (None, 0xf_ffff));
+}
+
+#[test]
+fn the_file_wins_over_the_flags_and_may_escape_and_continue_lines() {
+    let flags = "-Xmx1g -Dzookeeper.enforceQuota=true -Dzookeeper.extendedTypesEnabled=true \
+                 -Djute.maxbuffer=0x100";
+    let config =
+        read("server.1=a\\:1\\:\\\n   2;3\nextendedTypesEnabled: false\nforceSync=no", flags)
+            .expect("valid");
+    assert!(config.service.rules.enforces_quotas && !config.service.rules.has_ttls);
+    assert_eq!(
+        (config.frame_bytes_max, config.warnings),
+        (256, vec!["the setting forceSync has no effect".to_owned()])
+    );
+    assert!(config.ensemble.servers.is_empty(), "a single server is standalone");
+}
+
+#[test]
+fn the_servers_and_the_client_port_may_be_in_a_dynamic_file() {
+    let config = read("dynamicConfigFile=DYNAMIC", "").expect("valid");
+    assert_eq!(
+        (config.ensemble.servers.len(), config.client_address.map(|it| it.1)),
+        (2, Some(2181))
+    );
+}
+
+#[test]
+fn what_is_left_out_is_refused_by_name() {
+    assert!(refusal("group.1=1:2", "").contains("group.1 needs weighted quorums"));
+    assert!(refusal("", "-Dcom.sun.management.jmxremote.port=9999").contains("needs JMX"));
+    assert!(refusal("quorum.auth.enableSasl=true", "").contains("Kerberos"));
+    assert!(refusal("ssl.ocsp=true", "").contains("ssl.ocsp needs a security feature"));
+    assert!(refusal("jangada.linearisableReads=true", "").contains("no such setting"));
+    assert!(refusal("secureClientPort=2", "").contains("ssl.keyStore.location"));
+    assert!(refusal("server.2=a:1:2\nserver.3=b:1:2", "").contains("myid"));
+    assert!(
+        read(
+            "clientPort=1\nssl.ocsp=false\nquorum.auth.enableSasl=false",
+            "-Dcom.sun.management.jmxremote"
+        )
+        .is_ok()
+    );
+}
+
+#[test]
+fn the_page_shows_no_nodes_by_default_where_clients_must_authenticate() {
+    let browsing = |lines| read(lines, "").expect("valid").admin.expect("it is on").browsing;
+    assert_eq!(browsing("clientPort=1"), Browsing::ThisMachine);
+    assert_eq!(browsing("clientPort=1\nsessionRequireClientSASLAuth=true"), Browsing::Nobody);
+    assert_eq!(
+        browsing("secureClientPort=1\nssl.keyStore.location=a\nssl.trustStore.location=b"),
+        Browsing::Nobody
+    );
+}

@@ -1,0 +1,296 @@
+//! The server for HTTP: the commands of ZooKeeper's admin server, the metrics, and the page.
+
+use std::convert::Infallible;
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::poll_fn;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use http::{Method, Request, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Frame;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use jangada_listen::{Connection, Resource, Share};
+use jangada_ops::{Cluster, prometheus};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::status::{self, BUILT, VERSION};
+use super::{Protocol, ZooKeeperFront, page};
+use crate::acl::{self, Identities};
+use crate::config::{Admin, Browsing};
+use crate::member::{Context, server_of};
+
+/// How long a client may take to begin its next request, and to send its headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most bytes of a request's headers.
+const HEADER_BYTES_MAX: usize = 32 << 10;
+
+/// How long the download of a snapshot may stall. It keeps old nodes in memory.
+const DOWNLOAD_STALL: Duration = Duration::from_secs(60);
+
+const JSON: &str = "application/json";
+
+type Response = http::Response<UnsyncBoxBody<Bytes, io::Error>>;
+
+pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::Result<()> {
+    let Connection { stream, client, slot, stopping } = connection;
+    let address = client.remote.map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip().to_canonical());
+    let (front, share) = (&front, slot.share());
+    let respond =
+        hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
+            Ok::<_, Infallible>(route(front, &request.map(drop), address, share).await)
+        });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX);
+    tokio::select! {
+        served = builder.serve_connection(TokioIo::new(stream), respond) => {
+            served.map_err(io::Error::other)
+        }
+        () = stopping.wait() => Ok(()),
+    }
+}
+
+async fn route(
+    front: &ZooKeeperFront,
+    request: &Request<()>,
+    address: IpAddr,
+    share: &Share,
+) -> Response {
+    let (context, path) = (&*front.context, request.uri().path());
+    if request.method() != Method::GET {
+        return error(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported");
+    }
+    if path == "/metrics" {
+        return respond(
+            StatusCode::OK,
+            prometheus::CONTENT_TYPE,
+            status::metrics(context, &front.limiter),
+        );
+    }
+    let Some(admin) = context.config.admin.as_ref().filter(|_| front.protocol == Protocol::Admin)
+    else {
+        return error(StatusCode::NOT_FOUND, "this port serves only /metrics");
+    };
+    let Some(identities) = identities(context, request, address) else {
+        return error(
+            StatusCode::UNAUTHORIZED,
+            "write the header Authorization as 'digest USER:PASSWORD'",
+        );
+    };
+    let may_browse = may_browse(context, admin, request, address, &identities);
+    let command = path.strip_prefix(&*admin.commands).and_then(|rest| rest.strip_prefix('/'));
+    match (path, command) {
+        (_, Some("snapshot" | "snap")) => snapshot(context, admin, &identities, share).await,
+        (_, Some(name)) => run_command(context, name),
+        ("/", _) => respond(StatusCode::OK, "text/html; charset=utf-8", page::HTML),
+        ("/page.js", _) => respond(StatusCode::OK, "text/javascript; charset=utf-8", page::SCRIPT),
+        ("/page.css", _) => respond(StatusCode::OK, "text/css; charset=utf-8", page::STYLE),
+        ("/api/ensemble", _) => respond(StatusCode::OK, JSON, page::ensemble(context).to_string()),
+        ("/api/sessions" | "/api/node", _) if !may_browse => error(
+            StatusCode::FORBIDDEN,
+            "this server does not show nodes and sessions to you; see the setting jangada.browse",
+        ),
+        ("/api/sessions", _) => respond(StatusCode::OK, JSON, page::sessions(context).to_string()),
+        ("/api/node", _) => {
+            let node = page::node(context, request.uri().query().unwrap_or_default(), &identities);
+            respond(StatusCode::OK, JSON, node.to_string())
+        }
+        _ => error(StatusCode::NOT_FOUND, "there is nothing here; the page is at /"),
+    }
+}
+
+fn run_command(context: &Context, name: &str) -> Response {
+    let role = status::role(context);
+    let figures = || -> Value {
+        let figures = status::figures(context).into_iter().map(|(name, _, value)| (name, value));
+        figures
+            .chain([
+                ("server_state", json!(role)),
+                ("version", json!(format!("{VERSION}, {BUILT}"))),
+            ])
+            .collect()
+    };
+    let (command, mut body) = match name {
+        "ruok" => ("ruok", json!({})),
+        "monitor" | "mntr" => ("monitor", figures()),
+        "stats" | "stat" | "server_stats" | "srvr" => {
+            let mut figures = figures();
+            figures["last_processed_zxid"] = json!(context.service.with(|it| it.state().zxid()));
+            let (version, nodes) = (figures["version"].take(), figures["znode_count"].take());
+            let body = json!({
+                "version": version,
+                "read_only": role == Some("read-only"),
+                "server_stats": figures,
+                "node_count": nodes,
+            });
+            (if name.starts_with("stat") { "stats" } else { "server_stats" }, body)
+        }
+        "is_read_only" | "isro" => {
+            ("is_read_only", json!({"read_only": role == Some("read-only")}))
+        }
+        "leader" | "lead" => {
+            let id = context
+                .member
+                .get()
+                .and_then(|it| it.status().leader)
+                .map(|it| server_of(jangada::NodeId(it)));
+            let host = context
+                .service
+                .with(|it| Some(it.state().ensemble().servers.get(&id?)?.host.clone()));
+            (
+                "leader",
+                json!({"is_leader": role == Some("leader"), "leader_id": id, "leader_ip": host}),
+            )
+        }
+        _ => {
+            return error(
+                StatusCode::NOT_FOUND,
+                "the commands are ruok, monitor, stats, server_stats, is_read_only, leader and \
+                 snapshot",
+            );
+        }
+    };
+    if role.is_none() && command != "ruok" {
+        // As in ZooKeeper, the status is still 200.
+        body = json!({"error": "This ZooKeeper instance is not currently serving requests"});
+    }
+    (body["command"], body["error"]) = (json!(command), body["error"].take());
+    respond(StatusCode::OK, JSON, format!("{body:#}\n"))
+}
+
+/// Streams the whole tree in ZooKeeper's format, whatever the ACLs of its nodes. So it takes the
+/// super user, or an identity to which the root's ACL gives all permissions by name.
+async fn snapshot(
+    context: &Context,
+    admin: &Admin,
+    identities: &Identities,
+    share: &Share,
+) -> Response {
+    let caller = identities.caller(context.config.service.rules);
+    let is_owner = context.service.with(|service| {
+        service
+            .state()
+            .tree()
+            .root()
+            .acl
+            .iter()
+            .any(|it| it.permissions == acl::ALL && caller.is_named_by(it))
+    });
+    if !admin.has_snapshots || !(is_owner || caller.has(acl::SUPER)) {
+        let advice = "a snapshot needs admin.snapshot.enabled, and the header \
+                      'Authorization: digest super:PASSWORD' \
+                      for DigestAuthenticationProvider.superDigest";
+        return error(StatusCode::FORBIDDEN, advice);
+    }
+    let Some(grant) = share.try_reserve(Resource::Snapshots, 1) else {
+        return error(StatusCode::TOO_MANY_REQUESTS, "too many snapshots are being downloaded");
+    };
+    if status::role(context).is_none() || context.member().read_barrier().await.is_err() {
+        return error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this server has no leader, so it may lack writes",
+        );
+    }
+    let image = context.service.with(|service| service.state().image());
+    let (zxid, (sender, mut receiver)) = (image.digest.zxid, mpsc::channel(2));
+    let mut out = Download { sender, runtime: tokio::runtime::Handle::current() };
+    tokio::task::spawn_blocking(move || {
+        let _grant = grant;
+        // The client notices a failure by the missing checksum.
+        let _ = image.write(&mut out);
+    });
+    let body = StreamBody::new(poll_fn(move |task| {
+        receiver.poll_recv(task).map(|it| it.map(|it| Ok(Frame::data(it))))
+    }));
+    let response = http::Response::builder()
+        .header(CONTENT_TYPE, "application/octet-stream")
+        .header("last_zxid", zxid);
+    response.body(body.boxed_unsync()).expect("the headers are valid")
+}
+
+/// Passes the blocks of a snapshot from their thread to the connection.
+struct Download {
+    sender: mpsc::Sender<Bytes>,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Write for Download {
+    fn write(&mut self, block: &[u8]) -> io::Result<usize> {
+        let sent = self
+            .runtime
+            .block_on(self.sender.send_timeout(Bytes::copy_from_slice(block), DOWNLOAD_STALL));
+        sent.map(|()| block.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The client's address, and the user of its header `Authorization`. `None` if that is refused.
+fn identities(context: &Context, request: &Request<()>, address: IpAddr) -> Option<Identities> {
+    let mut identities = Identities::of_address(address);
+    let header = request
+        .headers()
+        .get(AUTHORIZATION)
+        .map(|header| String::from_utf8_lossy(header.as_bytes()));
+    // Any other scheme is meant for a proxy.
+    if let Some(credentials) = header.as_ref().and_then(|header| header.strip_prefix("digest ")) {
+        context
+            .config
+            .service
+            .authentication
+            .add(&mut identities, "digest", credentials.as_bytes())
+            .ok()?;
+    }
+    Some(identities)
+}
+
+/// ZooKeeper's admin server shows no nodes, so its port may be open to more machines than the
+/// clients' port is. The header `Host` keeps out a web site whose name points to this machine.
+fn may_browse(
+    context: &Context,
+    admin: &Admin,
+    request: &Request<()>,
+    address: IpAddr,
+    identities: &Identities,
+) -> bool {
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    let is_local = address.is_loopback()
+        && host.is_some_and(|it| ["localhost", "127.0.0.1", "[::1]"].contains(&it.host()));
+    context.config.service.authentication.admits(identities)
+        && match admin.browsing {
+            Browsing::Nobody => false,
+            Browsing::ThisMachine => is_local,
+            Browsing::Everybody => true,
+        }
+}
+
+fn error(status: StatusCode, sentence: &str) -> Response {
+    respond(status, JSON, format!("{}\n", json!({"error": sentence})))
+}
+
+fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
+    let response = http::Response::builder()
+        .status(status)
+        .header(CONTENT_TYPE, kind)
+        .header("cache-control", "no-store")
+        .header("x-content-type-options", "nosniff")
+        .header(
+            "content-security-policy",
+            "default-src 'self'; img-src data:; frame-ancestors 'none'",
+        );
+    let body = Full::new(body.into()).map_err(|never| match never {});
+    response.body(body.boxed_unsync()).expect("the headers are valid")
+}

@@ -1,0 +1,338 @@
+//! Drives one client's connection: moves bytes between its socket and the service, and carries out
+//! the service's steps with the library.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::Wake;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use jangada::ProposeError;
+use jangada::raw::Proposed;
+use jangada_listen::{Connection, Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share};
+use jangada_ops::timestamp::unix_ms;
+use jangada_ops::{Runtime, TokioRuntime};
+use jangada_tls::{Certificate, Stream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::words;
+use crate::ensemble::ServerId;
+use crate::machine::Machine;
+use crate::member::{COMMAND_VERSION, Context, roster};
+use crate::service::{Client, ConnectionId, Quorum, Receipt, Refusal, Step, Wait};
+
+/// How long a new connection may take to send its first frame, and a closed one to take its last.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pause before refused writes are proposed again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// How much is read at a time: little from a quiet client, and more while it fills that.
+const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
+
+/// What a connection waits for, and then reports to the service.
+type Waiting<'a> = Pin<Box<dyn Future<Output = Waited> + Send + 'a>>;
+
+struct Waited {
+    has_succeeded: bool,
+    /// The servers that a reconfig has found running.
+    running: BTreeSet<ServerId>,
+}
+
+/// Serves a connection until it closes.
+pub(super) async fn serve(context: &Context, connection: Connection) -> io::Result<()> {
+    let Connection { mut stream, client, slot, stopping } = connection;
+    let address = client.remote.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+    let alarm = Arc::new(Alarm::default());
+    let Some(registration) = Registration::new(context, address, &stream, &alarm)? else {
+        return Ok(());
+    };
+    let greeting_due = Instant::now() + GREETING_TIMEOUT;
+    let mut first = [0; 4];
+    timeout(GREETING_TIMEOUT, stream.read_exact(&mut first)).await??;
+    // As a length, four letters would be more than a gigabyte.
+    if first.iter().all(u8::is_ascii_lowercase) {
+        return timeout(GREETING_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
+            .await?;
+    }
+    let share = slot.share();
+    let driver = Driver {
+        context,
+        id: registration.id,
+        share,
+        input: BytesMut::from(&first[..]),
+        read_bytes: READ_BYTES.0,
+        frame_due: Some(greeting_due),
+        receipts: VecDeque::new(),
+        waiting: None,
+        running: BTreeSet::new(),
+        upload: share.nothing_of(Resource::Requests),
+        requests: share.nothing_of(Resource::Writes),
+        watches: share.nothing_of(Resource::Streams),
+    };
+    let (reader, writer) = tokio::io::split(stream);
+    driver.run(reader, writer, &alarm.0, stopping.wait()).await
+}
+
+/// Wakes a connection's task when the service has something for it.
+#[derive(Default)]
+struct Alarm(Notify);
+
+impl Wake for Alarm {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// A connection's place in the service, which ends however its task does.
+struct Registration<'a> {
+    context: &'a Context,
+    id: ConnectionId,
+}
+
+impl<'a> Registration<'a> {
+    /// `None` if the address has as many connections as `maxClientCnxns` allows.
+    fn new(
+        context: &'a Context,
+        address: SocketAddr,
+        stream: &Stream<TcpStream>,
+        alarm: &Arc<Alarm>,
+    ) -> io::Result<Option<Registration<'a>>> {
+        let mut entropy = [[0; 16]; 2];
+        TokioRuntime.draw_secret(entropy.as_flattened_mut())?;
+        let chain =
+            if let Stream::Tls(tls) = stream { tls.get_ref().1.peer_certificates() } else { None };
+        let certificate = chain.and_then(<[_]>::first).map(Certificate::read).transpose();
+        let subject = certificate.map_err(io::Error::other)?.map(|it| it.subject);
+        let client = Client {
+            address,
+            subject,
+            entropy,
+            waker: Arc::clone(alarm).into(),
+            time_ms: unix_ms(),
+        };
+        let id = context.service.with(|service| {
+            let own = service.connections().filter(|it| it.client.address.ip() == address.ip());
+            let is_full =
+                context.config.connections_per_address_max.is_some_and(|most| own.count() >= most);
+            (!is_full).then(|| service.connect(client))
+        });
+        if id.is_none() {
+            tracing::debug!(%address, "refused a connection: maxClientCnxns is reached");
+        }
+        Ok(id.map(|id| Registration { context, id }))
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.context.service.with(|service| service.disconnect(self.id));
+    }
+}
+
+struct Driver<'a> {
+    context: &'a Context,
+    id: ConnectionId,
+    share: &'a Share,
+    /// What has been read, and is not a whole frame yet.
+    input: BytesMut,
+    read_bytes: usize,
+    /// When the first frame or a large one must be complete.
+    frame_due: Option<Instant>,
+    /// The proposals whose results the service wants to know.
+    receipts: VecDeque<(Receipt, Proposed<Machine>)>,
+    waiting: Option<Waiting<'a>>,
+    /// The servers that the last reconfig has found running.
+    running: BTreeSet<ServerId>,
+    /// The limiter's memory for a large frame, for the unanswered requests, and for the watches.
+    upload: Grant,
+    requests: Grant,
+    watches: Grant,
+}
+
+impl<'a> Driver<'a> {
+    async fn run(
+        mut self,
+        mut reader: impl AsyncRead + Unpin,
+        mut writer: impl AsyncWrite + Unpin,
+        alarm: &Notify,
+        stopping: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let (mut stopping, mut is_stopping) = (pin!(stopping), false);
+        // What is being sent, and when that must be done if the connection is closed.
+        let (mut output, mut is_sending, mut send_due) = (Bytes::new(), false, None);
+        loop {
+            let frames = self.take_frames()?;
+            let now = TokioRuntime.now();
+            let mut step =
+                self.context.service.with(|it| it.step(self.id, frames, !is_sending, now));
+            self.carry_out(&mut step);
+            if !step.output.is_empty() {
+                (output, is_sending) =
+                    (self.share.count_response(std::mem::take(&mut step.output).into()), true);
+            }
+            if step.is_closed || is_stopping {
+                if !is_sending {
+                    return timeout(GREETING_TIMEOUT, writer.shutdown()).await?;
+                }
+                send_due.get_or_insert_with(|| Instant::now() + GREETING_TIMEOUT);
+            }
+            let may_read = self.reserve(&step).await? && send_due.is_none();
+            let (sent_bytes, due) = (output.len(), send_due.or(self.frame_due));
+            let has_receipts = !self.receipts.is_empty();
+            tokio::select! {
+                biased;
+                sent = send(&mut writer, &mut output), if is_sending => {
+                    (output, is_sending) = (sent.map(|()| Bytes::new())?, false);
+                    // The next response may be as large, so it waits its turn if memory is short.
+                    drop(self.share.room_for_response(sent_bytes).await);
+                }
+                () = alarm.notified() => {}
+                result = async { (&mut self.receipts[0].1).await }, if has_receipts => {
+                    self.settle(result).await?;
+                }
+                Some(waited) = async { Some(self.waiting.as_mut()?.await) } => {
+                    (self.waiting, self.running) = (None, waited.running);
+                    self.context.service.with(|it| it.waited(self.id, waited.has_succeeded));
+                }
+                read = receive(&mut reader, &mut self.input, self.read_bytes), if may_read => {
+                    match read? {
+                        0 => return Ok(()),
+                        count => self.read_bytes = (2 * count).clamp(READ_BYTES.0, READ_BYTES.1),
+                    }
+                }
+                Some(()) = async { sleep_until(due?).await; Some(()) } => {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                () = &mut stopping, if !is_stopping => is_stopping = true,
+            }
+        }
+    }
+
+    /// Splits the whole frames off the input.
+    fn take_frames(&mut self) -> io::Result<Vec<Bytes>> {
+        let mut frames = Vec::new();
+        while let Some(length) = self.next_length() {
+            let limit = self.context.config.frame_bytes_max;
+            if length > limit {
+                return Err(io::Error::other(format!(
+                    "a frame of {length} bytes exceeds jute.maxbuffer ({limit})"
+                )));
+            }
+            if self.input.len() < 4 + length {
+                break;
+            }
+            self.input.advance(4);
+            frames.push(self.input.split_to(length).freeze());
+            self.frame_due = None;
+            if length > SMALL_BYTES {
+                // The frame keeps the large buffer, so that an idle connection does not.
+                self.input = BytesMut::from(&self.input[..]);
+                self.upload.resize(0);
+            }
+        }
+        Ok(frames)
+    }
+
+    fn next_length(&self) -> Option<usize> {
+        self.input.first_chunk().map(|length| u32::from_be_bytes(*length) as usize)
+    }
+
+    /// Proposes a step's commands, and begins its wait.
+    fn carry_out(&mut self, step: &mut Step) {
+        self.receipts.retain(|(receipt, _)| !step.has_answered(*receipt));
+        let last = step.proposals.len().saturating_sub(1);
+        for (place, (receipt, command)) in step.proposals.drain(..).enumerate() {
+            let proposed = self.context.handle().propose_buffer(command, COMMAND_VERSION);
+            if place == 0 || place == last {
+                self.receipts.push_back((receipt, proposed));
+            }
+        }
+        if let Some(wait) = step.wait.take() {
+            self.waiting =
+                Some(Box::pin(wait_for(self.context, wait, std::mem::take(&mut self.running))));
+        }
+    }
+
+    /// Reports the result of the oldest receipt.
+    async fn settle(&mut self, result: Result<(), ProposeError>) -> io::Result<()> {
+        let (receipt, _) = self.receipts.pop_front().expect("it has a result");
+        match result {
+            Ok(()) | Err(ProposeError::InDoubt) => {}
+            Err(ProposeError::NoLeader | ProposeError::Busy | ProposeError::NoSpace) => {
+                // The others have most likely failed too. The newest speaks for them all.
+                self.receipts.drain(..self.receipts.len().saturating_sub(1));
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            Err(error) => return Err(io::Error::other(error)),
+        }
+        let refusal = matches!(result, Err(ProposeError::NoSpace)).then_some(Refusal::NoSpace);
+        self.context.service.with(|service| service.settled(self.id, receipt, refusal));
+        Ok(())
+    }
+
+    /// Counts the connection's memory with the limiter. Returns whether it may read on.
+    async fn reserve(&mut self, step: &Step) -> io::Result<bool> {
+        let fit = |grant: &mut Grant, bytes: usize, grow: fn(&mut Grant, usize) -> bool| {
+            let bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
+            if bytes < grant.amount() {
+                grant.resize(bytes);
+            }
+            bytes == grant.amount() || grow(grant, bytes)
+        };
+        if !fit(&mut self.watches, step.watch_bytes, Grant::claim) {
+            return Err(io::Error::other("the memory for watches is used up"));
+        }
+        // If others have used up the room, this connection waits for its own answers.
+        if !fit(&mut self.requests, step.request_bytes, Grant::try_grow) || !step.wants_input {
+            return Ok(false);
+        }
+        if let Some(length) =
+            self.next_length().filter(|it| *it > SMALL_BYTES && self.upload.amount() == 0)
+        {
+            self.upload = self.share.reserve(Resource::Requests, length).await;
+            self.input.reserve(4 + length - self.input.len());
+            self.frame_due.get_or_insert_with(|| Instant::now() + MESSAGE_TIMEOUT);
+        }
+        Ok(true)
+    }
+}
+
+async fn wait_for(context: &Context, wait: Wait, mut running: BTreeSet<ServerId>) -> Waited {
+    let has_succeeded = match wait {
+        Wait::Barrier => context.handle().read_barrier().await.is_ok(),
+        Wait::Quorum(Quorum(ensemble)) => {
+            running = Box::pin(roster::running(context, &ensemble)).await;
+            ensemble.is_quorum(|id| running.contains(&id))
+        }
+        Wait::Members => {
+            roster::settle(context, &running).await;
+            true
+        }
+    };
+    Waited { has_succeeded, running }
+}
+
+/// If it is cancelled, `output` has what is left.
+async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut Bytes) -> io::Result<()> {
+    writer.write_all_buf(output).await?;
+    writer.flush().await
+}
+
+/// Reads into the room that `input` has, or into `wanted` new bytes if that is little.
+async fn receive(
+    reader: &mut (impl AsyncRead + Unpin),
+    input: &mut BytesMut,
+    wanted: usize,
+) -> io::Result<usize> {
+    if input.len() <= SMALL_BYTES && input.capacity() - input.len() < wanted / 2 {
+        input.reserve(wanted);
+    }
+    reader.read_buf(input).await
+}

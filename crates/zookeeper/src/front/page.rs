@@ -1,0 +1,126 @@
+//! The web page, and the figures that its script asks for. IDs and zxids are text, because
+//! JavaScript's numbers have too few digits for them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::status;
+use crate::acl::{self, Identities};
+use crate::member::{Context, server_of};
+use crate::tree::{Lifetime, Node};
+
+pub(super) const HTML: &str = include_str!("page.html");
+pub(super) const SCRIPT: &str = include_str!("page.js");
+pub(super) const STYLE: &str = include_str!("page.css");
+
+/// The most children or sessions in one response, and the most bytes of a node's data.
+const ROWS_MAX: usize = 200;
+const DATA_BYTES_MAX: usize = 16 << 10;
+
+/// How many of a session's ephemeral nodes are listed.
+const EPHEMERALS_MAX: usize = 5;
+
+/// This server's figures, and all servers as it sees them.
+pub(super) fn ensemble(context: &Context) -> Value {
+    let (ensemble, zxid) =
+        context.service.with(|it| (Arc::clone(it.state().ensemble()), it.state().zxid()));
+    let status = context.member.get().map(|member| member.handle().status());
+    let state = |id| {
+        let status = status.as_ref()?;
+        let member =
+            status.connected.keys().chain([&status.id]).find(|member| server_of(**member) == id)?;
+        Some(match status.configuration.voters.contains(member) {
+            _ if status.soft_state.leader == Some(*member) => "leader",
+            true => "follower",
+            false if ensemble.servers.get(&id).is_some_and(|it| it.is_observer) => "observer",
+            false => "catching up",
+        })
+    };
+    let servers = if ensemble.servers.is_empty() { &context.config.ensemble } else { &ensemble }
+        .servers
+        .iter();
+    let servers = servers.map(|(id, it)| {
+        let state = state(*id).unwrap_or("not connected");
+        json!({"id": id, "address": it.peer_address(), "state": state})
+    });
+    let figures: Value =
+        status::figures(context).into_iter().map(|(name, _, value)| (name, value)).collect();
+    json!({
+        "id": context.config.id,
+        "role": status::role(context),
+        "zxid": format!("{zxid:#x}"),
+        "figures": figures,
+        "servers": servers.collect::<Value>(),
+    })
+}
+
+/// The first sessions, with their clients if those are connected to this server.
+pub(super) fn sessions(context: &Context) -> Value {
+    context.service.with(|service| {
+        let clients: BTreeMap<_, _> =
+            service.connections().map(|it| (it.session, it.client.address)).collect();
+        let (sessions, ephemerals) =
+            (service.state().sessions(), service.state().tree().ephemerals());
+        let rows = sessions.iter().take(ROWS_MAX).map(|(id, session)| {
+            let owned = || ephemerals.get(id).into_iter().flatten().map(|path| path.as_str());
+            json!({
+                "id": format!("{id:#x}"),
+                "timeout_ms": session.timeout_ms,
+                "client": clients.get(id),
+                "ephemerals": ephemerals.get(id).map_or(0, |paths| paths.len()),
+                "paths": owned().take(EPHEMERALS_MAX).collect::<Vec<_>>(),
+            })
+        });
+        json!({"count": sessions.len(), "sessions": rows.collect::<Value>()})
+    })
+}
+
+/// The node `path` of the query, with its children from the name `from` on, if the ACL allows it.
+pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> Value {
+    let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect();
+    let (path, from) =
+        (query.get("path").map_or("/", |it| it), query.get("from").map_or("", |it| it));
+    let caller = identities.caller(context.config.service.rules);
+    context.service.with(|service| match service.state().tree().get(path) {
+        None => json!({"error": "There is no such node."}),
+        Some(node) if caller.check(&node.acl, acl::READ).is_err() => {
+            json!({"error": "The ACL of this node does not let you read it."})
+        }
+        Some(node) => describe(node, from),
+    })
+}
+
+fn describe(node: &Node, from: &str) -> Value {
+    let (stat, data) = (node.stat(), node.data.as_deref().unwrap_or_default());
+    let mut children = node.children_from(from).map(|name| name.as_str());
+    let shown: Vec<&str> = children.by_ref().take(ROWS_MAX).collect();
+    // The hash of a password is not for a page.
+    let entry = |it: &crate::wire::AclEntry| {
+        let id = if it.scheme == "digest" {
+            it.id.split(':').next().unwrap_or_default()
+        } else {
+            &it.id
+        };
+        let letters = "rwcda".chars().zip(0..).filter(|(_, bit)| it.permissions >> bit & 1 == 1);
+        format!("{}:{id}:{}", it.scheme, letters.map(|(letter, _)| letter).collect::<String>())
+    };
+    json!({
+        "data": String::from_utf8_lossy(&data[..data.len().min(DATA_BYTES_MAX)]),
+        "bytes": data.len(),
+        "kind": match node.stored.lifetime() {
+            Lifetime::Persistent => "persistent".to_owned(),
+            Lifetime::Ephemeral(session) => format!("ephemeral, of the session {session:#x}"),
+            Lifetime::Container => "container".to_owned(),
+            Lifetime::Ttl(ms) => format!("with a TTL of {ms} ms"),
+        },
+        "version": stat.version,
+        "created": {"zxid": format!("{:#x}", stat.czxid), "ms": stat.ctime},
+        "changed": {"zxid": format!("{:#x}", stat.mzxid), "ms": stat.mtime},
+        "acl": node.acl.iter().take(ROWS_MAX).map(entry).collect::<Vec<_>>(),
+        "count": stat.num_children,
+        "children": shown,
+        "next": children.next(),
+    })
+}

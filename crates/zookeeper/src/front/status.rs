@@ -1,0 +1,140 @@
+//! The figures that the four-letter words, the admin server and the metrics all show.
+
+use std::sync::atomic::Ordering;
+
+use jangada::raft::RoleKind;
+use jangada_listen::Limiter;
+use jangada_ops::prometheus::{Exposition, Kind};
+use jangada_ops::{Runtime, TokioRuntime};
+use serde_json::{Value, json};
+
+use crate::member::Context;
+use crate::service::{Mode, Service};
+
+/// The version of ZooKeeper whose protocol is served, and Jangada's own.
+pub const VERSION: &str = concat!("3.9.6-jangada-", env!("CARGO_PKG_VERSION"));
+
+/// What clients expect after the version. Builds are reproducible and have no date. The Go client
+/// reads only this form of one.
+pub(super) const BUILT: &str = "built on 01/01/1970 00:00 UTC";
+
+/// This server's role under ZooKeeper's name for it; `None` while it serves no clients.
+pub(super) fn role(context: &Context) -> Option<&'static str> {
+    match context.service.with(|service| service.is_open().then(|| service.mode()))? {
+        Mode::Serving => {}
+        Mode::ReadOnly => return Some("read-only"),
+        Mode::Starting | Mode::Down => return None,
+    }
+    let own = context
+        .service
+        .with(|it| it.state().ensemble().servers.get(&context.config.id).map(|it| it.is_observer));
+    context.handle().with_status(|status| match (status.soft_state.role, own) {
+        _ if status.soft_state.leader.is_none() => None,
+        _ if context.config.ensemble.servers.is_empty() => Some("standalone"),
+        (RoleKind::Leader, _) => Some("leader"),
+        (_, Some(true)) => Some("observer"),
+        // Scripts that restart one server after another rely on a follower to count for the quorum.
+        _ => status.configuration.voters.contains(&status.id).then_some("follower"),
+    })
+}
+
+/// The bytes of this member's log.
+pub(super) fn log_bytes(context: &Context) -> u64 {
+    context.node_metrics.get().map_or(0, |metrics| metrics.log_bytes.load(Ordering::Relaxed))
+}
+
+/// The figures of `mntr`: ZooKeeper's name, the meaning, and the value of each.
+pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Value)> {
+    let mut figures = context.service.with(|service| of_service(service));
+    let uptime_ms = u64::try_from(TokioRuntime.now().as_millis()).unwrap_or(u64::MAX);
+    figures.push(("uptime", "Milliseconds since the start.", json!(uptime_ms)));
+    let open = std::fs::read_dir("/proc/self/fd").map(|files| files.count() as u64).ok();
+    let most = jangada_listen::open_files_limit().map(|most| most as u64);
+    figures.extend(open.map(|it| ("open_file_descriptor_count", "Open files.", json!(it))));
+    figures.extend(most.map(|it| ("max_file_descriptor_count", "Their limit.", json!(it))));
+    let Some(member) = context.member.get() else { return figures };
+    let status = member.handle().status();
+    figures.push((
+        "quorum_size",
+        "The number of voters.",
+        json!(status.configuration.voters.len()),
+    ));
+    if status.soft_state.role == RoleKind::Leader && !context.config.ensemble.servers.is_empty() {
+        let voters =
+            status.connected.keys().filter(|it| status.configuration.voters.contains(it)).count();
+        let all = status.connected.len();
+        figures.extend([
+            ("learners", "The members that follow this leader.", json!(all)),
+            ("synced_followers", "The voters that follow this leader.", json!(voters)),
+            ("synced_observers", "The other members that follow this leader.", json!(all - voters)),
+        ]);
+    }
+    figures
+}
+
+fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
+    let (state, statistics) = (service.state(), service.statistics());
+    let (totals, ephemerals) = (state.tree().totals(), state.tree().ephemerals());
+    let outstanding: usize = service.connections().map(|it| it.outstanding()).sum();
+    let mean_ms = (statistics.latency_mean_ms() * 10_000.0).round() / 10_000.0;
+    let ms = |time: std::time::Duration| json!(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    vec![
+        ("avg_latency", "The mean time of a request, in milliseconds.", json!(mean_ms)),
+        (
+            "max_latency",
+            "The longest time of a request, in milliseconds.",
+            ms(statistics.latency_max),
+        ),
+        (
+            "min_latency",
+            "The shortest time of a request, in milliseconds.",
+            ms(statistics.latency_min),
+        ),
+        ("packets_received", "Requests from clients.", json!(statistics.received)),
+        ("packets_sent", "Replies and events.", json!(statistics.sent)),
+        (
+            "num_alive_connections",
+            "Open connections of clients.",
+            json!(service.connections().count()),
+        ),
+        ("outstanding_requests", "Requests without a reply.", json!(outstanding)),
+        (
+            "znode_count",
+            "Nodes in the tree; as in ZooKeeper, the root counts twice.",
+            json!(totals.nodes + 1),
+        ),
+        (
+            "watch_count",
+            "Pairs of a connection and a path that it watches.",
+            json!(service.watch_counts()[2]),
+        ),
+        (
+            "ephemerals_count",
+            "Ephemeral nodes.",
+            json!(ephemerals.values().map(|it| it.len()).sum::<usize>()),
+        ),
+        ("approximate_data_size", "Bytes of all paths and data.", json!(totals.bytes)),
+        ("global_sessions", "Sessions in the ensemble.", json!(state.sessions().len())),
+    ]
+}
+
+/// The response of `/metrics`: ZooKeeper's figures, and those of Raft, the log and the process.
+pub(super) fn metrics(context: &Context, limiter: &Limiter) -> String {
+    let mut exposition = Exposition::default();
+    for (name, help, value) in figures(context) {
+        exposition.family(name, Kind::Gauge, help).sample(&[], value);
+    }
+    let mut waited = exposition.family(
+        "jangada_limit_waits_total",
+        Kind::Counter,
+        "Requests that had to wait for a resource.",
+    );
+    limiter
+        .usage()
+        .iter()
+        .for_each(|usage| waited.sample(&[("resource", usage.resource.name())], usage.waited));
+    if let Some(member) = context.member.get() {
+        context.metrics.expose(&mut exposition, member);
+    }
+    exposition.finish()
+}

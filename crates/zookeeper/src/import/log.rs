@@ -1,0 +1,200 @@
+//! ZooKeeper's transaction log.
+//!
+//! A file has a header of 16 bytes, and then records: an Adler-32 as a `long`, a buffer with the
+//! transaction, and the byte `B`. Zeros follow, which were allocated ahead.
+//!
+//! A transaction is an effect, not a request, and it is absolute: it has the new version, and not
+//! "one more". So it does no harm if a fuzzy snapshot holds it already.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use crate::tree::image::{DIGEST_VERSION, Digest, Loaded, Source};
+use crate::tree::{self, Lifetime, Node, Stored};
+use crate::wire::{Malformed, Reader, op};
+
+const MAGIC: [u8; 8] = *b"ZKLG\0\0\0\x02";
+
+/// The bytes of a file's header, and those around each transaction.
+const HEADER_BYTES: u64 = 16;
+const FRAMING_BYTES: u64 = 13;
+
+/// Passes each transaction of a file to `take`, and returns the offset after the last. As in
+/// ZooKeeper, a record that a crash has cut off ends the file, since it was never acknowledged. A
+/// wrong checksum is an error.
+pub(super) fn read(
+    input: &mut dyn Read,
+    mut take: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<u64> {
+    let (mut source, mut end) = (Source::new(input), HEADER_BYTES);
+    let mut records = || {
+        if source.record(|it| Ok((it.array()?, it.i64()?)))?.0 != MAGIC {
+            return Err(io::Error::other("it is not a log of ZooKeeper"));
+        }
+        let mut record = |it: &mut Reader<'_>| {
+            Ok(decode(it)?.map(|(transaction, is_intact)| {
+                if !is_intact {
+                    return Err(io::Error::other("a transaction differs from its checksum"));
+                }
+                end += FRAMING_BYTES + transaction.len() as u64;
+                take(transaction)
+            }))
+        };
+        while let Some(taken) = source.record(&mut record)? {
+            taken?;
+        }
+        Ok(())
+    };
+    match records() {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(end),
+        ended => ended.map(|()| end),
+    }
+}
+
+/// Whether an intact record begins anywhere in `bytes`. After a log's end, that shows damage in its
+/// middle, which looks like the trace of a crash to [`read`].
+pub(super) fn has_record(bytes: &[u8]) -> bool {
+    let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+    // The checksum has only 32 bits.
+    let mut begins = (0..used).filter(|at| bytes[*at..].starts_with(&[0; 4]));
+    begins.any(|at| matches!(decode(&mut Reader(&bytes[at..])), Ok(Some((_, true)))))
+}
+
+/// A record's transaction, and whether it fits the checksum; `None` if there is no record.
+fn decode<'a>(it: &mut Reader<'a>) -> Result<Option<(&'a [u8], bool)>, Malformed> {
+    let (checksum, transaction) = (it.u64()?, it.buffer()?.unwrap_or_default());
+    let is_record = !transaction.is_empty() && it.array()? == *b"B";
+    Ok(is_record.then(|| (transaction, u64::from(simd_adler32::adler32(&transaction)) == checksum)))
+}
+
+pub(super) fn zxid_of(transaction: &[u8]) -> io::Result<i64> {
+    Ok(Header::decode(&mut Reader(transaction))?.zxid)
+}
+
+#[derive(Clone, Copy)]
+struct Header {
+    session: i64,
+    zxid: i64,
+    time_ms: i64,
+    operation: i32,
+}
+
+impl Header {
+    fn decode(it: &mut Reader<'_>) -> Result<Header, Malformed> {
+        let (session, _xid) = (it.i64()?, it.i32()?);
+        Ok(Header { session, zxid: it.i64()?, time_ms: it.i64()?, operation: it.i32()? })
+    }
+}
+
+/// A snapshot to which transactions are being applied.
+pub(super) struct Replay {
+    pub(super) loaded: Loaded,
+    /// The last transaction that it has.
+    pub(super) zxid: i64,
+}
+
+impl Replay {
+    pub(super) fn new(loaded: Loaded, zxid: i64) -> Replay {
+        Replay { loaded, zxid }
+    }
+
+    pub(super) fn apply(&mut self, transaction: &[u8]) -> io::Result<()> {
+        let it = &mut Reader(transaction);
+        let header = Header::decode(it)?;
+        if header.zxid <= self.zxid {
+            return Ok(());
+        }
+        // Within an epoch the zxids follow each other, and the first of an epoch ends with 1.
+        if header.zxid - 1 != self.zxid && header.zxid & 0xffff_ffff > 1 {
+            return Err(io::Error::other(format!(
+                "the transactions after {:#x} are missing",
+                self.zxid
+            )));
+        }
+        self.zxid = header.zxid;
+        self.effect(header, it)?;
+        if let (Ok(DIGEST_VERSION), Ok(value)) = (it.i32(), it.u64()) {
+            self.loaded.digest = Some(Digest { zxid: header.zxid, value });
+        }
+        Ok(())
+    }
+
+    fn effect(&mut self, header: Header, it: &mut Reader<'_>) -> Result<(), Malformed> {
+        let Header { session, zxid, time_ms, operation } = header;
+        let Loaded { tree, sessions, .. } = &mut self.loaded;
+        match operation {
+            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
+                self.create(header, it)?
+            }
+            op::DELETE | op::DELETE_CONTAINER => self.delete(&it.string()?, zxid),
+            op::SET_DATA | op::RECONFIG => {
+                let (path, data, version) = (it.string()?, it.buffer()?, it.i32()?);
+                tree.modify(&path, |node| {
+                    node.data = data.map(Box::from);
+                    node.stored = Stored { mzxid: zxid, mtime: time_ms, version, ..node.stored };
+                });
+            }
+            op::SET_ACL => {
+                let (path, acl, version) = (it.string()?, tree.share(it.acl()?), it.i32()?);
+                tree.modify(&path, |node| (node.acl, node.stored.aversion) = (acl, version));
+            }
+            op::MULTI => {
+                let parts = it.list(|it| Ok((it.i32()?, it.buffer()?.unwrap_or_default())))?;
+                if parts.iter().all(|(operation, _)| ![op::ERROR, op::MULTI].contains(operation)) {
+                    for (operation, body) in parts {
+                        self.effect(Header { operation, ..header }, &mut Reader(body))?;
+                    }
+                }
+            }
+            op::CREATE_SESSION => drop(sessions.insert(session, it.i32()?)),
+            op::CLOSE_SESSION => {
+                sessions.remove(&session);
+                // Servers before 3.6 do not list the nodes.
+                let listed = if it.0.is_empty() { Vec::new() } else { it.list(Reader::string)? };
+                let owned = tree.ephemerals().get(&session).cloned().unwrap_or_default();
+                for path in listed.iter().map(|it| &**it).chain(owned.iter().map(|it| &**it)) {
+                    self.delete(path, zxid);
+                }
+            }
+            op::ERROR => drop(it.i32()?),
+            op::CHECK => drop((it.string()?, it.i32()?)),
+            _ => return Err(Malformed),
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, header: Header, it: &mut Reader<'_>) -> Result<(), Malformed> {
+        let tree = &mut self.loaded.tree;
+        let (path, data, acl) = (it.string()?, it.buffer()?, tree.share(it.acl()?));
+        let (lifetime, created) = match header.operation {
+            op::CREATE_CONTAINER => (Lifetime::Container, it.i32()?),
+            op::CREATE_TTL => {
+                let created = it.i32()?;
+                (Lifetime::Ttl(it.i64()?), created)
+            }
+            _ if it.bool()? => (Lifetime::Ephemeral(header.session), it.i32()?),
+            _ => (Lifetime::Persistent, it.i32()?),
+        };
+        tree.modify(tree::parent_of(&path).ok_or(Malformed)?, |parent| {
+            if created > parent.stored.created {
+                (parent.stored.created, parent.stored.pzxid) = (created, header.zxid);
+            }
+        });
+        let stored = Stored::new(header.zxid, header.time_ms, lifetime);
+        if !tree.insert(&path, Arc::new(Node::new(data, Arc::clone(&acl), stored))) {
+            // The snapshot has the node, but its table may lack the ACL.
+            tree.modify(&path, |node| node.acl = acl);
+        }
+        Ok(())
+    }
+
+    /// If the snapshot has a later node of this name, that goes with its children. The transactions
+    /// that created them follow.
+    fn delete(&mut self, path: &str, zxid: i64) {
+        let tree = &mut self.loaded.tree;
+        tree.remove(path);
+        if let Some(parent) = tree::parent_of(path) {
+            tree.modify(parent, |parent| parent.stored.pzxid = parent.stored.pzxid.max(zxid));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The files in `testdata` are those of a standalone ZooKeeper 3.9.6, and `tree.txt` is what its
+//! clients saw at the end. `tests/zookeeper-suites/compare/record` makes them.
+
+use std::io::Write;
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::tree::image::Image;
+
+const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata");
+
+/// A copy of the files.
+fn copy() -> (TempDir, PathBuf) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let files = folder.path().join("version-2");
+    fs::create_dir(&files).expect("it is writable");
+    for entry in fs::read_dir(Path::new(TESTDATA).join("version-2")).expect("it is there").flatten()
+    {
+        fs::copy(entry.path(), files.join(entry.file_name())).expect("it is writable");
+    }
+    (folder, files)
+}
+
+fn read(folder: &TempDir) -> Result<Opening, ImportError> {
+    let files = Files::new(folder.path(), folder.path(), Verification::Digest);
+    files.read(files.position()?.expect("there is data"))
+}
+
+#[track_caller]
+fn assert_complete(folder: &TempDir) {
+    let (Opening { tree, sessions, base }, mut lines) =
+        (read(folder).expect("it can be read"), Vec::new());
+    tree.root().walk("", |path, node| {
+        let it = node.stat();
+        let small = [it.version, it.cversion, it.aversion].map(i64::from);
+        let sizes = [it.ephemeral_owner, it.data_length.into(), it.num_children.into(), it.pzxid];
+        let numbers =
+            [it.czxid, it.mzxid, it.ctime, it.mtime].into_iter().chain(small).chain(sizes);
+        assert!(it.mzxid.max(it.pzxid) < base);
+        lines.push(numbers.fold(format!("{path:/<1}"), |line, number| format!("{line} {number}")));
+    });
+    for (id, (timeout_ms, password)) in sessions {
+        lines.push(format!("session {id} {:032x} {timeout_ms}", u128::from_be_bytes(password)));
+    }
+    assert_eq!(lines, include_str!("../../testdata/tree.txt").lines().collect::<Vec<_>>());
+}
+
+fn change(path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).expect("it is there");
+    edit(&mut bytes);
+    fs::write(path, bytes).expect("it is writable");
+}
+
+#[test]
+fn every_stat_and_the_password_of_the_session_are_those_of_zookeeper() {
+    assert_complete(&copy().0);
+}
+
+#[test]
+fn a_truncated_snapshot_gives_way_to_the_one_before() {
+    let (folder, files) = copy();
+    change(&files.join("snapshot.15"), |bytes| bytes.truncate(500));
+    assert_complete(&folder);
+}
+
+#[test]
+fn a_snapshot_may_hold_any_of_the_transactions_after_its_name() {
+    let (folder, files) = copy();
+    fs::rename(files.join("snapshot.15"), files.join("snapshot.1")).expect("it is writable");
+    assert_complete(&folder);
+}
+
+#[test]
+fn compressed_snapshots_are_read() {
+    let snappy = |bytes: &[u8]| {
+        let block = |block| {
+            let compressed = snap::raw::Encoder::new().compress_vec(block).expect("it is small");
+            [&(compressed.len() as u32).to_be_bytes()[..], &compressed].concat()
+        };
+        [b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".to_vec()]
+            .into_iter()
+            .chain(bytes.chunks(300).map(block))
+            .flatten()
+            .collect()
+    };
+    let gzip = |bytes: &[u8]| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("memory takes it")
+    };
+    for (name, compress) in
+        [("snapshot.15.snappy", snappy as fn(&[u8]) -> Vec<u8>), ("snapshot.15.gz", gzip)]
+    {
+        let (folder, files) = copy();
+        change(&files.join("snapshot.15"), |bytes| *bytes = compress(bytes));
+        fs::rename(files.join("snapshot.15"), files.join(name)).expect("it is writable");
+        fs::remove_file(files.join("snapshot.0")).expect("it is there");
+        assert_complete(&folder);
+    }
+}
+
+#[test]
+fn a_damaged_or_missing_transaction_is_refused() {
+    let (folder, files) = copy();
+    fs::remove_file(files.join("snapshot.15")).expect("it is there");
+    change(&files.join("log.1"), |bytes| bytes[200] ^= 1);
+    assert!(read(&folder).expect_err("damaged").to_string().contains("checksum"));
+    fs::remove_file(files.join("log.1")).expect("it is there");
+    assert!(read(&folder).expect_err("missing").to_string().contains("after 0x0 are missing"));
+}
+
+/// ZooKeeper 3.9.6 takes such damage for the log's end, and starts without the later transactions.
+#[test]
+fn damage_in_the_middle_of_the_last_log_is_refused_and_a_torn_end_is_not() {
+    let (folder, files) = copy();
+    change(&files.join("log.16"), |bytes| bytes.truncate(bytes.len() - 200));
+    read(&folder).expect("a crash can cut a log off");
+    change(&files.join("log.16"), |bytes| bytes[16..200].fill(0));
+    assert!(read(&folder).expect_err("damaged").to_string().contains("offset 16 is damaged"));
+}
+
+#[test]
+fn a_zookeeper_that_was_never_written_to_has_an_empty_tree() {
+    let (folder, files) = copy();
+    for name in ["log.1", "log.16", "snapshot.15"] {
+        fs::remove_file(files.join(name)).expect("it is there");
+    }
+    assert_eq!(read(&folder).expect("it is whole").tree.totals().nodes, 4);
+}
+
+#[test]
+fn a_tree_that_differs_from_the_digest_is_refused() {
+    let (folder, files) = copy();
+    change(&files.join("snapshot.15"), |bytes| {
+        let Loaded { mut tree, sessions, digest } =
+            image::read(&mut &bytes[..]).expect("it is whole");
+        tree.modify("/before/two", |node| node.stored.version += 1);
+        bytes.clear();
+        let image =
+            Image { root: tree.root().clone(), sessions, digest: digest.expect("it has one") };
+        image.write(bytes).expect("memory takes it");
+    });
+    assert!(matches!(read(&folder), Err(ImportError::Digest { .. })));
+}
+
+#[test]
+fn a_restored_tree_has_no_sessions_and_no_ephemeral_nodes() {
+    let mut file =
+        File::open(Path::new(TESTDATA).join("version-2/snapshot.15")).expect("it is there");
+    let Opening { tree, sessions, base } = restored(&mut file).expect("it is whole");
+    assert!(
+        sessions.is_empty()
+            && tree.get("/before/live").is_none()
+            && tree.get("/before/two").is_some()
+    );
+    assert_eq!(base, 2 << 32);
+}

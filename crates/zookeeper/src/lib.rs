@@ -1,0 +1,38 @@
+//! A server for ZooKeeper's clients, on the library `jangada`.
+//!
+//! It speaks the client protocol of ZooKeeper 3.9, reads `zoo.cfg`, and takes over the data and the
+//! sessions of a stopped ensemble. It uses only the library's public API, so it also shows how to
+//! build a server on the byte layer. `docs/internals/zookeeper.md` explains the design.
+//!
+//! | module | holds | knows sockets, clocks or consensus |
+//! |---|---|---|
+//! | [`wire`] | the encoding of messages and files | no |
+//! | `acl`, `tree`, `ensemble` | nodes, permissions, and the list of servers | no |
+//! | `state` | the replicated state, and its commands | no |
+//! | [`service`] | a member's connections: pipelines, watches, the expiry of sessions | no |
+//! | `machine` | the state machine that the library drives | its trait |
+//! | `import` | ZooKeeper's snapshots and log | files |
+//! | `config` | `zoo.cfg` | files |
+//! | `member` | founding, joining, and the tasks beside the clients | yes |
+//! | `front` | the sockets of clients, the four-letter words, HTTP | yes |
+//! | `server` | start and stop: [`run`] | yes |
+
+mod acl;
+mod config;
+mod ensemble;
+mod front;
+mod import;
+mod machine;
+mod member;
+mod server;
+pub mod service;
+mod state;
+mod tree;
+pub mod wire;
+
+pub use config::{Address, Config, ConfigError};
+pub use front::VERSION;
+pub use import::{ImportError, check_files};
+pub use machine::Machine;
+pub use member::RunError;
+pub use server::run;

@@ -1,0 +1,72 @@
+//! The state machine that the library drives.
+
+use std::io::Read;
+
+use jangada::raw::{
+    ApplyResult, Entry, Placement, SnapshotError, SnapshotSupport, StateMachine, View,
+};
+
+use crate::service::Shared;
+use crate::state::{Command, State};
+
+/// Applies commands to a [`Service`](crate::service::Service), which it shares with the
+/// connections.
+#[derive(Debug)]
+pub struct Machine {
+    service: Shared,
+}
+
+impl Machine {
+    /// A state machine for this service, which must be new.
+    #[must_use]
+    pub fn new(service: Shared) -> Machine {
+        Machine { service }
+    }
+
+    /// The service that it applies commands to.
+    #[must_use]
+    pub fn service(&self) -> &Shared {
+        &self.service
+    }
+}
+
+impl StateMachine for Machine {
+    /// A reply must keep its place among the events and reads of its connection, so it goes there
+    /// at once. The proposer learns only that its command has been applied.
+    type Reply = ();
+
+    /// A command takes about a microsecond, which is less than a switch of threads.
+    fn placement(&self) -> Placement {
+        Placement::Inline
+    }
+
+    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<()>>) {
+        self.service.with(|service| {
+            for entry in commands {
+                let header = entry.header();
+                let applied = service.apply(entry.payload(), header.log_id.index.0, header.time_ms);
+                let digest = applied.expect("members propose only commands that they can apply");
+                results.push(ApplyResult { reply: (), digest });
+            }
+        });
+    }
+
+    fn is_essential(&self, _version: u16, command: &[u8]) -> bool {
+        Command::decode(command).is_ok_and(|command| command.is_essential())
+    }
+
+    fn snapshots(&self) -> SnapshotSupport {
+        SnapshotSupport::Whole
+    }
+
+    fn view(&self) -> View {
+        self.service.with(|service| service.state().view())
+    }
+
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
+        let state = State::read(input)?;
+        // The previous state is freed outside the lock.
+        drop(self.service.with(|service| service.replace_state(state)));
+        Ok(())
+    }
+}

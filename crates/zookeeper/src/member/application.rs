@@ -1,0 +1,79 @@
+//! Shows the tree to `jangada-ops`, which watches disks and memory, and takes backups.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use jangada::raw::Handle;
+use jangada_ops::prometheus::Exposition;
+use jangada_ops::{Application, Published, Usage};
+
+use super::{COMMAND_VERSION, server_of};
+use crate::machine::Machine;
+use crate::service::Shared;
+use crate::state::Command;
+
+/// The tree may take one part in this many of the memory. The rest is for the clients, and for a
+/// second tree while a snapshot is loaded.
+const MEMORY_DIVISOR: u64 = 2;
+
+pub(crate) struct TreeApplication {
+    service: Shared,
+    handle: Handle<Machine>,
+    memory_bytes_max: u64,
+}
+
+impl TreeApplication {
+    pub(crate) fn new(service: Shared, handle: Handle<Machine>) -> TreeApplication {
+        let memory_bytes_max =
+            jangada_listen::memory_limit().map_or(u64::MAX, |it| it / MEMORY_DIVISOR);
+        TreeApplication { service, handle, memory_bytes_max }
+    }
+}
+
+impl Application for TreeApplication {
+    type Machine = Machine;
+
+    /// A member's name follows from its ID, so nothing has to be published.
+    fn published(&self) -> Vec<Published> {
+        let named = |member: jangada::ClusterMember| Published {
+            id: member.id.0,
+            name: format!("server.{}", server_of(member.id)),
+            client_urls: Vec::new(),
+        };
+        self.handle.members().into_iter().map(named).collect()
+    }
+
+    /// A command without effect, since the root never perishes.
+    fn unpublish_command(&self, _member: u64) -> (BytesMut, u16) {
+        (Command::Collect { path: "/".into(), unused_ms: 0 }.encode(), COMMAND_VERSION)
+    }
+
+    /// The library writes all files, and watches their disk itself.
+    fn is_short_of_space(&self) -> bool {
+        false
+    }
+
+    fn check_memory(&self, _now: Duration) -> u64 {
+        let totals = self.service.with(|service| service.state().tree().totals());
+        self.memory_bytes_max.saturating_sub(totals.memory_bytes())
+    }
+
+    fn is_over_quota(&self) -> bool {
+        false
+    }
+
+    fn lag_bytes(&self) -> u64 {
+        0
+    }
+
+    fn durable_index(&self) -> u64 {
+        self.handle.with_status(|status| status.machine_durable.0)
+    }
+
+    fn usage(&self) -> Usage {
+        Usage::default()
+    }
+
+    /// The front adds the tree's metrics, together with those of its connections.
+    fn expose(&self, _: &mut Exposition) {}
+}

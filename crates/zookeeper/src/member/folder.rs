@@ -1,0 +1,205 @@
+//! The folder `jangada`, in which a server keeps all its own data.
+//!
+//! | path | content |
+//! |---|---|
+//! | `lock` | locked while a server runs |
+//! | `member/identity.json` | the [`Identity`] |
+//! | `member/log` | the library's log and snapshots |
+//! | `member.former` | what `member` held when the member was last removed |
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use jangada::wal::{FileDisk, Wal};
+use serde::{Deserialize, Serialize};
+
+use super::RunError;
+use super::census::Admission;
+use crate::ensemble::Ensemble;
+use crate::import::Position;
+
+/// The version of `identity.json`.
+const VERSION: u32 = 1;
+
+const MEMBER: &str = "member";
+const FORMER: &str = "member.former";
+
+/// Which member a server is. It is durable before the log is created.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    version: u32,
+    /// How it was admitted. The ensemble in there is kept up to date.
+    pub(crate) admission: Admission,
+    /// How far ZooKeeper's own files had come at that time.
+    pub(crate) moved_from: Option<Position>,
+    /// Whether a reconfig has given this server other ports than its file has.
+    pub(crate) is_reassigned: bool,
+}
+
+impl Identity {
+    pub(crate) fn new(admission: Admission, moved_from: Option<Position>) -> Identity {
+        Identity { version: VERSION, admission, moved_from, is_reassigned: false }
+    }
+
+    pub(crate) fn ensemble(&self) -> &Ensemble {
+        &self.admission.ensemble
+    }
+}
+
+/// The folder, which no other process uses while this exists.
+#[derive(Debug)]
+pub(crate) struct Folder {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Folder {
+    /// Creates the folder in `log_dir` if it is missing, and locks it.
+    pub(crate) fn open(data_dir: &Path, log_dir: &Path) -> Result<Folder, RunError> {
+        let path = log_dir.join("jangada");
+        let created = fs::create_dir_all(log_dir).and_then(|()| create_private(&path));
+        let lock = created.and_then(|()| File::create(path.join("lock")));
+        let unusable = |problem| RunError::Folder { path: path.clone(), problem };
+        let lock = lock.map_err(|error| unusable(format!("{error}; check its owner")))?;
+        lock.try_lock().map_err(|_| unusable("another server runs on it".to_owned()))?;
+        let folder = Folder { path, _lock: lock };
+        folder.link_from(data_dir).map_err(|error| folder.unusable(error))?;
+        Ok(folder)
+    }
+
+    /// Lets `data_dir/jangada` lead here, so that a change of `dataLogDir` cannot hide the data.
+    fn link_from(&self, data_dir: &Path) -> io::Result<()> {
+        let (link, own) = (data_dir.join("jangada"), fs::canonicalize(&self.path)?);
+        match fs::canonicalize(&link) {
+            Ok(other) if other == own => return Ok(()),
+            Ok(other) if other.join(MEMBER).exists() || other.join(FORMER).exists() => {
+                return Err(io::Error::other(format!(
+                    "this server has data in {}; move that folder here, or set dataLogDir back",
+                    other.display()
+                )));
+            }
+            _ if link.is_symlink() => fs::remove_file(&link)?,
+            _ => remove(&link)?,
+        }
+        fs::create_dir_all(data_dir)?;
+        std::os::unix::fs::symlink(own, link)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        self.member().join("log")
+    }
+
+    pub(crate) fn has_former_data(&self) -> bool {
+        self.former().exists()
+    }
+
+    /// `None` for a newcomer. An identity without a log does not count, because the log may have
+    /// been deleted (member invariant 1).
+    pub(crate) fn identity(&self) -> Result<Option<Identity>, RunError> {
+        let has_log = match FileDisk::read_only(self.log()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            disk => Wal::exists(&disk.map_err(|it| self.unusable(it))?)
+                .map_err(|it| self.unusable(it))?,
+        };
+        if !has_log {
+            return Ok(None);
+        }
+        let read =
+            fs::read(self.identity_path()).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        let problem = match read {
+            Ok(identity @ Identity { version: VERSION, .. }) => return Ok(Some(identity)),
+            Ok(Identity { version, .. }) => {
+                format!("has the version {version}; start the program that wrote it")
+            }
+            Err(error) => format!(
+                "is unreadable ({error}); if a majority of the other servers runs, move the folder \
+                 away, and this server will join them again"
+            ),
+        };
+        Err(self.unusable(format!("member/identity.json {problem}")))
+    }
+
+    /// Replaces the identity atomically and durably.
+    pub(crate) fn save(&self, identity: &Identity) -> Result<(), RunError> {
+        let (path, new) = (self.identity_path(), self.member().join("identity.new"));
+        let save = || {
+            create_private(&self.member())?;
+            let mut file = File::create(&new)?;
+            file.write_all(&serde_json::to_vec_pretty(identity)?)?;
+            file.sync_all()?;
+            fs::rename(&new, path)?;
+            self.member().ancestors().take(3).try_for_each(sync)
+        };
+        save().map_err(|error: io::Error| self.unusable(error))
+    }
+
+    /// Makes this server a newcomer, and keeps its data in place of any that it kept before.
+    pub(crate) fn set_aside(&self) -> Result<(), RunError> {
+        let moved = remove(&self.former()).and_then(|()| fs::rename(self.member(), self.former()));
+        moved.and_then(|()| sync(&self.path)).map_err(|error| self.unusable(error))
+    }
+
+    /// Deletes the files of a member that has no entries. The rename keeps a crash from leaving
+    /// half of them in place.
+    pub(crate) fn discard(&self) -> Result<(), RunError> {
+        let unused = self.path.join("member.unused");
+        let mut discarded = remove(&unused);
+        if self.member().exists() {
+            discarded = discarded.and_then(|()| fs::rename(self.member(), &unused));
+        }
+        discarded.and_then(|()| remove(&unused)).map_err(|error| self.unusable(error))
+    }
+
+    pub(crate) fn unusable(&self, problem: impl std::fmt::Display) -> RunError {
+        RunError::Folder { path: self.path.clone(), problem: problem.to_string() }
+    }
+
+    fn member(&self) -> PathBuf {
+        self.path.join(MEMBER)
+    }
+
+    fn former(&self) -> PathBuf {
+        self.path.join(FORMER)
+    }
+
+    fn identity_path(&self) -> PathBuf {
+        self.member().join("identity.json")
+    }
+}
+
+fn create_private(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(path)
+}
+
+fn remove(folder: &Path) -> io::Result<()> {
+    if folder.exists() { fs::remove_dir_all(folder) } else { Ok(()) }
+}
+
+fn sync(folder: &Path) -> io::Result<()> {
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_of_the_log_directory_loses_no_data() {
+        let home = tempfile::tempdir().expect("a temporary folder");
+        let [data, logs] = ["data", "logs"].map(|name| home.path().join(name));
+        let open = |log_dir| Folder::open(&data, log_dir).map(|it| it.member());
+        fs::create_dir(open(&data).expect("it is new")).expect("it is writable");
+        assert!(open(&logs).expect_err("it was added").to_string().contains("has data in"));
+
+        fs::remove_dir_all(logs.join("jangada")).expect("it is there");
+        fs::rename(data.join("jangada"), logs.join("jangada")).expect("it is there");
+        assert!(open(&logs).expect("the data has moved").exists());
+        assert!(open(&data).expect("the link leads to it").exists());
+    }
+}

@@ -1,0 +1,236 @@
+//! Founds a cluster, once a majority of the participants are newcomers and no server has data.
+//!
+//! The newcomer with the best [`Source`] draws the IDs of the cluster and of all participants, and
+//! admits those that have answered. They all start with that configuration, so Raft itself demands
+//! a majority of them. A server that comes later replaces the member that was drawn for it, just as
+//! if it had lost its disk.
+//!
+//! A founding can fail halfway. Its members then find no leader, and become newcomers again
+//! (`tasks.rs`).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use jangada::net::{MemberInfo, MemberList};
+
+use super::census::{Admission, Answer, Census, Door, Source, Standing};
+use super::{new_member_id, random, server_of};
+use crate::ensemble::{Ensemble, ServerId};
+
+/// The pause between two looks at the other servers.
+const CENSUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a majority waits for the other participants, which may have data. Servers that are
+/// started together come up within this time.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// How often a newcomer says why it waits.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The address of a standalone server, which has no peers.
+const NO_ADDRESS: &str = "http://localhost:0";
+
+/// Why a newcomer founds no cluster. The texts are for the log, and say what to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+enum Obstacle {
+    #[error(
+        "server.{0} is a member of an ensemble, whose leader has not admitted this server yet; if \
+         this lasts, check that the ensemble lists this server; if a majority of it has lost its \
+         data, start the server with the newest log once with --force-new-cluster"
+    )]
+    Exists(ServerId),
+    #[error(
+        "server.{0} was removed from an ensemble, and keeps that data in jangada/member.former; \
+         add it again with reconfig, or move that folder away to found a new ensemble"
+    )]
+    FormerData(ServerId),
+    #[error("server.{0} lists other servers, roles or ports than this one; correct the files")]
+    Disagreement(ServerId),
+    #[error(
+        "no majority of the participants answers on their election ports; start them with Jangada, \
+         and check that all have the same sslQuorum"
+    )]
+    NoMajority,
+    #[error("server.{0} is about to found the ensemble")]
+    Founder(ServerId),
+}
+
+/// Tries to found a cluster, until this server is admitted through the `door`.
+pub(crate) async fn found(census: &Census, door: &Door) -> io::Result<()> {
+    let (mut logged, mut may_found_since) = (Instant::now(), None);
+    while let own @ Answer { standing: Standing::Newcomer { .. }, .. } = door.answer() {
+        let mut answers =
+            census.ask(own.declared.servers.iter().filter(|(id, _)| **id != own.id)).await;
+        answers.insert(own.id, own.clone());
+        match check(&own, &answers) {
+            Ok(()) => {
+                let since = may_found_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= GRACE
+                    || own.declared.participants().all(|id| answers.contains_key(&id))
+                {
+                    return admit_all(census, door, &answers).await;
+                }
+            }
+            Err(obstacle) => {
+                may_found_since = None;
+                if logged.elapsed() >= LOG_INTERVAL {
+                    logged = Instant::now();
+                    let reason = obstacle.to_string();
+                    tracing::warn!(reason, "this server has no data of Jangada, and waits");
+                }
+            }
+        }
+        tokio::time::sleep(CENSUS_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Whether `own` is the server that founds the cluster. `answers` include its own.
+fn check(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Result<(), Obstacle> {
+    let find =
+        |is_it: &dyn Fn(&Answer) -> bool| answers.values().find(|it| is_it(it)).map(|it| it.id);
+    let is_member = |it: &Answer| matches!(it.standing, Standing::Member { .. });
+    let has_former_data =
+        |it: &Answer| matches!(it.standing, Standing::Newcomer { has_former_data: true, .. });
+    let participants = |it: &Answer| it.declared.participants().collect::<Vec<_>>();
+    let disagrees =
+        |it: &Answer| is_participant(own, it.id) && participants(it) != participants(own);
+    let obstacle = find(&is_member).map(Obstacle::Exists);
+    let obstacle = obstacle.or(find(&has_former_data).map(Obstacle::FormerData));
+    obstacle.or(find(&disagrees).map(Obstacle::Disagreement)).map_or(Ok(()), Err)?;
+    if !own.declared.servers.is_empty() && !own.declared.is_quorum(|id| answers.contains_key(&id)) {
+        return Err(Obstacle::NoMajority);
+    }
+    match founders(own, answers).max_by_key(|(id, _, source)| (*source, Reverse(*id))) {
+        Some((id, ..)) if id != own.id => Err(Obstacle::Founder(id)),
+        _ => Ok(()),
+    }
+}
+
+fn is_participant(own: &Answer, id: ServerId) -> bool {
+    own.declared.servers.get(&id).is_none_or(|server| !server.is_observer)
+}
+
+/// The ID, the ticket and the source of each participant that is a newcomer.
+fn founders(
+    own: &Answer,
+    answers: &BTreeMap<ServerId, Answer>,
+) -> impl Iterator<Item = (ServerId, u64, Source)> {
+    answers.values().filter(|it| is_participant(own, it.id)).filter_map(|it| match it.standing {
+        Standing::Newcomer { ticket, source, .. } => Some((it.id, ticket, source)),
+        Standing::Member { .. } => None,
+    })
+}
+
+async fn admit_all(
+    census: &Census,
+    door: &Door,
+    answers: &BTreeMap<ServerId, Answer>,
+) -> io::Result<()> {
+    let own = door.answer();
+    let ensemble = resolve(&own, answers);
+    let mut members = Vec::new();
+    for id in ensemble.participants().chain(ensemble.servers.is_empty().then_some(own.id)) {
+        let address =
+            ensemble.servers.get(&id).map_or(NO_ADDRESS.to_owned(), |it| census.peer_address(it));
+        members.push(MemberInfo {
+            id: new_member_id(id)?,
+            is_voter: true,
+            addresses: vec![address],
+        });
+    }
+    members.sort_by_key(|member| member.id);
+    let list = MemberList { cluster: random()?, members, ..MemberList::default() };
+    let best = founders(&own, answers).map(|(.., source)| source).max();
+    let admission = |(id, ticket, source)| {
+        let member = list.members.iter().map(|it| it.id).find(|member| server_of(*member) == id);
+        let (members, ensemble) = (MemberList { member, ..list.clone() }, ensemble.clone());
+        let has_first_tree = Some(source) == best;
+        (
+            id,
+            (
+                ticket,
+                Admission {
+                    members,
+                    is_founder: true,
+                    has_first_tree,
+                    ensemble,
+                    ensemble_zxid: -1,
+                },
+            ),
+        )
+    };
+    let mut admissions: BTreeMap<_, _> = founders(&own, answers).map(admission).collect();
+    // A rival may have admitted this server in the meantime.
+    if admissions.remove(&own.id).is_some_and(|(ticket, admission)| door.admit(ticket, admission)) {
+        tracing::info!(servers = admissions.len() + 1, source = ?best, "founding an ensemble");
+        let visit = |(id, admission)| census.visit(id, &ensemble.servers[&id], Some(admission));
+        join_all(admissions.into_iter().map(visit)).await;
+    }
+    Ok(())
+}
+
+/// The ensemble in this server's file, with the host by which the others know this server. Its own
+/// line only says where it listens.
+pub(super) fn resolve(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Ensemble {
+    let mut ensemble = own.declared.clone();
+    let mut others = answers.values().filter(|it| it.id != own.id);
+    let known =
+        others.find_map(|it| it.declared.servers.get(&own.id).filter(|it| !it.has_wildcard_host()));
+    if let Some((server, known)) = ensemble.servers.get_mut(&own.id).zip(known) {
+        server.host.clone_from(&known.host);
+    }
+    ensemble
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::import::Position;
+
+    /// Each letter is a server: `e` is empty, a digit is the zxid of its ZooKeeper, `f` has former
+    /// data, `d` disagrees, `m` is a member, and `-` is silent. The fourth is an observer.
+    fn answers(servers: &str) -> BTreeMap<ServerId, Answer> {
+        let answer = |(id, letter): (ServerId, char)| {
+            let line = |other| {
+                let host = if other == id { "0.0.0.0".to_owned() } else { format!("host{other}") };
+                let role = if other == 4 || letter == 'd' && other == 1 { ":observer" } else { "" };
+                format!("server.{other}={host}:1:2{role}\n")
+            };
+            let position = |zxid: u32| Source::ZooKeeper(Position { epoch: 1, zxid: zxid.into() });
+            let source = letter.to_digit(10).map_or(Source::Empty, position);
+            let standing = match letter {
+                '-' => return None,
+                'm' => Standing::Member { cluster: 9 },
+                _ => Standing::Newcomer { ticket: 1, source, has_former_data: letter == 'f' },
+            };
+            let declared = (1..=4).map(line).collect::<String>().parse().expect("it is valid");
+            Some((id, Answer { id, declared, standing }))
+        };
+        (1..).zip(servers.chars()).filter_map(answer).collect()
+    }
+
+    #[test]
+    fn the_participant_with_the_newest_data_among_a_majority_founds() {
+        let check = |id, servers| check(&answers(servers)[&id], &answers(servers));
+        assert_eq!(check(1, "eeee"), Ok(()));
+        assert_eq!(check(2, "-ee-"), Ok(()));
+        assert_eq!(check(1, "e578"), Err(Obstacle::Founder(3)));
+        assert_eq!(check(4, "ee-9"), Err(Obstacle::Founder(1)), "an observer never founds");
+        assert_eq!(check(1, "9--9"), Err(Obstacle::NoMajority));
+        assert_eq!(check(1, "eeem"), Err(Obstacle::Exists(4)));
+        assert_eq!(check(1, "eef-"), Err(Obstacle::FormerData(3)));
+        assert_eq!(check(1, "ed--"), Err(Obstacle::Disagreement(2)));
+    }
+
+    #[test]
+    fn a_server_that_names_itself_by_a_wildcard_gets_its_host_from_the_others() {
+        let answers = answers("ee--");
+        let hosts: Vec<_> =
+            resolve(&answers[&1], &answers).servers.into_values().map(|it| it.host).collect();
+        assert_eq!(hosts, ["host1", "host2", "host3", "host4"]);
+    }
+}

@@ -1,0 +1,120 @@
+//! A server's part in its cluster, beside serving clients.
+//!
+//! ZooKeeper's operators expect the same `zoo.cfg` to found an ensemble, to join one, and to repair
+//! a server whose disk was wiped. Raft must never see a member return without its votes and
+//! entries. So `myid` only names a server, and each life of its data is a member with a new ID.
+//!
+//! A server without data is a *newcomer*. It says so on its election port (`census.rs`), until
+//! someone admits it: the founder of a new cluster (`founding.rs`), or the leader of an existing
+//! one (`roster.rs`).
+//!
+//! Invariants:
+//! 1. A member ID is given to one process only.
+//! 2. A newcomer accepts one admission. Of two rival foundings, at most one gets a majority.
+//! 3. Data with log entries is never deleted, only set aside.
+
+mod application;
+pub(crate) mod census;
+pub(crate) mod folder;
+pub(crate) mod founding;
+pub(crate) mod opening;
+pub(crate) mod roster;
+pub(crate) mod tasks;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+pub(crate) use application::TreeApplication;
+use jangada::raw::{Handle, NodeMetrics};
+use jangada::{NodeError, NodeId};
+use jangada_ops::backup::BackupError;
+use jangada_ops::{LocalMember, Metrics, Runtime, TokioRuntime};
+use jangada_tls::TlsError;
+
+use crate::config::Config;
+use crate::ensemble::ServerId;
+use crate::import::ImportError;
+use crate::machine::Machine;
+use crate::service::Shared;
+
+/// The version of the commands' encoding.
+pub(crate) const COMMAND_VERSION: u16 = 1;
+
+/// Why a server has failed to start, or has stopped by itself. No data is lost.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RunError {
+    /// A port cannot be used.
+    #[error(
+        "cannot listen on {address}: {error}; stop what listens there, such as ZooKeeper, or \
+         correct the address"
+    )]
+    Listen {
+        /// The address.
+        address: String,
+        /// The system's error.
+        error: io::Error,
+    },
+    /// The server's own folder cannot be used, or does not fit the configuration.
+    #[error("cannot use {}: {problem}", path.display())]
+    Folder {
+        /// The folder.
+        path: PathBuf,
+        /// What is wrong, and what to do.
+        problem: String,
+    },
+    /// ZooKeeper's data cannot be taken over.
+    #[error(transparent)]
+    Import(#[from] ImportError),
+    /// The backups cannot be used.
+    #[error("cannot use the backups: {0}")]
+    Backup(#[from] BackupError),
+    /// A key store cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The library cannot open or run the member.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// The operating system has refused a resource.
+    #[error("the operating system refused a resource: {0}")]
+    System(#[from] io::Error),
+}
+
+/// What the tasks and the connections of a running server share.
+pub(crate) struct Context {
+    pub(crate) config: Config,
+    pub(crate) service: Shared,
+    pub(crate) census: census::Census,
+    pub(crate) metrics: Arc<Metrics>,
+    /// Both are set once the server is no newcomer any more.
+    pub(crate) member: OnceLock<LocalMember<TreeApplication>>,
+    pub(crate) node_metrics: OnceLock<Arc<NodeMetrics>>,
+}
+
+impl Context {
+    /// # Panics
+    /// On a newcomer, which has neither sessions nor tasks that would ask.
+    pub(crate) fn member(&self) -> &LocalMember<TreeApplication> {
+        self.member.get().expect("only a member serves")
+    }
+
+    pub(crate) fn handle(&self) -> &Handle<Machine> {
+        self.member().handle()
+    }
+}
+
+/// A member ID that nobody has had. Its low half is the server's ID, so Raft's configuration alone
+/// tells which server each member is on.
+fn new_member_id(server: ServerId) -> io::Result<NodeId> {
+    Ok(NodeId((random()? | 1) << 32 | u64::from(server)))
+}
+
+pub(crate) fn server_of(member: NodeId) -> ServerId {
+    (member.0 & u64::from(ServerId::MAX)) as ServerId
+}
+
+pub(crate) fn random() -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    TokioRuntime.draw_secret(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+}

@@ -1,0 +1,331 @@
+//! The leader brings Raft's members in line with the ensemble.
+//!
+//! The ensemble says which servers should be members. A reconfig changes it, or else the files of a
+//! majority of the voters do, as in a rolling restart. The leader keeps no plan. Each round starts
+//! from the present members, so a new leader continues wherever the last one has stopped.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jangada::NodeId;
+use jangada::net::{ConfigurationTag, fetch_member_list};
+use jangada::raw::{CatchUp, Configuration, MemberChange};
+use jangada_ops::{Cluster, Runtime};
+
+use super::census::{Admission, Door, Standing};
+use super::{COMMAND_VERSION, Context, founding, new_member_id, server_of};
+use crate::ensemble::{Ensemble, Server, ServerId};
+use crate::state::Command;
+
+/// The pause between two rounds. A round costs next to nothing while all servers are connected.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often a leader whose file differs from the ensemble looks at the files of the others.
+const DECLARATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a lasting problem is logged.
+const PROBLEM_INTERVAL: Duration = Duration::from_secs(15);
+
+/// How long the reply to a reconfig waits for Raft's members, and how often it looks at them.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long the leader tries to get the member list for a newcomer.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+/// Acts whenever this member leads, until it is dropped.
+pub(crate) async fn lead(context: &Context) {
+    let mut quiet_since = Instant::now();
+    loop {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        let Some(ensemble) = leader_ensemble(context).filter(|it| !it.servers.is_empty()) else {
+            continue;
+        };
+        let changed = change_roles(context, &ensemble).await;
+        match admit_newcomers(context, &ensemble).await.and(changed) {
+            Err(_) if quiet_since.elapsed() < PROBLEM_INTERVAL => continue,
+            Err(error) => tracing::warn!(%error, "the members differ from the ensemble"),
+            Ok(()) => {}
+        }
+        quiet_since = Instant::now();
+    }
+}
+
+/// Makes this server's file the ensemble, whenever it leads and a majority of the voters has the
+/// same servers in theirs. With `reconfigEnabled`, files only turn a standalone server into an
+/// ensemble, or back.
+pub(crate) async fn declare(context: &Context, door: &Door) {
+    loop {
+        tokio::time::sleep(DECLARATION_INTERVAL).await;
+        let (Some(present), own) = (leader_ensemble(context), door.answer()) else { continue };
+        let is_dynamic = context.config.service.rules.has_reconfig
+            && !present.servers.is_empty()
+            && !own.declared.servers.is_empty();
+        let differs =
+            |(id, it): (&ServerId, &Server)| *id != own.id && present.servers[id].host != it.host;
+        if is_dynamic
+            || present.has_shape_of(&own.declared) && !own.declared.servers.iter().any(differs)
+        {
+            continue;
+        }
+        let answers =
+            context.census.ask(own.declared.servers.iter().filter(|(id, _)| **id != own.id)).await;
+        let agrees = |id| {
+            id == own.id
+                || answers.get(&id).is_some_and(|it| it.declared.has_shape_of(&own.declared))
+        };
+        let declared = Ensemble { version: present.version, ..founding::resolve(&own, &answers) };
+        let membership = context.handle().membership();
+        if declared != *present
+            && membership.configuration().is_quorum(|voter| agrees(server_of(voter)))
+        {
+            tracing::info!(%declared, "a majority of the voters lists other servers than before");
+            let command = Command::Declare(declared.to_string().into()).encode();
+            // The next round repeats a failed one.
+            let _ = context.handle().propose_buffer(command, COMMAND_VERSION).await;
+        }
+    }
+}
+
+/// The participants of an ensemble that run: as members of this cluster, or as newcomers.
+pub(crate) async fn running(context: &Context, ensemble: &Ensemble) -> BTreeSet<ServerId> {
+    let mut running: BTreeSet<ServerId> = connected(context).into_iter().map(server_of).collect();
+    let answers =
+        context.census.ask(ensemble.servers.iter().filter(|(id, _)| !running.contains(id))).await;
+    let own = Standing::Member { cluster: context.member().status().cluster_id };
+    let is_usable = |standing| standing == own || matches!(standing, Standing::Newcomer { .. });
+    running.extend(answers.into_values().filter(|it| is_usable(it.standing)).map(|it| it.id));
+    ensemble.participants().filter(|id| running.contains(id)).collect()
+}
+
+/// Waits until the `running` participants vote, and no server that has left does. An operator may
+/// switch those off as soon as reconfig has returned.
+pub(crate) async fn settle(context: &Context, running: &BTreeSet<ServerId>) {
+    let ensemble = context.service.with(|service| Arc::clone(service.state().ensemble()));
+    let is_settled = || {
+        let membership = context.handle().membership();
+        let Configuration { voters, outgoing, .. } = membership.configuration();
+        let voting: BTreeSet<ServerId> = voters.iter().copied().map(server_of).collect();
+        outgoing.is_empty()
+            && voting.is_superset(running)
+            && voting.is_subset(&ensemble.participants().collect())
+    };
+    let began = Instant::now();
+    while !is_settled() && began.elapsed() < SETTLE_TIMEOUT {
+        tokio::time::sleep(SETTLE_INTERVAL).await;
+    }
+}
+
+/// The ensemble, if this member leads a cluster that has its first tree.
+fn leader_ensemble(context: &Context) -> Option<Arc<Ensemble>> {
+    context.member().leads_in()?;
+    context
+        .service
+        .with(|service| service.is_open().then(|| Arc::clone(service.state().ensemble())))
+}
+
+/// This member, and those that it is connected to.
+fn connected(context: &Context) -> BTreeSet<NodeId> {
+    context
+        .handle()
+        .with_status(|status| status.connected.keys().copied().chain([status.id]).collect())
+}
+
+/// Promotes, demotes, moves and removes members.
+async fn change_roles(context: &Context, ensemble: &Ensemble) -> Outcome {
+    let membership = context.handle().membership();
+    let present = membership.configuration();
+    let address = |server: &Server| context.census.peer_address(server);
+    let wanted = goal(ensemble, present, &connected(context), address);
+    if present.outgoing.is_empty() && wanted != heading(present) {
+        let tag = ConfigurationTag::of(present);
+        let next = context.handle().change_members_if_match(tag, wanted).await?;
+        for member in present.addresses.keys().filter(|it| !next.addresses.contains_key(it)) {
+            tracing::info!(server = server_of(*member), %member, "a server is no longer a member");
+        }
+    }
+    Ok(())
+}
+
+/// Visits the servers on which no connected member runs, and admits those that are newcomers.
+async fn admit_newcomers(context: &Context, ensemble: &Ensemble) -> Outcome {
+    // The visits follow this look at the members, so a newcomer is none of those members.
+    let (membership, connected) = (context.handle().membership(), connected(context));
+    let is_present = |id| connected.iter().any(|it| server_of(*it) == id && membership.lists(*it));
+    let answers =
+        context.census.ask(ensemble.servers.iter().filter(|(id, _)| !is_present(**id))).await;
+    let (mut present, mut outcome) = (membership.configuration().clone(), Ok(()));
+    for (id, answer) in answers {
+        match answer.standing {
+            Standing::Newcomer { ticket, .. } => {
+                present = admit(context, ensemble, present, id, ticket).await?
+            }
+            Standing::Member { cluster } if cluster != context.member().status().cluster_id => {
+                let advice = "if its data is not needed, move its folder jangada away";
+                outcome =
+                    Err(format!("server.{id} is a member of another cluster; {advice}").into());
+            }
+            Standing::Member { .. } => {
+                outcome = Err(format!("server.{id} runs, but is not connected").into())
+            }
+        }
+    }
+    outcome
+}
+
+/// Removes the member that a newcomer's server once was, and admits it as a new learner. If the
+/// admission is lost, the next round finds that learner absent, and does the same again.
+async fn admit(
+    context: &Context,
+    ensemble: &Ensemble,
+    mut present: Configuration,
+    id: ServerId,
+    ticket: u64,
+) -> Result<Configuration, Box<dyn Error>> {
+    let change = |present: &Configuration, change| {
+        context.handle().change_members_if_match(ConfigurationTag::of(present), change)
+    };
+    let is_former = |member: &NodeId| server_of(*member) == id;
+    if present.voters.iter().chain(&present.learners).any(is_former) {
+        // Pending promotions are called off, or the removal would wait for them.
+        let others =
+            |members: &[NodeId]| members.iter().copied().filter(|it| !is_former(it)).collect();
+        let (voters, learners) = (others(&present.voters), others(&present.learners));
+        present =
+            change(&present, MemberChange { voters, learners, ..MemberChange::default() }).await?;
+        tracing::info!(server = id, "removed a member whose server has no data");
+    }
+    let (member, server) = (new_member_id(id)?, &ensemble.servers[&id]);
+    let own = vec![context.census.peer_address(server)];
+    let mut addition = heading(&present);
+    addition.learners.push(member);
+    addition.addresses.insert(member, own.clone());
+    present = change(&present, addition).await?;
+
+    let voters = present.voters.iter().filter_map(|voter| present.addresses.get(voter));
+    let (voters, security): (Vec<String>, _) =
+        (voters.flatten().cloned().collect(), context.census.security());
+    let fetch = move || fetch_member_list(&voters, &own, Some(&*security), LIST_TIMEOUT);
+    let members = context.member().compute(fetch).await?;
+    if members.member != Some(member) {
+        return Err("a voter has not applied the addition of a server yet".into());
+    }
+    let (ensemble, ensemble_zxid) = context
+        .service
+        .with(|it| (Ensemble::clone(it.state().ensemble()), it.state().ensemble_zxid()));
+    let admission =
+        Admission { members, is_founder: false, has_first_tree: false, ensemble, ensemble_zxid };
+    context
+        .census
+        .visit(id, server, Some((ticket, admission)))
+        .await
+        .ok_or("a newcomer has stopped answering")?;
+    tracing::info!(server = id, %member, "admitted a server");
+    Ok(present)
+}
+
+/// The request that changes nothing: learners that are catching up still become voters.
+fn heading(present: &Configuration) -> MemberChange {
+    let is_pending = !present.pending_voters.is_empty();
+    let voters = if is_pending { &present.pending_voters } else { &present.voters };
+    let learners = present.learners.iter().copied().filter(|it| !voters.contains(it)).collect();
+    MemberChange {
+        voters: voters.clone(),
+        learners,
+        addresses: present.addresses.clone(),
+        catch_up: CatchUp::First,
+    }
+}
+
+/// The roles and addresses that the present members should have.
+///
+/// A learner is promoted only while it is connected. Voters that are no participants stay until the
+/// connected participants are a majority of all. Otherwise a list of servers that never come could
+/// cost the quorum, or leave the data on a single disk. As in ZooKeeper, a server that has left the
+/// ensemble follows without a vote, and keeps its clients, until it is switched off.
+fn goal(
+    ensemble: &Ensemble,
+    present: &Configuration,
+    connected: &BTreeSet<NodeId>,
+    address: impl Fn(&Server) -> String,
+) -> MemberChange {
+    let members: BTreeSet<NodeId> =
+        present.voters.iter().chain(&present.learners).copied().collect();
+    let may_shrink =
+        ensemble.is_quorum(|id| members.intersection(connected).any(|it| server_of(*it) == id));
+    let mut goal = MemberChange { addresses: present.addresses.clone(), ..MemberChange::default() };
+    for member in members {
+        let (server, votes) =
+            (ensemble.servers.get(&server_of(member)), present.voters.contains(&member));
+        goal.addresses.extend(server.map(|server| (member, vec![address(server)])));
+        match server {
+            Some(Server { is_observer: false, .. }) if votes || connected.contains(&member) => {
+                goal.voters.push(member)
+            }
+            _ if votes && !may_shrink => goal.voters.push(member),
+            Some(_) => goal.learners.push(member),
+            None => goal.learners.extend(connected.get(&member)),
+        }
+    }
+    goal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In `members`, `V` is a voter and `L` a learner; small letters are not connected. In
+    /// `servers`, `P` is a participant, `O` an observer, and `-` no server.
+    fn check(members: &str, servers: &str) -> String {
+        let those = |letters: &'static str| {
+            (1..)
+                .zip(members.chars())
+                .filter(move |(_, it)| letters.contains(*it))
+                .map(|(id, _)| NodeId(id))
+        };
+        let present = Configuration {
+            voters: those("Vv").collect(),
+            learners: those("Ll").collect(),
+            ..Configuration::default()
+        };
+        let line = |(id, letter)| {
+            format!(
+                "server.{id}=h{id}:1:2:{}\n",
+                if letter == 'O' { "observer" } else { "participant" }
+            )
+        };
+        let text: String =
+            (1..).zip(servers.chars()).filter(|(_, it)| *it != '-').map(line).collect();
+        let goal = goal(
+            &text.parse().expect("it is valid"),
+            &present,
+            &those("VL").collect(),
+            Server::peer_address,
+        );
+        let role = |id| match (goal.voters.contains(&id), goal.learners.contains(&id)) {
+            (true, _) => 'V',
+            (_, true) => 'L',
+            _ => '-',
+        };
+        those("VvLl").map(role).collect()
+    }
+
+    #[test]
+    fn members_get_the_roles_of_their_servers() {
+        assert_eq!(check("VVv", "PPP"), "VVV", "absence alone removes nobody");
+        assert_eq!(check("VVVLlL", "PPPPPO"), "VVVVLL");
+        assert_eq!(check("VVVl", "PPO-"), "VVL-");
+        assert_eq!(check("VvVLL", "--PPP"), "L-VVV");
+    }
+
+    #[test]
+    fn voters_stay_until_a_majority_of_the_new_participants_is_there() {
+        assert_eq!(check("VVV", "--PPP"), "VVV");
+        assert_eq!(check("VVVl", "--PPP"), "VVVL");
+        assert_eq!(check("VVv", "-PP"), "VVV");
+    }
+}

@@ -1,0 +1,242 @@
+//! The tasks that drive the service's timers and leader calls. Each runs until it is dropped.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jangada::{Index, Term};
+use jangada_ops::backup::{BackupSettings, Content, Repository, run_schedule};
+use jangada_ops::timestamp::unix_ms;
+use jangada_ops::{Cluster, Runtime, TokioRuntime};
+
+use super::folder::{Folder, Identity};
+use super::{COMMAND_VERSION, Context, RunError};
+use crate::config::Address;
+use crate::ensemble::{Ensemble, Server};
+use crate::service::Mode;
+use crate::state::Command;
+use crate::tree::BUILT_IN;
+
+/// How often sessions are expired, and the member's health is looked at. That is faster while it
+/// does not serve, because clients wait for it.
+const TICK: Duration = Duration::from_millis(100);
+const WAITING_TICK: Duration = Duration::from_millis(10);
+
+/// For how many election timeouts a member keeps its clients without a leader. An election takes
+/// milliseconds, or up to two timeouts if the old leader has vanished without a sign.
+const LEADERLESS_TIMEOUTS: u32 = 2;
+
+/// After how many election timeouts a member that has no entry gives up. That leaves the other
+/// founders time to start.
+const FOUNDING_TIMEOUTS: u32 = 10;
+
+/// The most deletions of containers and TTL nodes in flight.
+const COLLECTED_MAX: usize = 1024;
+
+/// Decides which clients this server takes.
+pub(crate) async fn follow_health(context: &Context) {
+    let (config, mut led_at) = (&context.config, Instant::now());
+    loop {
+        let member = context.member.get();
+        let has_leader = member.is_some_and(|member| member.status().leader.is_some());
+        let mut task = std::task::Context::from_waker(Waker::noop());
+        // It is quarantined, or a disk keeps it from applying.
+        let is_unhealthy =
+            member.is_some_and(|it| it.shutdown().watch().poll(&mut task).is_ready());
+        if has_leader {
+            led_at = Instant::now();
+        }
+        let (before, mode) = context.service.with(|service| {
+            let before = service.mode();
+            let mode = match before {
+                _ if is_unhealthy => Mode::Down,
+                _ if has_leader => Mode::Serving,
+                _ if led_at.elapsed() < LEADERLESS_TIMEOUTS * config.election_timeout => before,
+                _ if config.has_read_only_mode && service.is_open() => Mode::ReadOnly,
+                _ => Mode::Down,
+            };
+            service.set_mode(mode);
+            (before, mode)
+        });
+        match mode {
+            _ if mode == before => {}
+            Mode::Serving => tracing::info!("serving clients"),
+            Mode::ReadOnly => tracing::warn!(
+                "there is no leader; serving only clients that accept read-only mode"
+            ),
+            Mode::Down | Mode::Starting => {
+                tracing::warn!(has_leader, is_unhealthy, "not serving clients")
+            }
+        }
+        tokio::time::sleep(if mode == Mode::Serving { TICK } else { WAITING_TICK }).await;
+    }
+}
+
+/// Tells the service of each new leader.
+pub(crate) async fn follow_leaders(context: &Context) {
+    let mut watch = context.handle().leadership();
+    while let Some(leadership) = watch.changed().await {
+        if leadership.leader.is_some() {
+            context.service.with(|service| service.leader_changed());
+        }
+    }
+}
+
+/// Tells the leader which clients this member has heard.
+pub(crate) async fn send_touches(context: &Context) {
+    let mut timer = Box::pin(tokio::time::sleep(Duration::ZERO));
+    loop {
+        let round = poll_fn(|task| {
+            let now = TokioRuntime.now();
+            match context.service.with(|service| service.next_touches(now, task.waker())) {
+                Ok(round) => return Poll::Ready(round),
+                Err(None) => {}
+                Err(Some(due)) => {
+                    timer.as_mut().reset(tokio::time::Instant::now() + (due - now));
+                    if timer.as_mut().poll(task).is_ready() {
+                        task.waker().wake_by_ref();
+                    }
+                }
+            }
+            Poll::Pending
+        })
+        .await;
+        let response = context.handle().call_leader(round.call()).await.ok();
+        context
+            .service
+            .with(|service| service.touched(round, response.as_deref(), TokioRuntime.now()));
+    }
+}
+
+/// Answers a call with touches; `None` unless this member is sure that it leads.
+pub(crate) async fn accept_touches(context: Arc<Context>, call: Bytes) -> Option<Bytes> {
+    // A deposed leader must not promise a session time that its successor does not know of.
+    context.handle().read_barrier().await.ok()?;
+    let term = context.member().leads_in()?;
+    Some(context.service.with(|service| service.accept_touches(&call, term, TokioRuntime.now())))
+}
+
+/// Ends the sessions whose time is up, while this member leads.
+pub(crate) async fn expire_sessions(context: &Context) {
+    loop {
+        tokio::time::sleep(TICK).await;
+        let term = context.member().leads_in();
+        for command in context.service.with(|service| service.expire(term, TokioRuntime.now())) {
+            // The service repeats one that fails.
+            drop(context.handle().propose_in_term(
+                command,
+                COMMAND_VERSION,
+                Term(term.unwrap_or(0)),
+            ));
+        }
+    }
+}
+
+/// Deletes the containers and TTL nodes whose time has come, while this member leads. Applying
+/// checks each again, so a late or repeated command does no harm.
+pub(crate) async fn collect(context: &Context) {
+    let unused_ms = context.config.unused_container_ms;
+    loop {
+        tokio::time::sleep(context.config.collection_interval).await;
+        if context.member().leads_in().is_none() {
+            continue;
+        }
+        let paths: Vec<String> = context.service.with(|service| {
+            service
+                .state()
+                .perished(unix_ms().cast_signed(), unused_ms)
+                .map(str::to_owned)
+                .collect()
+        });
+        for paths in paths.chunks(COLLECTED_MAX) {
+            let commands =
+                paths.iter().map(|path| Command::Collect { path: path.into(), unused_ms });
+            let proposed =
+                commands.map(|it| context.handle().propose_buffer(it.encode(), COMMAND_VERSION));
+            if let Some(last) = proposed.last() {
+                let _ = last.await;
+            }
+        }
+    }
+}
+
+/// Takes scheduled backups, each a snapshot in ZooKeeper's format.
+pub(crate) async fn back_up(
+    context: &Context,
+    settings: BackupSettings,
+    repository: Repository,
+    incarnation: u64,
+) {
+    // A tree that is still empty must not become the newest backup of an ensemble that was lost.
+    while context.service.with(|it| it.state().tree().totals().nodes <= BUILT_IN.len() as u64) {
+        tokio::time::sleep(TICK).await;
+    }
+    let export = async || -> io::Result<Content> {
+        let image = context.service.with(|service| service.state().image());
+        Ok(Content {
+            revision: image.digest.zxid.unsigned_abs(),
+            write: Box::new(move |out| image.write(out)),
+        })
+    };
+    run_schedule(context.member().clone(), settings, repository, incarnation, export).await;
+}
+
+/// Keeps the ensemble in the identity up to date, because the next start needs its addresses before
+/// it has applied anything. Calls `listen` if a reconfig gives this server another port for
+/// clients, and returns once it has other ports for its peers.
+pub(crate) async fn follow_ensemble(
+    context: &Context,
+    folder: &Folder,
+    mut identity: Identity,
+    mut listen: impl FnMut(&Address) -> Result<(), RunError>,
+) {
+    let config = &context.config;
+    let peer_ports = |server: &Server| (server.peer_port, server.election_port);
+    let used = config.ensemble.servers.get(&config.id).map(peer_ports);
+    let mut client_ports: Vec<u16> = config.client_address.iter().map(|it| it.1).collect();
+    loop {
+        tokio::time::sleep(TICK).await;
+        let (ensemble, zxid) = context
+            .service
+            .with(|it| (Arc::clone(it.state().ensemble()), it.state().ensemble_zxid()));
+        // A start applies old entries again.
+        if zxid <= identity.admission.ensemble_zxid.max(0) {
+            continue;
+        }
+        let own = ensemble.servers.get(&config.id).filter(|_| config.service.rules.has_reconfig);
+        let has_moved = own.map(peer_ports).zip(used).is_some_and(|(new, old)| new != old);
+        identity.is_reassigned |= has_moved;
+        let client = own.and_then(|own| own.client.as_ref());
+        if let Some(address) = client.filter(|(_, port)| !client_ports.contains(port)) {
+            match listen(address) {
+                Ok(()) => {
+                    client_ports.push(address.1);
+                    identity.is_reassigned = true;
+                }
+                Err(error) => tracing::error!(%error, "keeping the old port for clients"),
+            }
+        }
+        (identity.admission.ensemble, identity.admission.ensemble_zxid) =
+            (Ensemble::clone(&ensemble), zxid);
+        if let Err(error) = folder.save(&identity) {
+            tracing::warn!(%error, "cannot record the new ensemble");
+        } else if has_moved {
+            return;
+        }
+    }
+}
+
+/// Returns if this member still has no entry after a while. Its founding or its admission has then
+/// failed, and it loses nothing by starting over.
+pub(crate) async fn await_failed_admission(context: &Context) {
+    tokio::time::sleep(FOUNDING_TIMEOUTS * context.config.election_timeout).await;
+    if context
+        .handle()
+        .with_status(|status| status.last > Index(0) || status.soft_state.leader.is_some())
+    {
+        std::future::pending().await
+    }
+}

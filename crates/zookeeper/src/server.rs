@@ -1,0 +1,488 @@
+//! Starts and stops a server.
+//!
+//! The main thread is the event thread: it runs consensus, applies commands, and runs the member's
+//! tasks. Clients have threads of their own. The ports open first, so that a ZooKeeper that still
+//! runs is noticed before anything is written.
+//!
+//! A server that is removed, or gets other ports for its peers, starts over in the same process.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use jangada::net::{ConnectionClass, Peer, PeerListener};
+use jangada::raw::{self, Inbox, InitialClusterState, Opened, PeerTransport, QueueFull};
+use jangada::{Index, NodeError, StartError, StopReason};
+use jangada_listen::{Limiter, Limits, Security, Server, ShutdownSignal};
+use jangada_ops::{
+    LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Spawn, Startup,
+    TokioRuntime, cluster_tasks,
+};
+use jangada_tls::{Acceptor, Handshakes};
+use socket2::{Domain, Socket, Type};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::config::{Address, Config, Tls};
+use crate::ensemble;
+use crate::front::{Protocol, ZooKeeperFront};
+use crate::import::{Files, Position};
+use crate::machine::Machine;
+use crate::member::census::{Answer, Census, Door, Source, Standing};
+use crate::member::folder::{Folder, Identity};
+use crate::member::{
+    Context, RunError, TreeApplication, founding, opening, random, roster, server_of, tasks,
+};
+use crate::service::{Shared, TAG_TOUCHES};
+
+/// The connections that may wait to be accepted. All clients of a failed server arrive at once.
+const BACKLOG: i32 = 4096;
+
+/// A heartbeat is due this many times in an election timeout.
+const HEARTBEATS: u64 = 10;
+
+/// What follows a run of the server.
+enum Next {
+    Exit,
+    Restart,
+}
+
+/// Runs a server until SIGTERM or SIGINT.
+///
+/// # Errors
+/// Why it cannot run. No data is lost.
+pub fn run(mut config: Config) -> Result<(), RunError> {
+    std::panic::set_hook(Box::new(|panic| jangada_ops::broken(panic)));
+    jangada_listen::raise_open_files_limit();
+    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    let folder = Folder::open(&config.data_dir, &config.log_dir)?;
+    let mut limits = Limits::default();
+    limits.connections = config.connections_max.unwrap_or(limits.connections);
+    let clients = jangada_listen::client_runtime(limits.threads)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut signals = runtime.block_on(async { Signals::open() })?;
+    let ended = loop {
+        let run = run_once(config.clone(), &folder, clients.handle(), &limits, &mut signals);
+        // The end of the set drops the run's tasks, and so closes its ports.
+        match LocalSet::new().block_on(&runtime, run) {
+            Ok(Next::Restart) => config.force_new_cluster = false,
+            ended => break ended.map(drop),
+        }
+    };
+    // Does not wait for blocking work, such as a DNS lookup.
+    clients.shutdown_background();
+    runtime.shutdown_background();
+    ended.inspect(|()| tracing::info!("stopped"))
+}
+
+async fn run_once(
+    mut config: Config,
+    folder: &Folder,
+    clients: &tokio::runtime::Handle,
+    limits: &Limits,
+    signals: &mut Signals,
+) -> Result<Next, RunError> {
+    let identity = folder.identity()?;
+    identity.iter().for_each(|identity| take_reassigned_ports(&mut config, identity));
+    let context = Arc::new(Context {
+        service: Shared::new(config.service.clone(), random()?),
+        census: Census::new(config.peer_tls.as_ref())?,
+        metrics: Arc::new(Metrics::default()),
+        member: OnceLock::new(),
+        node_metrics: OnceLock::new(),
+        config,
+    });
+    let config = &context.config;
+    // Only a member keeps the peer port. While it is closed, nobody takes a newcomer for one.
+    drop(bind_own(config, |own| own.peer_port)?);
+    let election_port = bind_own(config, |own| own.election_port)?;
+    let mut ports = Ports::open(&context, clients, limits)?;
+    let position = Files::new(&config.data_dir, &config.log_dir, config.verification).position()?;
+    let (door, admitted) = Door::new(Answer {
+        id: config.id,
+        declared: config.ensemble.clone(),
+        standing: standing(config, folder, identity.as_ref(), position)?,
+    });
+    spawn(&context, async |context| tasks::follow_health(&context).await);
+    if let Some(socket) = election_port {
+        let (listener, door) =
+            (tokio::net::TcpListener::from_std(socket.into())?, Rc::clone(&door));
+        spawn(&context, async |context| context.census.listen(listener, door).await);
+    }
+
+    let identity = match identity {
+        Some(identity) => Some(identity),
+        None => {
+            let door = Rc::clone(&door);
+            let mut founding =
+                spawn(&context, async move |it| founding::found(&it.census, &door).await);
+            let admission = tokio::select! {
+                admission = admitted => admission.ok(),
+                Ok(Err(error)) = &mut founding => return Err(error.into()),
+                () = signals.stop() => None,
+            };
+            let identity = admission.map(|admission| Identity::new(admission, position));
+            identity
+                .iter()
+                .try_for_each(|identity| folder.discard().and_then(|()| folder.save(identity)))?;
+            identity
+        }
+    };
+    let next = match identity {
+        Some(identity) => run_member(&mut ports, folder, identity, door, signals).await,
+        None => Ok(Next::Exit),
+    };
+    ports.listeners.stop().await?;
+    next
+}
+
+/// What this server tells the others. Fails if its data does not fit its configuration.
+fn standing(
+    config: &Config,
+    folder: &Folder,
+    identity: Option<&Identity>,
+    position: Option<Position>,
+) -> Result<Standing, RunError> {
+    let Some(Identity { admission, moved_from, .. }) = identity else {
+        if config.force_new_cluster {
+            return Err(folder.unusable("--force-new-cluster needs a server that has data"));
+        }
+        let own = position.map_or(Source::Empty, Source::ZooKeeper);
+        let source = if config.restore_from.is_some() { Source::Backup } else { own };
+        return Ok(Standing::Newcomer {
+            ticket: random()?,
+            source,
+            has_former_data: folder.has_former_data(),
+        });
+    };
+    if let Some(owner) = admission.members.member.map(server_of).filter(|it| *it != config.id) {
+        return Err(folder
+            .unusable(format!("it holds the data of server.{owner}, but myid is {}", config.id)));
+    }
+    if position > *moved_from {
+        return Err(folder.unusable(
+            "ZooKeeper has run here since Jangada took over, so the two have different data; on \
+             all servers, move this folder away to continue with ZooKeeper's data, or the \
+             folders version-2 to continue with Jangada's",
+        ));
+    }
+    Ok(Standing::Member { cluster: admission.members.cluster })
+}
+
+/// Runs the member and its tasks, until it stops.
+async fn run_member(
+    ports: &mut Ports,
+    folder: &Folder,
+    identity: Identity,
+    door: Rc<Door>,
+    signals: &mut Signals,
+) -> Result<Next, RunError> {
+    let context = &Arc::clone(&ports.context);
+    let opened = match open(context, folder, &identity) {
+        Err(RunError::Node(NodeError::Start(StartError::Removed(_)))) => {
+            return start_over(folder, Index(1));
+        }
+        opened => opened?,
+    };
+    let handle = opened.handle();
+    let mut member = spawn_local(opened.run());
+    spawn_tasks(context, folder, door)?;
+    let duties = async {
+        opening::open(context, folder, &identity).await?;
+        let listen = |address: &Address| ports.listen_for_clients(address);
+        tasks::follow_ensemble(context, folder, identity.clone(), listen).await;
+        Ok(())
+    };
+    let (mut has_given_up, mut next) = (false, Ok(Next::Exit));
+    let ended = tokio::select! {
+        ended = &mut member => Some(ended),
+        () = signals.stop() => None,
+        done = duties => {
+            next = done.map(|()| Next::Restart);
+            None
+        }
+        () = tasks::await_failed_admission(context) => {
+            (has_given_up, next) = (true, Ok(Next::Restart));
+            None
+        }
+    };
+    let ended = match ended {
+        Some(ended) => ended,
+        None => {
+            handle.transfer_leadership_and_stop();
+            member.await
+        }
+    };
+    let last = handle.status().last;
+    match ended.map_err(io::Error::other)? {
+        Err(NodeError::Ended(StopReason::Removed(_) | StopReason::Wiped { .. })) => {
+            start_over(folder, last)
+        }
+        Err(error) => Err(error.into()),
+        Ok(()) if has_given_up && last == Index(0) => start_over(folder, last),
+        Ok(()) => next,
+    }
+}
+
+/// Makes a newcomer of a server whose log ends at `last`.
+fn start_over(folder: &Folder, last: Index) -> Result<Next, RunError> {
+    if last == Index(0) {
+        tracing::warn!("no leader has reached this new member; starting over");
+        folder.discard()?;
+    } else {
+        tracing::warn!(
+            "this member was removed; keeping its data in member.former, and waiting to be \
+             added again"
+        );
+        folder.set_aside()?;
+    }
+    Ok(Next::Restart)
+}
+
+/// Opens the member, and makes it known to the `context`.
+fn open(
+    context: &Arc<Context>,
+    folder: &Folder,
+    identity: &Identity,
+) -> Result<Opened<Machine>, RunError> {
+    let (config, census, admission) = (&context.config, &context.census, &identity.admission);
+    let mut node =
+        raw::Config::join(&admission.members, folder.log()).expect("an admission names its member");
+    if admission.is_founder {
+        node.initial_cluster_state = InitialClusterState::Bootstrap;
+    }
+    // The others know this server by its line in the ensemble, and its own file may say `0.0.0.0`.
+    let own =
+        identity.ensemble().servers.get(&config.id).or(config.ensemble.servers.get(&config.id));
+    node.advertised = own.map(|own| census.peer_address(own)).into_iter().collect();
+    let others = [&config.ensemble, identity.ensemble()].into_iter().flat_map(|it| &it.servers);
+    node.seeds =
+        others.filter(|(id, _)| **id != config.id).map(|(_, it)| census.peer_address(it)).collect();
+    match bind_own(config, |own| own.peer_port)? {
+        Some(socket) => {
+            node.listeners =
+                vec![PeerListener { socket: socket.into(), secured: census.has_tls() }];
+            node.security = Some(census.security());
+        }
+        None => node.transport = Some(Box::new(NoPeers)),
+    }
+    node.force_new_cluster = config.force_new_cluster;
+    node.options.election_timeout_us =
+        u64::try_from(config.election_timeout.as_micros()).unwrap_or(u64::MAX);
+    node.options.heartbeat_interval_us = node.options.election_timeout_us / HEARTBEATS;
+    node.options.leader_wait_us += 2 * node.options.election_timeout_us;
+    let metrics = Arc::clone(&context.metrics);
+    node.sync_observer = Some(Box::new(move |took, bytes| metrics.note_sync(took, bytes)));
+    let (cluster_id, id, request_timeout) =
+        (node.cluster, node.id, Duration::from_micros(node.options.leader_wait_us));
+
+    let opened = raw::open(node, Machine::new(context.service.clone()))?;
+    if config.ensemble.servers.is_empty() && opened.handle().status().configuration.voters.len() > 1
+    {
+        return Err(folder.unusable(
+            "it holds a member of an ensemble, but the configuration lists no other servers; list \
+             them, or give them up with --force-new-cluster",
+        ));
+    }
+    tracing::info!(server = config.id, member = %id, found = opened.recovered(), "opened the log");
+    let options = LocalMemberOptions {
+        handle: opened.handle(),
+        node_metrics: opened.metrics(),
+        metrics: Arc::clone(&context.metrics),
+        // No client is served before a command of its own has been applied.
+        startup: Startup::CaughtUp,
+        cluster_id,
+        member_id: id.0,
+        election_timeout: config.election_timeout,
+        request_timeout,
+        retry_bytes_max: 0,
+    };
+    let application = TreeApplication::new(context.service.clone(), opened.handle());
+    context.node_metrics.get_or_init(|| opened.metrics());
+    context.member.get_or_init(|| LocalMember::new(options, application, TokioRuntime));
+    Ok(opened)
+}
+
+fn spawn_tasks(context: &Arc<Context>, folder: &Folder, door: Rc<Door>) -> Result<(), RunError> {
+    let (member, mut router) = (context.member(), LeaderCallRouter::default());
+    let spawner: Spawn = Rc::new(|task| drop(spawn_local(task)));
+    cluster_tasks(member, &TokioRuntime, &spawner, &mut router).into_iter().for_each(&*spawner);
+    let leader = Arc::clone(context);
+    router.route(TAG_TOUCHES, move |_, call| tasks::accept_touches(Arc::clone(&leader), call));
+    spawner(router.into_task(member.handle().clone(), Rc::clone(&spawner)));
+    let monitored = Monitored {
+        certificates: Vec::new(),
+        security: context.census.security(),
+        has_page: false,
+    };
+    drop(jangada_ops::spawn_monitors(member, monitored));
+
+    spawn(context, async |context| tasks::follow_leaders(&context).await);
+    spawn(context, async |context| tasks::send_touches(&context).await);
+    spawn(context, async |context| tasks::expire_sessions(&context).await);
+    spawn(context, async |context| tasks::collect(&context).await);
+    spawn(context, async |context| roster::lead(&context).await);
+    spawn(context, async move |context| roster::declare(&context, &door).await);
+    if let Some(settings) = context.config.backup.clone() {
+        let repository = opening::repository(&context.config, &settings.location)?;
+        let owner = jangada::wal::owner(&jangada::wal::FileDisk::read_only(folder.log())?);
+        let incarnation =
+            owner.map_err(|error| folder.unusable(error))?.map_or(0, |it| it.incarnation);
+        spawn(context, async move |it| {
+            tasks::back_up(&it, settings, repository, incarnation).await
+        });
+    }
+    Ok(())
+}
+
+/// Starts a task on the event thread. It ends with this run of the server.
+fn spawn<T: 'static>(
+    context: &Arc<Context>,
+    task: impl AsyncFnOnce(Arc<Context>) -> T + 'static,
+) -> tokio::task::JoinHandle<T> {
+    let context = Arc::clone(context);
+    spawn_local(async move { task(context).await })
+}
+
+/// ZooKeeper rewrites its files after a reconfig. Here they stay as they are, and the identity has
+/// the newer ports.
+fn take_reassigned_ports(config: &mut Config, identity: &Identity) {
+    let newer = identity.ensemble().servers.get(&config.id).filter(|_| identity.is_reassigned);
+    if let Some((own, newer)) = config.ensemble.servers.get_mut(&config.id).zip(newer) {
+        (own.peer_port, own.election_port) = (newer.peer_port, newer.election_port);
+        config.client_address = newer.client.clone().or(config.client_address.take());
+    }
+}
+
+/// Opens a port of this server's line `server.N`; `None` for a standalone server.
+fn bind_own(
+    config: &Config,
+    port: fn(&ensemble::Server) -> u16,
+) -> Result<Option<Socket>, RunError> {
+    let Some(own) = config.ensemble.servers.get(&config.id) else { return Ok(None) };
+    let host = if config.listens_on_all_addresses { "0.0.0.0" } else { &own.host };
+    bind(&(host.to_owned(), port(own))).map(Some)
+}
+
+/// The ports for clients and for HTTP.
+struct Ports {
+    context: Arc<Context>,
+    listeners: Server,
+    limiter: Limiter,
+    client_tls: Option<Arc<Handshakes>>,
+}
+
+impl Ports {
+    fn open(
+        context: &Arc<Context>,
+        clients: &tokio::runtime::Handle,
+        limits: &Limits,
+    ) -> Result<Ports, RunError> {
+        let config = &context.config;
+        let mut ports = Ports {
+            context: Arc::clone(context),
+            listeners: Server::new(clients.clone()),
+            limiter: Limiter::new(limits),
+            client_tls: config.client_tls.as_ref().map(handshakes).transpose()?,
+        };
+        if let Some(address) = &config.client_address {
+            ports.listen_for_clients(address)?;
+        }
+        if let Some((address, tls)) = config.secure_address.as_ref().zip(ports.client_tls.clone()) {
+            ports.listen(Protocol::Clients, address, Security::Tls(tls))?;
+        }
+        if let Some(address) = &config.metrics_address {
+            ports.listen(Protocol::Metrics, address, Security::Plain)?;
+        }
+        if let Some(admin) = &config.admin {
+            let secured = if admin.is_unified { Security::Either } else { Security::Tls };
+            let tls = admin.tls.as_ref().map(handshakes).transpose()?;
+            let security = tls.map_or(Security::Plain, secured);
+            // Its default port is a popular one, and ZooKeeper's ensembles run without it, too.
+            if let Err(error) = ports.listen(Protocol::Admin, &admin.address, security) {
+                tracing::warn!(%error, "running without the admin server; set admin.serverPort");
+            }
+        }
+        Ok(ports)
+    }
+
+    /// Opens a port like `clientPort`.
+    fn listen_for_clients(&mut self, address: &Address) -> Result<(), RunError> {
+        let unified = self.client_tls.clone().filter(|_| self.context.config.has_unified_port);
+        self.listen(Protocol::Clients, address, unified.map_or(Security::Plain, Security::Either))
+    }
+
+    fn listen(
+        &mut self,
+        protocol: Protocol,
+        address: &Address,
+        security: Security,
+    ) -> Result<(), RunError> {
+        let (context, limiter) = (Arc::clone(&self.context), self.limiter.clone());
+        let front =
+            ZooKeeperFront { protocol, context, limiter, shutdown: ShutdownSignal::default() };
+        self.listeners.listen(front, bind(address)?, security)?;
+        tracing::info!(?protocol, host = address.0, port = address.1, "listening");
+        Ok(())
+    }
+}
+
+fn handshakes(tls: &Tls) -> Result<Arc<Handshakes>, RunError> {
+    // The limit is for peers. A client's handshake takes its turn in the limiter.
+    Ok(Arc::new(Handshakes::start(Acceptor::open(tls.acceptor.clone())?, usize::MAX)?))
+}
+
+/// Listens at an address. As in Java, a wildcard also takes IPv6 if the machine has that.
+fn bind((host, port): &Address) -> Result<Socket, RunError> {
+    let bind = |address: SocketAddr| {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(BACKLOG).map(|()| socket)
+    };
+    let bound = (host.trim_matches(['[', ']']), *port).to_socket_addrs().and_then(|found| {
+        // Java prefers IPv4 if a name has both kinds.
+        let address = found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
+        match address.ip().is_unspecified() {
+            true => bind((Ipv6Addr::UNSPECIFIED, *port).into()).or_else(|_| bind(address)),
+            false => bind(address),
+        }
+    });
+    bound.map_err(|error| RunError::Listen { address: format!("{host}:{port}"), error })
+}
+
+/// The transport of a standalone server, which thus opens no port for peers.
+struct NoPeers;
+
+impl PeerTransport for NoPeers {
+    fn start(&mut self, _: Inbox) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn send(&mut self, _: &Peer, _: ConnectionClass, _: Bytes) -> Result<(), QueueFull> {
+        Ok(())
+    }
+}
+
+struct Signals([Signal; 2]);
+
+impl Signals {
+    fn open() -> io::Result<Signals> {
+        Ok(Signals([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]))
+    }
+
+    async fn stop(&mut self) {
+        let [terminate, interrupt] = &mut self.0;
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    }
+}

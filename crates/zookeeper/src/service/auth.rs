@@ -1,0 +1,130 @@
+//! How a connection gains identities. They end with it.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY};
+use subtle::ConstantTimeEq;
+
+use super::connection::{Client, Connection};
+use super::sasl::Progress;
+use crate::acl::{Identities, Rules, SUPER};
+use crate::wire::{Code, Put};
+
+/// The settings of authentication.
+#[derive(Clone)]
+pub(crate) struct Authentication {
+    /// The hash of the scheme `digest`; `None` if that is switched off.
+    pub(crate) digest_algorithm: Option<&'static Algorithm>,
+    /// The identities that every ACL admits, by scheme.
+    pub(crate) super_digest: Option<String>,
+    pub(crate) super_subject: Option<String>,
+    pub(crate) super_sasl_users: Vec<String>,
+    /// The passwords for SASL, by user; `None` if it is not configured.
+    pub(crate) sasl_passwords: Option<BTreeMap<String, String>>,
+    /// Whether a client stays connected after SASL has failed.
+    pub(crate) forgives_sasl: bool,
+    /// A connection needs an identity of one of these schemes, if there are any.
+    pub(crate) required_schemes: Vec<String>,
+}
+
+impl Default for Authentication {
+    fn default() -> Authentication {
+        Authentication {
+            digest_algorithm: Some(&SHA1_FOR_LEGACY_USE_ONLY),
+            super_digest: None,
+            super_subject: None,
+            super_sasl_users: Vec::new(),
+            sasl_passwords: None,
+            forgives_sasl: false,
+            required_schemes: Vec::new(),
+        }
+    }
+}
+
+impl std::fmt::Debug for Authentication {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Authentication").finish_non_exhaustive()
+    }
+}
+
+/// The identity for `user:password`: the user, and the hash of both.
+fn digest_of(algorithm: &'static Algorithm, credentials: &[u8]) -> String {
+    let text = String::from_utf8_lossy(credentials);
+    let user = text.split(':').next().unwrap_or_default();
+    format!("{user}:{}", STANDARD.encode(ring::digest::digest(algorithm, text.as_bytes())))
+}
+
+impl Authentication {
+    /// A client's address, and the subject of its certificate.
+    pub(super) fn first_identities(&self, client: &Client) -> Identities {
+        let mut identities = Identities::of_address(client.address.ip());
+        if let Some(subject) = &client.subject {
+            if self.super_subject.as_ref() == Some(subject) {
+                identities.add(SUPER, subject);
+            }
+            identities.add("x509", subject);
+        }
+        identities
+    }
+
+    /// Whether a connection with these identities may send requests.
+    pub(crate) fn admits(&self, identities: &Identities) -> bool {
+        let (caller, required) = (identities.caller(Rules::default()), &self.required_schemes);
+        required.is_empty() || required.iter().any(|scheme| caller.has(scheme))
+    }
+
+    /// Handles an auth request. A wrong password is no error: it merely gives an identity that no
+    /// ACL names.
+    pub(crate) fn add(
+        &self,
+        identities: &mut Identities,
+        scheme: &str,
+        credentials: &[u8],
+    ) -> Result<(), Code> {
+        let has_succeeded = match (scheme, self.digest_algorithm) {
+            ("digest", Some(algorithm)) => {
+                let id = digest_of(algorithm, credentials);
+                let is_super = |it: &String| bool::from(it.as_bytes().ct_eq(id.as_bytes()));
+                if self.super_digest.as_ref().is_some_and(is_super) {
+                    identities.add(SUPER, "");
+                }
+                identities.add(scheme, &id)
+            }
+            // The connection has had these from its start, or cannot get them.
+            ("ip" | "x509", _) => identities.caller(Rules::default()).has(scheme),
+            _ => false,
+        };
+        if has_succeeded { Ok(()) } else { Err(Code::AuthFailed) }
+    }
+
+    /// Takes a client's token of SASL, and returns the body of the reply.
+    pub(super) fn continue_sasl(
+        &self,
+        connection: &mut Connection,
+        token: &[u8],
+    ) -> Result<Vec<u8>, Code> {
+        let is_required = self.required_schemes.iter().any(|scheme| scheme == "sasl");
+        let nonce = &connection.client.entropy[1];
+        let progress =
+            self.sasl_passwords.as_ref().map(|it| connection.sasl.step(token, nonce, it));
+        let answer = match progress {
+            Some(Progress::Challenge(challenge)) => Some(challenge),
+            Some(Progress::Authenticated { user, proof }) => {
+                connection.identities.add("sasl", &user);
+                if self.super_sasl_users.contains(&user) {
+                    connection.identities.add(SUPER, "");
+                }
+                Some(proof)
+            }
+            Some(Progress::Failed) if is_required => return Err(Code::AuthenticationRequired),
+            Some(Progress::Failed) if !self.forgives_sasl => return Err(Code::AuthFailed),
+            // A Java client that gets no token goes on without SASL.
+            Some(Progress::Failed) | None => None,
+        };
+        let mut body = Vec::new();
+        body.put_buffer(answer.as_ref().map(String::as_bytes));
+        Ok(body)
+    }
+}

@@ -1,0 +1,309 @@
+//! What one member does for its clients, without sockets, clocks or consensus.
+//!
+//! The [`Service`] holds the replicated state and the member's connections behind one lock. A
+//! driver feeds it frames, and carries out what each [`Step`] asks for. The simulator drives the
+//! same code.
+//!
+//! After each command, the service queues the command's events, then its reply, and then runs the
+//! reads that were waiting behind it. Running those at the end of the batch would be too late: they
+//! would see later writes of their own connection, and their watches would miss those.
+//!
+//! Invariants:
+//! 1. A connection's replies have the order of its requests, and each read sees exactly those of
+//!    its connection's writes that came before it.
+//! 2. An event precedes every reply that shows the change.
+//! 3. A connection sends only within a third of its session's timeout after a touch that the leader
+//!    has confirmed (`liveness.rs`).
+
+mod auth;
+mod connection;
+mod liveness;
+mod pipeline;
+mod reads;
+mod sasl;
+mod statistics;
+#[cfg(test)]
+mod tests;
+mod watches;
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+pub(crate) use auth::Authentication;
+use bytes::BufMut;
+pub(crate) use connection::Connection;
+pub use connection::{Client, ConnectionId};
+use liveness::{Countdown, Touches};
+pub use liveness::{TAG_TOUCHES, TouchRound};
+pub use pipeline::{Quorum, Receipt, Refusal, Step, Wait};
+pub(crate) use statistics::Statistics;
+use watches::{EventKind, Watches};
+
+use crate::acl::{self, Acl, Rules};
+use crate::ensemble::ServerId;
+use crate::state::{Change, ChangeKind, Command, Effects, Opening, Outcome, State};
+use crate::tree;
+use crate::wire::Malformed;
+
+/// The settings of a service.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The timeouts that a session may have, in milliseconds.
+    pub session_timeout_ms: RangeInclusive<i32>,
+    /// Whether every read waits until the member has all writes that were complete before it.
+    pub has_linearizable_reads: bool,
+    pub(crate) server: ServerId,
+    pub(crate) rules: Rules,
+    pub(crate) authentication: Authentication,
+}
+
+impl Default for Settings {
+    /// Those of ZooKeeper's sample configuration.
+    fn default() -> Settings {
+        Settings {
+            session_timeout_ms: 4_000..=40_000,
+            has_linearizable_reads: false,
+            server: 1,
+            rules: Rules::default(),
+            authentication: Authentication::default(),
+        }
+    }
+}
+
+/// Which clients a member takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mode {
+    /// It expects to serve soon, and lets new clients wait.
+    Starting,
+    /// All of them.
+    Serving,
+    /// It has no quorum, and takes those that are content with reading.
+    ReadOnly,
+    /// None. Its clients should try other members.
+    Down,
+}
+
+/// The replicated state, and the connections of one member.
+#[derive(Debug)]
+pub struct Service {
+    settings: Settings,
+    state: State,
+    mode: Mode,
+    connections: BTreeMap<ConnectionId, Connection>,
+    connection_last: ConnectionId,
+    watches: Watches,
+    touches: Touches,
+    countdown: Countdown,
+    statistics: Statistics,
+    effects: Effects,
+    /// The tasks to wake once the lock is released.
+    woken: Vec<Waker>,
+}
+
+/// A [`Service`] behind its lock. Clones share the same one.
+#[derive(Clone, Debug)]
+pub struct Shared(Arc<Mutex<Service>>);
+
+impl Shared {
+    /// A service with an empty state. `entropy` must be random: the IDs of its connections count
+    /// up from there, and must differ from those of all other processes.
+    #[must_use]
+    pub fn new(settings: Settings, entropy: u64) -> Shared {
+        Shared(Arc::new(Mutex::new(Service {
+            settings,
+            state: State::default(),
+            mode: Mode::Starting,
+            connections: BTreeMap::new(),
+            connection_last: ConnectionId(entropy >> 1),
+            watches: Watches::default(),
+            touches: Touches::default(),
+            countdown: Countdown::default(),
+            statistics: Statistics::default(),
+            effects: Effects::default(),
+            woken: Vec::new(),
+        })))
+    }
+
+    /// Runs `act` under the lock, and then wakes the tasks that it has given work.
+    ///
+    /// # Panics
+    /// If an earlier call has panicked.
+    pub fn with<T>(&self, act: impl FnOnce(&mut Service) -> T) -> T {
+        let mut service = self.0.lock().expect("a panic stops the process");
+        let result = act(&mut service);
+        let woken = std::mem::take(&mut service.woken);
+        drop(service);
+        woken.into_iter().for_each(Waker::wake);
+        result
+    }
+}
+
+/// The commands that give a new cluster an empty tree. Propose them in order, and with another
+/// `attempt` if the service does not [open](Service::is_open).
+#[must_use]
+pub fn empty_tree(attempt: u64) -> Vec<bytes::BytesMut> {
+    let mut commands = Vec::new();
+    let Ok(()) = Opening::empty(0).send(attempt, &Default::default(), |command| {
+        commands.push(command);
+        Ok::<(), std::convert::Infallible>(())
+    });
+    commands
+}
+
+impl Service {
+    /// Whether the cluster has its first tree.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.state.is_open()
+    }
+
+    /// Whether a session exists as of the last applied command.
+    #[must_use]
+    pub fn has_session(&self, session: i64) -> bool {
+        self.state.sessions().contains_key(&session)
+    }
+
+    /// Changes the mode. The sessions of one mode are of no use in another, so their connections
+    /// close.
+    pub fn set_mode(&mut self, mode: Mode) {
+        if std::mem::replace(&mut self.mode, mode) != mode {
+            self.close_sessions();
+        }
+    }
+
+    /// Applies the command of the entry at `index`, which has the time `time_ms`. Returns a digest
+    /// of the whole tree and of the reply, by which the members compare their states.
+    ///
+    /// # Errors
+    /// If it is no command that a member proposes.
+    pub fn apply(&mut self, command: &[u8], index: u64, time_ms: u64) -> Result<u64, Malformed> {
+        let mut effects = std::mem::take(&mut self.effects);
+        let outcome = self.state.apply(Command::decode(command)?, index, time_ms, &mut effects)?;
+        if !self.watches.is_empty() {
+            effects.changes.iter().for_each(|change| self.announce(change));
+        }
+        match outcome {
+            Outcome::Nothing => {}
+            Outcome::Opened => {
+                self.countdown = Countdown::default();
+                self.close_sessions();
+            }
+            Outcome::Attached { session, owner, previous } => {
+                self.countdown.restart(session);
+                self.close(ConnectionId(previous));
+                self.attached(ConnectionId(owner), session);
+            }
+            Outcome::NotAttached(owner) => self.close(ConnectionId(owner)),
+            Outcome::Written { owner, error } => {
+                self.written(ConnectionId(owner), error, &effects.reply)
+            }
+            Outcome::Ended { session, owner, is_requested } => {
+                self.countdown.forget(session);
+                if is_requested {
+                    self.written(ConnectionId(owner), 0, &[]);
+                }
+                self.close(ConnectionId(owner));
+            }
+        }
+        let digest = self.digest(outcome, &effects.reply);
+        self.effects = effects;
+        Ok(digest)
+    }
+
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    pub(crate) fn connections(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values()
+    }
+
+    pub(crate) fn statistics(&self) -> &Statistics {
+        &self.statistics
+    }
+
+    pub(crate) fn reset_statistics(&mut self) {
+        self.statistics = Statistics::default();
+    }
+
+    pub(crate) fn reset_connection_statistics(&mut self) {
+        self.connections.values_mut().for_each(|it| it.statistics = Statistics::default());
+    }
+
+    /// Each watched path, with a session that watches it.
+    pub(crate) fn watched(&self) -> impl Iterator<Item = (&str, i64)> {
+        self.watches.all().filter_map(|(path, id)| Some((path, self.connections.get(&id)?.session)))
+    }
+
+    /// How many connections have watches, on how many paths, and how many pairs of both there are.
+    pub(crate) fn watch_counts(&self) -> [usize; 3] {
+        self.watches.counts()
+    }
+
+    /// Takes the state of a snapshot, and returns the previous one. The watches have missed the
+    /// changes in between, so the clients must connect again and send their lists.
+    pub(crate) fn replace_state(&mut self, state: State) -> State {
+        self.close_sessions();
+        self.countdown = Countdown::default();
+        std::mem::replace(&mut self.state, state)
+    }
+
+    /// Closes the connections that have a session or have asked for one, and lets the others try.
+    fn close_sessions(&mut self) {
+        for connection in self.connections.values_mut() {
+            if !connection.is_new() {
+                connection.close();
+            }
+            connection.wake(&mut self.woken);
+        }
+    }
+
+    fn close(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.close();
+            connection.wake(&mut self.woken);
+        }
+    }
+
+    /// Sends the events of a change: first that of its node, and then that of the parent.
+    fn announce(&mut self, Change { path, acl, kind, .. }: &Change) {
+        let (own, parent) = match kind {
+            ChangeKind::Created { parent } => (EventKind::Created, Some(parent)),
+            ChangeKind::Deleted { parent, .. } => (EventKind::Deleted, Some(parent)),
+            ChangeKind::DataSet { .. } => (EventKind::DataChanged, None),
+        };
+        self.fire(own, path, acl);
+        if let Some((parent, path)) = parent.zip(tree::parent_of(path)) {
+            self.fire(EventKind::ChildrenChanged, path, &parent.acl);
+        }
+    }
+
+    /// A watcher that may not read the node hears nothing, but its watch is used up all the same.
+    fn fire(&mut self, kind: EventKind, path: &str, acl: &Acl) {
+        for id in self.watches.trigger(kind, path) {
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            if connection.identities.caller(self.settings.rules).check(acl, acl::READ).is_ok() {
+                connection.send_event(kind, path, self.state.zxid());
+                connection.wake(&mut self.woken);
+            }
+        }
+    }
+
+    fn digest(&self, outcome: Outcome, reply: &[u8]) -> u64 {
+        let mut facts = [0; 20];
+        let mut out = &mut facts[..];
+        out.put_i64(self.state.zxid());
+        out.put_u64(self.state.sessions().len() as u64);
+        out.put_i32(if let Outcome::Written { error, .. } = outcome { error } else { 0 });
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(&facts);
+        crc.update(reply);
+        self.state.tree().totals().digest ^ u64::from(crc.finalize()) << 32
+    }
+}

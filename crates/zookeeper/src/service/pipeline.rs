@@ -1,0 +1,540 @@
+//! Moves the requests of a connection from its inbox to its output.
+//!
+//! A write is proposed as soon as it arrives, without waiting for earlier ones. The state takes
+//! writes only in the order of their serial numbers, so a lost proposal stops all later ones. The
+//! driver reports when a proposal has [settled](Service::settled), one way or the other. If a write
+//! up to that one is still unanswered then, all unanswered writes are proposed again. The member
+//! applies every command itself, so it needs no stored replies, and its connections outlast a
+//! change of leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use subtle::ConstantTimeEq;
+
+use super::connection::{Client, Connection, ConnectionId, Frame, Pending, Phase, Waiting, Work};
+use super::reads::Reading;
+use super::watches::Watches;
+use super::{Mode, Service, Settings};
+use crate::ensemble::Ensemble;
+use crate::state::{Command, Content, Password, SessionWrite, State};
+use crate::wire::{Code, Connect, Malformed, Read, Request, Write, op, put_frame};
+
+/// The most requests of a connection that have begun, and the most bytes in both of its queues.
+/// Further ones wait in its socket. One connection can fill the log's batches with far fewer.
+const PENDING_MAX: usize = 4096;
+const HELD_BYTES_MAX: usize = 8 << 20;
+
+/// Reads wait while this much output has not been taken.
+const OUTPUT_BYTES_FULL: usize = 256 << 10;
+
+/// A buffer that is null.
+const NO_TOKEN: [u8; 4] = (-1_i32).to_be_bytes();
+
+/// What a driver must do for a connection.
+#[derive(Debug, Default)]
+pub struct Step {
+    /// The commands to propose, in order, each in a buffer for
+    /// [`propose_buffer`](jangada::raw::Handle::propose_buffer). Report the results of the first
+    /// and of the last to [`Service::settled`].
+    pub proposals: Vec<(Receipt, BytesMut)>,
+    /// What to find out, and to report to [`Service::waited`].
+    pub wait: Option<Wait>,
+    /// The bytes to send.
+    pub output: Vec<u8>,
+    /// Whether the connection can take further frames.
+    pub wants_input: bool,
+    /// Whether to close the connection, once the output is sent.
+    pub is_closed: bool,
+    /// The memory of its unanswered requests, in bytes.
+    pub request_bytes: usize,
+    /// The memory of its watches, in bytes.
+    pub watch_bytes: usize,
+    /// The serial number of the oldest proposal that can be unanswered.
+    unanswered: u64,
+}
+
+impl Step {
+    /// Whether a proposal of this connection has been answered, so that its result needs no report.
+    #[must_use]
+    pub fn has_answered(&self, receipt: Receipt) -> bool {
+        receipt.serial < self.unanswered
+    }
+}
+
+/// Names a proposal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Receipt {
+    round: u64,
+    serial: u64,
+}
+
+/// A reason for which a proposal would fail again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// The ensemble has no room for more data.
+    NoSpace,
+}
+
+/// Something that a connection needs before it goes on.
+#[derive(Debug)]
+pub enum Wait {
+    /// A [read barrier](jangada::raw::Handle::read_barrier).
+    Barrier,
+    /// Whether a quorum of the servers of a reconfig runs.
+    Quorum(Quorum),
+    /// That Raft's members have followed a reconfig, as far as their servers run.
+    Members,
+}
+
+/// The ensemble that a reconfig asks for.
+#[derive(Debug)]
+pub struct Quorum(pub(crate) Arc<Ensemble>);
+
+impl Service {
+    /// Adds a connection.
+    pub fn connect(&mut self, client: Client) -> ConnectionId {
+        self.connection_last.0 += 1;
+        let identities = self.settings.authentication.first_identities(&client);
+        self.connections.insert(self.connection_last, Connection::new(client, identities));
+        self.connection_last
+    }
+
+    /// Removes a connection with its watches. Its session lives on until it expires.
+    pub fn disconnect(&mut self, id: ConnectionId) {
+        self.connections.remove(&id);
+        self.watches.remove_all(id);
+    }
+
+    /// Takes the `frames` that have arrived, each without its length, and does all that is possible
+    /// now. It hands out output only if the driver `can_send`. `now` is a monotonic clock.
+    ///
+    /// # Panics
+    /// If the connection was removed.
+    pub fn step(
+        &mut self,
+        id: ConnectionId,
+        frames: impl IntoIterator<Item = Bytes>,
+        can_send: bool,
+        now: Duration,
+    ) -> Step {
+        let (mut step, mut pipeline) =
+            (Step::default(), self.pipeline(id).expect("it is connected"));
+        let received = pipeline.receive(frames, now);
+        pipeline.repeat(&mut step);
+        pipeline.advance();
+        let begun = pipeline.begin_all(&mut step, now).unwrap_or_else(|Malformed| {
+            let client = pipeline.connection.client.address;
+            tracing::debug!(%client, "closed a connection after a malformed request");
+            pipeline.connection.close();
+            0
+        });
+
+        let connection = self.connections.get_mut(&id).expect("it is connected");
+        connection.is_woken = false;
+        self.statistics.received += received;
+        // A client that waits for room in a full pipeline cannot ping, but its requests move.
+        if received + begun > 0 {
+            self.touches.heard(id, connection, now, &mut self.woken);
+        }
+        if let Some(Waiting::Members { is_requested }) = &mut connection.waiting {
+            step.wait = (!std::mem::replace(is_requested, true)).then_some(Wait::Members);
+        } else if can_send
+            && !connection.output.is_empty()
+            && self.touches.may_send(id, connection, now, &mut self.woken)
+        {
+            step.output = std::mem::take(&mut connection.output);
+            self.statistics.take_sent(
+                &mut connection.statistics,
+                connection.answered.drain(..),
+                now,
+            );
+        }
+        step.unanswered = connection.serial_unanswered();
+        step.is_closed = connection.is_closed() && connection.output.is_empty();
+        step.wants_input =
+            connection.inbox.len() < PENDING_MAX && connection.held_bytes < HELD_BYTES_MAX;
+        step.request_bytes = connection.held_bytes;
+        step.watch_bytes = self.watches.bytes_of(id);
+        step
+    }
+
+    /// Reports that the proposal of a receipt was applied, has failed, or is in doubt. Take a step
+    /// afterwards.
+    pub fn settled(&mut self, id: ConnectionId, receipt: Receipt, refusal: Option<Refusal>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if receipt.round != connection.round || receipt.serial < connection.serial_unanswered() {
+            return;
+        }
+        connection.must_repeat = true;
+        if refusal == Some(Refusal::NoSpace) {
+            for Pending { frame, work } in &mut connection.pending {
+                if let (Work::Write { refusal, .. }, Ok(Request::Write(write))) =
+                    (work, Request::decode(frame.parts().1))
+                    && !write.only_removes()
+                {
+                    *refusal = Some(Code::QuotaExceeded as i32);
+                }
+            }
+        }
+    }
+
+    /// Reports that there is a new leader, so that all unanswered proposals are repeated at once.
+    /// The library would wait an election timeout before it says that they are in doubt.
+    pub fn leader_changed(&mut self) {
+        for connection in self.connections.values_mut() {
+            if connection.serial_unanswered() <= connection.serial_sent {
+                connection.must_repeat = true;
+                connection.wake(&mut self.woken);
+            }
+        }
+    }
+
+    /// Reports whether the last [`Wait`] has succeeded. Take a step afterwards.
+    pub fn waited(&mut self, id: ConnectionId, has_succeeded: bool) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        match connection.waiting.take() {
+            Some(Waiting::Barrier(covered)) if has_succeeded => connection.fresh = covered,
+            // The protocol has no error for that. The client tries another member.
+            Some(Waiting::Barrier(_)) => connection.close(),
+            Some(Waiting::Quorum) => connection.has_quorum = Some(has_succeeded),
+            Some(Waiting::Members { .. }) | None => {}
+        }
+    }
+
+    /// A session now belongs to this connection, if that is one of this member's.
+    pub(super) fn attached(&mut self, id: ConnectionId, session: i64) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if let Phase::Joining(_) = connection.phase {
+            (connection.phase, connection.session) = (Phase::Open, session);
+            connection.send_handshake(&self.state.sessions()[&session].password);
+            connection.wake(&mut self.woken);
+        }
+    }
+
+    /// The oldest write of this connection has been applied, if that is one of this member's.
+    pub(super) fn written(&mut self, id: ConnectionId, error: i32, body: &[u8]) {
+        if let Some(mut pipeline) = self.pipeline(id).filter(|it| !it.connection.is_closed()) {
+            pipeline.answer_write(error, body);
+            pipeline.advance();
+            self.connections.entry(id).and_modify(|it| it.wake(&mut self.woken));
+        }
+    }
+
+    fn pipeline(&mut self, id: ConnectionId) -> Option<Pipeline<'_>> {
+        let Service { settings, state, mode, connections, watches, .. } = self;
+        let connection = connections.get_mut(&id)?;
+        Some(Pipeline { id, connection, settings, state, mode: *mode, watches })
+    }
+}
+
+/// A connection, with all that its requests need.
+struct Pipeline<'a> {
+    id: ConnectionId,
+    connection: &'a mut Connection,
+    settings: &'a Settings,
+    state: &'a State,
+    mode: Mode,
+    watches: &'a mut Watches,
+}
+
+/// Whether the frame at the front of the inbox has left it.
+enum Progress {
+    Begun,
+    Waits,
+}
+
+impl Pipeline<'_> {
+    /// Returns the number of the frames.
+    fn receive(&mut self, frames: impl IntoIterator<Item = Bytes>, arrived: Duration) -> u64 {
+        let (connection, mut count) = (&mut *self.connection, 0);
+        if !matches!(connection.phase, Phase::Draining | Phase::Closed) {
+            for bytes in frames {
+                connection.held_bytes += bytes.len();
+                connection.inbox.push_back(Frame { bytes, arrived });
+                count += 1;
+            }
+        }
+        connection.statistics.received += count;
+        count
+    }
+
+    /// Proposes the handshake or all unanswered writes again, if one may have been lost.
+    fn repeat(&mut self, step: &mut Step) {
+        if !std::mem::take(&mut self.connection.must_repeat) {
+            return;
+        }
+        self.connection.round += 1;
+        if let Phase::Joining(command) = &self.connection.phase {
+            step.proposals
+                .push((Receipt { round: self.connection.round, serial: 0 }, command.clone()));
+        }
+        let writes =
+            self.connection.pending.iter().filter(|it| matches!(it.work, Work::Write { .. }));
+        let serials = self.connection.serial_answered + 1..;
+        step.proposals
+            .extend(serials.zip(writes).filter_map(|(serial, it)| self.command(serial, it)));
+    }
+
+    /// Begins the requests of the inbox, until one has to wait. Returns how many have begun.
+    fn begin_all(&mut self, step: &mut Step, now: Duration) -> Result<u64, Malformed> {
+        let mut begun = 0;
+        while let Some(bytes) = self.connection.inbox.front().map(|frame| frame.bytes.clone()) {
+            let connection = &*self.connection;
+            let has_room = connection.pending.len() < PENDING_MAX
+                && connection.output.len() < OUTPUT_BYTES_FULL;
+            let progress = match connection.phase {
+                _ if connection.waiting.is_some() || !has_room => Progress::Waits,
+                Phase::New => self.greet(&Connect::decode(&bytes)?, step, now),
+                Phase::Open | Phase::ReadOnly => {
+                    self.begin(Request::decode(bytes.get(4..).ok_or(Malformed)?)?, step)
+                }
+                Phase::Joining(_) | Phase::Draining | Phase::Closed => Progress::Waits,
+            };
+            match progress {
+                Progress::Begun => begun += 1,
+                Progress::Waits => break,
+            }
+        }
+        Ok(begun)
+    }
+
+    /// Handles the handshake.
+    fn greet(&mut self, connect: &Connect<'_>, step: &mut Step, now: Duration) -> Progress {
+        let is_ahead = connect.last_zxid_seen > self.state.zxid();
+        let mode = self.mode;
+        let is_read_only = match mode {
+            Mode::Starting => return Progress::Waits,
+            Mode::Serving if !self.state.is_open() => return Progress::Waits,
+            // Whether a session exists, or a client is ahead, is certain only on a fresh state.
+            Mode::Serving if (connect.session != 0 || is_ahead) && !self.is_fresh(step) => {
+                return Progress::Waits;
+            }
+            Mode::Serving if !is_ahead => false,
+            Mode::ReadOnly if connect.accepts_read_only == Some(true) && !is_ahead => true,
+            _ => {
+                self.connection.close();
+                return Progress::Begun;
+            }
+        };
+        let (connection, owner) = (&mut *self.connection, self.id.0);
+        connection.held_bytes -= connection.take_from_inbox().bytes.len();
+        let (shortest, longest) = self.settings.session_timeout_ms.clone().into_inner();
+        let timeout_ms = connect.timeout_ms.clamp(shortest, longest);
+        (connection.timeout_ms, connection.knows_read_only) =
+            (timeout_ms, connect.accepts_read_only.is_some());
+        connection.lease.begin(now);
+
+        // A first byte of 255 would make the ID look like a TTL.
+        let prefix = u8::try_from(self.settings.server % 255).expect("it is below 255");
+        let (session, password) = (connect.session, connection.client.entropy[0]);
+        let known = self.state.sessions().get(&session);
+        let command = match known {
+            // Without a quorum, nobody can say whether the session still lives.
+            Some(_) if is_read_only => None,
+            Some(known) if known.password.ct_eq(connect.password).into() => {
+                Some(Command::Attach { session, previous: known.owner, owner, timeout_ms })
+            }
+            _ if session != 0 => {
+                connection.send_handshake(&Password::default());
+                None
+            }
+            _ if is_read_only => {
+                (connection.phase, connection.session) = (Phase::ReadOnly, owner.cast_signed());
+                connection.send_handshake(&password);
+                return Progress::Begun;
+            }
+            _ => Some(Command::Begin { owner, prefix, timeout_ms, password }),
+        };
+        match command.map(|command| command.encode()) {
+            Some(command) => {
+                step.proposals.push((Receipt { round: 0, serial: 0 }, command.clone()));
+                connection.phase = Phase::Joining(command);
+            }
+            None => connection.close(),
+        }
+        Progress::Begun
+    }
+
+    /// Begins the request at the front of the inbox, unless it has to wait for the driver.
+    fn begin(&mut self, request: Request<'_>, step: &mut Step) -> Progress {
+        let (authentication, connection) = (&self.settings.authentication, &mut *self.connection);
+        let is_read_only = matches!(connection.phase, Phase::ReadOnly);
+        let zxid = self.state.zxid();
+        match request {
+            Request::Auth { scheme, credentials } => {
+                match authentication.add(&mut connection.identities, &scheme, credentials) {
+                    Ok(()) => self.reply(0, Ok(&[])),
+                    Err(code) => self.reply_and_close(0, Err(code)),
+                }
+            }
+            Request::Sasl(token) => match authentication.continue_sasl(connection, token) {
+                Ok(body) => self.reply(0, Ok(&body)),
+                // Java's client reads a token before it looks at the error.
+                Err(code) => {
+                    connection.phase = Phase::Draining;
+                    self.reply_with(0, code as i32, &NO_TOKEN);
+                }
+            },
+            _ if !authentication.admits(&connection.identities) => {
+                self.reply_and_close(0, Err(Code::AuthenticationRequired));
+            }
+            Request::Unknown => self.reply_and_close(-1, Err(Code::Unimplemented)),
+            Request::Write(Write::CloseSession) if is_read_only => {
+                self.reply_and_close(zxid, Ok(&[]))
+            }
+            Request::Write(_) | Request::Read(Read::Sync(_)) if is_read_only => {
+                self.reply(zxid, Err(Code::NotReadOnly));
+            }
+            Request::Write(write) => return self.begin_write(&write, step),
+            Request::Read(read) => {
+                let needs_barrier = match read {
+                    Read::Sync(_) => true,
+                    Read::Ping | Read::WhoAmI => false,
+                    _ => self.settings.has_linearizable_reads,
+                };
+                if needs_barrier && !self.is_fresh(step) {
+                    return Progress::Waits;
+                }
+                let frame = self.connection.take_from_inbox();
+                match self.connection.pending.is_empty() {
+                    true => self.answer_read(&frame, &read),
+                    false => self.connection.pending.push_back(Pending { frame, work: Work::Read }),
+                }
+            }
+        }
+        Progress::Begun
+    }
+
+    fn begin_write(&mut self, write: &Write<'_>, step: &mut Step) -> Progress {
+        let (connection, mut refusal) = (&mut *self.connection, None);
+        if let Write::Reconfig(request) = write {
+            // The plan needs the state that the earlier writes leave.
+            if !connection.pending.is_empty() {
+                return Progress::Waits;
+            }
+            let plan = self
+                .state
+                .plan_reconfig(request, &connection.identities.caller(self.settings.rules));
+            match (plan, connection.has_quorum.take()) {
+                (Ok(ensemble), None) => {
+                    connection.waiting = Some(Waiting::Quorum);
+                    step.wait = Some(Wait::Quorum(Quorum(Arc::new(ensemble))));
+                    return Progress::Waits;
+                }
+                (Ok(_), Some(true)) => {}
+                (Ok(_), Some(false)) => refusal = Some(Code::NewConfigNoQuorum as i32),
+                (Err(code), _) => refusal = Some(code as i32),
+            }
+        }
+        if let Write::CloseSession = write {
+            connection.phase = Phase::Draining;
+        }
+        connection.serial_sent += 1;
+        let work = Work::Write { identities: connection.identities.clone(), refusal };
+        let pending = Pending { frame: connection.take_from_inbox(), work };
+        step.proposals.extend(self.command(self.connection.serial_sent, &pending));
+        self.connection.pending.push_back(pending);
+        Progress::Begun
+    }
+
+    /// The command for a request; `None` if that is no write.
+    fn command(
+        &self,
+        serial: u64,
+        Pending { frame, work }: &Pending,
+    ) -> Option<(Receipt, BytesMut)> {
+        let Work::Write { identities, refusal } = work else { return None };
+        let write = SessionWrite {
+            session: self.connection.session,
+            owner: self.id.0,
+            serial,
+            caller: identities.caller(self.settings.rules),
+            content: refusal.map_or(Content::Request(frame.parts().1), Content::Refusal),
+        };
+        Some((Receipt { round: self.connection.round, serial }, Command::Write(write).encode()))
+    }
+
+    /// Whether the state has all writes that were complete when the front of the inbox arrived. If
+    /// that is not known, this asks for a barrier, which then serves the whole inbox.
+    fn is_fresh(&mut self, step: &mut Step) -> bool {
+        if self.connection.fresh == 0 {
+            self.connection.waiting = Some(Waiting::Barrier(self.connection.inbox.len()));
+            step.wait = Some(Wait::Barrier);
+        }
+        self.connection.fresh > 0
+    }
+
+    /// Answers the front of the inbox without a look at the tree, after the requests before it.
+    fn reply(&mut self, zxid: i64, result: Result<&[u8], Code>) {
+        self.reply_with(zxid, result.err().map_or(0, |it| it as i32), result.unwrap_or_default());
+    }
+
+    fn reply_with(&mut self, zxid: i64, error: i32, body: &[u8]) {
+        let (frame, mut reply) = (self.connection.take_from_inbox(), Vec::new());
+        put_answer(&mut reply, &frame, zxid, error, body);
+        self.connection.pending.push_back(Pending { frame, work: Work::Reply(reply) });
+        self.advance();
+    }
+
+    fn reply_and_close(&mut self, zxid: i64, result: Result<&[u8], Code>) {
+        self.connection.phase = Phase::Draining;
+        self.reply(zxid, result);
+    }
+
+    fn answer_write(&mut self, error: i32, body: &[u8]) {
+        let connection = &mut *self.connection;
+        let Some(Pending { frame, work: Work::Write { .. } }) = connection.pending.pop_front()
+        else {
+            panic!("service invariant 1: a write is applied before the requests ahead of it");
+        };
+        connection.serial_answered += 1;
+        put_answer(&mut connection.output, &frame, self.state.zxid(), error, body);
+        connection.finish(&frame);
+        if frame.operation() == op::RECONFIG && error == 0 && connection.waiting.is_none() {
+            connection.waiting = Some(Waiting::Members { is_requested: false });
+        }
+    }
+
+    /// Answers the requests at the front of `pending`, up to the next write. Reads wait for room in
+    /// the output only while no later write is on its way, since that could overtake them.
+    fn advance(&mut self) {
+        let is_ready = |it: &Connection| match it.pending.front() {
+            None | Some(Pending { work: Work::Write { .. }, .. }) => false,
+            Some(_) => it.output.len() < OUTPUT_BYTES_FULL || it.serial_answered < it.serial_sent,
+        };
+        while is_ready(self.connection) && self.connection.has_room() {
+            let Pending { frame, work } =
+                self.connection.pending.pop_front().expect("one is ready");
+            if let Work::Reply(reply) = work {
+                self.connection.output.put_slice(&reply);
+                self.connection.finish(&frame);
+            } else if let Ok(Request::Read(read)) = Request::decode(frame.parts().1) {
+                self.answer_read(&frame, &read);
+            }
+        }
+        if matches!(self.connection.phase, Phase::Draining) && self.connection.pending.is_empty() {
+            self.connection.close();
+        }
+    }
+
+    fn answer_read(&mut self, frame: &Frame, read: &Read<'_>) {
+        let Pipeline { id, connection, settings, state, watches, .. } = self;
+        Reading { id: *id, state, rules: settings.rules, watches }.answer(
+            connection,
+            frame.parts().0,
+            read,
+        );
+        connection.finish(frame);
+    }
+}
+
+fn put_answer(out: &mut Vec<u8>, request: &Frame, zxid: i64, error: i32, body: &[u8]) {
+    put_frame(out, |out| {
+        out.put_i32(request.parts().0);
+        out.put_i64(zxid);
+        out.put_i32(error);
+        out.put_slice(body);
+    });
+}

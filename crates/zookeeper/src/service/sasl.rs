@@ -1,0 +1,144 @@
+//! The server's side of SASL DIGEST-MD5 (RFC 2831), without a security layer, as in ZooKeeper.
+//!
+//! The server sends a nonce. The client answers with a hash over that, its password and a nonce of
+//! its own. The server then proves with a second hash that it knows the password, too.
+
+use std::collections::BTreeMap;
+
+use md5::{Digest, Md5};
+use subtle::ConstantTimeEq;
+
+/// The names that all of ZooKeeper's clients use.
+const REALM: &str = "zk-sasl-md5";
+const URI: &str = "zookeeper/zk-sasl-md5";
+
+/// The longest response (RFC 2831, section 2.1.2).
+const RESPONSE_BYTES_MAX: usize = 4096;
+
+/// How far a connection has come. It has one attempt, so its nonce is used once.
+#[derive(Debug, Default)]
+pub(super) enum Exchange {
+    #[default]
+    Unstarted,
+    Challenged,
+    Over,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Progress {
+    Challenge(String),
+    Authenticated { user: String, proof: String },
+    Failed,
+}
+
+impl Exchange {
+    pub(super) fn step(
+        &mut self,
+        token: &[u8],
+        nonce: &[u8],
+        passwords: &BTreeMap<String, String>,
+    ) -> Progress {
+        let nonce = hexadecimal(nonce);
+        match std::mem::replace(self, Exchange::Over) {
+            Exchange::Unstarted => {
+                *self = Exchange::Challenged;
+                let text =
+                    format!("realm=\"{REALM}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess");
+                Progress::Challenge(text)
+            }
+            Exchange::Challenged => {
+                verify(token, &nonce, URI, passwords).unwrap_or(Progress::Failed)
+            }
+            Exchange::Over => Progress::Failed,
+        }
+    }
+}
+
+/// Checks a client's response (section 2.1.2.1).
+fn verify(
+    token: &[u8],
+    nonce: &str,
+    uri: &str,
+    passwords: &BTreeMap<String, String>,
+) -> Option<Progress> {
+    let fields =
+        directives(str::from_utf8(token).ok().filter(|it| it.len() < RESPONSE_BYTES_MAX)?)?;
+    let field = |name: &str| fields.get(name).map(String::as_str);
+    let (user, client_nonce, own_uri) =
+        (field("username")?, field("cnonce")?, field("digest-uri")?);
+    let is_for_this_exchange = field("nonce")? == nonce
+        && field("nc")? == "00000001"
+        && field("qop").is_none_or(|qop| qop == "auth")
+        && own_uri.eq_ignore_ascii_case(uri);
+    let secret =
+        [user, field("realm").unwrap_or_default(), passwords.get(user)?].map(latin1_if_possible);
+    let mut key = Md5::new_with_prefix(Md5::digest(secret.join(&b':')));
+    key.update(format!(":{nonce}:{client_nonce}"));
+    if let Some(identity) = field("authzid") {
+        key.update(format!(":{identity}"));
+    }
+    let key = hexadecimal(&key.finalize());
+    let hash = |method: &str| {
+        let target = hexadecimal(&Md5::digest(format!("{method}:{own_uri}")));
+        hexadecimal(&Md5::digest(format!("{key}:{nonce}:00000001:{client_nonce}:auth:{target}")))
+    };
+    let is_right: bool =
+        hash("AUTHENTICATE").as_bytes().ct_eq(field("response")?.as_bytes()).into();
+    let proof = format!("rspauth={}", hash(""));
+    (is_for_this_exchange && is_right)
+        .then(|| Progress::Authenticated { user: user.to_owned(), proof })
+}
+
+/// Reads `name=value,name="value"`. `None` if it is malformed, or has a name twice.
+fn directives(text: &str) -> Option<BTreeMap<String, String>> {
+    let (mut fields, mut letters) = (BTreeMap::new(), text.chars().peekable());
+    while letters.peek().is_some() {
+        let name: String = letters.by_ref().take_while(|letter| *letter != '=').collect();
+        let (mut value, mut is_quoted) = (String::new(), false);
+        while let Some(letter) = letters.next() {
+            match letter {
+                '"' => is_quoted = !is_quoted,
+                '\\' if is_quoted => value.push(letters.next()?),
+                ',' if !is_quoted => break,
+                _ if !is_quoted && letter.is_whitespace() => {}
+                _ => value.push(letter),
+            }
+        }
+        if is_quoted || fields.insert(name.trim().to_ascii_lowercase(), value).is_some() {
+            return None;
+        }
+    }
+    Some(fields)
+}
+
+/// The RFC hashes a text in ISO 8859-1 if that has all its characters, and otherwise in UTF-8.
+fn latin1_if_possible(text: &str) -> Vec<u8> {
+    text.chars().map(u8::try_from).collect::<Result<_, _>>().unwrap_or_else(|_| text.into())
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values are those of the first example in section 4 of the RFC.
+    #[test]
+    fn only_the_right_password_for_this_nonce_is_accepted() {
+        let response = "charset=utf-8,username=\"chris\",realm=\"elwood.innosoft.com\",\
+                        nonce=\"OA6MG9tEQGm2hh\",nc=00000001,cnonce=\"OA6MHXh6VqTrRk\",\
+                        digest-uri=\"imap/elwood.innosoft.com\",\
+                        response=d388dad90d4bbd760a152321f2143af7,qop=auth";
+        let check = |nonce, password: &str| {
+            let passwords = [("chris".to_owned(), password.to_owned())].into();
+            verify(response.as_bytes(), nonce, "imap/elwood.innosoft.com", &passwords)
+        };
+        let proof = "rspauth=ea40f60335c427b5527b84dbabcdfffd".to_owned();
+        let authenticated = Progress::Authenticated { user: "chris".to_owned(), proof };
+        assert_eq!(check("OA6MG9tEQGm2hh", "secret"), Some(authenticated));
+        assert_eq!(check("OA6MG9tEQGm2hh", "wrong"), None);
+        assert_eq!(check("another", "secret"), None);
+    }
+}

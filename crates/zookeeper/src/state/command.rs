@@ -1,0 +1,225 @@
+//! The commands in the log. `docs/internals/zookeeper.md` lists their bytes.
+
+use std::borrow::Cow;
+
+use bytes::{BufMut, BytesMut};
+use jangada::entry::EntryBuilder;
+
+use crate::acl::Caller;
+use crate::wire::{Malformed, Put, Reader, Request};
+
+/// The secret with which a client resumes its session.
+pub(crate) type Password = [u8; 16];
+
+/// Names a connection in the whole cluster, and for all time.
+pub(crate) type Owner = u64;
+
+/// A command. Each is safe to propose twice.
+#[derive(Debug)]
+pub(crate) enum Command<'a> {
+    /// Opens a session for a connection. The ID of the session begins with the byte `prefix`. A
+    /// repetition opens a second session, which nobody uses, and which expires.
+    Begin {
+        owner: Owner,
+        prefix: u8,
+        timeout_ms: i32,
+        password: Password,
+    },
+    /// Moves a session to another connection, if it still belongs to the `previous` one.
+    Attach {
+        session: i64,
+        previous: Owner,
+        owner: Owner,
+        timeout_ms: i32,
+    },
+    Write(SessionWrite<'a>),
+    /// Ends a session, unless it has moved to another connection.
+    Expire {
+        session: i64,
+        owner: Owner,
+    },
+    /// Deletes a container or a node with a TTL, if its time has come. A container that never had a
+    /// child goes after `unused_ms`, unless that is 0.
+    Collect {
+        path: Cow<'a, str>,
+        unused_ms: i64,
+    },
+    /// Replaces the ensemble with the one in the servers' files.
+    Declare(Cow<'a, str>),
+    /// A part of the tree with which the cluster begins. Part 0 starts an attempt afresh.
+    Load {
+        attempt: u64,
+        number: u64,
+        part: Part<'a>,
+    },
+}
+
+/// A client's write, in the order of its connection.
+#[derive(Debug)]
+pub(crate) struct SessionWrite<'a> {
+    pub(crate) session: i64,
+    pub(crate) owner: Owner,
+    /// The write's place among those of its connection, from 1.
+    pub(crate) serial: u64,
+    pub(crate) caller: Caller<'a>,
+    pub(crate) content: Content<'a>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Content<'a> {
+    /// The request as it came, after its xid.
+    Request(&'a [u8]),
+    /// The error with which the member has refused the request. It takes the request's place in the
+    /// order, so the request cannot take effect later, even if it was proposed before.
+    Refusal(i32),
+}
+
+#[derive(Debug)]
+pub(crate) enum Part<'a> {
+    /// Path, data, ACL and Stat of some nodes, parents first.
+    Nodes(&'a [u8]),
+    /// ID, timeout and password of some sessions.
+    Sessions(&'a [u8]),
+    /// The end. All later zxids are above `base`.
+    Last { base: i64, digest: u64, ensemble: Cow<'a, str> },
+}
+
+impl<'a> Command<'a> {
+    /// The command in a buffer for [`jangada::raw::Handle::propose_buffer`].
+    pub(crate) fn encode(&self) -> BytesMut {
+        let mut out = EntryBuilder::buffer(self.bytes_expected());
+        match self {
+            Command::Begin { owner, prefix, timeout_ms, password } => {
+                out.put_u8(1);
+                out.put_u64(*owner);
+                out.put_u8(*prefix);
+                out.put_i32(*timeout_ms);
+                out.put_slice(password);
+            }
+            Command::Attach { session, previous, owner, timeout_ms } => {
+                out.put_u8(2);
+                out.put_i64(*session);
+                out.put_u64(*previous);
+                out.put_u64(*owner);
+                out.put_i32(*timeout_ms);
+            }
+            Command::Write(SessionWrite { session, owner, serial, caller, content }) => {
+                out.put_u8(3);
+                out.put_i64(*session);
+                out.put_u64(*owner);
+                out.put_u64(*serial);
+                caller.encode(&mut out);
+                let (error, request) = match *content {
+                    Content::Request(request) => (0, request),
+                    Content::Refusal(error) => (error, &[][..]),
+                };
+                out.put_i32(error);
+                out.put_slice(request);
+            }
+            Command::Expire { session, owner } => {
+                out.put_u8(4);
+                out.put_i64(*session);
+                out.put_u64(*owner);
+            }
+            Command::Collect { path, unused_ms } => {
+                out.put_u8(5);
+                out.put_string(path);
+                out.put_i64(*unused_ms);
+            }
+            Command::Declare(ensemble) => {
+                out.put_u8(6);
+                out.put_string(ensemble);
+            }
+            Command::Load { attempt, number, part } => {
+                out.put_u8(7);
+                out.put_u64(*attempt);
+                out.put_u64(*number);
+                part.encode(&mut out);
+            }
+        }
+        out
+    }
+
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Command<'a>, Malformed> {
+        let it = &mut Reader(bytes);
+        Ok(match it.array()? {
+            [1] => Command::Begin {
+                owner: it.u64()?,
+                prefix: u8::from_be_bytes(it.array()?),
+                timeout_ms: it.i32()?,
+                password: it.array()?,
+            },
+            [2] => Command::Attach {
+                session: it.i64()?,
+                previous: it.u64()?,
+                owner: it.u64()?,
+                timeout_ms: it.i32()?,
+            },
+            [3] => Command::Write(SessionWrite {
+                session: it.i64()?,
+                owner: it.u64()?,
+                serial: it.u64()?,
+                caller: Caller::decode(it)?,
+                content: match it.i32()? {
+                    0 => Content::Request(it.0),
+                    error => Content::Refusal(error),
+                },
+            }),
+            [4] => Command::Expire { session: it.i64()?, owner: it.u64()? },
+            [5] => Command::Collect { path: it.string()?, unused_ms: it.i64()? },
+            [6] => Command::Declare(it.string()?),
+            [7] => Command::Load { attempt: it.u64()?, number: it.u64()?, part: Part::decode(it)? },
+            _ => return Err(Malformed),
+        })
+    }
+
+    /// Whether an ensemble without space must accept it, because it is needed to free some.
+    pub(crate) fn is_essential(&self) -> bool {
+        match self {
+            Command::Write(SessionWrite { content: Content::Request(request), .. }) => {
+                matches!(Request::decode(request), Ok(Request::Write(it)) if it.only_removes())
+            }
+            Command::Load { .. } => false,
+            _ => true,
+        }
+    }
+
+    /// Enough for the usual command, so that its buffer need not grow.
+    fn bytes_expected(&self) -> usize {
+        64 + match self {
+            Command::Write(SessionWrite { content: Content::Request(bytes), .. })
+            | Command::Load { part: Part::Nodes(bytes), .. } => bytes.len(),
+            _ => 0,
+        }
+    }
+}
+
+impl<'a> Part<'a> {
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Part::Nodes(records) => {
+                out.put_u8(1);
+                out.put_slice(records);
+            }
+            Part::Sessions(records) => {
+                out.put_u8(2);
+                out.put_slice(records);
+            }
+            Part::Last { base, digest, ensemble } => {
+                out.put_u8(3);
+                out.put_i64(*base);
+                out.put_u64(*digest);
+                out.put_string(ensemble);
+            }
+        }
+    }
+
+    fn decode(it: &mut Reader<'a>) -> Result<Part<'a>, Malformed> {
+        Ok(match it.array()? {
+            [1] => Part::Nodes(it.0),
+            [2] => Part::Sessions(it.0),
+            [3] => Part::Last { base: it.i64()?, digest: it.u64()?, ensemble: it.string()? },
+            _ => return Err(Malformed),
+        })
+    }
+}

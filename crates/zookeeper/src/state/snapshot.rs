@@ -1,0 +1,85 @@
+//! The state in Raft's snapshots: a header with what only Jangada knows, and then the tree in
+//! ZooKeeper's own format.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::BufMut;
+use jangada::raw::View;
+
+use super::{Phase, Session, State};
+use crate::tree::image;
+use crate::wire::{Malformed, Put, Reader, put_frame};
+
+/// The version of the header.
+const VERSION: i32 = 1;
+
+impl State {
+    /// The state as it is now, for another thread to write. Only the sessions are copied.
+    pub(crate) fn view(&self) -> View {
+        let (mut header, image) = (Vec::new(), self.image());
+        put_frame(&mut header, |out| self.put_header(out));
+        View::new(move |out| {
+            out.write_all(&header)?;
+            image.write(out)
+        })
+    }
+
+    /// Reads what a view has written.
+    pub(crate) fn read(input: &mut dyn Read) -> io::Result<State> {
+        let (mut length, mut header) = ([0; 4], Vec::new());
+        input.read_exact(&mut length)?;
+        input.take(u32::from_be_bytes(length).into()).read_to_end(&mut header)?;
+        let mut state = State::decode_header(Reader(&header))?;
+        let image::Loaded { tree, digest, .. } = image::read(input)?;
+        if digest.is_none_or(|digest| digest.value != tree.totals().digest) {
+            return Err(io::Error::other("the tree differs from its digest"));
+        }
+        state.tree = tree;
+        Ok(state)
+    }
+
+    fn put_header(&self, out: &mut Vec<u8>) {
+        out.put_i32(VERSION);
+        out.put_i64(self.zxid);
+        out.put_u8(self.is_open().into());
+        match self.phase {
+            Phase::Open { base } => out.put_i64(base),
+            Phase::Loading { attempt, parts } => {
+                [attempt, parts].into_iter().for_each(|it| out.put_u64(it))
+            }
+        }
+        out.put_string(&self.ensemble.to_string());
+        out.put_length(self.sessions.len());
+        for (id, Session { timeout_ms, password, owner, writes }) in &self.sessions {
+            out.put_i64(*id);
+            out.put_i32(*timeout_ms);
+            out.put_slice(password);
+            out.put_u64(*owner);
+            out.put_u64(*writes);
+        }
+    }
+
+    fn decode_header(mut it: Reader<'_>) -> Result<State, Malformed> {
+        if it.i32()? != VERSION {
+            return Err(Malformed);
+        }
+        let zxid = it.i64()?;
+        let phase = match it.bool()? {
+            true => Phase::Open { base: it.i64()? },
+            false => Phase::Loading { attempt: it.u64()?, parts: it.u64()? },
+        };
+        let ensemble = Arc::new(it.string()?.parse().map_err(|_| Malformed)?);
+        let sessions = it.list(|it| {
+            let (id, timeout_ms, password) = (it.i64()?, it.i32()?, it.array()?);
+            Ok((id, Session { timeout_ms, password, owner: it.u64()?, writes: it.u64()? }))
+        })?;
+        Ok(State {
+            sessions: sessions.into_iter().collect(),
+            ensemble,
+            phase,
+            zxid,
+            ..State::default()
+        })
+    }
+}

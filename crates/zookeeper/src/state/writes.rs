@@ -1,0 +1,377 @@
+//! Carries out the writes of clients, with ZooKeeper's checks in ZooKeeper's order.
+//!
+//! An operation checks everything before it changes anything. A multi needs more, because its later
+//! parts see the earlier ones and can still fail. So each step is recorded as a [`Change`] with
+//! what it has replaced. The list is undone after a failure. After a success, it updates the quotas
+//! and fires the watches.
+
+use std::borrow::Cow;
+use std::mem::replace;
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::{Effects, Moment};
+use crate::acl::{self, Acl, Caller};
+use crate::tree::quota::{self, Usage};
+use crate::tree::{self, Lifetime, Node, Stored, Tree};
+use crate::wire::{AclEntry, Code, Create, Operation, Put, op, put_failed_part};
+
+/// One step of a write.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub(crate) path: SmolStr,
+    /// The node's ACL, which decides who may hear of the change.
+    pub(crate) acl: Acl,
+    pub(crate) kind: ChangeKind,
+    usage: Usage,
+}
+
+/// What a step did, with all that is needed to undo it.
+#[derive(Debug)]
+pub(crate) enum ChangeKind {
+    Created { parent: Parent },
+    Deleted { parent: Parent, node: Arc<Node> },
+    DataSet { data: Option<Box<[u8]>>, stored: Stored },
+}
+
+/// The parent of a created or deleted node, as it was before.
+#[derive(Debug)]
+pub(crate) struct Parent {
+    pub(crate) acl: Acl,
+    stored: Stored,
+}
+
+/// The changes under one zxid.
+pub(super) struct Transaction<'a> {
+    tree: &'a mut Tree,
+    now: Moment,
+    effects: &'a mut Effects,
+}
+
+impl<'a> Transaction<'a> {
+    pub(super) fn new(
+        tree: &'a mut Tree,
+        now: Moment,
+        effects: &'a mut Effects,
+    ) -> Transaction<'a> {
+        Transaction { tree, now, effects }
+    }
+
+    pub(super) fn single(
+        mut self,
+        operation: &Operation<'_>,
+        session: i64,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        self.run(operation, session, caller)?;
+        self.commit();
+        Ok(())
+    }
+
+    /// Runs all operations or none. A failure shows only in the results of the parts.
+    pub(super) fn multi(
+        mut self,
+        operations: &[Operation<'_>],
+        session: i64,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        // ZooKeeper cannot even decode such a multi.
+        if operations
+            .iter()
+            .any(|it| matches!(it, Operation::Create(Create { mode: ..0 | 7.., .. })))
+        {
+            return Err(Code::MarshallingError);
+        }
+        let failure = operations.iter().enumerate().find_map(|(place, operation)| {
+            self.effects.reply.put_part(result_type(operation), 0);
+            self.run(operation, session, caller).err().map(|code| (place, code))
+        });
+        if let Some((failed, code)) = failure {
+            self.undo();
+            self.effects.reply.clear();
+            for place in 0..operations.len() {
+                let error = match place.cmp(&failed) {
+                    std::cmp::Ordering::Less => 0,
+                    std::cmp::Ordering::Equal => code as i32,
+                    std::cmp::Ordering::Greater => Code::RuntimeInconsistency as i32,
+                };
+                put_failed_part(&mut self.effects.reply, error);
+            }
+        }
+        self.effects.reply.put_end_of_parts();
+        self.commit();
+        Ok(())
+    }
+
+    /// Sets an ACL, which fires no watch.
+    pub(super) fn set_acl(
+        self,
+        path: &str,
+        requested: &[AclEntry],
+        version: i32,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        check_path(path)?;
+        let entries = caller.resolve(requested)?;
+        let node = self.permitted(path, acl::ADMIN, caller)?;
+        let aversion = next_version(node.stored.aversion, version)?;
+        let acl = self.tree.share(entries);
+        self.tree.modify(path, |node| {
+            (node.acl, node.stored.aversion) = (acl, aversion);
+            self.effects.reply.put_stat(&node.stat());
+        });
+        Ok(())
+    }
+
+    /// Deletes leaves whose time has come, without any check.
+    pub(super) fn remove_all<'p>(mut self, paths: impl IntoIterator<Item = &'p str>) {
+        paths.into_iter().for_each(|path| self.remove(path));
+        self.commit();
+    }
+
+    /// Writes the text of the ensemble into its node, whose version is always -1.
+    pub(super) fn show_ensemble(mut self, text: &str) {
+        self.replace_data(tree::CONFIG, Some(text.as_bytes()), -1);
+    }
+
+    /// Checks and carries out one operation, and appends its result to the reply.
+    fn run(
+        &mut self,
+        operation: &Operation<'_>,
+        session: i64,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        match operation {
+            Operation::Create(create) => self.create(create, session, caller),
+            Operation::Delete { path, version } => self.delete(path, *version, caller),
+            Operation::SetData { path, data, version } => {
+                self.set_data(path, *data, *version, caller)
+            }
+            Operation::Check { path, version } => {
+                check_path(path)?;
+                next_version(self.permitted(path, acl::READ, caller)?.stored.version, *version)
+                    .map(drop)
+            }
+        }
+    }
+
+    fn create(
+        &mut self,
+        create: &Create<'_>,
+        session: i64,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        let (lifetime, naming) = mode_of(create, session, caller)?;
+        let parent_path = parent_of(&create.path)?;
+        let entries = caller.resolve(&create.acl)?;
+        let parent = self.permitted(parent_path, acl::CREATE, caller)?;
+        let path = match naming {
+            Naming::AsGiven => Cow::from(&*create.path),
+            Naming::Sequential => format!("{}{:010}", create.path, parent.stored.created).into(),
+        };
+        check_path(&path)?;
+        if self.tree.get(&path).is_some() {
+            return Err(Code::NodeExists);
+        }
+        if let Lifetime::Ephemeral(_) = parent.stored.lifetime() {
+            return Err(Code::NoChildrenForEphemerals);
+        }
+        let usage = Usage::between(None, Some(create.data.map_or(0, <[u8]>::len)));
+        self.check_quota(&path, usage, caller)?;
+
+        let acl = self.tree.share(entries);
+        let stored = Stored::new(self.now.zxid, self.now.time_ms, lifetime);
+        let node = Node::new(create.data, Arc::clone(&acl), stored);
+        self.effects.reply.put_string(&path);
+        if create.operation != op::CREATE {
+            self.effects.reply.put_stat(&node.stat());
+        }
+        let parent = self.note_in_parent(&path, 1);
+        assert!(
+            self.tree.insert(&path, Arc::new(node)),
+            "the parent exists, and the node does not"
+        );
+        let kind = ChangeKind::Created { parent };
+        self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
+        Ok(())
+    }
+
+    fn delete(&mut self, path: &str, version: i32, caller: &Caller<'_>) -> Result<(), Code> {
+        if tree::BUILT_IN.contains(&path) {
+            return Err(Code::BadArguments);
+        }
+        self.permitted(parent_of(path)?, acl::DELETE, caller)?;
+        let node = self.tree.get(path).ok_or(Code::NoNode)?;
+        next_version(node.stored.version, version)?;
+        if node.child_count() > 0 {
+            return Err(Code::NotEmpty);
+        }
+        self.remove(path);
+        Ok(())
+    }
+
+    fn set_data(
+        &mut self,
+        path: &str,
+        data: Option<&[u8]>,
+        version: i32,
+        caller: &Caller<'_>,
+    ) -> Result<(), Code> {
+        check_path(path)?;
+        let node = self.permitted(path, acl::WRITE, caller)?;
+        let usage = Usage::between(Some(node.data_bytes()), Some(data.map_or(0, <[u8]>::len)));
+        self.check_quota(path, usage, caller)?;
+        let stat = self.replace_data(path, data, next_version(node.stored.version, version)?);
+        self.effects.reply.put_stat(&stat);
+        Ok(())
+    }
+
+    fn replace_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> crate::wire::Stat {
+        let Moment { zxid: mzxid, time_ms: mtime } = self.now;
+        let replace = |node: &mut Node| {
+            let (bytes, stored) = (node.data_bytes(), node.stored);
+            node.stored = Stored { mzxid, mtime, version, ..stored };
+            let kind =
+                ChangeKind::DataSet { data: replace(&mut node.data, data.map(Box::from)), stored };
+            let usage = Usage::between(Some(bytes), Some(node.data_bytes()));
+            self.effects.changes.push(Change {
+                path: path.into(),
+                acl: Arc::clone(&node.acl),
+                kind,
+                usage,
+            });
+            node.stat()
+        };
+        self.tree.modify(path, replace).expect("the node exists")
+    }
+
+    fn remove(&mut self, path: &str) {
+        let node = self.tree.remove(path).expect("the node exists");
+        let (acl, usage) = (Arc::clone(&node.acl), Usage::between(Some(node.data_bytes()), None));
+        let kind = ChangeKind::Deleted { parent: self.note_in_parent(path, 0), node };
+        self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
+    }
+
+    /// Records in the parent of `path` that its children have changed, and that `created` are new.
+    fn note_in_parent(&mut self, path: &str, created: i32) -> Parent {
+        let note = |parent: &mut Node| {
+            let stored = parent.stored;
+            parent.stored.created = stored.created.wrapping_add(created);
+            parent.stored.pzxid = self.now.zxid;
+            Parent { acl: Arc::clone(&parent.acl), stored }
+        };
+        tree::parent_of(path).and_then(|it| self.tree.modify(it, note)).expect("the parent exists")
+    }
+
+    /// A node on which the caller has the `permission`.
+    fn permitted(&self, path: &str, permission: i32, caller: &Caller<'_>) -> Result<&Node, Code> {
+        let node = self.tree.get(path).ok_or(Code::NoNode)?;
+        caller.check(&node.acl, permission).map(|()| node)
+    }
+
+    fn check_quota(&self, path: &str, usage: Usage, caller: &Caller<'_>) -> Result<(), Code> {
+        if caller.rules.enforces_quotas { quota::check(self.tree, path, usage) } else { Ok(()) }
+    }
+
+    /// Updates the quotas. A new one counts its whole subtree, so it comes after the differences.
+    fn commit(self) {
+        for Change { path, usage, .. } in &self.effects.changes {
+            if *usage != Usage::default() {
+                quota::count(self.tree, path, *usage);
+            }
+        }
+        for Change { path, kind, .. } in &self.effects.changes {
+            if let ChangeKind::Created { .. } = kind {
+                quota::start(self.tree, path);
+            }
+        }
+    }
+
+    fn undo(&mut self) {
+        while let Some(Change { path, kind, .. }) = self.effects.changes.pop() {
+            let parent = match kind {
+                ChangeKind::DataSet { data, stored } => {
+                    self.tree.modify(&path, |node| (node.data, node.stored) = (data, stored));
+                    continue;
+                }
+                ChangeKind::Created { parent } => {
+                    self.tree.remove(&path);
+                    parent
+                }
+                ChangeKind::Deleted { parent, node } => {
+                    self.tree.insert(&path, node);
+                    parent
+                }
+            };
+            let path = tree::parent_of(&path).expect("the root is never created or deleted");
+            self.tree.modify(path, |node| node.stored = parent.stored);
+        }
+    }
+}
+
+/// Whether the server appends a number to a new node's name.
+enum Naming {
+    AsGiven,
+    Sequential,
+}
+
+/// Interprets a create. As in ZooKeeper, its operation decides whether the node is a container or
+/// has a TTL, and its mode only has to fit.
+fn mode_of(
+    create: &Create<'_>,
+    session: i64,
+    caller: &Caller<'_>,
+) -> Result<(Lifetime, Naming), Code> {
+    let (is_ephemeral, has_ttl, naming) = match create.mode {
+        0 | 4 => (false, false, Naming::AsGiven),
+        1 => (true, false, Naming::AsGiven),
+        2 => (false, false, Naming::Sequential),
+        3 => (true, false, Naming::Sequential),
+        5 => (false, true, Naming::AsGiven),
+        6 => (false, true, Naming::Sequential),
+        _ => return Err(Code::BadArguments),
+    };
+    if has_ttl && !caller.rules.has_ttls {
+        return Err(Code::Unimplemented);
+    }
+    let lifetime = match create.operation {
+        op::CREATE_TTL if has_ttl && (1..=tree::TTL_MS_MAX).contains(&create.ttl_ms) => {
+            Lifetime::Ttl(create.ttl_ms)
+        }
+        operation if has_ttl || operation == op::CREATE_TTL => return Err(Code::BadArguments),
+        op::CREATE_CONTAINER => Lifetime::Container,
+        _ if is_ephemeral => Lifetime::Ephemeral(session),
+        _ => Lifetime::Persistent,
+    };
+    Ok((lifetime, naming))
+}
+
+/// The type under which a multi reports a part's result.
+fn result_type(operation: &Operation<'_>) -> i32 {
+    match operation {
+        Operation::Create(Create { operation: op::CREATE, .. }) => op::CREATE,
+        Operation::Create(_) => op::CREATE2,
+        Operation::Delete { .. } => op::DELETE,
+        Operation::SetData { .. } => op::SET_DATA,
+        Operation::Check { .. } => op::CHECK,
+    }
+}
+
+fn parent_of(path: &str) -> Result<&str, Code> {
+    tree::parent_of(path).filter(|_| !path.contains('\0')).ok_or(Code::BadArguments)
+}
+
+fn check_path(path: &str) -> Result<(), Code> {
+    if tree::is_valid_path(path) { Ok(()) } else { Err(Code::BadArguments) }
+}
+
+/// The version after a change, if the client has expected the present one, or -1 for any. When the
+/// count wraps around it skips -1, which no client could ask for.
+fn next_version(present: i32, expected: i32) -> Result<i32, Code> {
+    match present.wrapping_add(1) {
+        _ if expected != -1 && expected != present => Err(Code::BadVersion),
+        -1 => Ok(0),
+        next => Ok(next),
+    }
+}

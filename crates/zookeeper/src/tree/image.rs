@@ -1,0 +1,222 @@
+//! A whole tree in the format of ZooKeeper's snapshots.
+//!
+//! The one format serves the move from ZooKeeper, the way back, backups, and Raft's own snapshots.
+//!
+//! | part | content |
+//! |---|---|
+//! | header | `ZKSN`, the version 2, an unused `long` |
+//! | sessions | a count, and then an ID and a timeout for each |
+//! | ACLs | a count, and then a number and the entries for each |
+//! | nodes | path, data, ACL number and [`Stored`] for each, parents first; then the path `/` |
+//! | seal | the Adler-32 of all that precedes, as a `long`; the string `/` |
+//! | digest | a zxid, the version 2 and the tree's digest; another seal. Old servers omit it. |
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use bytes::BufMut;
+use simd_adler32::Adler32;
+
+use super::{Node, Stored, Tree};
+use crate::acl::{self, Acl};
+use crate::wire::{Malformed, Put, Reader, put_acl};
+
+const MAGIC: [u8; 8] = *b"ZKSN\0\0\0\x02";
+
+/// The version of the digest that [`Node::digest`] computes.
+pub(crate) const DIGEST_VERSION: i32 = 2;
+
+/// The number that stands for the ACL which allows everything to everybody.
+const OPEN_ACL: i64 = -1;
+
+/// How much is read or written at a time.
+const BLOCK_BYTES: usize = 256 << 10;
+
+/// Limits one record, and so the memory that a damaged length can claim.
+const RECORD_BYTES_MAX: usize = 256 << 20;
+
+/// A tree at one moment, which later writes do not change.
+#[derive(Debug)]
+pub(crate) struct Image {
+    pub(crate) root: Arc<Node>,
+    /// The timeout of each session, in milliseconds.
+    pub(crate) sessions: BTreeMap<i64, i32>,
+    pub(crate) digest: Digest,
+}
+
+/// What the tree's digest was after some transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Digest {
+    pub(crate) zxid: i64,
+    pub(crate) value: u64,
+}
+
+/// What a snapshot holds.
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    pub(crate) tree: Tree,
+    /// The timeout of each session, in milliseconds.
+    pub(crate) sessions: BTreeMap<i64, i32>,
+    pub(crate) digest: Option<Digest>,
+}
+
+impl Image {
+    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut sink = Sink { out, block: MAGIC.to_vec(), adler: Adler32::new() };
+        sink.block.put_i64(-1);
+        sink.block.put_length(self.sessions.len());
+        for (id, timeout_ms) in &self.sessions {
+            sink.block.put_i64(*id);
+            sink.block.put_i32(*timeout_ms);
+        }
+        // Equal ACLs are one allocation, so their addresses tell them apart.
+        let (mut numbers, mut acls) = (BTreeMap::new(), Vec::new());
+        self.root.walk("", |_, node| {
+            numbers.entry(Arc::as_ptr(&node.acl)).or_insert_with(|| {
+                acls.push(Arc::clone(&node.acl));
+                acls.len() as i64
+            });
+        });
+        sink.block.put_length(acls.len());
+        for (number, acl) in (1..).zip(&acls) {
+            sink.block.put_i64(number);
+            put_acl(&mut sink.block, acl);
+        }
+        self.root.try_walk("", |path, node| {
+            sink.block.put_string(path);
+            sink.block.put_buffer(node.data.as_deref());
+            sink.block.put_i64(numbers[&Arc::as_ptr(&node.acl)]);
+            node.stored.encode(&mut sink.block);
+            if sink.block.len() < BLOCK_BYTES { Ok(()) } else { sink.flush() }
+        })?;
+        sink.block.put_string("/");
+        sink.seal()?;
+        sink.block.put_i64(self.digest.zxid);
+        sink.block.put_i32(DIGEST_VERSION);
+        sink.block.put_u64(self.digest.value);
+        sink.seal()
+    }
+}
+
+/// Reads a snapshot, and verifies its checksums.
+pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
+    let mut source = Source::new(input);
+    if source.record(|it| Ok((it.array()?, it.i64()?)))?.0 != MAGIC {
+        return Err(io::Error::other("it is not a snapshot of ZooKeeper 3.5 or later"));
+    }
+    let sessions = source.record(|it| it.list(|it| Ok((it.i64()?, it.i32()?))))?;
+    let mut tree = Tree::bare();
+    let mut acls = BTreeMap::from([(OPEN_ACL, tree.share(acl::for_anyone(acl::ALL)))]);
+    for _ in 0..source.record(|it| it.i32())? {
+        let (number, entries) = source.record(|it| Ok((it.i64()?, it.acl()?)))?;
+        acls.insert(number, tree.share(entries));
+    }
+    // A fuzzy snapshot can name an ACL that is newer than its table. The log then brings the ACL.
+    let unknown = Acl::default();
+    let mut restore = |it: &mut Reader<'_>| {
+        let path = it.string()?;
+        if path == "/" {
+            return Ok(None);
+        }
+        let (data, acl) = (it.buffer()?, acls.get(&it.i64()?).unwrap_or(&unknown));
+        let stored = Stored::decode(it)?;
+        Ok(Some(tree.restore(&path, Node::new(data, Arc::clone(acl), stored))))
+    };
+    while let Some(restored) = source.record(&mut restore)? {
+        restored?;
+    }
+    source.check_seal()?;
+    let mut digest = None;
+    if !source.is_at_end()? {
+        let (zxid, version, value) = source.record(|it| Ok((it.i64()?, it.i32()?, it.u64()?)))?;
+        source.check_seal()?;
+        digest = (version == DIGEST_VERSION).then_some(Digest { zxid, value });
+    }
+    Ok(Loaded { tree, sessions: sessions.into_iter().collect(), digest })
+}
+
+/// Collects records into blocks, and sums those up.
+struct Sink<'a> {
+    out: &'a mut dyn Write,
+    block: Vec<u8>,
+    adler: Adler32,
+}
+
+impl Sink<'_> {
+    fn flush(&mut self) -> io::Result<()> {
+        self.adler.write(&self.block);
+        self.out.write_all(&self.block)?;
+        self.block.clear();
+        Ok(())
+    }
+
+    fn seal(&mut self) -> io::Result<()> {
+        self.flush()?;
+        self.block.put_u64(self.adler.finish().into());
+        self.block.put_string("/");
+        self.flush()
+    }
+}
+
+/// Decodes records from a stream, of which it holds about one block.
+pub(crate) struct Source<'a> {
+    input: &'a mut dyn Read,
+    block: Vec<u8>,
+    /// How much of the block is decoded.
+    taken: usize,
+    /// The sum of all bytes before the block.
+    adler: Adler32,
+}
+
+impl<'a> Source<'a> {
+    pub(crate) fn new(input: &'a mut dyn Read) -> Source<'a> {
+        Source { input, block: Vec::new(), taken: 0, adler: Adler32::new() }
+    }
+
+    /// Decodes the next record. Its length is not known beforehand, so `decode` is called again
+    /// with more bytes if it fails. It must have no effect then.
+    pub(crate) fn record<T>(
+        &mut self,
+        mut decode: impl FnMut(&mut Reader<'_>) -> Result<T, Malformed>,
+    ) -> io::Result<T> {
+        loop {
+            let mut reader = Reader(&self.block[self.taken..]);
+            if let Ok(record) = decode(&mut reader) {
+                self.taken = self.block.len() - reader.0.len();
+                return Ok(record);
+            }
+            if self.block.len() - self.taken > RECORD_BYTES_MAX {
+                return Err(Malformed.into());
+            }
+            if self.read_more()? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
+    fn is_at_end(&mut self) -> io::Result<bool> {
+        Ok(self.taken == self.block.len() && self.read_more()? == 0)
+    }
+
+    fn check_seal(&mut self) -> io::Result<()> {
+        self.drop_taken();
+        let expected = u64::from(self.adler.finish());
+        match self.record(|it| Ok((it.u64()?, it.string()? == "/")))? == (expected, true) {
+            true => Ok(()),
+            false => Err(io::Error::other("its checksum does not match")),
+        }
+    }
+
+    /// At least doubles what is undecoded, so that a long record is decoded only a few times.
+    fn read_more(&mut self) -> io::Result<usize> {
+        self.drop_taken();
+        let wanted = BLOCK_BYTES.max(self.block.len());
+        self.input.take(wanted as u64).read_to_end(&mut self.block)
+    }
+
+    fn drop_taken(&mut self) {
+        self.adler.write(&self.block[..self.taken]);
+        self.block.drain(..std::mem::take(&mut self.taken));
+    }
+}

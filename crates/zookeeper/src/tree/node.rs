@@ -1,0 +1,241 @@
+//! One node, with the subtree below it.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::BufMut;
+use smol_str::SmolStr;
+
+use crate::acl::Acl;
+use crate::wire::{Malformed, Reader, Stat};
+
+/// The longest TTL in milliseconds, which fills the low 40 bits of [`Stored::owner`].
+pub(crate) const TTL_MS_MAX: i64 = (1 << 40) - 1;
+
+/// The high bits of [`Stored::owner`] for a node with a TTL, and the whole of it for a container.
+const TTL_MARK: i64 = -1 << 56;
+const CONTAINER_MARK: i64 = i64::MIN;
+
+type Children = BTreeMap<SmolStr, Arc<Node>>;
+
+/// A node. Cloning it copies its data and the list of its children, but no child.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    /// Null and empty data are distinct. It is a copy, since a slice would keep a whole buffer of
+    /// the log alive.
+    pub(crate) data: Option<Box<[u8]>>,
+    pub(crate) acl: Acl,
+    pub(crate) stored: Stored,
+    /// Boxed, because most nodes are leaves.
+    children: Option<Box<Children>>,
+}
+
+/// The part of a [`Stat`] that is stored, as in ZooKeeper's snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Stored {
+    pub(crate) czxid: i64,
+    pub(crate) mzxid: i64,
+    pub(crate) ctime: i64,
+    pub(crate) mtime: i64,
+    pub(crate) version: i32,
+    /// How many children were ever created, which is also the next sequential suffix.
+    pub(crate) created: i32,
+    pub(crate) aversion: i32,
+    /// The encoded [`Lifetime`].
+    pub(crate) owner: i64,
+    pub(crate) pzxid: i64,
+}
+
+/// When a node is deleted without a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lifetime {
+    /// Never.
+    Persistent,
+    /// When this session ends.
+    Ephemeral(i64),
+    /// Once it has had a child, and has none.
+    Container,
+    /// Once it has no child, and its data has not changed for this many milliseconds.
+    Ttl(i64),
+}
+
+impl Node {
+    pub(crate) fn new(data: Option<&[u8]>, acl: Acl, stored: Stored) -> Node {
+        Node { data: data.map(Box::from), acl, stored, children: None }
+    }
+
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.data.as_deref().map_or(0, <[u8]>::len)
+    }
+
+    pub(crate) fn child_count(&self) -> usize {
+        self.children.as_deref().map_or(0, BTreeMap::len)
+    }
+
+    /// The children, ordered by name.
+    pub(crate) fn children(&self) -> impl Iterator<Item = (&SmolStr, &Arc<Node>)> {
+        self.children.iter().flat_map(|children| children.iter())
+    }
+
+    /// The names of the children, from this one on.
+    pub(crate) fn children_from(&self, first: &str) -> impl Iterator<Item = &SmolStr> {
+        let range = (Bound::Included(first), Bound::Unbounded);
+        self.children.iter().flat_map(move |it| it.range::<str, _>(range)).map(|(name, _)| name)
+    }
+
+    pub(crate) fn child(&self, name: &str) -> Option<&Node> {
+        self.children.as_ref()?.get(name).map(|child| &**child)
+    }
+
+    /// A child that no view shares. It is copied if one does.
+    pub(super) fn child_mut(&mut self, name: &str) -> Option<&mut Node> {
+        self.children.as_mut()?.get_mut(name).map(Arc::make_mut)
+    }
+
+    pub(super) fn attach(&mut self, name: &str, child: Arc<Node>) {
+        self.children.get_or_insert_default().insert(name.into(), child);
+    }
+
+    pub(super) fn detach(&mut self, name: &str) -> Option<Arc<Node>> {
+        let child = self.children.as_mut()?.remove(name);
+        self.children.take_if(|children| children.is_empty());
+        child
+    }
+
+    pub(crate) fn stat(&self) -> Stat {
+        let Stored { czxid, mzxid, ctime, mtime, version, created, aversion, pzxid, .. } =
+            self.stored;
+        let length = |length: usize| i32::try_from(length).unwrap_or(i32::MAX);
+        let (data_length, num_children) = (length(self.data_bytes()), length(self.child_count()));
+        Stat {
+            czxid,
+            mzxid,
+            ctime,
+            mtime,
+            version,
+            // Each child that is gone was both created and deleted.
+            cversion: created.wrapping_mul(2).wrapping_sub(num_children),
+            aversion,
+            ephemeral_owner: match self.stored.lifetime() {
+                Lifetime::Ephemeral(session) => session,
+                _ => 0,
+            },
+            data_length,
+            num_children,
+            pzxid,
+        }
+    }
+
+    /// This node's term in the tree's digest, as ZooKeeper computes it (version 2). Nodes below
+    /// `/zookeeper` do not count, because its servers change them without a transaction.
+    pub(super) fn digest(&self, path: &str) -> u64 {
+        if path.starts_with("/zookeeper/") {
+            return 0;
+        }
+        let it = &self.stored;
+        let mut fields = [0; Stored::BYTES];
+        let mut out = &mut fields[..];
+        [it.czxid, it.mzxid, it.pzxid, it.ctime, it.mtime]
+            .into_iter()
+            .for_each(|it| out.put_i64(it));
+        [it.version, it.created, it.aversion].into_iter().for_each(|it| out.put_i32(it));
+        out.put_i64(it.owner);
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(if path == "/" { b"" } else { path.as_bytes() });
+        crc.update(self.data.as_deref().unwrap_or_default());
+        crc.update(&fields);
+        crc.finalize().into()
+    }
+
+    /// Calls `visit` for this node, whose path is `path`, and for all below it, parents first. The
+    /// root's path is empty here. Clients decide how deep the tree is, so this does not recurse.
+    pub(crate) fn try_walk<E>(
+        &self,
+        path: &str,
+        mut visit: impl FnMut(&str, &Node) -> Result<(), E>,
+    ) -> Result<(), E> {
+        visit(path, self)?;
+        if self.children.is_none() {
+            return Ok(());
+        }
+        let mut path = path.to_owned();
+        let mut ancestors = vec![(path.len(), self.children())];
+        while let Some((length, children)) = ancestors.last_mut() {
+            let Some((name, child)) = children.next() else {
+                ancestors.pop();
+                continue;
+            };
+            path.truncate(*length);
+            path.extend(["/", name]);
+            visit(&path, child)?;
+            ancestors.push((path.len(), child.children()));
+        }
+        Ok(())
+    }
+
+    /// As [`Node::try_walk`], for a visitor that cannot fail.
+    pub(crate) fn walk(&self, path: &str, mut visit: impl FnMut(&str, &Node)) {
+        let Ok(()) = self.try_walk(path, |path, node| {
+            visit(path, node);
+            Ok::<(), std::convert::Infallible>(())
+        });
+    }
+}
+
+/// Frees a subtree level by level. The default would recurse, and overflow the stack.
+impl Drop for Node {
+    fn drop(&mut self) {
+        let mut orphans: Vec<Children> = self.children.take().map(|it| *it).into_iter().collect();
+        while let Some(children) = orphans.pop() {
+            let unshared = children.into_values().filter_map(Arc::into_inner);
+            orphans.extend(unshared.filter_map(|mut child| child.children.take()).map(|it| *it));
+        }
+    }
+}
+
+impl Stored {
+    /// The size of its encoding.
+    pub(super) const BYTES: usize = 60;
+
+    /// That of a new node.
+    pub(crate) fn new(zxid: i64, time_ms: i64, lifetime: Lifetime) -> Stored {
+        let owner = match lifetime {
+            Lifetime::Persistent => 0,
+            Lifetime::Ephemeral(session) => session,
+            Lifetime::Container => CONTAINER_MARK,
+            Lifetime::Ttl(ms) => TTL_MARK | ms,
+        };
+        let (czxid, mzxid, pzxid) = (zxid, zxid, zxid);
+        Stored { czxid, mzxid, pzxid, ctime: time_ms, mtime: time_ms, owner, ..Stored::default() }
+    }
+
+    pub(crate) fn lifetime(&self) -> Lifetime {
+        match self.owner {
+            0 => Lifetime::Persistent,
+            CONTAINER_MARK => Lifetime::Container,
+            owner if owner & !TTL_MS_MAX == TTL_MARK => Lifetime::Ttl(owner & TTL_MS_MAX),
+            session => Lifetime::Ephemeral(session),
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
+        [self.czxid, self.mzxid, self.ctime, self.mtime].into_iter().for_each(|it| out.put_i64(it));
+        [self.version, self.created, self.aversion].into_iter().for_each(|it| out.put_i32(it));
+        [self.owner, self.pzxid].into_iter().for_each(|it| out.put_i64(it));
+    }
+
+    pub(crate) fn decode(it: &mut Reader<'_>) -> Result<Stored, Malformed> {
+        Ok(Stored {
+            czxid: it.i64()?,
+            mzxid: it.i64()?,
+            ctime: it.i64()?,
+            mtime: it.i64()?,
+            version: it.i32()?,
+            created: it.i32()?,
+            aversion: it.i32()?,
+            owner: it.i64()?,
+            pzxid: it.i64()?,
+        })
+    }
+}

@@ -1,0 +1,287 @@
+//! A client that pipelines requests, and checks every reply.
+//!
+//! Each client is the only writer of one node. So it knows which version each of its requests must
+//! find there: that at the beginning of the connection, plus the writes that it has sent since.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{BufMut, Bytes};
+use jangada_sim::Choices;
+use jangada_sim::invariants::Violation;
+use jangada_zookeeper::wire::{Code, Malformed, Put, Reader, Stat, op, put_create};
+
+/// The most requests that a client sends at once, and the most that it has in flight.
+const BURST_MAX: u64 = 8;
+const IN_FLIGHT_MAX: usize = 32;
+
+const EVENT_XID: i32 = -1;
+
+/// The highest version of each client's node that any client has been told of by a write.
+pub(crate) type Acknowledged = BTreeMap<u64, i32>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Client {
+    number: u64,
+    /// 0 while it has none.
+    pub(crate) session: i64,
+    password: Vec<u8>,
+    pub(crate) timeout_ms: i32,
+    last_zxid: i64,
+    /// The nodes on which it has a watch, with the version that it saw then.
+    watches: BTreeMap<u64, i32>,
+    line: Line,
+}
+
+/// What a client knows about its present connection.
+#[derive(Debug, Default)]
+struct Line {
+    is_open: bool,
+    is_resumed: bool,
+    /// Such a connection goes on while its member is cut off, where a write would hold it up.
+    only_reads: bool,
+    xid: i32,
+    in_flight: VecDeque<(i32, Sent)>,
+    /// The version of its own node at the beginning, once a read has shown it.
+    first_version: Option<i32>,
+    writes: i32,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Sent {
+    /// A request whose reply says nothing.
+    Other,
+    CreateEphemeral,
+    /// The write with this number on its connection.
+    Write(i32),
+    /// A read after this many writes, which must find at least the version `floor`.
+    Read {
+        node: u64,
+        writes: i32,
+        floor: i32,
+        watch: bool,
+    },
+}
+
+/// What a frame meant, for the counts of a run.
+pub(crate) type Meaning = &'static str;
+
+impl Client {
+    pub(crate) fn new(number: u64) -> Client {
+        Client { number, ..Client::default() }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.line.is_open
+    }
+
+    /// Begins a connection, and returns its handshake.
+    pub(crate) fn connect(&mut self, choices: &mut Choices) -> Bytes {
+        let only_reads = choices.below(3) == 0;
+        self.line = Line { is_resumed: self.session != 0, only_reads, ..Line::default() };
+        if self.session == 0 {
+            self.timeout_ms = *choices.pick(&[300, 900, 3000]);
+        }
+        let mut frame = Vec::new();
+        frame.put_i32(0);
+        frame.put_i64(self.last_zxid);
+        frame.put_i32(self.timeout_ms);
+        frame.put_i64(self.session);
+        frame.put_buffer(Some(&self.password));
+        frame.into()
+    }
+
+    /// Some requests. `floors` are what a read must see: after a sync, or always if all reads are
+    /// linearizable.
+    pub(crate) fn burst(
+        &mut self,
+        choices: &mut Choices,
+        clients: u64,
+        floors: &Acknowledged,
+        is_linearizable: bool,
+    ) -> Vec<Bytes> {
+        let (mut frames, mut is_fresh) = (Vec::new(), is_linearizable);
+        for _ in 0..choices.between(1, BURST_MAX) {
+            if self.line.in_flight.len() >= IN_FLIGHT_MAX {
+                break;
+            }
+            let node = if choices.below(2) == 0 { self.number } else { choices.below(clients) };
+            frames.push(match choices.below(10) {
+                0..4 if !self.line.only_reads => self.write(),
+                4 => {
+                    is_fresh = true;
+                    self.request(op::SYNC, Sent::Other, |out| out.put_string("/"))
+                }
+                5 => self.request(op::PING, Sent::Other, |_| {}),
+                _ => {
+                    let floor = floors.get(&node).copied().filter(|_| is_fresh).unwrap_or(0);
+                    self.read(node, floor, choices.below(2) == 0)
+                }
+            });
+        }
+        frames
+    }
+
+    /// Checks a frame from the member. Returns its meaning, and the requests that follow from it.
+    pub(crate) fn receive(
+        &mut self,
+        frame: &[u8],
+        acknowledged: &mut Acknowledged,
+    ) -> Result<(Meaning, Vec<Bytes>), Violation> {
+        let checked = match self.line.is_open {
+            true => self
+                .check_reply(Reader(frame), acknowledged)
+                .map(|it| it.map(|meaning| (meaning, Vec::new()))),
+            false => self.check_handshake(Reader(frame), acknowledged).map(Ok),
+        };
+        let broken = |(invariant, seen)| Violation {
+            invariant,
+            seen: format!("client {}: {seen}", self.number),
+        };
+        checked
+            .unwrap_or_else(|Malformed| Err(("replies can be decoded", format!("{frame:?}"))))
+            .map_err(broken)
+    }
+
+    fn check_handshake(
+        &mut self,
+        mut it: Reader<'_>,
+        acknowledged: &Acknowledged,
+    ) -> Result<(Meaning, Vec<Bytes>), Malformed> {
+        let (_version, _timeout) = (it.i32()?, it.i32()?);
+        (self.session, self.password) = (it.i64()?, it.buffer()?.unwrap_or_default().to_vec());
+        if self.session == 0 {
+            self.watches.clear();
+            return Ok(("told of its expiry", Vec::new()));
+        }
+        self.line.is_open = true;
+        let (zxid, watched) = (self.last_zxid, self.watches.clone());
+        let frames = vec![
+            self.request(op::SET_WATCHES, Sent::Other, |out| {
+                out.put_i64(zxid);
+                out.put_length(watched.len());
+                watched.keys().for_each(|node| out.put_string(&format!("/{node}")));
+                out.put_bytes(0, 8);
+            }),
+            self.create(&format!("/{}", self.number), 0, Sent::Other),
+            self.create(&format!("/lock-{}", self.number), 1, Sent::CreateEphemeral),
+            self.read(self.number, acknowledged.get(&self.number).copied().unwrap_or(0), false),
+        ];
+        Ok((if self.line.is_resumed { "resumed" } else { "opened" }, frames))
+    }
+
+    /// The inner error names the broken promise, and what was seen.
+    fn check_reply(
+        &mut self,
+        mut it: Reader<'_>,
+        acknowledged: &mut Acknowledged,
+    ) -> Result<Result<Meaning, (&'static str, String)>, Malformed> {
+        let (xid, zxid, error) = (it.i32()?, it.i64()?, it.i32()?);
+        if xid == EVENT_XID {
+            let (_type, _state, path) = (it.i32()?, it.i32()?, it.string()?);
+            let watched = path[1..].parse().ok().and_then(|node| self.watches.remove(&node));
+            return Ok(watched
+                .map(|_| "event")
+                .ok_or(("a watch fires once", format!("{path} at {zxid}"))));
+        }
+        let next = self.line.in_flight.pop_front();
+        let Some((_, sent)) =
+            next.filter(|(expected, _)| *expected == xid && self.last_zxid <= zxid)
+        else {
+            let seen =
+                format!("xid {xid} at zxid {zxid}, for {next:?} after zxid {}", self.last_zxid);
+            return Ok(Err(("replies keep the order of the requests", seen)));
+        };
+        self.last_zxid = zxid;
+        Ok(match sent {
+            Sent::CreateEphemeral if error != 0 && !self.line.is_resumed => Err((
+                "ephemeral nodes end with their session",
+                format!("a new session gets error {error}"),
+            )),
+            Sent::Other | Sent::CreateEphemeral => Ok("other reply"),
+            Sent::Write(number) => {
+                let Stat { version, data_length, .. } = it.stat()?;
+                if data_length != length_of(number) {
+                    let seen = format!("the write {number} has left {data_length} bytes");
+                    return Ok(Err(("writes take effect in the order of their connection", seen)));
+                }
+                acknowledged.insert(self.number, version);
+                self.check_version(self.number, version, number).map(|()| "write")
+            }
+            Sent::Read { node, writes, floor, watch } => {
+                let exists = error != Code::NoNode as i32;
+                let version = if exists { it.buffer().and_then(|_| it.stat())?.version } else { 0 };
+                if version < floor {
+                    let seen =
+                        format!("/{node} has the version {version}, but {floor} was acknowledged");
+                    return Ok(Err(("a fresh read sees all acknowledged writes", seen)));
+                }
+                let checked = self.check_version(node, version, writes);
+                self.watches.extend((watch && exists).then_some((node, version)));
+                checked.map(|()| "read")
+            }
+        })
+    }
+
+    /// A reply shows a node's version, after `writes` writes of this connection.
+    fn check_version(
+        &mut self,
+        node: u64,
+        version: i32,
+        writes: i32,
+    ) -> Result<(), (&'static str, String)> {
+        if let Some(watched) = self.watches.get(&node).filter(|watched| **watched != version) {
+            let seen = format!("/{node} has the version {version}, and is watched since {watched}");
+            return Err(("an event precedes the replies that show its change", seen));
+        }
+        if node == self.number
+            && *self.line.first_version.get_or_insert(version) + writes != version
+        {
+            let first = self.line.first_version;
+            let seen =
+                format!("/{node} has the version {version} after {writes} writes from {first:?}");
+            return Err(("a request sees exactly the writes before it on its connection", seen));
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> Bytes {
+        self.line.writes += 1;
+        let path = format!("/{}", self.number);
+        let data = vec![7; length_of(self.line.writes).unsigned_abs() as usize];
+        self.request(op::SET_DATA, Sent::Write(self.line.writes), |out| {
+            out.put_string(&path);
+            out.put_buffer(Some(&data));
+            out.put_i32(-1);
+        })
+    }
+
+    fn read(&mut self, node: u64, floor: i32, watch: bool) -> Bytes {
+        self.request(
+            op::GET_DATA,
+            Sent::Read { node, writes: self.line.writes, floor, watch },
+            |out| {
+                out.put_string(&format!("/{node}"));
+                out.put_u8(watch.into());
+            },
+        )
+    }
+
+    fn create(&mut self, path: &str, mode: i32, sent: Sent) -> Bytes {
+        self.request(op::CREATE, sent, |out| put_create(out, path, b"", mode))
+    }
+
+    fn request(&mut self, operation: i32, sent: Sent, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+        self.line.xid += 1;
+        self.line.in_flight.push_back((self.line.xid, sent));
+        let mut frame = Vec::new();
+        frame.put_i32(self.line.xid);
+        frame.put_i32(operation);
+        body(&mut frame);
+        frame.into()
+    }
+}
+
+/// The bytes of data in the write with this number, by which its reply tells it from the others.
+fn length_of(write: i32) -> i32 {
+    50 + write % 100
+}

@@ -1,0 +1,442 @@
+//! Connects the clients with the members' services, and the services with the simulated members.
+//! The bytes between a client and its member take no time, but a client may leave at any moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use jangada::driver::{Event, RequestId};
+use jangada::entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
+use jangada::net::LeaderCallRejection;
+use jangada::raw::LeaderCall;
+use jangada::{NodeId, RoleKind, Term};
+use jangada_sim::clients::pending_requests::{PendingRequests, Response};
+use jangada_sim::invariants::Violation;
+use jangada_sim::run::scenario::Counts;
+use jangada_sim::world::timeline::Who;
+use jangada_sim::world::{DRIFT, Happened};
+use jangada_sim::{Clients, World};
+use jangada_zookeeper::service::{self, ConnectionId, Receipt, Shared, TouchRound};
+use jangada_zookeeper::wire::Reader;
+
+use crate::Tree;
+use crate::client::{Acknowledged, Client};
+
+/// How often the clients act and the leader counts, in microseconds.
+const TICK_US: u64 = 20_000;
+
+/// How often a leader sends the first tree, until the cluster has it.
+const OPENING_US: u64 = 500_000;
+
+/// What a client does in a tick, in parts of a million: send requests, move to another member with
+/// requests in flight, or fall silent for up to twice its timeout.
+const BURST_PARTS: u32 = 400_000;
+const MOVE_PARTS: u32 = 10_000;
+const SILENCE_PARTS: u32 = 5_000;
+
+/// How often a proposal finds the member's queue full, in parts of a million.
+const BUSY_PARTS: u32 = 5_000;
+
+/// The world numbers its own requests from 1, so those of the driver begin far above.
+const NUMBER_FIRST: u64 = 1 << 48;
+
+/// A process of a member.
+struct Host {
+    member: NodeId,
+    service: Shared,
+    /// The round of touches in flight.
+    round: Option<(RequestId, TouchRound)>,
+    opens_at_us: u64,
+    /// The leader that the service has last been told of.
+    leader: Option<NodeId>,
+    /// The clients' sessions that this process has seen alive.
+    sessions: BTreeSet<i64>,
+}
+
+/// A client, with its connection.
+struct User {
+    client: Client,
+    link: Option<Link>,
+    /// It does nothing until then.
+    silent_until_us: u64,
+}
+
+struct Link {
+    host: u64,
+    id: ConnectionId,
+    is_woken: Arc<Flag>,
+    input: Vec<Bytes>,
+    /// When the member last sent something.
+    heard_us: u64,
+}
+
+#[derive(Default)]
+struct Flag(AtomicBool);
+
+impl Wake for Flag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// What a process has asked its member for.
+enum Token {
+    Proposal(u64, ConnectionId, Receipt),
+    Barrier(u64, ConnectionId),
+    Touches(u64, LeaderCall),
+}
+
+pub(crate) struct Driver {
+    /// By the ID of their process.
+    hosts: BTreeMap<u64, Host>,
+    users: Vec<User>,
+    pending: PendingRequests<Token>,
+    acknowledged: Acknowledged,
+    /// Until when each session's client is entitled to believe in it, in simulated microseconds.
+    believed_until_us: BTreeMap<i64, u64>,
+    ended: BTreeSet<i64>,
+    has_linearizable_reads: bool,
+    is_finished: bool,
+    is_idle: bool,
+    /// The number of the last leader call or expiry.
+    number_last: u64,
+    pub(crate) counts: Counts,
+}
+
+impl Driver {
+    pub(crate) fn new(clients: u64, has_linearizable_reads: bool) -> Driver {
+        let user = |number| User { client: Client::new(number), link: None, silent_until_us: 0 };
+        Driver {
+            hosts: BTreeMap::new(),
+            users: (0..clients).map(user).collect(),
+            pending: PendingRequests::new(),
+            acknowledged: Acknowledged::new(),
+            believed_until_us: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            has_linearizable_reads,
+            is_finished: false,
+            is_idle: false,
+            number_last: NUMBER_FIRST,
+            counts: Counts::new(),
+        }
+    }
+
+    fn take(&mut self, world: &mut World<Tree>, happened: Happened<()>) {
+        match &happened {
+            Happened::Started { member } => {
+                if let Some((process, machine)) =
+                    world.process(*member).zip(world.machine_itself(*member))
+                {
+                    let (member, service) = (*member, machine.service().clone());
+                    let host = Host {
+                        member,
+                        service,
+                        round: None,
+                        opens_at_us: 0,
+                        leader: None,
+                        sessions: BTreeSet::new(),
+                    };
+                    self.hosts.entry(process).or_insert(host);
+                }
+            }
+            Happened::Ended { boot_id, .. } => drop(self.hosts.remove(boot_id)),
+            Happened::LeaderCalled { boot_id, call } => {
+                if let Some(Host { member, .. }) = self.hosts.get(boot_id)
+                    && let Some(batch) = world.read(*member)
+                {
+                    self.pending.reads(*member, batch, Token::Touches(*boot_id, call.clone()));
+                }
+            }
+            Happened::LeaderResponded { boot_id, request_id, outcome } => {
+                if let Some(host) = self.hosts.get_mut(boot_id)
+                    && let Some((_, round)) = host.round.take_if(|(id, _)| id == request_id)
+                {
+                    let (response, now) = (outcome.as_deref().ok(), clock(world, host.member));
+                    host.service.with(|service| service.touched(round, response, now));
+                }
+            }
+            _ => {}
+        }
+        for response in self.pending.responses_to(happened) {
+            match response {
+                Response::Replied(token, ()) | Response::ReadReady(token, _) => {
+                    self.report(world, token, true)
+                }
+                Response::Refused(token)
+                | Response::Doubtful(token)
+                | Response::ReadFailed(token) => {
+                    self.report(world, token, false);
+                }
+                Response::Timer(_) => self.tick(world),
+            }
+        }
+    }
+
+    /// Tells a service the result of what it has asked for.
+    fn report(&mut self, world: &mut World<Tree>, token: Token, has_succeeded: bool) {
+        let (Token::Proposal(process, ..)
+        | Token::Barrier(process, _)
+        | Token::Touches(process, _)) = token;
+        let Some(Host { member, service, .. }) = self.hosts.get(&process) else { return };
+        let id = match token {
+            Token::Proposal(_, id, receipt) => {
+                service.with(|service| service.settled(id, receipt, None));
+                id
+            }
+            Token::Barrier(_, id) => {
+                service.with(|service| service.waited(id, has_succeeded));
+                id
+            }
+            Token::Touches(_, call) => {
+                let (term, now) =
+                    (leads_in(world, *member).filter(|_| has_succeeded), clock(world, *member));
+                let response =
+                    term.map(|term| service.with(|it| it.accept_touches(&call.bytes, term, now)));
+                let outcome = response.ok_or(LeaderCallRejection::NotLeader);
+                return world.submit(*member, Event::RespondToCall { to: call.from, outcome });
+            }
+        };
+        // After a failure the next tick takes the step, which stands for the server's pause.
+        let own = self.users.iter().filter_map(|user| user.link.as_ref()).find(|it| it.id == id);
+        own.filter(|_| has_succeeded).inspect(|link| Arc::clone(&link.is_woken).wake());
+        *self.counts.entry(["zookeeper", "proposals and barriers", "failed"]).or_default() +=
+            u64::from(!has_succeeded);
+    }
+
+    fn tick(&mut self, world: &mut World<Tree>) {
+        world.set_timer(TICK_US, 0);
+        for (&boot_id, host) in &mut self.hosts {
+            if world.is_paused(host.member) {
+                continue;
+            }
+            let (member, term, now) =
+                (host.member, leads_in(world, host.member), clock(world, host.member));
+            let leader = world.status(member).and_then(|status| status.soft_state.leader);
+            if std::mem::replace(&mut host.leader, leader) != leader && leader.is_some() {
+                host.service.with(|service| service.leader_changed());
+            }
+            for command in host.service.with(|service| service.expire(term, now)) {
+                self.number_last += 1;
+                let id = ProposalId { boot_id, sequence: self.number_last };
+                let builder = EntryBuilder::new(command, EntryType::Command, 1, 0, id);
+                world.submit(
+                    member,
+                    Event::ProposeInTerm { builder, term: Term(term.unwrap_or(0)) },
+                );
+            }
+            if term.is_some()
+                && host.opens_at_us <= world.now_us()
+                && !host.service.with(|it| it.is_open())
+            {
+                host.opens_at_us = world.now_us() + OPENING_US;
+                for command in service::empty_tree(world.choices().bits()) {
+                    world.propose(member, &command[HEADER_BYTES..], 1);
+                }
+            }
+        }
+        for number in 0..self.users.len() {
+            self.act(world, number);
+        }
+        let standing = world.standing_members();
+        let has_sessions =
+            |host: &Host| standing.contains(&host.member) && !host.sessions.is_empty();
+        self.is_idle = self.is_finished && !self.hosts.values().any(has_sessions);
+    }
+
+    /// Lets a client connect, send or give up.
+    fn act(&mut self, world: &mut World<Tree>, number: usize) {
+        let (now_us, clients) = (world.now_us(), self.users.len() as u64);
+        let User { client, link, silent_until_us } = &mut self.users[number];
+        let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
+        if now_us < *silent_until_us && !self.is_finished {
+            return;
+        }
+        let Some(own) = link else {
+            let hosts: Vec<u64> = self.hosts.keys().copied().collect();
+            if !self.is_finished && !hosts.is_empty() {
+                let (host, is_woken) = (*world.choices().pick(&hosts), Arc::<Flag>::default());
+                let entropy = [u128::from(world.choices().bits()).to_le_bytes(); 2];
+                let (address, waker) = (([127, 0, 0, 1], 1).into(), Arc::clone(&is_woken).into());
+                let new = service::Client { address, subject: None, entropy, waker, time_ms: 0 };
+                let id = self.hosts[&host].service.with(|service| service.connect(new));
+                *link = Some(Link {
+                    host,
+                    id,
+                    is_woken,
+                    input: vec![client.connect(world.choices())],
+                    heard_us: now_us,
+                });
+            }
+            return;
+        };
+        Arc::clone(&own.is_woken).wake();
+        let is_unanswered = now_us > own.heard_us + timeout_us * 2 / 3;
+        if self.is_finished
+            || is_unanswered
+            || !self.hosts.contains_key(&own.host)
+            || world.choices().chance(MOVE_PARTS)
+        {
+            self.disconnect(number);
+        } else if world.choices().chance(SILENCE_PARTS) {
+            *silent_until_us = now_us + world.choices().below(2 * timeout_us);
+            // A process that was paused may send before it looks at its clock.
+            if world.choices().below(2) == 0 {
+                own.heard_us = *silent_until_us;
+            }
+        } else if client.is_open() && world.choices().chance(BURST_PARTS) {
+            own.input.extend(client.burst(
+                world.choices(),
+                clients,
+                &self.acknowledged,
+                self.has_linearizable_reads,
+            ));
+        }
+    }
+
+    fn disconnect(&mut self, number: usize) {
+        if let Some(Link { host, id, .. }) = self.users[number].link.take() {
+            self.hosts
+                .get(&host)
+                .inspect(|host| host.service.with(|service| service.disconnect(id)));
+        }
+    }
+
+    /// Takes a step of a client's connection, if it needs one.
+    fn step(&mut self, world: &mut World<Tree>, number: usize) -> Result<(), Violation> {
+        let User { client, link: Some(link), .. } = &mut self.users[number] else { return Ok(()) };
+        let Some(Host { member, service, .. }) = self.hosts.get(&link.host) else { return Ok(()) };
+        if world.is_paused(*member)
+            || !link.is_woken.0.swap(false, Ordering::Relaxed) && link.input.is_empty()
+        {
+            return Ok(());
+        }
+        let now = clock(world, *member);
+        let step = service.with(|service| service.step(link.id, link.input.drain(..), true, now));
+        let last = step.proposals.len().saturating_sub(1);
+        for (place, (receipt, command)) in step.proposals.into_iter().enumerate() {
+            let is_taken = self.is_finished || !world.choices().chance(BUSY_PARTS);
+            match is_taken.then(|| world.propose(*member, &command[HEADER_BYTES..], 1)).flatten() {
+                _ if place != 0 && place != last => {}
+                Some(proposal) => {
+                    self.pending.proposed(proposal, Token::Proposal(link.host, link.id, receipt));
+                }
+                None => service.with(|service| service.settled(link.id, receipt, None)),
+            }
+        }
+        if let Some(batch) = step.wait.and_then(|_| world.read(*member)) {
+            self.pending.reads(*member, batch, Token::Barrier(link.host, link.id));
+        }
+        let mut frames = Reader(&step.output);
+        while let Ok(Some(frame)) = frames.buffer() {
+            let (meaning, requests) = client.receive(frame, &mut self.acknowledged)?;
+            *self.counts.entry(["zookeeper", meaning, "ok"]).or_default() += 1;
+            link.input.extend(requests);
+            link.heard_us = world.now_us();
+        }
+        if step.is_closed {
+            world.record(
+                Who::Member(*member),
+                format_args!("closes the connection of client {number}"),
+            );
+            self.disconnect(number);
+        } else if !step.output.is_empty() {
+            // The member's clock may be slow, and the leader's fast.
+            let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
+            let until_us = world.now_us() + timeout_us * 2 / 3 - timeout_us * 2 * DRIFT / 1_000_000;
+            self.believed_until_us.insert(client.session, until_us);
+        }
+        Ok(())
+    }
+
+    fn send_touches(&mut self, world: &mut World<Tree>) {
+        for host in self.hosts.values_mut().filter(|host| host.round.is_none()) {
+            let now = clock(world, host.member);
+            if !world.is_paused(host.member)
+                && let Ok(round) =
+                    host.service.with(|service| service.next_touches(now, Waker::noop()))
+            {
+                self.number_last += 1;
+                let (request_id, bytes) = (RequestId(self.number_last), round.call());
+                host.round = Some((request_id, round));
+                world.submit(host.member, Event::CallLeader { request_id, bytes });
+            }
+        }
+    }
+
+    /// Fails if a session has ended on any member while its client may still believe in it.
+    fn check_sessions(&mut self, now_us: u64) -> Result<(), Violation> {
+        for Host { service, sessions, .. } in self.hosts.values_mut() {
+            service.with(|service| {
+                self.ended.extend(sessions.iter().filter(|it| !service.has_session(**it)));
+                sessions.retain(|session| service.has_session(*session));
+                let own = self.users.iter().map(|user| user.client.session);
+                sessions.extend(own.filter(|session| service.has_session(*session)));
+            });
+        }
+        self.believed_until_us.retain(|_, until_us| now_us < *until_us);
+        match self.believed_until_us.iter().find(|(session, _)| self.ended.contains(session)) {
+            None => Ok(()),
+            Some((session, until_us)) => Err(Violation {
+                invariant: "a session outlives its client's belief in it",
+                seen: format!(
+                    "{session:#x} has ended, but its client waits {} us more",
+                    until_us - now_us
+                ),
+            }),
+        }
+    }
+}
+
+impl Clients<Tree> for Driver {
+    fn begin(&mut self, world: &mut World<Tree>) {
+        world.set_timer(TICK_US, 0);
+    }
+
+    fn turn(&mut self, world: &mut World<Tree>) -> Result<(), Violation> {
+        while let Some(happened) = world.happened() {
+            self.take(world, happened);
+        }
+        (0..self.users.len()).try_for_each(|number| self.step(world, number))?;
+        self.send_touches(world);
+        self.check_sessions(world.now_us())
+    }
+
+    /// The clients vanish, so all their sessions must expire.
+    fn finish(&mut self) {
+        self.is_finished = true;
+    }
+
+    fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    fn wait_for(&self) -> String {
+        "the expiry of the sessions whose clients have vanished".to_owned()
+    }
+
+    fn judge(&mut self, _: &mut World<Tree>) -> Result<(), Violation> {
+        Ok(())
+    }
+
+    fn requests(&self) -> u64 {
+        self.counts
+            .iter()
+            .filter(|([_, _, column], _)| *column == "ok")
+            .map(|(_, count)| count)
+            .sum()
+    }
+}
+
+fn clock(world: &World<Tree>, member: NodeId) -> Duration {
+    Duration::from_micros(world.own_clock_us(member))
+}
+
+/// The term in which a member leads and has applied an entry.
+fn leads_in(world: &World<Tree>, member: NodeId) -> Option<u64> {
+    let status = world.status(member)?;
+    let (role, term) = (status.soft_state.role, status.soft_state.term);
+    (role == RoleKind::Leader && status.applied_state.applied.term == term).then_some(term.0)
+}
