@@ -46,3 +46,4 @@ mod tls;
 mod traces;
 mod watch;
 mod wire;
+mod zookeeper;

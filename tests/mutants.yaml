@@ -226,3 +226,77 @@ mutants:
   - file: crates/ops/src/joining/founding.rs
     before: "Err(problem) => Err(Obstacle::Silent { name: name.clone(), problem }),"
     after: Err(_) => Ok(0),
+
+- name: write_overtakes_a_lost_one
+  bug: A pipelined write is applied although one before it was lost
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: writes take effect in the order of their connection
+  edits:
+  - file: crates/zookeeper/src/state/mod.rs
+    before: "serial == known.writes + 1 =>"
+    after: "serial > known.writes =>"
+
+- name: repeated_write_is_applied_again
+  bug: A write that is proposed again after a change of leader is applied twice
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: service invariant 1
+  edits:
+  - file: crates/zookeeper/src/state/mod.rs
+    before: "serial == known.writes + 1 =>"
+    after: "serial <= known.writes + 1 =>"
+
+- name: read_overtakes_a_write
+  bug: A read is answered before the pipelined write ahead of it
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: replies keep the order of the requests
+  edits:
+  - file: crates/zookeeper/src/service/pipeline.rs
+    before: "match self.connection.pending.is_empty() {"
+    after: "match true {"
+
+- name: sync_does_not_wait
+  bug: A sync is answered without a read barrier
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: a fresh read sees all acknowledged writes
+  edits:
+  - file: crates/zookeeper/src/service/pipeline.rs
+    before: "Read::Sync(_) => true,"
+    after: "Read::Sync(_) => false,"
+
+- name: reply_overtakes_an_event
+  bug: A reply shows a change whose event the watcher has not got
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: an event precedes the replies that show its change
+  edits:
+  - file: crates/zookeeper/src/service/mod.rs
+    before: "let Some(connection) = self.connections.get_mut(&id) else { continue };"
+    after: >-
+      let Some(connection) = self.connections.get_mut(&id).filter(|it| it.pending.is_empty())
+      else { continue };
+
+- name: member_sends_without_a_lease
+  bug: A member answers without a confirmed touch, so a client believes in an expired session
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: a session outlives its client's belief in it
+  edits:
+  - file: crates/zookeeper/src/service/liveness.rs
+    before: "now < *confirmed + timeout / 3"
+    after: "now < *confirmed + timeout * 1000"
+
+- name: doomed_session_is_touched
+  bug: The leader accepts a touch after it has proposed the session's expiry
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: a session outlives its client's belief in it
+  edits:
+  - file: crates/zookeeper/src/service/liveness.rs
+    before: " && !self.countdown.doomed.contains(&id)"
+    after: ""
+
+- name: new_leader_forgets_sessions
+  bug: A new leader counts only for the sessions that it hears of
+  find: jangada sim --seed 0 --world zookeeper --members 3
+  prints: the expiry of the sessions whose clients have vanished
+  edits:
+  - file: crates/zookeeper/src/service/liveness.rs
+    before: "let restarted = state.sessions().keys().copied().collect();"
+    after: "let restarted = Vec::new();"

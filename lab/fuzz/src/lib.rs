@@ -16,6 +16,7 @@ pub mod stored;
 pub mod wal_open;
 pub mod wal_sealed;
 pub mod world_schedule;
+pub mod zookeeper;
 
 mod entry;
 mod input;
@@ -36,7 +37,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     Target { name: "wal_open", check: wal_open::check, seeds: wal_open::seeds },
     Target { name: "wal_sealed", check: wal_sealed::check, seeds: wal_sealed::seeds },
     Target { name: "peer_message", check: peer_message::check, seeds: peer_message::seeds },
@@ -47,6 +48,7 @@ pub const TARGETS: [Target; 10] = [
     Target { name: "grpc", check: grpc::check, seeds: grpc::seeds },
     Target { name: "core_schedule", check: core_schedule::check, seeds: core_schedule::seeds },
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
+    Target { name: "zookeeper", check: zookeeper::check, seeds: zookeeper::seeds },
 ];
 
 /// A few times the size of a libFuzzer input, because an error may quote it.

@@ -73,7 +73,8 @@ targets!(
     config,
     grpc,
     core_schedule,
-    world_schedule
+    world_schedule,
+    zookeeper
 );
 
 /// `regressions/<target>/<what went wrong>`.

@@ -1,0 +1,464 @@
+//! `jangada zookeeper`, with real processes. The suites of ZooKeeper's clients, and the comparison
+//! with ZooKeeper itself, are in `tests/zookeeper-suites`.
+
+mod client;
+mod ensemble;
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::BufMut;
+use client::{Client, Session, word};
+use ensemble::{BINARY, Ensemble};
+use jangada_tls::{Dialer, DialerSettings, KeyPair, Passwords, Protocol, Trust};
+use jangada_zookeeper::wire::{Code, Put, Reader, op};
+use rustix::process::Signal;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::pages::browser::Browser;
+use crate::support::http::Http;
+use crate::support::ports::{free_base_port, free_port};
+use crate::support::process::Process;
+use crate::support::{run, until};
+
+const LIMIT: Duration = Duration::from_secs(240);
+
+const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates");
+
+const PERSISTENT: i32 = 0;
+const EPHEMERAL: i32 = 1;
+
+async fn data_on(port: u16, path: &str) -> Result<String, i32> {
+    Client::connect(port).await.get(path).await.map(|(data, _)| data)
+}
+
+#[test]
+fn a_pipeline_and_its_connection_outlast_the_leader() {
+    // The long timeout keeps a slow machine from being taken for a lost quorum.
+    const SETTINGS: &str = "jangada.electionTimeout=4000";
+    const WRITES: i32 = 3000;
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::start(3, SETTINGS).await;
+        let leader = ensemble.leader().await;
+        let mut client = Client::connect(ensemble.servers[(leader + 1) % 3].port).await;
+        client.create("/counter", "", EPHEMERAL).await.expect("it is new");
+        for version in 0..WRITES {
+            let set = |out: &mut Vec<u8>| {
+                out.put_string("/counter");
+                out.put_buffer(None);
+                out.put_i32(version);
+            };
+            client.send(op::SET_DATA, set).await;
+            if version == WRITES / 2 {
+                ensemble.servers[leader].process().signal(Signal::KILL);
+            }
+        }
+        for version in 1..=WRITES {
+            let stat = client.reply().await.map(|body| Reader(&body).stat());
+            assert_eq!(stat.map(|it| it.map(|it| it.version)), Ok(Ok(version)));
+        }
+    });
+}
+
+#[test]
+fn a_session_moves_between_members_and_its_nodes_go_when_it_expires() {
+    run(LIMIT, async {
+        let ensemble = Ensemble::start(3, "jangada.linearizableReads=true").await;
+        let ports: Vec<u16> = ensemble.servers.iter().map(|it| it.port).collect();
+        let (mut first, mut observer) =
+            (Client::connect(ports[0]).await, Client::connect(ports[2]).await);
+        first.create("/lock", "", EPHEMERAL).await.expect("it is new");
+        assert_eq!(
+            observer.get("/lock").await.map(|(_, stat)| stat.ephemeral_owner),
+            Ok(first.session.id)
+        );
+        let short = Session { timeout_ms: 3000, ..first.session.clone() };
+        assert_eq!(Client::resume(ports[1], &short).await.session, short);
+        assert!(first.frame().await.is_err(), "the old connection is closed");
+        until(async || observer.get("/lock").await.err()).await;
+        assert_eq!(Client::resume(ports[0], &short).await.session.id, 0);
+    });
+}
+
+#[test]
+fn a_majority_founds_and_late_or_wiped_servers_join_by_themselves() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::plan(3, 3, "");
+        ensemble.start_all([1, 2]).await;
+        Client::connect(ensemble.servers[1].port)
+            .await
+            .create("/kept", "yes", PERSISTENT)
+            .await
+            .expect("it is new");
+        ensemble.start_all([0]).await;
+        for number in [1, 2] {
+            ensemble.servers[number].wipe().await;
+            ensemble.start_all([number]).await;
+        }
+        ensemble.servers[0].kill().await;
+        assert_eq!(data_on(ensemble.servers[2].port, "/kept").await.as_deref(), Ok("yes"));
+    });
+}
+
+#[test]
+fn a_wiped_majority_waits_until_the_survivor_is_forced() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::start(3, "").await;
+        Client::connect(ensemble.servers[2].port)
+            .await
+            .create("/kept", "yes", PERSISTENT)
+            .await
+            .expect("it is new");
+        ensemble.servers[0].wipe().await;
+        ensemble.servers[1].wipe().await;
+        ensemble.servers[..2].iter_mut().for_each(|server| server.spawn(&[]));
+        ensemble.servers[0].process().logged("--force-new-cluster").await;
+        assert!(word(ensemble.servers[0].port, "srvr").await.contains("not currently serving"));
+
+        // While the survivor is down, the others could not tell their loss from a first start.
+        ensemble.servers[0].kill().await;
+        ensemble.servers[2].process().signal(Signal::TERM);
+        assert!(ensemble.servers[2].process().ended().await.success());
+        ensemble.servers[2].spawn(&["--force-new-cluster"]);
+        ensemble.servers[2].mode().await;
+        ensemble.start_all([0]).await;
+        ensemble.servers[1].mode().await;
+        assert_eq!(data_on(ensemble.servers[0].port, "/kept").await.as_deref(), Ok("yes"));
+    });
+}
+
+#[test]
+fn reconfig_adds_demotes_removes_and_adds_again() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::plan(4, 3, "reconfigEnabled=true");
+        ensemble.start_all(0..3).await;
+        let lines: Vec<String> = ensemble.servers.iter().map(|it| it.line.clone()).collect();
+        let mut client = Client::connect(ensemble.servers[0].port).await;
+        assert_eq!(client.reconfig("", "3").await, Err(Code::NoAuth as i32));
+        client.log_in("super:test").await;
+        assert_eq!(client.reconfig(&lines[3], "2,3").await, Err(Code::NewConfigNoQuorum as i32));
+
+        ensemble.servers[3].spawn(&[]);
+        let text = client
+            .reconfig(&format!("{},{}", lines[3], lines[1].replace(';', ":observer;")), "")
+            .await;
+        assert_eq!(client.get("/zookeeper/config").await.map(|(data, _)| data), text);
+        ensemble.servers[3].mode().await;
+        until(async || (ensemble.servers[1].mode().await == "observer").then_some(())).await;
+        let mut leaving = Client::connect(ensemble.servers[2].port).await;
+        client.reconfig("", "3").await.expect("two participants remain");
+        leaving.create("/left", "", PERSISTENT).await.expect("a removed server keeps its clients");
+        ensemble.servers[2].kill().await;
+        until(async || {
+            let logs = [0, 3].map(|number| ensemble.servers[number].process().log());
+            logs.iter().any(|log| log.contains("is no longer a member")).then_some(())
+        })
+        .await;
+        ensemble.servers[2].spawn(&[]);
+        ensemble.servers[2].process().logged("member.former").await;
+
+        // It returns with another port for clients, which its file does not have.
+        client.reconfig(&lines[2], "").await.expect("it is waiting");
+        ensemble.servers[2].mode().await;
+        let (old, new) = (ensemble.servers[2].port, free_port());
+        let taken = format!(":{}", ensemble.servers[0].port);
+        client.reconfig(&lines[2].replace(&format!(":{old}"), &taken), "").await.expect("it runs");
+        ensemble.servers[2].process().logged("keeping the old port").await;
+        client
+            .reconfig(&lines[2].replace(&format!(":{old}"), &format!(":{new}")), "")
+            .await
+            .expect("it runs");
+        assert!(
+            data_on(new, "/zookeeper/config").await.is_ok_and(|it| it.contains(&format!(":{new}")))
+        );
+    });
+}
+
+#[test]
+fn a_standalone_server_grows_and_shrinks_with_its_files() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::plan(4, 1, "");
+        ensemble.start_all([0]).await;
+        assert_eq!(ensemble.servers[0].mode().await, "standalone");
+        Client::connect(ensemble.servers[0].port)
+            .await
+            .create("/kept", "yes", PERSISTENT)
+            .await
+            .expect("it is new");
+        ensemble.servers[0].kill().await;
+        (0..4).for_each(|number| ensemble.configure(number, 4, ""));
+        ensemble.start_all([0]).await;
+        ensemble.start_all(1..4).await;
+        assert_eq!(data_on(ensemble.servers[3].port, "/kept").await.as_deref(), Ok("yes"));
+
+        for number in 0..3 {
+            ensemble.configure(number, 3, "");
+            ensemble.servers[number].kill().await;
+            ensemble.start_all([number]).await;
+        }
+        ensemble.servers[3].kill().await;
+        until(async || {
+            word(ensemble.servers[0].port, "mntr").await.contains("zk_quorum_size\t3").then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_member_without_a_quorum_closes_its_connections_and_serves_only_readers() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::start(2, "readonlymode.enabled=true").await;
+        let (port, mut client) =
+            (ensemble.servers[0].port, Client::connect(ensemble.servers[0].port).await);
+        client.create("/kept", "yes", PERSISTENT).await.expect("it is new");
+        ensemble.servers[1].kill().await;
+        assert!(client.frame().await.is_err());
+        let mut reader =
+            Client::resume(port, &Session { is_read_only: true, ..Session::default() }).await;
+        assert!(reader.session.is_read_only && word(port, "isro").await == "ro");
+        assert!(reader.get("/kept").await.is_ok());
+        assert_eq!(reader.create("/new", "", PERSISTENT).await, Err(Code::NotReadOnly as i32));
+
+        ensemble.start_all([1]).await;
+        assert!(reader.frame().await.is_err());
+        assert_eq!(Client::resume(port, &client.session).await.session, client.session);
+    });
+}
+
+#[test]
+fn the_data_and_the_session_of_zookeeper_are_taken_over_from_the_server_that_has_the_most() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::plan(3, 3, "");
+        let recorded = format!("{CRATES}/zookeeper/testdata");
+        let files = ["snapshot.0", "log.1", "snapshot.15", "log.16"];
+        for (server, count) in ensemble.servers.iter().zip([2, 2, 4]) {
+            fs::create_dir(server.data.join("version-2")).expect("it is writable");
+            for name in &files[..count] {
+                fs::copy(
+                    format!("{recorded}/version-2/{name}"),
+                    server.data.join("version-2").join(name),
+                )
+                .expect("it is there");
+            }
+        }
+        ensemble.start_all([2, 1]).await;
+        let tree = fs::read_to_string(format!("{recorded}/tree.txt")).expect("it is there");
+        let words: Vec<&str> =
+            tree.lines().last().expect("it has the session").split(' ').collect();
+        let password =
+            u128::from_str_radix(words[2], 16).expect("hexadecimal").to_be_bytes().into();
+        let session =
+            Session { id: words[1].parse().expect("a number"), password, ..Session::default() };
+        let mut client = Client::resume(ensemble.servers[1].port, &session).await;
+        assert_eq!(
+            client.get("/after/live").await.map(|(_, it)| (it.czxid, it.ephemeral_owner)),
+            Ok((30, session.id))
+        );
+
+        // ZooKeeper runs again on the second server, and goes further than it had come.
+        let server = &mut ensemble.servers[1];
+        server.kill().await;
+        fs::copy(format!("{recorded}/version-2/log.16"), server.data.join("version-2/log.16"))
+            .expect("it is there");
+        server.spawn(&[]);
+        assert!(!server.process().ended().await.success());
+        assert!(server.process().log().contains("ZooKeeper has run here since"));
+    });
+}
+
+#[test]
+fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
+    run(LIMIT, async {
+        let backups = tempfile::tempdir().expect("a temporary folder");
+        let (folder, file) = (backups.path().join("scheduled"), backups.path().join("snapshot"));
+        let mut old = Ensemble::start(1, "").await;
+        let mut client = Client::connect(old.servers[0].port).await;
+        client
+            .create("/kept", "yes", PERSISTENT)
+            .await
+            .and(client.create("/lock", "", EPHEMERAL).await)
+            .expect("they are new");
+        let mut http = Http::connect(&old.servers[0].admin_url).await;
+        assert_eq!(
+            http.ask("GET", "/commands/snapshot", &[("authorization", "digest super:no")], "")
+                .await
+                .status,
+            403
+        );
+        let snapshot = http
+            .ask("GET", "/commands/snapshot", &[("authorization", "digest super:test")], "")
+            .await;
+        fs::write(&file, snapshot.body).expect("it is writable");
+        old.configure(0, 1, &format!("jangada.backup.url={}", folder.display()));
+        old.servers[0].kill().await;
+        old.servers[0].spawn(&[]);
+        old.servers[0].process().logged("took a backup").await;
+
+        for source in [folder, file] {
+            let mut new = Ensemble::plan(2, 2, "");
+            new.servers[1].spawn(&["--restore-from", &source.to_string_lossy()]);
+            new.start_all([0]).await;
+            assert_eq!(data_on(new.servers[0].port, "/kept").await.as_deref(), Ok("yes"));
+            assert_eq!(data_on(new.servers[0].port, "/lock").await, Err(Code::NoNode as i32));
+        }
+    });
+}
+
+#[test]
+fn a_malformed_or_oversized_frame_ends_only_its_connection() {
+    run(LIMIT, async {
+        let ensemble = Ensemble::start(1, "").await;
+        let (port, mut bystander) =
+            (ensemble.servers[0].port, Client::connect(ensemble.servers[0].port).await);
+        let truncated = [8, 1, op::CREATE].map(i32::to_be_bytes).concat();
+        for frame in
+            [&truncated[..], &(1_i32 << 20).to_be_bytes(), &(-1_i32).to_be_bytes(), &[0; 4]]
+        {
+            let mut client = Client::connect(port).await;
+            client.stream.write_all(frame).await.expect("it is open");
+            assert!(client.frame().await.is_err());
+            assert_eq!(Client::resume(port, &client.session).await.session, client.session);
+        }
+        let large = "x".repeat(1_048_000);
+        bystander.create("/large", &large, PERSISTENT).await.expect("it fits");
+        assert!(bystander.get("/large").await.is_ok_and(|(data, _)| data == large));
+    });
+}
+
+#[test]
+fn key_stores_secure_peers_and_clients_and_a_certificate_is_an_identity() {
+    run(LIMIT, async {
+        let store = |ending: &str| format!("{CRATES}/tls/testdata/keys.{ending}");
+        let settings = [("ssl", "jks"), ("ssl.quorum", "p12")].map(|(prefix, ending)| {
+            let lines = |kind| {
+                format!(
+                    "{prefix}.{kind}.location={}\n{prefix}.{kind}.password=secret\n",
+                    store(ending)
+                )
+            };
+            lines("keyStore") + &lines("trustStore")
+        });
+        let ensemble = Ensemble::start(
+            2,
+            &format!("{}sslQuorum=true\nclient.portUnification=true", settings.concat()),
+        )
+        .await;
+        let connect = async |own: Option<KeyPair>| {
+            let dialer = Dialer::open(DialerSettings {
+                own,
+                trust: Trust::File(store("jks").into()),
+                passwords: Passwords { own: "secret".to_owned(), trusted: String::new() },
+                server_name: None,
+                protocol: Protocol::default(),
+                alpn_protocols: Vec::new(),
+            });
+            let stream = TcpStream::connect(("127.0.0.1", ensemble.servers[1].port)).await?;
+            Client::greet(
+                dialer.expect("the store is whole").connect("localhost", stream).await?,
+                &Session::default(),
+            )
+            .await
+        };
+        let pair =
+            |ending| KeyPair { certificate: store(ending).into(), key: store(ending).into() };
+        assert!(connect(None).await.is_err() && connect(Some(pair("p12"))).await.is_err());
+        let mut owner = connect(Some(pair("jks"))).await.expect("its certificate is trusted");
+        let created = owner.ask(op::CREATE, |out| {
+            out.put_string("/own");
+            out.put_buffer(None);
+            out.put_length(1);
+            out.put_i32(31);
+            out.put_string("x509");
+            out.put_string("CN=server,O=Example");
+            out.put_i32(PERSISTENT);
+        });
+        assert!(created.await.is_ok() && owner.get("/own").await.is_ok());
+        assert_eq!(data_on(ensemble.servers[0].port, "/own").await, Err(Code::NoAuth as i32));
+    });
+}
+
+#[test]
+fn the_script_starts_and_stops_a_server_with_the_flags_of_its_environment_file() {
+    run(LIMIT, async {
+        let ensemble = Ensemble::plan(1, 1, "");
+        let (folder, server) = (ensemble.folder.path(), &ensemble.servers[0]);
+        std::os::unix::fs::symlink(BINARY, folder.join("zkServer.sh")).expect("it is writable");
+        let flags = "SERVER_JVMFLAGS=\"-Dzookeeper.enforce.auth.enabled=true \
+                     -Dzookeeper.enforce.auth.schemes=digest\"";
+        fs::write(folder.join("java.env"), flags).expect("it is writable");
+        let script = |command: &str| {
+            let output = Command::new(folder.join("zkServer.sh"))
+                .args([command, "s1.cfg"])
+                .env("ZOOCFGDIR", folder)
+                .output();
+            output
+                .ok()
+                .filter(|it| it.status.success())
+                .map(|it| String::from_utf8_lossy(&it.stdout).into_owned())
+        };
+        /// Stops the server however the test ends.
+        struct Started<F: Fn(&str) -> Option<String>>(F);
+        impl<F: Fn(&str) -> Option<String>> Drop for Started<F> {
+            fn drop(&mut self) {
+                self.0("stop");
+            }
+        }
+        let _started = Started(script);
+        assert!(
+            script("status").is_none() && script("start").is_some() && script("start").is_none()
+        );
+        assert_eq!(until(async || script("status")).await, "Mode: standalone\n");
+        assert_eq!(data_on(server.port, "/").await, Err(Code::AuthenticationRequired as i32));
+        assert!(
+            script("stop").is_some_and(|it| it.contains("STOPPED")) && script("status").is_none()
+        );
+    });
+}
+
+#[test]
+fn dev_starts_an_ensemble_whose_page_shows_the_tree_and_the_sessions() {
+    run(LIMIT, async {
+        let (folder, port) = (tempfile::tempdir().expect("a temporary folder"), free_base_port());
+        let mut command = Command::new(BINARY);
+        command
+            .args(["dev", "--zookeeper", "--base-port", &port.to_string(), "--dir"])
+            .arg(folder.path().join("dev"));
+        let mut dev = Process::start("dev", command, &folder.path().join("log"));
+        dev.logged("Ctrl-C").await;
+        let mut client = Client::connect(port).await;
+        for (path, data, mode) in
+            [("/services", "", PERSISTENT), ("/services/mail", "<b>10.0.0.7:25", EPHEMERAL)]
+        {
+            client.create(path, data, mode).await.expect("it is new");
+        }
+        let url = format!("http://127.0.0.1:{}", port + 3);
+        let mut http = Http::connect(&url).await;
+        assert_eq!(http.ask("GET", "/commands/mntr", &[], "").await.json()["znode_count"], 7);
+        assert!(
+            String::from_utf8_lossy(&http.ask("GET", "/metrics", &[], "").await.body)
+                .contains("\nephemerals_count 1\n")
+        );
+        let mut foreign = TcpStream::connect(("127.0.0.1", port + 3)).await.expect("it listens");
+        foreign
+            .write_all(b"GET /api/node HTTP/1.1\r\nHost: example.org\r\n\r\n")
+            .await
+            .expect("it is open");
+        let mut status = [0; 12];
+        tokio::io::AsyncReadExt::read_exact(&mut foreign, &mut status).await.expect("it answers");
+        assert_eq!(&status, b"HTTP/1.1 403", "another site's page must not read nodes");
+
+        if let Some(browser) = Browser::start().await {
+            browser.open(&format!("{url}/")).await;
+            browser.wait_for_text("#servers", "leader").await;
+            browser.wait_for_text("#sessions", &format!("{:#x}", client.session.id)).await;
+            browser.click("#sessions a").await;
+            browser.wait_for_text("#node", "<b>10.0.0.7:25").await;
+            browser.screenshot("zookeeper").await;
+            browser.assert_clean(&url).await;
+        }
+        dev.signal(Signal::TERM);
+        assert!(dev.ended().await.success());
+    });
+}
