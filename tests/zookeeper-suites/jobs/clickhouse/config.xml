@@ -1,0 +1,27 @@
+<!-- One replica. `run` fills in the names that begin with a dollar sign. -->
+<yandex>
+  <logger>
+    <level>debug</level>
+    <console>1</console>
+  </logger>
+  <listen_host>127.0.0.1</listen_host>
+  <http_port>812$replica</http_port>
+  <tcp_port>900$replica</tcp_port>
+  <interserver_http_host>127.0.0.1</interserver_http_host>
+  <interserver_http_port>901$replica</interserver_http_port>
+  <path>$home/</path>
+  <timezone>UTC</timezone>
+  <mark_cache_size>16777216</mark_cache_size>
+  <zookeeper>$members</zookeeper>
+  <users_config>config.xml</users_config>
+  <profiles><default/></profiles>
+  <quotas><default/></quotas>
+  <users>
+    <default>
+      <password/>
+      <networks><ip>127.0.0.1</ip></networks>
+      <profile>default</profile>
+      <quota>default</quota>
+    </default>
+  </users>
+</yandex>
