@@ -1,6 +1,6 @@
 //! The crate `etcd-client` against Jangada.
 //!
-//! It needs protoc, so `.ci/run` builds `tests/etcd-client` separately and sets
+//! It needs protoc, so `.ci/nightly` builds `tests/etcd-client` separately and sets
 //! `JANGADA_ETCD_CLIENT`.
 
 use std::process::Command;
@@ -13,6 +13,7 @@ use crate::support::{run, third_party};
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "needs a separate build"]
 fn the_crate_etcd_client_works_unchanged() {
     let Some(program) = std::env::var_os("JANGADA_ETCD_CLIENT") else {
         return third_party::skip("the program of tests/etcd-client (JANGADA_ETCD_CLIENT)");

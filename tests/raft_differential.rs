@@ -1,6 +1,6 @@
 //! Compares the consensus module with the crate `raft`.
 //!
-//! `.ci/run` builds the separate package `tests/raft-differential` and sets
+//! `.ci/nightly` builds the separate package `tests/raft-differential` and sets
 //! `JANGADA_RAFT_DIFFERENTIAL`.
 
 use std::process::Command;
@@ -8,6 +8,7 @@ use std::process::Command;
 use crate::support::third_party;
 
 #[test]
+#[ignore = "needs a separate build"]
 fn the_same_schedules_commit_the_same_sequences_as_in_the_crate_raft() {
     let Some(program) = std::env::var_os("JANGADA_RAFT_DIFFERENTIAL") else {
         return third_party::skip(
