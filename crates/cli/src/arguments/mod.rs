@@ -488,7 +488,7 @@ pub(crate) struct ZooKeeper {
     /// ZooKeeper's configuration file
     #[arg(value_name = "ZOO_CFG")]
     pub(crate) config: PathBuf,
-    /// Begin a new ensemble with this backup, or a folder's newest
+    /// Begin with this backup, or with a folder's newest
     #[arg(long, value_name = "URL")]
     pub(crate) restore_from: Option<String>,
     /// Go on alone, after a majority is lost for good
