@@ -12,6 +12,7 @@
 //! 5. A chunk that is still encoded has no key with a lease.
 //! 7. Once all chunks are decoded, the index's footprint is the sum of its records' footprints.
 
+use std::collections::BinaryHeap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -286,6 +287,23 @@ impl<const MAX: usize> MvccIndex<MAX> {
             };
         }
         count
+    }
+
+    /// The newest revision that has put or deleted a key in a range, or `floor` if that is higher.
+    ///
+    /// A chunk's `changed` is only an upper bound, so the chunks are visited from the highest bound
+    /// down, until none can beat the best record. That is usually after one chunk.
+    pub(crate) fn last_change(&self, bounds: Bounds<'_>, floor: i64) -> i64 {
+        let (start, end) = self.cursors(bounds);
+        let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
+        let limits = (start.chunk..).zip(chunks).map(|(at, chunk)| (chunk.changed, at));
+        let mut candidates: BinaryHeap<_> = limits.filter(|(limit, _)| *limit > floor).collect();
+        let mut newest = floor;
+        while let Some((_, at)) = candidates.pop().filter(|(limit, _)| *limit > newest) {
+            let records = self.chunks[at].part(at, start, end).iter();
+            newest = records.map(|record| record.newest().revision.main).fold(newest, i64::max);
+        }
+        newest
     }
 
     /// The number of records in a range, including deleted keys. It may be too high while chunks
@@ -672,6 +690,8 @@ mod tests {
                 prop_assert_eq!(keys.count(bounds, Revision::end_of(revision)), expected);
                 let live = |record: &&KeyIndex| record.find(Revision::end_of(revision)).is_some();
                 prop_assert_eq!(keys.range(bounds).filter(live).count() as u64, expected);
+                let changes = keys.range(bounds).map(|record| record.newest().revision.main);
+                prop_assert_eq!(keys.last_change(bounds, revision), changes.fold(revision, i64::max));
                 let forward: Vec<_> = keys.range(bounds).map(KeyIndex::key).collect();
                 let mut backward: Vec<_> = keys.range(bounds).rev().map(KeyIndex::key).collect();
                 backward.reverse();

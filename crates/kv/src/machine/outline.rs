@@ -42,4 +42,15 @@ impl ReadGuard<'_> {
     pub fn outlines(&self, first: &[u8]) -> impl Iterator<Item = KeyOutline<'_>> {
         self.store().keys().range((Bound::Included(first), Bound::Unbounded)).map(KeyOutline)
     }
+
+    /// The newest revision that has put or deleted a key from `start` up to, but not including,
+    /// `end`; or `floor`, if that is higher. A higher floor makes the search cheaper.
+    ///
+    /// A compaction forgets deletions, so the result is never below the compacted revision. It is
+    /// thus equal on all members, and no change in the range is ever newer.
+    #[must_use]
+    pub fn last_change(&self, start: &[u8], end: &[u8], floor: i64) -> i64 {
+        let bounds = (Bound::Included(start), Bound::Excluded(end));
+        self.store().keys().last_change(bounds, floor.max(self.compact_revision()))
+    }
 }

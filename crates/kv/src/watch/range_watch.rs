@@ -24,7 +24,10 @@ impl std::fmt::Debug for RangeWatch {
 
 impl RangeWatch {
     pub(crate) fn over(watchable: Arc<WatchableStore>, start: &Bytes, end: &Bytes) -> RangeWatch {
-        let watched = Watched::span(start, Some(end));
+        // A range is registered under a prefix, which the neighbours of a single key would share.
+        let is_one_key = end.strip_suffix(b"\0") == Some(start);
+        let watched =
+            if is_one_key { Watched::one(start) } else { Watched::span(start, Some(end)) };
         let registration = StreamRegistration::new(watchable);
         registration.watch(&watched);
         RangeWatch { registration, watched }
