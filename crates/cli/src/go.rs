@@ -139,7 +139,7 @@ fn parse_error(function: &str, text: &str, kind: &IntErrorKind) -> String {
 /// As `time.ParseDuration`. A negative duration has already passed, so it becomes zero.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let magnitude = text.strip_prefix('-').unwrap_or(text);
-    match jangada_etcd::parse_duration(magnitude) {
+    match jangada_ops::parse_duration(magnitude) {
         Some(_) if text.starts_with('-') => Ok(Duration::ZERO),
         Some(duration) => Ok(duration),
         None if magnitude.parse::<u64>().is_ok() => {

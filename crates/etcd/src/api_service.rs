@@ -116,7 +116,9 @@ impl<B: MemberApi> ApiService<B> {
         &self.inner.context.settings
     }
 
-    pub(crate) fn client_limiter(&self) -> &Limiter {
+    /// The limiter of this service's clients, which another front of the member may share.
+    #[must_use]
+    pub fn client_limiter(&self) -> &Limiter {
         &self.inner.limiter
     }
 

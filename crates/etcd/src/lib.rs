@@ -15,7 +15,6 @@ pub mod bolt;
 mod connection;
 mod context;
 mod convert;
-mod duration;
 pub mod errors;
 pub mod etcd_file;
 #[cfg(feature = "fuzz")]
@@ -36,7 +35,6 @@ mod ui;
 mod api_tests;
 
 pub use api_service::ApiService;
-pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;
 pub use grpc::maintenance::VERSION_METADATA;
 pub use http_common::StreamBody;

@@ -8,6 +8,7 @@
 
 mod accept;
 mod front;
+mod hosts;
 pub mod http2;
 mod limiter;
 mod memory;
@@ -18,6 +19,7 @@ mod shutdown;
 
 pub use accept::{ClientListener, Security, serve_secured, tune_socket};
 pub use front::{Client, Connection, Front, Stopping, Transport};
+pub use hosts::host_is_allowed;
 pub use limiter::{
     Action, ClientUsage, ConnectionSlot, Grant, Incident, Limiter, Limits, Resource, SMALL_BYTES,
     Share, Usage,

@@ -21,6 +21,7 @@ mod application;
 pub mod audit;
 pub mod backup;
 mod cluster;
+mod duration;
 mod errors;
 mod fatal;
 mod ids;
@@ -41,6 +42,7 @@ mod url;
 
 pub use application::{Application, Published, Usage};
 pub use cluster::{Cluster, Startup, Status};
+pub use duration::parse_duration;
 pub use errors::{MembershipError, RequestError};
 pub use fatal::{FATAL_TARGET, broken};
 pub use ids::{ClusterId, MemberId};

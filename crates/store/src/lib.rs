@@ -16,6 +16,7 @@ mod member_api;
 mod memory;
 mod metrics;
 mod monitors;
+pub mod quota;
 pub mod request_text;
 
 pub use lease::{LEASES_ASKED_MAX, Lessor, lease_ttl_min};

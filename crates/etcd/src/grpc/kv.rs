@@ -10,12 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jangada_kv::auth::{Access, RequestHeader};
 use jangada_kv::{
-    AlarmAction, AlarmKind, Command, CommandResponse, KvError, RangeRequest, RangeResponse,
-    ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    Command, CommandResponse, KvError, RangeRequest, RangeResponse, ReadHandle, Reply, RequestOp,
+    ResponseOp, TxnRequest, TxnResponse,
 };
 use jangada_listen::{Grant, Resource};
 use jangada_ops::{RequestError, Startup};
-use jangada_store::MemberApi;
+use jangada_store::{MemberApi, quota};
 use tonic::Status;
 
 use super::deferred::{self, BuildError, READ_ATTEMPTS_MAX, bytes_of};
@@ -218,7 +218,7 @@ pub(crate) fn put<B: MemberApi>(
         let kept =
             if put.ignore_value { context.api.store().read().value_bytes(&put.key) } else { 0 };
         let cost = jangada_kv::put_cost(&put.key, &put.value) + kept;
-        if exceeds_quota(context, cost) {
+        if quota::is_exceeded(&context.api, cost) {
             let success = vec![RequestOp::Put(put.clone())];
             let txn = Box::new(TxnRequest { success, ..TxnRequest::default() });
             Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
@@ -317,7 +317,7 @@ pub(crate) async fn txn<B: MemberApi>(
     }
     context.guard.authorize_without_barrier(&context.api, credentials, Access::Txn(&txn)).await?;
     let (_, kept) = context.api.store().read().values_kept(&txn);
-    if exceeds_quota(context, kept) {
+    if quota::is_exceeded(&context.api, kept) {
         Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), kept)).await?;
     }
     let examined = prepare(context, &txn).await?;
@@ -497,7 +497,7 @@ pub(super) async fn propose_for<B: MemberApi>(
     command: Command,
 ) -> Result<(i64, CommandResponse), ApiError> {
     let cost = jangada_kv::cost(&command);
-    if exceeds_quota(context, cost) {
+    if quota::is_exceeded(&context.api, cost) {
         let access =
             if let Command::Txn(txn) = &command { Access::Txn(txn) } else { Access::Known };
         Box::pin(enforce_quota(context, credentials, access, cost)).await?;
@@ -539,38 +539,13 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
     Ok(())
 }
 
-/// Whether `cost` more bytes would exceed the storage quota. A request that adds no data always
-/// fits.
-fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> bool {
-    let Some(quota) = api.quota().filter(|_| cost > 0) else { return false };
-    // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
-    // a full disk, a member still counts the rows that a compaction has freed on the others.
-    let in_use = api.store().read().size_in_use();
-    in_use.saturating_add(cost) >= quota && !api.store().is_short_of_space() && !api.is_disk_full()
-}
-
-/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The
-/// state machine obeys only the replicated alarm, not this member's quota.
+/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted.
 async fn enforce_quota<B: MemberApi>(
-    context: &Context<B>,
+    Context { api, guard, .. }: &Context<B>,
     credentials: Credentials<'_>,
     access: Access<'_>,
     cost: u64,
 ) -> Result<(), ApiError> {
-    let Context { api, guard, .. } = context;
     guard.authorize_without_barrier(api, credentials, access).await?;
-    if !api.store().read().is_raised(AlarmKind::NoSpace) {
-        // This member may not have applied a recent compaction yet.
-        barrier(context).await?;
-        if !exceeds_quota(context, cost) {
-            return Ok(());
-        }
-        let (in_use, quota) = (api.store().read().size_in_use(), api.quota());
-        let member = api.status().member_id;
-        tracing::warn!(in_use, cost, quota, "quota exceeded; raising the alarm NOSPACE");
-        let kind = AlarmKind::NoSpace;
-        let raise = Command::Alarm { action: AlarmAction::Activate, member, kind };
-        propose(context, raise).await?;
-    }
-    Err(ApiError::NoSpace)
+    Ok(quota::enforce(api, cost).await??)
 }

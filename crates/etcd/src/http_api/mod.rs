@@ -7,7 +7,7 @@ mod health;
 use futures_util::future::{BoxFuture, ready};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
-use jangada_listen::Transport;
+use jangada_listen::{Transport, host_is_allowed};
 use jangada_store::MemberApi;
 use serde::Serialize;
 
@@ -149,30 +149,6 @@ async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
     with_type(jangada_ops::prometheus::CONTENT_TYPE, context.share.count_response(body.into()))
 }
 
-/// Whether `--host-whitelist` allows the request's host, which prevents DNS rebinding
-/// (CVE-2018-5702). Over TLS every host is allowed, because the browser checks the certificate.
-fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String]) -> bool {
-    if transport == Transport::Tls || list.is_empty() || list.iter().any(|host| host == "*") {
-        return true;
-    }
-    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = match (request.uri().host(), header) {
-        (Some(host), _) => host,
-        (None, Some(host)) => without_port(host),
-        (None, None) => return false,
-    };
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    list.iter().any(|allowed| allowed == host)
-}
-
-/// Removes the port from a `Host` header. An IPv6 address keeps its brackets.
-fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -183,22 +159,6 @@ mod tests {
             request = request.header(*name, *value);
         }
         request.body(()).expect("the request is well formed")
-    }
-
-    #[test]
-    fn host_whitelist_ignores_the_port() {
-        let list = ["db.example".to_owned(), "::1".to_owned()];
-        let plain = |request, list| host_is_allowed(&request, Transport::Plain, list);
-        let allowed = |host| plain(request("/health", &[("host", host)]), &list[..]);
-        assert!(allowed("db.example"));
-        assert!(allowed("db.example:2379"));
-        assert!(allowed("[::1]:2379"));
-        assert!(!allowed("evil.example:2379"));
-        assert!(!plain(request("/health", &[]), &list));
-        assert!(plain(request("http://db.example:2379/health", &[]), &list));
-        assert!(plain(request("/health", &[]), &["*".to_owned()]));
-        let evil = request("/health", &[("host", "evil.example")]);
-        assert!(host_is_allowed(&evil, Transport::Tls, &list));
     }
 
     #[test]

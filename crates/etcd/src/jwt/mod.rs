@@ -16,7 +16,7 @@ use jangada_kv::auth::AuthInfo;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::duration::parse_duration;
+use jangada_ops::parse_duration;
 
 /// A token's lifetime without the option `ttl`, as in etcd.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);

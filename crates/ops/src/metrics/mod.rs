@@ -5,12 +5,12 @@ mod certificates;
 mod process;
 mod round_trips;
 
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Startup, Status};
 use crate::overview::Overview;
-use crate::prometheus::{Counter, Exposition, Histogram, Kind};
+use crate::prometheus::{Counter, Expose, Exposition, Histogram, Kind};
 use crate::slow::{SlowRequests, SlowSyncs};
 pub(crate) use backups::{BackupStatus, NewestBackup};
 use certificates::Certificates;
@@ -33,6 +33,8 @@ pub struct Metrics {
     pub(crate) round_trips: RoundTrips,
     /// Set once a schedule of backups runs.
     pub(crate) backups: OnceLock<BackupStatus>,
+    /// See [`Metrics::include`].
+    included: Mutex<Vec<Arc<dyn Expose>>>,
 }
 
 impl Default for Metrics {
@@ -46,6 +48,7 @@ impl Default for Metrics {
             certificates: Certificates::default(),
             round_trips: RoundTrips::default(),
             backups: OnceLock::new(),
+            included: Mutex::default(),
         }
     }
 }
@@ -63,6 +66,15 @@ impl Metrics {
         self.wal_fsync.observe(took);
         self.slow_syncs.note(took);
         self.wal_written_bytes.add(bytes);
+    }
+
+    /// Includes `other` from now on. It is for a front that does not serve `/metrics` itself.
+    pub fn include(&self, other: Arc<dyn Expose>) {
+        self.included().push(other);
+    }
+
+    fn included(&self) -> MutexGuard<'_, Vec<Arc<dyn Expose>>> {
+        self.included.lock().expect("nothing panics under the lock")
     }
 
     /// Adds these metrics, and those that `member` keeps itself.
@@ -85,6 +97,7 @@ impl Metrics {
         self.round_trips.expose(exposition);
         self.certificates.expose(exposition);
         self.backups.get().inspect(|backups| backups.expose(exposition));
+        self.included().iter().for_each(|other| other.expose(exposition));
         process::expose(exposition);
         member.expose(exposition);
     }

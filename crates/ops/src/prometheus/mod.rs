@@ -12,6 +12,12 @@ pub use value::{Counter, Gauge, Histogram};
 /// The format's media type.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Something with metrics of its own.
+pub trait Expose: std::fmt::Debug + Send + Sync {
+    /// Adds them.
+    fn expose(&self, exposition: &mut Exposition);
+}
+
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jangada_etcd::parse_duration;
+use jangada_ops::parse_duration;
 
 use super::error::ConfigError;
 use super::settings::Settings;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use jangada_etcd::parse_duration;
+use jangada_ops::parse_duration;
 use jangada_ops::{Url, UrlError};
 
 use super::setting::Kind;
