@@ -7,6 +7,7 @@
 //! Checksums would keep a fuzzer out of most code, so inputs are also tried with corrected ones.
 
 pub mod config;
+pub mod consul;
 pub mod core_schedule;
 pub mod grpc;
 pub mod peer_message;
@@ -37,7 +38,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     Target { name: "wal_open", check: wal_open::check, seeds: wal_open::seeds },
     Target { name: "wal_sealed", check: wal_sealed::check, seeds: wal_sealed::seeds },
     Target { name: "peer_message", check: peer_message::check, seeds: peer_message::seeds },
@@ -48,6 +49,7 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "grpc", check: grpc::check, seeds: grpc::seeds },
     Target { name: "core_schedule", check: core_schedule::check, seeds: core_schedule::seeds },
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
+    Target { name: "consul", check: consul::check, seeds: consul::seeds },
     Target { name: "zookeeper", check: zookeeper::check, seeds: zookeeper::seeds },
 ];
 

@@ -74,6 +74,7 @@ targets!(
     grpc,
     core_schedule,
     world_schedule,
+    consul,
     zookeeper
 );
 

@@ -7,8 +7,10 @@
 //! | [`engine_file`] | the storage engine's file on the simulated disk |
 //! | [`workload`] | clients that use the whole API and check every response |
 //! | [`store_clients`] | clients that bypass the API, and whose histories must be linearizable |
+//! | [`consul`] | clients of Consul's API, which take locks and wait for changes |
 //! | [`worlds`] | the scenarios of the store, and all scenarios by name |
 
+pub mod consul;
 pub mod engine_file;
 pub mod store;
 pub mod store_clients;

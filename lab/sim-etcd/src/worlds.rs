@@ -7,6 +7,7 @@ use jangada_sim::run::run;
 use jangada_sim::run::scenario::{CoreScenario, Counts, Held, Scenario, TallyScenario, held};
 use jangada_sim::{Plan, WorldOptions};
 
+use crate::consul::ConsulClients;
 use crate::store::StoreApplication;
 use crate::store_clients::{StoreClients, StoreLoad};
 use crate::workload::operations::{Operations, fleet};
@@ -28,18 +29,23 @@ pub struct OperatorScenario;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JoiningScenario;
 
+/// The production store with Consul's front.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ConsulScenario;
+
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 4] =
     [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario];
 
 /// All scenarios, including those of [`jangada_sim`].
-pub const WORLDS: [&dyn Scenario; 6] = [
+pub const WORLDS: [&dyn Scenario; 7] = [
     &StoreScenario,
     &HistoryScenario,
     &TallyScenario,
     &CoreScenario,
     &OperatorScenario,
     &JoiningScenario,
+    &ConsulScenario,
 ];
 
 /// How many times longer than planned the operator's scenario runs. It needs the time, because the
@@ -52,6 +58,9 @@ const DECLARING_PARTS_MIN: u32 = 20_000;
 
 /// Keeps the operator's decisions separate from those about failures.
 const OPERATIONS_LABEL: u64 = 0x6f70_7320_7261_7465;
+
+/// The default number of clients that compete for Consul's locks.
+const LOCKERS: u64 = 5;
 
 /// The scenario with this name.
 #[must_use]
@@ -150,6 +159,30 @@ impl Scenario for JoiningScenario {
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         let (members, rates) = (fleet::SIZES[0] as u64, self.rates(plan));
         operate(plan, WorldOptions { members, rates, ..plan.world() }, Operations::declaring())
+    }
+}
+
+impl Scenario for ConsulScenario {
+    fn name(&self) -> &'static str {
+        "consul"
+    }
+
+    fn about(&self) -> &'static str {
+        "Consul's API on the store; a lock never has two holders, and no wake-up is lost"
+    }
+
+    /// Without the faults that make a member's state wrong, which no client could tell.
+    fn rates(&self, plan: &Plan) -> FaultRates {
+        let spoils = |fault: &Fault| *fault == Fault::MachineErred || fault.corrupts();
+        FAULTS.into_iter().filter(spoils).fold(plan.rates(), |rates, fault| rates.with(fault, 0))
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        let world = WorldOptions { rates: self.rates(plan), ..plan.world() };
+        let mut clients = ConsulClients::new(plan.clients.unwrap_or(LOCKERS));
+        let choices = plan.seed.choices();
+        let report = run(StoreApplication, world, choices, plan.duration_us, &mut clients)?;
+        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
     }
 }
 

@@ -257,10 +257,13 @@ Examples:
   jangada dev
   jangada dev --members 5 --dir /tmp/five
   jangada dev --fresh            delete the data of the last run
+  jangada dev --consul           also service discovery, through Consul's API
   jangada dev --zookeeper        an ensemble for ZooKeeper's clients
 
 Members listen on 127.0.0.1. The first has the ports 2379 (clients) and 2380
 (peers), the second 22379 and 22380, the third 32379 and 32380, and so on.
+With --consul the first also has 8500 (HTTP) and 8600 (DNS), the second 28500
+and 28600, and so on. Another --base-port moves these by as much.
 With --zookeeper the first has 2181 (clients), 2182 and 2183 (peers) and 2184
 (page and metrics), the second 22181 to 22184, and so on.
 Ctrl-C stops all members. Their data stays for the next run.")]
@@ -465,6 +468,9 @@ pub(crate) struct Dev {
     /// Serve ZooKeeper's clients instead of etcd's
     #[arg(long)]
     pub(crate) zookeeper: bool,
+    /// Also serve Consul's HTTP API and DNS
+    #[arg(long, conflicts_with = "zookeeper")]
+    pub(crate) consul: bool,
     /// Directory for all data
     #[arg(
         long,

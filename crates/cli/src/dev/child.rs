@@ -182,6 +182,12 @@ fn config_text(member: &Member, plan: &Plan, data: &Path) -> String {
     let quoted = |text: &str| serde_json::to_string(text).expect("a text is always JSON");
     let client = quoted(&format!("http://{}", member.endpoint()));
     let peer = quoted(&format!("http://{}", member.peer()));
+    let [http, dns] = member.consul_ports();
+    let consul = format!(
+        "listen-consul-urls: http://127.0.0.1:{http}\n\
+         listen-consul-dns: 127.0.0.1:{dns}\n\
+         consul-check-networks: 127.0.0.0/8,::1\n"
+    );
     format!(
         "name: {}\n\
          data-dir: {}\n\
@@ -190,10 +196,11 @@ fn config_text(member: &Member, plan: &Plan, data: &Path) -> String {
          listen-peer-urls: {peer}\n\
          initial-advertise-peer-urls: {peer}\n\
          initial-cluster: {}\n\
-         initial-cluster-token: jangada-dev\n",
+         initial-cluster-token: jangada-dev\n{}",
         quoted(&member.name),
         quoted(&data.to_string_lossy()),
         quoted(&plan.initial_cluster()),
+        if plan.has_consul { &consul } else { "" },
     )
 }
 

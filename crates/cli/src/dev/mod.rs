@@ -39,7 +39,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     let protocol = if options.zookeeper { Protocol::ZooKeeper } else { Protocol::Etcd };
-    let plan = Plan { protocol, ..Plan::new(options.members, options.base_port)? };
+    let plan = Plan {
+        protocol,
+        has_consul: options.consul,
+        ..Plan::new(options.members, options.base_port)?
+    };
     check_ports(&plan)?;
     let folder = Folder::prepare(&options.dir, options.fresh, &plan)?;
     Client::block_on(async {
@@ -51,7 +55,9 @@ pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
 /// Fails if a planned port is in use, because another server would respond in the member's place.
 fn check_ports(plan: &Plan) -> Result<(), Failure> {
     let addresses = plan.members.iter().flat_map(|member| [member.endpoint(), member.peer()]);
-    for address in addresses {
+    let consul =
+        plan.members.iter().filter(|_| plan.has_consul).flat_map(plan::Member::consul_ports);
+    for address in addresses.chain(consul.map(|port| format!("127.0.0.1:{port}"))) {
         TcpListener::bind(&address).map_err(|error| {
             Failure::Failed(format!(
                 "{address} cannot be used: {error}; end what listens there, or choose other ports \
@@ -231,6 +237,12 @@ impl Cluster {
         } else {
             writeln!(out, "  zkCli.sh -server {all}    # or any other client")?;
             writeln!(out, "  curl http://{page}/commands/monitor")?;
+        }
+        if self.plan.has_consul {
+            let [http, dns] = self.plan.members[0].consul_ports();
+            let register = format!("127.0.0.1:{http}/v1/agent/service/register");
+            writeln!(out, r#"  curl -X PUT {register} -d '{{"Name":"web"}}'"#)?;
+            writeln!(out, "  dig @127.0.0.1 -p {dns} web.service.consul")?;
         }
         if let Some(pid) = leader_pid.filter(|_| self.children.len() > 2) {
             let folder = self.folder.path().display();

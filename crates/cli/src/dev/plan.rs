@@ -5,6 +5,9 @@ use crate::failure::Failure;
 /// The distance between members' ports, as in etcd's documentation.
 const STEP: u32 = 10_000;
 
+/// How far Consul's usual ports, 8500 for HTTP and 8600 for DNS, lie above etcd's client port.
+const CONSUL_OFFSETS: [u16; 2] = [8500 - 2379, 8600 - 2379];
+
 /// Whose clients a cluster serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Protocol {
@@ -37,6 +40,11 @@ impl Member {
     pub(super) fn admin_port(&self) -> u16 {
         self.port.saturating_add(3)
     }
+
+    /// The ports of Consul's API, for HTTP and for DNS.
+    pub(super) fn consul_ports(&self) -> [u16; 2] {
+        CONSUL_OFFSETS.map(|offset| self.port.saturating_add(offset))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +52,8 @@ pub(super) struct Plan {
     /// The members, in the order of their ports.
     pub(super) members: Vec<Member>,
     pub(super) protocol: Protocol,
+    /// Whether the members also serve Consul's API.
+    pub(super) has_consul: bool,
 }
 
 impl Plan {
@@ -57,12 +67,14 @@ impl Plan {
                 port.map(|port| Member { name: format!("m{}", number + 1), port })
             })
             .collect::<Option<Vec<_>>>();
-        members.map(|members| Plan { members, protocol: Protocol::Etcd }).ok_or_else(|| {
-            Failure::Usage(format!(
-                "{count} members do not fit above port {base_port}: the last one would need a \
+        members
+            .map(|members| Plan { members, protocol: Protocol::Etcd, has_consul: false })
+            .ok_or_else(|| {
+                Failure::Usage(format!(
+                    "{count} members do not fit above port {base_port}: the last one would need a \
                  port above 65535; choose a lower --base-port or fewer --members"
-            ))
-        })
+                ))
+            })
     }
 
     pub(super) fn initial_cluster(&self) -> String {

@@ -6,6 +6,7 @@ use jangada_ops::parse_duration;
 
 use super::error::ConfigError;
 use super::settings::Settings;
+use super::{ConsulConfig, Source};
 
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,11 +19,19 @@ pub enum AutoCompaction {
 
 const RETENTION: &str = "auto-compaction-retention";
 
+/// The default with Consul's API, whose clients neither compact nor read the history. It is the
+/// interval at which Kubernetes compacts.
+const CONSUL_RETENTION: Duration = Duration::from_secs(5 * 60);
+
 impl AutoCompaction {
     /// Reads the mode and the retention; `None` if automatic compaction is off.
     pub(super) fn from_settings(
         settings: &Settings,
+        consul: Option<&ConsulConfig>,
     ) -> Result<Option<AutoCompaction>, ConfigError> {
+        if consul.is_some() && settings.source(RETENTION) == Source::Default {
+            return Ok(Some(AutoCompaction::Periodic(CONSUL_RETENTION)));
+        }
         let text = settings.text(RETENTION);
         let by_revision = settings.text("auto-compaction-mode") == "revision";
         let parsed = if by_revision { revisions(text) } else { period(text) };

@@ -3,7 +3,7 @@
 //! As in Go and etcd, an unspecified address covers IPv4 and IPv6, and `localhost` prefers IPv4.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 
@@ -39,6 +39,14 @@ pub(crate) struct Listeners {
     /// For clients, without gRPC.
     pub(crate) http: Vec<Listener>,
     pub(crate) metrics: Vec<Listener>,
+    pub(crate) consul: ConsulListeners,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ConsulListeners {
+    pub(crate) http: Vec<Listener>,
+    /// The sockets for TCP and for UDP of each address, non-blocking.
+    pub(crate) dns: Vec<(Socket, UdpSocket)>,
 }
 
 impl Config {
@@ -52,6 +60,23 @@ impl Config {
             client: self.open_shared("listen-client-urls", &self.listen_client_urls)?,
             http: self.open_shared("listen-client-http-urls", &self.listen_client_http_urls)?,
             metrics: open("listen-metrics-urls", &self.listen_metrics_urls)?,
+            consul: self.open_consul()?,
+        })
+    }
+
+    fn open_consul(&self) -> Result<ConsulListeners, ConfigError> {
+        let Some(consul) = &self.consul else { return Ok(ConsulListeners::default()) };
+        let open_dns = |address: &SocketAddr| {
+            let (name, url) = ("listen-consul-dns", address.to_string());
+            bind_dns(*address, self.reuse_port).map_err(|error| ConfigError::Listen {
+                name,
+                url,
+                error,
+            })
+        };
+        Ok(ConsulListeners {
+            http: self.open_shared("listen-consul-urls", &consul.listen_urls)?,
+            dns: consul.listen_dns.iter().map(open_dns).collect::<Result<_, _>>()?,
         })
     }
 
@@ -100,6 +125,12 @@ fn bind(url: &Url, reuse_port: bool) -> io::Result<Socket> {
         Ok(ip) => bind_address(SocketAddr::new(ip, url.port()), reuse_port),
         Err(_) => bind_address(resolve(url)?, reuse_port),
     }
+}
+
+fn bind_dns(address: SocketAddr, reuse_port: bool) -> io::Result<(Socket, UdpSocket)> {
+    let udp = UdpSocket::bind(address)?;
+    udp.set_nonblocking(true)?;
+    Ok((bind_address(udp.local_addr()?, reuse_port)?, udp))
 }
 
 /// Binds a Unix socket. It replaces the socket of an earlier run, but no other file and no socket

@@ -12,6 +12,7 @@ mod audit;
 mod client_limits;
 pub(crate) mod cluster;
 mod compaction;
+mod consul;
 mod directory;
 pub mod discovery;
 mod discovery_service;
@@ -53,6 +54,7 @@ use jangada_store::MEMORY_LIMIT_MIN;
 pub use client_limits::ClientLimits;
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
+pub use consul::ConsulConfig;
 pub use directory::default_wal_dir;
 pub(crate) use directory::{Directories, RESTORING, real};
 pub use discovery_service::DiscoveryService;
@@ -60,7 +62,7 @@ pub use environment::variable_of;
 pub use error::ConfigError;
 pub use jangada_ops::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
 pub use joining::Joining;
-pub(crate) use listen::{Listener, Listeners};
+pub(crate) use listen::{ConsulListeners, Listener, Listeners};
 pub(crate) use log::flush_log;
 pub use log::{LogConfig, LogFormat, LogGuard, LogLevel, install_log};
 pub use setting::{Kind, Setting, State};
@@ -174,6 +176,8 @@ pub struct Config {
     pub listen_client_http_urls: Vec<Url>,
     /// Listen addresses for metrics and health.
     pub listen_metrics_urls: Vec<Url>,
+    /// Consul's API; `None` if it is off.
+    pub consul: Option<ConsulConfig>,
     /// The URLs that peers connect to.
     pub advertise_peer_urls: Vec<Url>,
     /// Whether `advertise_peer_urls` was set explicitly.
@@ -279,11 +283,13 @@ impl Config {
         let tls = Tls::from_settings(settings, &mut warnings)?;
         let listen_metrics_urls = optional_listen_urls(settings, "listen-metrics-urls")?;
         let listen_client_http_urls = optional_listen_urls(settings, "listen-client-http-urls")?;
+        let consul = ConsulConfig::from_settings(settings)?;
         warnings.extend(tls::plain_text_warning(&[
             &listen_client_urls,
             &listen_client_http_urls,
             &listen_peer_urls,
             &listen_metrics_urls,
+            settings.urls("listen-consul-urls"),
         ]));
         let joining = Joining::from_settings(settings, &tls)?;
         Ok(Config {
@@ -329,7 +335,8 @@ impl Config {
             grpc_gateway: settings.flag("enable-grpc-gateway"),
             ui: ui_mode(settings),
             strict_reconfig: settings.flag("strict-reconfig-check"),
-            auto_compaction: AutoCompaction::from_settings(settings)?,
+            auto_compaction: AutoCompaction::from_settings(settings, consul.as_ref())?,
+            consul,
             metrics_extensive: settings.text("metrics") == "extensive",
             warning_unary_request: settings.duration("warning-unary-request-duration"),
             warning_apply: settings.duration("warning-apply-duration"),

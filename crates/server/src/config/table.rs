@@ -40,6 +40,7 @@ pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Logging and monitoring", settings: MONITORING },
     Group { title: "Backups", settings: BACKUPS },
     Group { title: "Audit log", settings: AUDIT },
+    Group { title: "Consul's API", settings: CONSUL },
     Group { title: "Features", settings: FEATURES },
     Group { title: "Deprecated flags", settings: OLDER },
 ];
@@ -668,6 +669,29 @@ const AUDIT: &[Setting] = &[
         "drop",
         "while the audit log cannot be written: drop lines, or refuse changes",
     ),
+];
+
+const CONSUL: &[Setting] = &[
+    Setting::supported(
+        "listen-consul-urls",
+        Urls,
+        "",
+        "addresses for Consul's HTTP API, such as http://127.0.0.1:8500",
+    ),
+    Setting::supported(
+        "listen-consul-dns",
+        List,
+        "",
+        "addresses for DNS queries about services, such as 127.0.0.1:8600",
+    ),
+    Setting::supported(
+        "consul-check-networks",
+        List,
+        "",
+        "networks that health checks may reach (\"\": only TTL checks)",
+    ),
+    Setting::supported("consul-datacenter", Text, "dc1", "name of the datacenter"),
+    Setting::supported("consul-domain", Text, "consul", "DNS domain of the services"),
 ];
 
 const FEATURES: &[Setting] = &[

@@ -73,7 +73,12 @@ const CLIENT: Names = Names {
     auto: "auto-tls",
     common_names: None,
     host_names: "client-cert-allowed-hostname",
-    listen: &["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"],
+    listen: &[
+        "listen-client-urls",
+        "listen-client-http-urls",
+        "listen-metrics-urls",
+        "listen-consul-urls",
+    ],
 };
 
 const PEER: Names = Names {

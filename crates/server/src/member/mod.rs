@@ -11,6 +11,7 @@ mod adopt;
 mod backups;
 mod clean_shutdown;
 mod compaction;
+mod consul;
 mod forced;
 mod join;
 mod joined_members;
@@ -53,6 +54,7 @@ use tokio::task::LocalSet;
 
 use crate::config::{ClusterState, Config, ConfigError, Url, table};
 pub(crate) use clean_shutdown::CleanShutdown;
+use consul::ConsulFront;
 use join::JoinError;
 use joining::{Outcome, Servers};
 pub use restore::{Restoration, Restored, restore};
@@ -251,12 +253,14 @@ fn run_member(
     let store =
         LocalStore::new(store_options(&config, store, index_limits, Arc::clone(&store_metrics)));
     let api = KvMember::new(member, store, TokioRuntime);
-    let metrics = Arc::new(etcd_metrics(&config, metrics, store_metrics));
-    let service = ApiService::new(api.clone(), settings(&config), metrics);
-    let service = service.with_audit_log(audit_log).with_tracer(tracer);
+    let etcd_metrics = Arc::new(etcd_metrics(&config, Arc::clone(&metrics), store_metrics));
+    let service = ApiService::new(api.clone(), settings(&config), etcd_metrics);
+    let service = service.with_audit_log(audit_log.clone()).with_tracer(tracer);
     let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
     let clients = client_runtime.handle().clone();
+    let for_clients = (clients.clone(), &service.settings().limits);
     let outside = serve::ServeResources {
+        consul: ConsulFront::new(&config, &api, for_clients, audit_log, &metrics)?,
         listeners,
         acceptor,
         security,

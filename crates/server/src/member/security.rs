@@ -103,13 +103,26 @@ impl<'a> Files<'a> {
 
 /// The acceptor for the client ports; `None` without a certificate.
 pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
+    client_acceptor(config, &CLIENT_PROTOCOLS)
+}
+
+/// The same for the ports of Consul's API, which speaks only HTTP/1.1.
+pub(super) fn of_consul(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
+    client_acceptor(config, &[b"http/1.1"])
+}
+
+fn client_acceptor(
+    config: &Config,
+    protocols: &[&[u8]],
+) -> Result<Option<Arc<Handshakes>>, ConfigError> {
     let urls = [
         &*config.listen_client_urls,
         &*config.listen_client_http_urls,
         &*config.listen_metrics_urls,
+        config.consul.as_ref().map_or(&[], |consul| &consul.listen_urls),
     ];
     let files = Files::open(config, &config.tls.client, "client", &urls);
-    let acceptor = |files: Files<'_>| files.acceptor(&CLIENT_PROTOCOLS);
+    let acceptor = |files: Files<'_>| files.acceptor(protocols);
     files.and_then(acceptor).map_err(ConfigError::Tls)
 }
 

@@ -31,6 +31,7 @@ use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::task::{JoinHandle, spawn_local};
 
+use super::consul::{self, ConsulFront};
 use super::joining::{Servers, wait_until_shared};
 use super::security::certificate_files;
 use super::signals::Signals;
@@ -43,6 +44,8 @@ const FORCED_EXIT_STATUS: i32 = 1;
 /// What the start has opened for serving.
 pub(super) struct ServeResources {
     pub(super) listeners: Listeners,
+    /// Consul's API, if it is on.
+    pub(super) consul: Option<ConsulFront>,
     /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
     pub(super) security: Arc<dyn PeerSecurity>,
@@ -69,7 +72,7 @@ pub(super) async fn serve(
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
     let ServeResources { listeners, acceptor, security, clients, clean_shutdown, .. } = resources;
-    let ServeResources { servers, backups, root_password, .. } = resources;
+    let ServeResources { servers, backups, root_password, consul, .. } = resources;
     // Whoever has had a response may stop the member, and expects an orderly shutdown.
     let mut signals = Signals::open()?;
     wake_watches_on(&api, clients.clone());
@@ -90,6 +93,10 @@ pub(super) async fn serve(
         security,
         backups,
     )?);
+    match &consul {
+        Some(consul) => background.extend(consul.spawn_duties()?),
+        None => background.push(spawn_local(consul::warn_if_needed(api.clone()))),
+    }
     let serving = async {
         // This comes first, so that a new cluster has it before a second member serves.
         if let Some(password) = &root_password {
@@ -100,6 +107,13 @@ pub(super) async fn serve(
         }
         accept(&mut clients, &service, listeners.client, &acceptor, "client requests")?;
         accept(&mut clients, &service.without_grpc(), listeners.http, &acceptor, "HTTP requests")?;
+        if let Some(consul) = &consul {
+            background.extend(consul.listen(
+                &mut clients,
+                listeners.consul,
+                service.client_limiter(),
+            )?);
+        }
         publish(api.clone(), config, record).await;
         std::future::pending::<io::Result<Infallible>>().await
     };
@@ -224,7 +238,10 @@ fn record_clean_shutdown(
 
 /// Decides whether a listener uses TLS, and logs that in etcd's words, which start scripts wait
 /// for.
-fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Result<Security> {
+pub(super) fn security_of(
+    listener: &Listener,
+    acceptor: Option<Arc<Handshakes>>,
+) -> io::Result<Security> {
     let Listener { url, socket, also } = listener;
     let address = socket.local_addr()?.as_socket().map_or(url.authority(), |tcp| tcp.to_string());
     let schemes = [Some(url.scheme()), *also];

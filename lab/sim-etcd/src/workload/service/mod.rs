@@ -456,7 +456,23 @@ impl Service {
         true
     }
 
-    fn begin(&mut self, id: CallId, member: NodeId, boot_id: u64, future: Answering) {
+    /// The boot ID of a member's running process, and what a front needs of it.
+    pub(crate) fn api_of(
+        &mut self,
+        world: &World<StoreApplication>,
+        member: NodeId,
+    ) -> Option<(u64, KvMember<SimTimer>)> {
+        self.process(world, member).map(|process| (process.number, process.api.clone()))
+    }
+
+    /// Puts the woken calls into a fixed order. A `watch` channel wakes its receivers in a random
+    /// one, which would make a run differ from its replay.
+    pub(crate) fn sort_woken(&mut self) {
+        lock(&self.ready.calls).sort_unstable();
+    }
+
+    /// Polls `future` as a call to this process, from the next turn on.
+    pub(crate) fn begin(&mut self, id: CallId, member: NodeId, boot_id: u64, future: Answering) {
         let waker = Waker::from(Arc::new(CallWaker { call: id, ready: Arc::clone(&self.ready) }));
         let call = Call {
             member,

@@ -1,0 +1,485 @@
+//! Reads and checks the definitions of services, checks, sessions and transactions in a body.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+use serde_json::{Value, json};
+
+use super::fields::{Fields, texts_of};
+use super::parameters::check_datacenter;
+use crate::error::{Error, Result};
+use crate::settings::Settings;
+use crate::state::catalog::{Change, Registration};
+use crate::state::kv::{Operation, Verb};
+use crate::state::paths::Kind;
+use crate::state::records::{
+    Check, HttpProbe, Instance, Node, Probe, Protocol, Source, Status, TaggedAddress, Target,
+    Weights,
+};
+use crate::state::sessions::{Behavior, SERF_HEALTH, Session};
+
+/// The most operations of a transaction, as in Consul since 1.14.
+const OPERATIONS_MAX: usize = 128;
+
+/// The most checks of a registration or a session. Each TTL costs a proposal of its own.
+const CHECKS_MAX: usize = 128;
+
+/// The longest name or ID, in bytes. It is part of several keys, and keys stay in memory.
+const NAME_BYTES_MAX: usize = 1024;
+
+/// Where the output of a check is cut off, as in Consul.
+const OUTPUT_BYTES_MAX: usize = 4096;
+
+const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
+
+/// Consul takes a smaller number for a lock-delay in seconds, and a larger one for nanoseconds.
+const LOCK_DELAY_SECONDS_BELOW: u64 = 1000;
+
+/// Consul's default and least times for checks.
+const PROBE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
+
+/// The longest TTL of a check: far beyond any use, and within that of a lease.
+const CHECK_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+
+/// The fields that ask for a kind of check that is left out.
+const OTHER_CHECKS: [&str; 9] = [
+    "Args",
+    "ScriptArgs",
+    "Script",
+    "DockerContainerID",
+    "AliasService",
+    "AliasNode",
+    "H2PING",
+    "UDP",
+    "OSService",
+];
+
+/// Who sends a definition, and to which member.
+#[derive(Clone, Copy)]
+pub(super) struct Sender<'a> {
+    /// The address of the caller's node.
+    pub(super) origin: IpAddr,
+    pub(super) settings: &'a Settings,
+}
+
+impl Sender<'_> {
+    /// The body of `/v1/agent/service/register`.
+    pub(super) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
+        let node = Node::of_agent(self.origin);
+        let mut instance = instance(fields, &node.node, "Name")?;
+        // As an agent does, for clients that choose an address by its family.
+        if let Ok(address) = instance.address.parse::<IpAddr>() {
+            let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
+            for network in ["lan", "wan"] {
+                let tagged =
+                    TaggedAddress { address: instance.address.clone(), port: instance.port };
+                instance.tagged_addresses.entry(format!("{network}_{family}")).or_insert(tagged);
+            }
+        }
+        let definitions = checks_in(fields)?;
+        let mut checks = Vec::new();
+        for (number, fields) in (1..).zip(&definitions) {
+            let suffix = if definitions.len() > 1 { format!(":{number}") } else { String::new() };
+            let id = or(fields.text("CheckID")?, || format!("service:{}{suffix}", instance.id));
+            let name = or(fields.text("Name")?, || format!("Service '{}' check", instance.service));
+            let service_id = instance.id.clone();
+            checks.push(Check { id, name, service_id, ..self.agent_check(*fields)? });
+        }
+        register(Registration {
+            node,
+            keeps_node: true,
+            instance: Some(instance),
+            checks,
+            replaces_checks,
+        })
+    }
+
+    /// The body of `/v1/agent/check/register`.
+    pub(super) fn check(self, fields: Fields<'_>) -> Result<Change> {
+        let name = required(fields.text("Name")?, "Missing check name")?;
+        let id = or(fields.first_text(&["ID", "CheckID"])?, || name.clone());
+        let check =
+            Check { id, name, service_id: fields.text("ServiceID")?, ..self.agent_check(fields)? };
+        let node = Node::of_agent(self.origin);
+        register(Registration {
+            node,
+            keeps_node: true,
+            instance: None,
+            checks: vec![check],
+            replaces_checks: false,
+        })
+    }
+
+    /// A check that an agent would run, still without its names.
+    fn agent_check(self, fields: Fields<'_>) -> Result<Check> {
+        let after = fields.duration("DeregisterCriticalServiceAfter")?;
+        Ok(Check {
+            node: Node::name_of(self.origin),
+            status: status_in(fields)?,
+            notes: fields.text("Notes")?,
+            source: self.source(fields)?,
+            deregister_after_ms: (!after.is_zero())
+                .then(|| milliseconds(after.max(DEREGISTER_AFTER_MIN))),
+            ..Check::default()
+        })
+    }
+
+    fn source(self, fields: Fields<'_>) -> Result<Source> {
+        if let Some(name) = OTHER_CHECKS.into_iter().find(|name| fields.is_set(name)) {
+            return Err(Error::left_out(&format!(
+                "checks with {name}; use TTL, HTTP, TCP or GRPC"
+            )));
+        }
+        let (ttl, interval) = (fields.duration("TTL")?, fields.duration("Interval")?);
+        let kinds: Vec<&str> =
+            ["HTTP", "TCP", "GRPC"].into_iter().filter(|name| fields.is_set(name)).collect();
+        let (protocol, target) = match kinds[..] {
+            _ if !ttl.is_zero() && !interval.is_zero() => {
+                return Err(invalid_check("Interval and TTL cannot both be specified"));
+            }
+            [] if ttl.is_zero() => return Err(invalid_check("TTL must be > 0 for TTL checks")),
+            [] => return Ok(Source::Ttl { ttl_ms: milliseconds(ttl.min(CHECK_TTL_MAX)) }),
+            _ if interval.is_zero() => {
+                return Err(invalid_check("Interval must be > 0 for Script, HTTP, or TCP checks"));
+            }
+            [kind] => protocol(fields, kind)?,
+            _ => return Err(invalid_check("give only one of HTTP, TCP and GRPC")),
+        };
+        self.check_target(&target)?;
+        let timeout = Some(fields.duration("Timeout")?).filter(|timeout| !timeout.is_zero());
+        let failures_before_critical = fields.number("FailuresBeforeCritical")?;
+        Ok(Source::Probe(Probe {
+            protocol,
+            origin: self.origin,
+            interval_ms: milliseconds(interval.max(PROBE_INTERVAL_MIN)),
+            timeout_ms: milliseconds(timeout.unwrap_or(PROBE_TIMEOUT_DEFAULT)),
+            tls_skip_verify: fields.flag("TLSSkipVerify")?,
+            tls_server_name: fields.text("TLSServerName")?,
+            successes_before_passing: fields.number("SuccessBeforePassing")?,
+            failures_before_warning: match fields.number("FailuresBeforeWarning")? {
+                0 => failures_before_critical,
+                failures => failures,
+            },
+            failures_before_critical,
+        }))
+    }
+
+    /// Refuses a target that no probe would be allowed to reach. A name is checked at each probe.
+    fn check_target(self, target: &Target) -> Result<()> {
+        let address = if target.host == "localhost" {
+            Ok(Ipv4Addr::LOCALHOST.into())
+        } else {
+            target.host.parse()
+        };
+        let is_allowed = match address {
+            Ok(address) => !self.settings.check_addresses(address, self.origin).is_empty(),
+            Err(_) => !self.settings.check_networks.is_empty(),
+        };
+        let problem = || {
+            format!(
+                "{target} is outside --consul-check-networks; add its network to that flag, or \
+                 use a TTL check"
+            )
+        };
+        is_allowed.then_some(()).ok_or_else(|| invalid_check(&problem()))
+    }
+
+    /// The body of `/v1/catalog/register`.
+    pub(super) fn catalog_entry(self, fields: Fields<'_>) -> Result<Change> {
+        check_datacenter(&fields.text("Datacenter")?, self.settings)?;
+        let node = Node {
+            node: fields.text("Node")?,
+            id: fields.text("ID")?,
+            address: fields.text("Address")?,
+            tagged_addresses: fields.labels("TaggedAddresses")?,
+            meta: fields.labels("NodeMeta")?,
+            is_agent: false,
+        };
+        let keeps_node = fields.flag("SkipNodeUpdate")?;
+        if node.node.is_empty() {
+            return Err(Error::failed("Must provide node"));
+        }
+        if node.address.is_empty() && !keeps_node {
+            return Err(Error::failed("Must provide address if SkipNodeUpdate is not set"));
+        }
+        let service = Some(fields.object("Service")?).filter(|service| !service.is_blank());
+        let instance =
+            service.map(|service| instance(service, &node.node, "Service")).transpose()?;
+        let checks = checks_in(fields)?.into_iter().map(|check| catalog_check(check, &node.node));
+        let checks = checks.collect::<Result<_>>()?;
+        register(Registration { node, keeps_node, instance, checks, replaces_checks: false })
+    }
+
+    /// The body of `/v1/catalog/deregister`.
+    pub(super) fn removal(self, fields: Fields<'_>) -> Result<Change> {
+        check_datacenter(&fields.text("Datacenter")?, self.settings)?;
+        let node = fields.text("Node")?;
+        Ok(match (fields.text("ServiceID")?, fields.text("CheckID")?) {
+            _ if node.is_empty() => return Err(Error::failed("Must provide node")),
+            (id, _) if !id.is_empty() => Change::RemoveIfExists { kind: Kind::Service, node, id },
+            (_, id) if !id.is_empty() => Change::RemoveIfExists { kind: Kind::Check, node, id },
+            _ => Change::RemoveNode(node),
+        })
+    }
+
+    /// The body of `/v1/session/create`. The session has no ID yet.
+    pub(super) fn session(self, fields: Fields<'_>) -> Result<Session> {
+        let behavior = match &*fields.text("Behavior")? {
+            "" | "release" => Behavior::Release,
+            "delete" => Behavior::Delete,
+            other => return Err(Error::failed(format!("Invalid Behavior setting '{other}'"))),
+        };
+        let lock_delay = match fields.get("LockDelay").map(Value::as_u64) {
+            None => LOCK_DELAY_DEFAULT,
+            Some(Some(seconds @ ..LOCK_DELAY_SECONDS_BELOW)) => Duration::from_secs(seconds),
+            Some(_) => fields.duration("LockDelay")?,
+        };
+        let service_checks =
+            fields.objects("ServiceChecks")?.into_iter().map(|check| check.text("ID"));
+        let service_checks: Vec<String> = service_checks.collect::<Result<_>>()?;
+        let (checks, mut node_checks) = (fields.texts("Checks")?, fields.texts("NodeChecks")?);
+        // An empty list in either field asks for no check at all.
+        if fields.get("NodeChecks").is_none()
+            && (fields.get("Checks").is_none() || !checks.is_empty())
+        {
+            node_checks.push(SERF_HEALTH.to_owned());
+        }
+        check_count(checks.len() + node_checks.len() + service_checks.len())?;
+        Ok(Session {
+            id: String::new(),
+            name: fields.text("Name")?,
+            node: or(fields.text("Node")?, || Node::name_of(self.origin)),
+            lock_delay: lock_delay.as_nanos() as u64,
+            behavior,
+            ttl: self.session_ttl(fields.text("TTL")?)?,
+            checks,
+            node_checks,
+            service_checks,
+            bound_to: Vec::new(),
+        })
+    }
+
+    /// Patroni matches the first words of the second error.
+    fn session_ttl(self, text: String) -> Result<String> {
+        let least = self.settings.session_ttl_min;
+        match jangada_ops::parse_duration(&text) {
+            None if text.is_empty() => Ok(text),
+            None => Err(Error::failed(format!("Session TTL '{text}' invalid: write it like 15s"))),
+            Some(ttl) if ttl.is_zero() || (least..=SESSION_TTL_MAX).contains(&ttl) => Ok(text),
+            Some(ttl) => Err(Error::failed(format!(
+                "Invalid Session TTL '{}', must be between [{least:?}=24h0m0s]",
+                ttl.as_nanos()
+            ))),
+        }
+    }
+}
+
+/// Checks the names in a registration.
+fn register(registration: Registration) -> Result<Change> {
+    let Registration { node, instance, checks, .. } = &registration;
+    let of_instance = instance.iter().flat_map(|it| [&it.id, &it.service]);
+    let names = checks.iter().map(|check| &check.id).chain(of_instance).chain([&node.node]);
+    if names.map(String::len).fold(0, usize::max) > NAME_BYTES_MAX {
+        return Err(Error::bad_request(format!(
+            "Names and IDs have at most {NAME_BYTES_MAX} bytes"
+        )));
+    }
+    if checks.iter().map(|check| &check.id).collect::<BTreeSet<_>>().len() < checks.len() {
+        return Err(invalid_check("two checks have the same ID"));
+    }
+    Ok(Change::Register(Box::new(registration)))
+}
+
+/// An instance, whose service is named in the field `name`.
+fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
+    let wants_sidecar = fields.object("Connect")?.get("SidecarService").is_some();
+    if wants_sidecar || ["Kind", "Proxy", "Connect"].into_iter().any(|name| fields.is_set(name)) {
+        return Err(Error::left_out("the service mesh: Kind, Proxy and Connect"));
+    }
+    let service = required(fields.text(name)?, "Missing service name")?;
+    let address = fields.text("Address")?;
+    if matches!(&*address, "0.0.0.0" | "::" | "[::]") {
+        return Err(Error::bad_request("Invalid service address"));
+    }
+    let mut tagged_addresses = BTreeMap::new();
+    for (tag, value) in fields.object("TaggedAddresses")?.entries() {
+        let tagged = Fields::of(value, "TaggedAddresses")?;
+        let (address, port) = (tagged.text("Address")?, tagged.number("Port")?);
+        tagged_addresses.insert(tag.clone(), TaggedAddress { address, port });
+    }
+    let weights = match fields.object("Weights")? {
+        given if given.is_blank() => Weights { passing: 1, warning: 1 },
+        given => Weights { passing: given.number("Passing")?, warning: given.number("Warning")? },
+    };
+    if weights.passing == 0 {
+        return Err(Error::bad_request("Invalid Weights: Passing must be greater than 0"));
+    }
+    Ok(Instance {
+        node: node.to_owned(),
+        id: or(fields.text("ID")?, || service.clone()),
+        service,
+        tags: fields.texts("Tags")?,
+        address,
+        port: fields.number("Port")?,
+        tagged_addresses,
+        meta: fields.labels("Meta")?,
+        weights,
+        enable_tag_override: fields.flag("EnableTagOverride")?,
+    })
+}
+
+/// The definitions in `Check` and `Checks`. Some clients send an empty one for none.
+fn checks_in(fields: Fields<'_>) -> Result<Vec<Fields<'_>>> {
+    let mut checks = [vec![fields.object("Check")?], fields.objects("Checks")?].concat();
+    checks.retain(|check| !check.is_blank());
+    check_count(checks.len()).map(|()| checks)
+}
+
+fn check_count(checks: usize) -> Result<()> {
+    let refusal = || Error::bad_request(format!("A request may name at most {CHECKS_MAX} checks"));
+    (checks <= CHECKS_MAX).then_some(()).ok_or_else(refusal)
+}
+
+/// A check whose status its registration gives, and that no member runs.
+fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
+    let definition = fields.get("Definition").filter(|_| fields.is_set("Definition"));
+    Ok(Check {
+        node: node.to_owned(),
+        id: required(fields.first_text(&["CheckID", "Name"])?, "Missing check name")?,
+        name: fields.text("Name")?,
+        status: status_in(fields)?,
+        notes: fields.text("Notes")?,
+        output: output(fields.text("Output")?),
+        service_id: fields.text("ServiceID")?,
+        source: Source::Catalog { definition: definition.cloned().unwrap_or_else(|| json!({})) },
+        ..Check::default()
+    })
+}
+
+fn status_in(fields: Fields<'_>) -> Result<Status> {
+    match &*fields.text("Status")? {
+        "" => Ok(Status::Critical),
+        name => Status::parse(name).ok_or_else(|| {
+            Error::bad_request("Status for checks must 'passing', 'warning', 'critical'")
+        }),
+    }
+}
+
+/// The probe in the field `kind`, and where it connects to first.
+fn protocol(fields: Fields<'_>, kind: &str) -> Result<(Protocol, Target)> {
+    let text = fields.text(kind)?;
+    if kind == "HTTP" {
+        let url = url::Url::parse(&text).ok();
+        let target = url.as_ref().and_then(Target::of_url);
+        let target = target.ok_or_else(|| {
+            invalid_check("HTTP must be a URL that begins with http:// or https://")
+        })?;
+        return Ok((Protocol::Http(http_probe(fields, text)?), target));
+    }
+    let (address, service) = text.split_once('/').filter(|_| kind == "GRPC").unwrap_or((&text, ""));
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    let port = port.parse().map_err(|_| {
+        invalid_check(&format!("{kind} must be a host and a port, such as 10.0.0.1:80"))
+    })?;
+    let host = or(host.trim_matches(['[', ']']).to_owned(), || "localhost".to_owned());
+    let target = Target { host, port, uses_tls: fields.flag(&format!("{kind}UseTLS"))? };
+    let protocol = match kind {
+        "GRPC" => Protocol::Grpc { target: target.clone(), service: service.to_owned() },
+        _ => Protocol::Tcp { target: target.clone() },
+    };
+    Ok((protocol, target))
+}
+
+fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
+    let method = or(fields.text("Method")?, || "GET".to_owned());
+    let (given, mut headers) = (fields.object("Header")?, Vec::new());
+    for (name, values) in given.entries() {
+        let values = texts_of(values, "Header")?;
+        headers.extend(values.into_iter().map(|value| (name.clone(), value)));
+    }
+    let is_valid = |(name, value): &(String, String)| {
+        HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok()
+    };
+    if Method::try_from(&*method).is_err() || !headers.iter().all(is_valid) {
+        return Err(invalid_check("Method or Header has characters that HTTP does not allow"));
+    }
+    let (body, follows_redirects) = (fields.text("Body")?, !fields.flag("DisableRedirects")?);
+    Ok(HttpProbe { url, method, headers, body, follows_redirects })
+}
+
+/// The body of `/v1/txn`.
+pub(super) fn operations(body: &Value) -> Result<Vec<Operation>> {
+    let items = body
+        .as_array()
+        .ok_or_else(|| Error::bad_request("Failed to parse body: it must be an array"))?;
+    if items.len() > OPERATIONS_MAX {
+        let text = format!(
+            "Transaction contains too many operations ({} > {OPERATIONS_MAX})",
+            items.len()
+        );
+        return Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    items.iter().map(|item| operation(Fields::of(item, "an operation")?)).collect()
+}
+
+fn operation(item: Fields<'_>) -> Result<Operation> {
+    if item.get("KV").is_none() {
+        return Err(Error::left_out("operations other than KV in a transaction"));
+    }
+    let fields = item.object("KV")?;
+    let (index, session) = (fields.number("Index")?, fields.text("Session")?);
+    let verb = match &*fields.text("Verb")? {
+        "set" => Verb::Set,
+        "cas" => Verb::Cas(index),
+        "lock" => Verb::Lock(session),
+        "unlock" => Verb::Unlock(session),
+        "get" => Verb::Get,
+        "get-or-empty" => Verb::GetOrEmpty,
+        "get-tree" => Verb::GetTree,
+        "check-index" => Verb::CheckIndex(index),
+        "check-session" => Verb::CheckSession(session),
+        "check-not-exists" => Verb::CheckNotExists,
+        "delete" => Verb::Delete,
+        "delete-cas" => Verb::DeleteCas(index),
+        "delete-tree" => Verb::DeleteTree,
+        other => return Err(Error::bad_request(format!("unknown KV verb {other:?}"))),
+    };
+    let key = fields.text("Key")?;
+    if key.is_empty() && !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
+        return Err(Error::bad_request("Must provide key"));
+    }
+    let value = BASE64_STANDARD.decode(fields.text("Value")?);
+    let value =
+        value.map_err(|_| Error::bad_request("Failed to parse body: Value must be in base64"))?;
+    Ok(Operation { verb, key, value: value.into(), flags: fields.number("Flags")? })
+}
+
+/// The output of a check, cut off at its limit.
+pub(super) fn output(mut text: String) -> String {
+    let end = (0..=OUTPUT_BYTES_MAX.min(text.len())).rfind(|at| text.is_char_boundary(*at));
+    text.truncate(end.unwrap_or(0));
+    text
+}
+
+fn or(text: String, default: impl FnOnce() -> String) -> String {
+    if text.is_empty() { default() } else { text }
+}
+
+pub(super) fn required(text: String, refusal: &str) -> Result<String> {
+    if text.is_empty() { Err(Error::bad_request(refusal)) } else { Ok(text) }
+}
+
+fn invalid_check(problem: &str) -> Error {
+    Error::bad_request(format!("Invalid check: {problem}"))
+}
+
+/// Rounded up, so that only zero gives zero. A duration has at most 63 bits of nanoseconds.
+fn milliseconds(duration: Duration) -> u64 {
+    duration.as_nanos().div_ceil(1_000_000) as u64
+}

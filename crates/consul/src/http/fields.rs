@@ -1,0 +1,155 @@
+//! Reads the JSON of a request as leniently as Consul does.
+//!
+//! Clients rely on that: names ignore case and underscores, `null` stands for a missing field, and
+//! a duration is a text or a number of nanoseconds. A derived parser could express none of these.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use crate::error::{Error, Result};
+use crate::state::records::Labels;
+
+/// Parses a body. An empty one counts as `null`.
+pub(super) fn parse(body: &[u8]) -> Result<Value> {
+    if body.trim_ascii().is_empty() {
+        return Ok(Value::Null);
+    }
+    serde_json::from_slice(body)
+        .map_err(|error| Error::bad_request(format!("Request decode failed: {error}")))
+}
+
+/// A JSON object, or a missing one, which has no fields.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fields<'a>(Option<&'a Map<String, Value>>);
+
+impl<'a> Fields<'a> {
+    /// `what` names the value in the error.
+    pub(super) fn of(value: &'a Value, what: &str) -> Result<Fields<'a>> {
+        match value {
+            Value::Null => Ok(Fields(None)),
+            Value::Object(fields) => Ok(Fields(Some(fields))),
+            _ => Err(wrong_type(what, "an object")),
+        }
+    }
+
+    /// All fields, with their names as they are written.
+    pub(super) fn entries(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        self.0.into_iter().flatten()
+    }
+
+    pub(super) fn get(self, name: &str) -> Option<&'a Value> {
+        let mut given = self.entries().filter(|(_, value)| !value.is_null());
+        given.find(|(own, _)| letters(own).eq(letters(name))).map(|(_, value)| value)
+    }
+
+    /// Whether a field has a value other than its type's zero, which Go's clients send for all
+    /// that they do not use.
+    pub(super) fn is_set(self, name: &str) -> bool {
+        self.get(name).is_some_and(is_set)
+    }
+
+    /// Whether no field is set.
+    pub(super) fn is_blank(self) -> bool {
+        !self.entries().any(|(_, value)| is_set(value))
+    }
+
+    pub(super) fn object(self, name: &str) -> Result<Fields<'a>> {
+        self.get(name).map_or(Ok(Fields(None)), |value| Fields::of(value, name))
+    }
+
+    pub(super) fn objects(self, name: &str) -> Result<Vec<Fields<'a>>> {
+        let items = self.get(name).map_or(Ok(&[][..]), |value| array_of(value, name))?;
+        items.iter().map(|value| Fields::of(value, name)).collect()
+    }
+
+    pub(super) fn text(self, name: &str) -> Result<String> {
+        self.get(name).map_or(Ok(String::new()), |value| text_of(value, name))
+    }
+
+    /// The first of these fields that is not empty.
+    pub(super) fn first_text(self, names: &[&str]) -> Result<String> {
+        names
+            .iter()
+            .find(|name| self.is_set(name))
+            .map_or(Ok(String::new()), |name| self.text(name))
+    }
+
+    pub(super) fn texts(self, name: &str) -> Result<Vec<String>> {
+        self.get(name).map_or(Ok(Vec::new()), |value| texts_of(value, name))
+    }
+
+    /// An object of texts; `None` if it is missing or empty.
+    pub(super) fn labels(self, name: &str) -> Result<Option<Labels>> {
+        let entry = |(key, value): (&String, &Value)| Ok((key.clone(), text_of(value, name)?));
+        let labels: Labels = self.object(name)?.entries().map(entry).collect::<Result<_>>()?;
+        Ok(Some(labels).filter(|labels| !labels.is_empty()))
+    }
+
+    pub(super) fn flag(self, name: &str) -> Result<bool> {
+        self.get(name).map_or(Ok(false), |value| {
+            value.as_bool().ok_or_else(|| wrong_type(name, "true or false"))
+        })
+    }
+
+    pub(super) fn number<T: TryFrom<u64> + Default>(self, name: &str) -> Result<T> {
+        let Some(value) = self.get(name) else { return Ok(T::default()) };
+        let number = value.as_u64().and_then(|number| number.try_into().ok());
+        number.ok_or_else(|| {
+            wrong_type(name, "a whole number that is neither negative nor too large")
+        })
+    }
+
+    /// Zero if it is missing.
+    pub(super) fn duration(self, name: &str) -> Result<Duration> {
+        let duration = match self.get(name) {
+            None => Some(Duration::ZERO),
+            Some(Value::String(text)) if text.is_empty() => Some(Duration::ZERO),
+            Some(Value::String(text)) => jangada_ops::parse_duration(text),
+            Some(value) => {
+                value.as_i64().and_then(|it| it.try_into().ok()).map(Duration::from_nanos)
+            }
+        };
+        duration.ok_or_else(|| wrong_type(name, "a duration such as \"10s\""))
+    }
+}
+
+/// `name` names the value in the error.
+pub(super) fn texts_of(value: &Value, name: &str) -> Result<Vec<String>> {
+    array_of(value, name)?.iter().map(|value| text_of(value, name)).collect()
+}
+
+fn array_of<'a>(value: &'a Value, name: &str) -> Result<&'a [Value]> {
+    match value {
+        Value::Null => Ok(&[]),
+        Value::Array(items) => Ok(items),
+        _ => Err(wrong_type(name, "an array")),
+    }
+}
+
+fn letters(name: &str) -> impl Iterator<Item = u8> {
+    name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
+}
+
+fn is_set(value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Bool(flag) => *flag,
+        Value::Number(number) => number.as_u64() != Some(0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(fields) => fields.values().any(is_set),
+    }
+}
+
+fn text_of(value: &Value, name: &str) -> Result<String> {
+    match value {
+        Value::Null => Ok(String::new()),
+        Value::String(text) => Ok(text.clone()),
+        _ => Err(wrong_type(name, "text")),
+    }
+}
+
+fn wrong_type(name: &str, expected: &str) -> Error {
+    Error::bad_request(format!("Request decode failed: {name} must be {expected}"))
+}

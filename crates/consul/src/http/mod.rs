@@ -1,0 +1,352 @@
+//! Consul's HTTP API: finds out what a request asks for, has the member do it, and responds.
+
+mod connection;
+mod definitions;
+mod fields;
+mod parameters;
+mod routes;
+mod status;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use jangada_listen::{Resource, SMALL_BYTES};
+use jangada_store::MemberApi;
+use serde_json::{Value, json};
+
+use crate::error::{Error, Result};
+use crate::member::{Caller, Consistency, Member, Wait, work};
+use crate::queries::{Answer, Page, Query, session_json};
+use crate::state::catalog::Heartbeat;
+use crate::state::kv::{Entry, Failure, Operation};
+use crate::state::paths::SESSIONS;
+use crate::state::records::uuid;
+use crate::state::sessions::{self, Session};
+use crate::storage::{Identity, Right};
+pub use connection::HttpFront;
+use parameters::Parameters;
+use routes::{Call, Request};
+
+/// A wait is longer than asked for by up to one part in this many, as in Consul, so that clients
+/// that began together do not stay together.
+const JITTER_PARTS: u32 = 16;
+
+/// What a response needs to know of its request.
+struct Asked {
+    /// The method and the path, without the query, which may hold a token.
+    line: String,
+    is_pretty: bool,
+}
+
+/// Answers a request whose body has arrived.
+///
+/// This is not an `async fn`, so that a query that waits does not keep the request's buffer.
+pub(crate) fn answer<B: MemberApi>(
+    member: Arc<Member<B>>,
+    mut caller: Caller,
+    head: Parts,
+    body: Bytes,
+) -> impl Future<Output = Response<Bytes>> + Send {
+    member.metrics.requests.increment();
+    caller.share.count_request();
+    let (head, parameters, settings) = (&head, &Parameters::of(&head.uri), &*member.settings);
+    if let Some(secret) = token_of(head, parameters) {
+        caller.identity = Identity::of_secret(secret);
+    }
+    let origin = settings.node_address(caller.remote.expect("a client has an address").ip());
+    let call = Request { head, parameters, body: &body, origin, settings }.call();
+    let line = [head.method.as_str(), " ", head.uri.path()].concat();
+    let asked = Asked { line, is_pretty: parameters.has("pretty") };
+    async move {
+        let user = member.user_of(&caller).await;
+        let answered = match admit(&caller, user.as_deref()).and(call) {
+            Ok(call) => carry_out(&member, &caller, call).await,
+            Err(error) => Err(error),
+        };
+        let (mut page, index) = answered.unwrap_or_else(|error| {
+            match error.status() {
+                StatusCode::FORBIDDEN => member.audit_refusal(&caller, user, &asked.line, &error),
+                StatusCode::INTERNAL_SERVER_ERROR => member.metrics.failed_requests.increment(),
+                _ => {}
+            }
+            (Page::text(error.status(), error.to_string()), None)
+        });
+        if asked.is_pretty {
+            indent(&mut page);
+        }
+        page.body = count(&caller, page.body).await;
+        let mut response = response_of(page);
+        add_read_headers(response.headers_mut(), &member, &asked, index);
+        response
+    }
+}
+
+/// Adds the headers that tell how recent a read is. Go's client fails without them.
+fn add_read_headers<B: MemberApi>(
+    headers: &mut HeaderMap,
+    member: &Member<B>,
+    asked: &Asked,
+    index: Option<i64>,
+) {
+    let mut set = |name, value| headers.insert(HeaderName::from_static(name), value);
+    match index {
+        Some(index) if asked.line.starts_with("GET /v1/agent/service/") => {
+            set("x-consul-contenthash", index.into())
+        }
+        Some(index) => set("x-consul-index", index.into()),
+        None if asked.line == "PUT /v1/txn" => None,
+        None => return,
+    };
+    let silence = member.time_without_leader();
+    set(
+        "x-consul-knownleader",
+        HeaderValue::from_static(if silence.is_none() { "true" } else { "false" }),
+    );
+    set("x-consul-lastcontact", silence.map_or(0, |time| time.as_millis() as u64).into());
+}
+
+/// Spring Cloud sends the header even without a token.
+fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Option<&'a [u8]> {
+    let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
+    let bearer = header("authorization").and_then(|value| {
+        let (scheme, secret) = value.split_at_checked("Bearer ".len())?;
+        scheme.eq_ignore_ascii_case(b"Bearer ").then_some(secret.trim_ascii())
+    });
+    let given = [parameters.get("token").map(str::as_bytes), header("x-consul-token"), bearer];
+    given.into_iter().flatten().find(|secret| !secret.is_empty())
+}
+
+/// Counts the connection for its user, and the request towards the user's rate.
+fn admit(caller: &Caller, user: Option<&str>) -> Result<()> {
+    let Some(user) = user else { return Ok(()) };
+    caller.share.identify(&user.into());
+    let refusal = || Error::Refused(StatusCode::TOO_MANY_REQUESTS, "rate limit exceeded".into());
+    caller.share.is_within_rate(user).then_some(()).ok_or_else(refusal)
+}
+
+/// Returns the response, with its index if it has one.
+async fn carry_out<B: MemberApi>(
+    member: &Arc<Member<B>>,
+    caller: &Caller,
+    call: Call,
+) -> Result<(Page, Option<i64>)> {
+    // The rarer calls are boxed, so that they do not enlarge the future of each waiting query.
+    let page = match call {
+        Call::Query(query, consistency, wait) => {
+            return read(member, caller, query, consistency, wait).await;
+        }
+        Call::Kv(operation) => Box::pin(write_key(member, caller, operation)).await?,
+        other => Box::pin(carry_out_other(member, caller, other)).await?,
+    };
+    Ok((page, None))
+}
+
+async fn carry_out_other<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    call: Call,
+) -> Result<Page> {
+    let nothing = Page::text(StatusCode::OK, "");
+    match call {
+        Call::Query(..) | Call::Kv(_) => unreachable!("these have a path of their own"),
+        Call::Txn(operations) => transact(member, caller, operations).await,
+        Call::CreateSession { session, own_node } => {
+            create_session(member, caller, *session, own_node).await
+        }
+        Call::RenewSession(id) => renew_session(member, caller, id).await,
+        Call::DestroySession(id) => {
+            let destroy = work(move |txn| {
+                txn.require_all(Right::Write, SESSIONS)?;
+                sessions::end(txn, &id)
+            });
+            member.write(caller, &destroy).await.map(|_| Page::json(&true))
+        }
+        Call::Agent(change) => {
+            member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| nothing)
+        }
+        Call::Catalog(change) => {
+            member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| Page::json(&true))
+        }
+        Call::Heartbeat(heartbeat) => beat(member, caller, heartbeat).await.map(|()| nothing),
+        Call::Redirect(location) => {
+            let extra_header = HeaderValue::try_from(location).ok().map(|it| ("location", it));
+            Ok(Page { extra_header, ..Page::text(StatusCode::MOVED_PERMANENTLY, "") })
+        }
+        Call::Status(report) => Ok(Page::json(&report.of(&member.api, &member.settings))),
+    }
+}
+
+async fn read<B: MemberApi>(
+    member: &Arc<Member<B>>,
+    caller: &Caller,
+    query: Query,
+    consistency: Consistency,
+    wait: Option<Wait>,
+) -> Result<(Page, Option<i64>)> {
+    let wait = wait.map(|Wait { index, timeout }| {
+        // The clock's last digits are random enough, and repeat in a simulation.
+        let thousandths = member.api.now().subsec_micros() % 1000;
+        Wait { index, timeout: timeout + timeout / JITTER_PARTS * thousandths / 1000 }
+    });
+    let view = member.query(caller, query, consistency, wait).await?;
+    let Answer::Http { page, .. } = &view.answer else { unreachable!("no route leads to DNS") };
+    Ok((page.clone(), Some(view.index)))
+}
+
+async fn write_key<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    operation: Operation,
+) -> Result<Page> {
+    match member.write(caller, &work(move |txn| operation.run(txn))).await?.0 {
+        Err(Failure::Session(text)) => Err(Error::failed(text)),
+        outcome => Ok(Page::json(&outcome.is_ok())),
+    }
+}
+
+/// Runs all operations or none, and reports each one that fails.
+async fn transact<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    operations: Vec<Operation>,
+) -> Result<Page> {
+    let all = work(move |txn| {
+        let (mut entries, mut errors) = (Vec::new(), Vec::new());
+        for (at, operation) in operations.iter().enumerate() {
+            let what = match operation.run(txn) {
+                Ok(Ok(yielded)) => {
+                    entries.extend(yielded);
+                    continue;
+                }
+                Ok(Err(Failure::Condition(text) | Failure::Session(text))) => text,
+                Err(denied @ Error::PermissionDenied) => denied.to_string(),
+                Err(error) => return Err(error),
+            };
+            errors.push(json!({"OpIndex": at, "What": what}));
+        }
+        if !errors.is_empty() {
+            txn.roll_back();
+        }
+        Ok((entries, errors))
+    });
+    let ((entries, errors), revision) = member.write(caller, &all).await?;
+    if !errors.is_empty() {
+        let page = Page::json(&json!({"Results": null, "Errors": errors}));
+        return Ok(Page { status: StatusCode::CONFLICT, ..page });
+    }
+    let result = |mut entry: Entry| {
+        entry.commit(revision);
+        json!({"KV": entry})
+    };
+    let results: Value = entries.into_iter().map(result).collect();
+    Ok(Page::json(&Value::from_iter([("Results", results), ("Errors", Value::Null)])))
+}
+
+async fn create_session<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    session: Session,
+    own_node: String,
+) -> Result<Page> {
+    let mut bits = [0; 16];
+    member.api.draw_secret(&mut bits).map_err(|error| Error::failed(error.to_string()))?;
+    let session = Session { id: uuid(u128::from_be_bytes(bits)), ..session };
+    let page = Page::json(&json!({"ID": session.id}));
+    member.write(caller, &work(move |txn| sessions::create(txn, &session, &own_node))).await?;
+    Ok(page)
+}
+
+async fn renew_session<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    id: String,
+) -> Result<Page> {
+    let unknown = Error::not_found(format!("Session id '{id}' not found"));
+    let find = work(move |txn| {
+        txn.require_all(Right::Write, SESSIONS)?;
+        sessions::live(txn, &id)
+    });
+    member.catch_up(Consistency::Linearizable).await?;
+    match member.read(caller, &find).await? {
+        Some((session, None)) => Ok(Page::json(&[session_json(&session)])),
+        Some((session, Some(lease))) if renew(member, lease).await? => {
+            Ok(Page::json(&[session_json(&session)]))
+        }
+        _ => Err(unknown),
+    }
+}
+
+/// Records a heartbeat. If it changes nothing, it only renews a lease, and so writes nothing.
+async fn beat<B: MemberApi>(
+    member: &Member<B>,
+    caller: &Caller,
+    heartbeat: Heartbeat,
+) -> Result<()> {
+    let mut ended = None;
+    loop {
+        let heartbeat = heartbeat.clone();
+        match member.write(caller, &work(move |txn| heartbeat.run(txn, ended))).await?.0 {
+            Some(lease) if !renew(member, lease).await? => ended = Some(lease),
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Whether the lease still existed.
+async fn renew<B: MemberApi>(member: &Member<B>, lease: i64) -> Result<bool> {
+    Ok(member.api.renew_leases(vec![lease]).await?.iter().all(Option::is_some))
+}
+
+/// Indents the JSON that a person might read. A large body stays as it is, and so stays shared.
+fn indent(page: &mut Page) {
+    if page.content_type == Page::JSON
+        && page.body.len() < 8 * SMALL_BYTES
+        && let Ok(value) = serde_json::from_slice::<Value>(&page.body)
+    {
+        page.body = format!("{value:#}\n").into();
+    }
+}
+
+/// Counts a large body in the limiter until it is sent. One that many responses share counts once.
+async fn count(caller: &Caller, body: Bytes) -> Bytes {
+    if body.len() < SMALL_BYTES {
+        return body;
+    }
+    match caller.share.try_hold(&body, 0) {
+        Some(held) => held,
+        None => Box::pin(caller.share.reserve(Resource::Responses, body.len())).await.attach(body),
+    }
+}
+
+fn response_of(Page { status, content_type, extra_header, body }: Page) -> Response<Bytes> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some((name, value)) = extra_header {
+        headers.insert(HeaderName::from_static(name), value);
+    }
+    if content_type != Page::JSON {
+        // A client chooses a raw value, and a browser must not take it for a page.
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    }
+    response
+}
+
+/// Finds out what any bytes ask for: a method, a blank, a URL, a line feed and a body. Returns
+/// whether they are a valid request. Nothing is carried out.
+#[cfg(feature = "fuzz")]
+#[must_use]
+pub fn fuzz_http(bytes: &[u8]) -> bool {
+    let mut parts = bytes.splitn(3, |byte| b" \n".contains(byte));
+    let mut next = || parts.next().unwrap_or_default();
+    let request = http::Request::builder().method(next()).uri(next());
+    let Ok(request) = request.body(Bytes::copy_from_slice(next())) else { return false };
+    let (head, body) = &request.into_parts();
+    let check_networks = vec![ipnet::IpNet::default()];
+    let settings = &crate::Settings { check_networks, ..crate::Settings::default() };
+    let (parameters, origin) = (&Parameters::of(&head.uri), settings.own_address);
+    Request { head, parameters, body, origin, settings }.call().is_ok()
+}

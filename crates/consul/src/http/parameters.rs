@@ -1,0 +1,107 @@
+//! The parameters in the query of a request's URL.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use http::Uri;
+
+use crate::error::{Error, Result};
+use crate::member::{Consistency, Wait};
+use crate::queries::NodeFilter;
+use crate::settings::Settings;
+
+/// How long a blocking query waits unless it says, and at most. Both are Consul's.
+const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
+const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+
+pub(super) struct Parameters(Vec<(String, String)>);
+
+impl Parameters {
+    pub(super) fn of(uri: &Uri) -> Parameters {
+        let query = uri.query().unwrap_or_default().as_bytes();
+        Parameters(url::form_urlencoded::parse(query).into_owned().collect())
+    }
+
+    pub(super) fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(own, _)| own == name).map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn get(&self, name: &'static str) -> Option<&str> {
+        self.all(name).next()
+    }
+
+    pub(super) fn has(&self, name: &'static str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// The value; empty if the parameter is missing.
+    pub(super) fn text(&self, name: &'static str) -> String {
+        self.get(name).unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn number<T: FromStr>(&self, name: &'static str) -> Result<Option<T>> {
+        let invalid = |_| Error::bad_request(format!("Invalid {name}: it must be a whole number"));
+        self.get(name).map(|text| text.parse().map_err(invalid)).transpose()
+    }
+
+    /// A truth value as Go writes it. The name alone means true.
+    pub(super) fn flag(&self, name: &'static str) -> Result<Option<bool>> {
+        self.get(name)
+            .map(|text| match text {
+                "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+                "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+                _ => Err(Error::bad_request(format!("Invalid value for ?{name}"))),
+            })
+            .transpose()
+    }
+
+    /// Refuses what would give a wrong answer if it were ignored.
+    pub(super) fn check_scope(&self, settings: &Settings) -> Result<()> {
+        check_datacenter(&self.text("dc"), settings)?;
+        let names_other = |name| self.all(name).any(|value| !matches!(value, "" | "default" | "*"));
+        if self.all("filter").any(|filter| !filter.is_empty()) {
+            return Err(Error::left_out("the parameter filter; use tag, passing or node-meta"));
+        }
+        match ["ns", "partition", "peer", "sameness-group"].into_iter().any(names_other) {
+            true => Err(Error::left_out("namespaces, partitions or peers")),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn consistency(&self) -> Result<Consistency> {
+        match (self.has("stale"), self.has("consistent")) {
+            (true, true) => Err(Error::bad_request(
+                "Cannot specify ?stale with ?consistent, conflicting semantics.",
+            )),
+            (true, false) => Ok(Consistency::Stale),
+            (false, _) => Ok(Consistency::Linearizable),
+        }
+    }
+
+    /// What the query waits for, unless it is to be answered at once.
+    pub(super) fn wait(&self) -> Result<Option<Wait>> {
+        let timeout = match self.get("wait").filter(|text| !text.is_empty()) {
+            Some(text) => jangada_ops::parse_duration(text)
+                .ok_or_else(|| Error::bad_request("Invalid wait time"))?,
+            None => Duration::ZERO,
+        };
+        let timeout = if timeout.is_zero() { WAIT_DEFAULT } else { timeout.min(WAIT_MAX) };
+        let index = match self.get("index").filter(|text| !text.is_empty()) {
+            Some(text) => text.parse::<u64>().map_err(|_| Error::bad_request("Invalid index"))?,
+            None => self.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0),
+        };
+        Ok((index > 0).then(|| Wait { index: i64::try_from(index).unwrap_or(i64::MAX), timeout }))
+    }
+
+    pub(super) fn node_filter(&self) -> NodeFilter {
+        let pairs = self.all("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
+        NodeFilter(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+    }
+}
+
+pub(super) fn check_datacenter(name: &str, settings: &Settings) -> Result<()> {
+    match name.is_empty() || name.eq_ignore_ascii_case(&settings.datacenter) {
+        true => Ok(()),
+        false => Err(Error::failed("No path to datacenter")),
+    }
+}

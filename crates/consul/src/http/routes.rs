@@ -1,0 +1,339 @@
+//! Turns a request into a [`Call`], without looking at the state.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, StatusCode, Uri, header};
+use percent_encoding::percent_decode_str;
+
+use super::definitions::{self, Sender, required};
+use super::fields::{self, Fields};
+use super::parameters::Parameters;
+use super::status::Report;
+use crate::error::{Error, Result};
+use crate::member::{Consistency, Wait};
+use crate::queries::{Query, Selection, Subject};
+use crate::settings::Settings;
+use crate::state::catalog::{Change, Heartbeat};
+use crate::state::kv::{Operation, Verb};
+use crate::state::paths::Kind;
+use crate::state::records::{Node, Status};
+use crate::state::sessions::Session;
+
+/// The beginnings of the paths of Consul's API that are left out, and what they are for.
+const LEFT_OUT: [(&[&str], &str); 9] = [
+    (
+        &[
+            "connect",
+            "agent/connect",
+            "catalog/connect",
+            "catalog/gateway-services",
+            "health/connect",
+            "health/ingress",
+            "discovery-chain",
+            "exported-services",
+        ],
+        "the service mesh",
+    ),
+    (&["config"], "config entries"),
+    (&["coordinate", "agent/join", "agent/leave", "agent/force-leave"], "gossip"),
+    (&["query"], "prepared queries"),
+    (&["event"], "events"),
+    (&["namespace", "partition", "peering"], "namespaces, partitions or peers"),
+    (&["snapshot"], "Consul's snapshots; use jangada snapshot save"),
+    (&["operator", "internal"], "Consul's operator and UI endpoints; use jangada status"),
+    (&["agent"], "this endpoint of an agent"),
+];
+
+/// What a request asks for.
+#[derive(Debug)]
+pub(super) enum Call {
+    Query(Query, Consistency, Option<Wait>),
+    Kv(Operation),
+    Txn(Vec<Operation>),
+    CreateSession {
+        session: Box<Session>,
+        own_node: String,
+    },
+    RenewSession(String),
+    DestroySession(String),
+    /// A change whose response is empty.
+    Agent(Change),
+    /// A change whose response is `true`.
+    Catalog(Change),
+    Heartbeat(Heartbeat),
+    Status(Report),
+    /// The same request, to this URL.
+    Redirect(String),
+}
+
+pub(super) struct Request<'a> {
+    pub(super) head: &'a Parts,
+    pub(super) parameters: &'a Parameters,
+    pub(super) body: &'a Bytes,
+    /// The address of the caller's node.
+    pub(super) origin: IpAddr,
+    pub(super) settings: &'a Settings,
+}
+
+impl Request<'_> {
+    pub(super) fn call(&self) -> Result<Call> {
+        let path = self.head.uri.path();
+        if path.contains("//") && path.trim_start_matches('/').starts_with("v1/") {
+            return Ok(Call::Redirect(without_doubled_slashes(&self.head.uri)));
+        }
+        let path = percent_decode_str(path).decode_utf8();
+        let path = path.map_err(|_| Error::bad_request("The path is not UTF-8"))?;
+        let Some(path) = path.strip_prefix("/v1/") else {
+            return Err(Error::not_found(
+                "Jangada serves Consul's API below /v1/. Its web page is on the client port.",
+            ));
+        };
+        self.parameters.check_scope(self.settings)?;
+        let (family, rest) = split(path);
+        let call = match self.head.method {
+            _ if family == "kv" => return self.kv(rest),
+            Method::GET => self.get(family, rest)?,
+            Method::PUT => self.put(family, rest)?,
+            _ => None,
+        };
+        match call {
+            Some(call) => Ok(call),
+            None if self.is_known(family, rest) => Err(self.wrong_method()),
+            None => Err(unknown(path)),
+        }
+    }
+
+    /// Whether the path leads anywhere with another method.
+    fn is_known(&self, family: &str, rest: &str) -> bool {
+        ![self.get(family, rest), self.put(family, rest)]
+            .iter()
+            .all(|call| matches!(call, Ok(None)))
+    }
+
+    fn wrong_method(&self) -> Error {
+        Error::Refused(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("method {} not allowed", self.head.method),
+        )
+    }
+
+    fn query(&self, query: Query) -> Result<Call> {
+        Ok(Call::Query(query, self.parameters.consistency()?, self.parameters.wait()?))
+    }
+
+    fn node(&self) -> String {
+        Node::name_of(self.origin)
+    }
+
+    fn kv(&self, key: &str) -> Result<Call> {
+        let (parameters, key) = (self.parameters, key.to_owned());
+        let named = |key| required(key, "Missing key name");
+        let (recurses, cas) = (parameters.has("recurse"), parameters.number("cas")?);
+        let conflict = || {
+            Error::bad_request("Conflicting flags: give one of cas, acquire, release and recurse")
+        };
+        let verb = match self.head.method {
+            Method::GET if parameters.has("keys") => {
+                // Consul has always taken this spelling too.
+                let separator = parameters.get("separator").or(parameters.get("seperator"));
+                return self.query(Query::Keys {
+                    prefix: key,
+                    separator: separator.unwrap_or_default().to_owned(),
+                });
+            }
+            Method::GET if recurses => return self.query(Query::Tree(key)),
+            Method::GET => {
+                return self.query(Query::Key { key: named(key)?, is_raw: parameters.has("raw") });
+            }
+            Method::PUT => match (cas, parameters.get("acquire"), parameters.get("release")) {
+                (None, None, None) => Verb::Set,
+                (Some(index), None, None) => Verb::Cas(index),
+                (None, Some(session), None) => Verb::Lock(session.to_owned()),
+                (None, None, Some(session)) => Verb::Unlock(session.to_owned()),
+                _ => return Err(conflict()),
+            },
+            Method::DELETE => match (cas, recurses) {
+                (None, false) => Verb::Delete,
+                (None, true) => Verb::DeleteTree,
+                (Some(index), false) => Verb::DeleteCas(index),
+                (Some(_), true) => return Err(conflict()),
+            },
+            _ => return Err(self.wrong_method()),
+        };
+        let key = if verb == Verb::DeleteTree { key } else { named(key)? };
+        let flags = parameters.number("flags")?.unwrap_or(0);
+        Ok(Call::Kv(Operation { verb, key, value: self.body.clone(), flags }))
+    }
+
+    /// The reads; `None` if the path is none of theirs.
+    fn get(&self, family: &str, rest: &str) -> Result<Option<Call>> {
+        let (endpoint, argument) = split(rest);
+        let named = |what: &str| required(argument.to_owned(), &format!("Missing {what}"));
+        let nodes = self.parameters.node_filter();
+        let report = |report| Ok(Some(Call::Status(report)));
+        let query = match (family, endpoint) {
+            ("session", "info") => Query::Session(named("session")?),
+            ("session", "list") => Query::Sessions,
+            ("session", "node") => Query::SessionsOfNode(named("node name")?),
+            ("catalog", "datacenters") => return report(Report::Datacenters),
+            ("catalog", "services") => Query::Services(nodes),
+            ("catalog", "service") => Query::Instances(self.selection(named("service name")?)),
+            ("catalog", "nodes") => Query::Nodes(nodes),
+            ("catalog", "node" | "node-services") => {
+                Query::Node { node: named("node name")?, is_by_id: endpoint == "node" }
+            }
+            ("health", "service") => Query::Health {
+                selection: self.selection(named("service name")?),
+                only_passing: self.parameters.flag("passing")? == Some(true),
+            },
+            ("health", "checks") => Query::ChecksOfService(named("service name")?, nodes),
+            ("health", "node") => Query::ChecksOfNode(named("node name")?),
+            ("health", "state") => Query::ChecksInState(named("check state")?, nodes),
+            ("agent", "self") => return report(Report::Agent(self.origin)),
+            ("agent", "members") => return report(Report::Members),
+            ("agent", "version") => return report(Report::Version),
+            ("agent", "services") => Query::AgentServices(self.node()),
+            ("agent", "service")
+                if matches!(split(argument).0, "register" | "deregister" | "maintenance") =>
+            {
+                return Ok(None);
+            }
+            ("agent", "service") => {
+                Query::AgentService { node: self.node(), id: named("service ID")? }
+            }
+            ("agent", "checks") => Query::AgentChecks(self.node()),
+            ("agent", "health") => match self.agent_health(argument)? {
+                Some(query) => query,
+                None => return Ok(None),
+            },
+            ("status", "leader") => return report(Report::Leader),
+            ("status", "peers") => return report(Report::Peers),
+            _ => return Ok(None),
+        };
+        self.query(query).map(Some)
+    }
+
+    fn selection(&self, service: String) -> Selection {
+        let tags =
+            self.parameters.all("tag").filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
+        Selection { service, tags, nodes: self.parameters.node_filter() }
+    }
+
+    fn agent_health(&self, path: &str) -> Result<Option<Query>> {
+        let of = match path.strip_prefix("service/").map(split) {
+            Some(("id", id)) => Subject::Id(required(id.to_owned(), "Missing serviceID")?),
+            Some(("name", name)) => {
+                Subject::Name(required(name.to_owned(), "Missing service Name")?)
+            }
+            _ => return Ok(None),
+        };
+        let accepts_text = self
+            .head
+            .headers
+            .get(header::ACCEPT)
+            .is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+        let is_text = self.parameters.get("format").map_or(accepts_text, |format| format == "text");
+        Ok(Some(Query::AgentHealth { node: self.node(), of, is_text }))
+    }
+
+    /// The writes; `None` if the path is none of theirs.
+    fn put(&self, family: &str, rest: &str) -> Result<Option<Call>> {
+        let (endpoint, argument) = split(rest);
+        let session = || required(argument.to_owned(), "Missing session");
+        Ok(Some(match (family, endpoint) {
+            ("txn", "") => Call::Txn(definitions::operations(&fields::parse(self.body)?)?),
+            ("session", "create") => Call::CreateSession {
+                session: Box::new(self.with_body(|sender, body| sender.session(body))?),
+                own_node: self.node(),
+            },
+            ("session", "renew") => Call::RenewSession(session()?),
+            ("session", "destroy") => Call::DestroySession(session()?),
+            ("catalog", "register") => {
+                Call::Catalog(self.with_body(|sender, body| sender.catalog_entry(body))?)
+            }
+            ("catalog", "deregister") => {
+                Call::Catalog(self.with_body(|sender, body| sender.removal(body))?)
+            }
+            ("agent", "maintenance") => self.maintenance(None)?,
+            ("agent", "service" | "check") => return self.put_to_agent(endpoint, argument),
+            _ => return Ok(None),
+        }))
+    }
+
+    fn put_to_agent(&self, subject: &str, rest: &str) -> Result<Option<Call>> {
+        let (action, id) = split(rest);
+        let id = || required(id.to_owned(), &format!("Missing {subject} ID"));
+        let remove =
+            |kind| id().map(|id| Call::Agent(Change::Remove { kind, node: self.node(), id }));
+        let beat = |status, output| {
+            let output = definitions::output(output);
+            id().map(|id| Call::Heartbeat(Heartbeat { node: self.node(), id, status, output }))
+        };
+        Ok(Some(match (subject, action) {
+            ("service", "register") => {
+                let replaces = self.parameters.flag("replace-existing-checks")? == Some(true);
+                Call::Agent(self.with_body(|sender, body| sender.service(body, replaces))?)
+            }
+            ("service", "deregister") => remove(Kind::Service)?,
+            ("service", "maintenance") => self.maintenance(Some(id()?))?,
+            ("check", "register") => {
+                Call::Agent(self.with_body(|sender, body| sender.check(body))?)
+            }
+            ("check", "deregister") => remove(Kind::Check)?,
+            ("check", "pass") => beat(Status::Passing, self.parameters.text("note"))?,
+            ("check", "warn") => beat(Status::Warning, self.parameters.text("note"))?,
+            ("check", "fail") => beat(Status::Critical, self.parameters.text("note"))?,
+            ("check", "update") => {
+                let (name, output) =
+                    self.with_body(|_, body| Ok((body.text("Status")?, body.text("Output")?)))?;
+                let invalid = || Error::bad_request(format!("Invalid check status: '{name}'"));
+                beat(Status::parse(&name).ok_or_else(invalid)?, output)?
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    fn maintenance(&self, service_id: Option<String>) -> Result<Call> {
+        let begins = self
+            .parameters
+            .flag("enable")?
+            .ok_or_else(|| Error::bad_request("Missing value for enable"))?;
+        let reason = begins.then(|| self.parameters.text("reason"));
+        Ok(Call::Agent(Change::Maintain { node: Node::of_agent(self.origin), service_id, reason }))
+    }
+
+    /// Reads the body, which is one object.
+    fn with_body<T>(&self, read: impl FnOnce(Sender<'_>, Fields<'_>) -> Result<T>) -> Result<T> {
+        let sender = Sender { origin: self.origin, settings: self.settings };
+        read(sender, Fields::of(&fields::parse(self.body)?, "the body")?)
+    }
+}
+
+/// The first segment of a path, and the rest, in which an ID may have further slashes.
+fn split(path: &str) -> (&str, &str) {
+    path.split_once('/').unwrap_or((path, ""))
+}
+
+/// Clients that put a slash before a key count on being sent to the key without it.
+fn without_doubled_slashes(uri: &Uri) -> String {
+    let mut path: Vec<char> = uri.path().chars().collect();
+    path.dedup_by(|later, earlier| (*earlier, *later) == ('/', '/'));
+    String::from_iter(path) + &uri.query().map(|query| format!("?{query}")).unwrap_or_default()
+}
+
+fn unknown(path: &str) -> Error {
+    if split(path).0 == "acl" {
+        // Clients take this status and the first words for "there are no such endpoints".
+        let text = "ACL support disabled: for Jangada's tokens, see docs/consul/reference.md";
+        return Error::Refused(StatusCode::UNAUTHORIZED, text.to_owned());
+    }
+    match LEFT_OUT
+        .iter()
+        .find(|(prefixes, _)| prefixes.iter().any(|prefix| path.starts_with(prefix)))
+    {
+        Some((_, what)) => Error::left_out(what),
+        None => Error::not_found("Invalid URL path: not a recognized HTTP API endpoint"),
+    }
+}

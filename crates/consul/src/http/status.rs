@@ -1,0 +1,131 @@
+//! The responses about the cluster itself, which need no transaction.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use jangada_ops::membership::{Connection, Member};
+use jangada_ops::{Cluster, Url};
+use serde_json::{Value, json};
+
+use crate::settings::Settings;
+use crate::state::records::{Node, uuid};
+
+/// The version of Consul that clients are told. Nomad places no job with a service below 1.8.
+const VERSION: &str = "1.21.0";
+
+/// The states of a member in Serf's numbering.
+const ALIVE: u8 = 1;
+const FAILED: u8 = 4;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Report {
+    Datacenters,
+    Leader,
+    Peers,
+    Members,
+    Version,
+    /// The agent that the client at this address takes itself to be talking to.
+    Agent(IpAddr),
+}
+
+impl Report {
+    pub(super) fn of(self, cluster: &impl Cluster, settings: &Settings) -> Value {
+        let datacenter = &settings.datacenter;
+        let leader = || {
+            let id = cluster.status().leader;
+            cluster
+                .members()
+                .iter()
+                .find(|member| Some(member.id) == id)
+                .map(address_of)
+                .unwrap_or_default()
+        };
+        match self {
+            Report::Datacenters => json!([datacenter]),
+            Report::Leader => leader().into(),
+            Report::Peers => {
+                cluster.members().iter().filter(|it| !it.is_learner).map(address_of).collect()
+            }
+            Report::Members => cluster.members().iter().map(|it| server(it, datacenter)).collect(),
+            Report::Version => {
+                json!({"HumanVersion": VERSION, "SHA": "", "BuildDate": "", "FIPS": ""})
+            }
+            Report::Agent(address) => agent(&Node::of_agent(address), &leader(), settings),
+        }
+    }
+}
+
+fn url_of(member: &Member) -> Option<Url> {
+    member.peer_urls.first()?.parse().ok()
+}
+
+fn address_of(member: &Member) -> String {
+    url_of(member).map(|url| url.authority()).unwrap_or_default()
+}
+
+fn server(member: &Member, datacenter: &str) -> Value {
+    let url = url_of(member);
+    let address = match url.as_ref().map(Url::host) {
+        Some("localhost") => Ipv4Addr::LOCALHOST.to_string(),
+        host => host.unwrap_or_default().to_owned(),
+    };
+    let port = url.map_or(0, |url| url.port());
+    let tags = json!({
+        "role": "consul",
+        "dc": datacenter,
+        "build": format!("{VERSION}:"),
+        "id": uuid(member.id.into()),
+        "port": port.to_string(),
+        "segment": "",
+        "vsn": "2",
+    });
+    let status = if member.connection == Connection::None { FAILED } else { ALIVE };
+    gossip_member(&member.name, &address, port, &tags, status)
+}
+
+fn gossip_member(name: &str, address: &str, port: u16, tags: &Value, status: u8) -> Value {
+    json!({
+        "Name": name,
+        "Addr": address,
+        "Port": port,
+        "Tags": tags,
+        "Status": status,
+        "ProtocolMin": 1,
+        "ProtocolMax": 5,
+        "ProtocolCur": 2,
+        "DelegateMin": 2,
+        "DelegateMax": 5,
+        "DelegateCur": 4,
+    })
+}
+
+/// The parts of `/v1/agent/self` that clients read. A negative port says that there is none.
+fn agent(node: &Node, leader: &str, settings: &Settings) -> Value {
+    let Settings { datacenter, domain, .. } = settings;
+    let tags =
+        json!({"role": "node", "dc": datacenter, "build": format!("{VERSION}:"), "id": node.id});
+    json!({
+        "Config": {
+            "Datacenter": datacenter,
+            "PrimaryDatacenter": datacenter,
+            "NodeName": node.node,
+            "NodeID": node.id,
+            "Revision": concat!("jangada-", env!("CARGO_PKG_VERSION")),
+            "Server": false,
+            "Version": VERSION,
+        },
+        "DebugConfig": {
+            "Datacenter": datacenter,
+            "NodeName": node.node,
+            "AdvertiseAddrLAN": node.address,
+            "DNSDomain": format!("{domain}."),
+            "DNSPort": -1,
+            "GRPCPort": -1,
+            "GRPCTLSPort": -1,
+            "ConnectEnabled": false,
+        },
+        "Coord": null,
+        "Member": gossip_member(&node.node, &node.address, 0, &tags, ALIVE),
+        "Stats": {"consul": {"leader_addr": leader, "server": "false"}},
+        "Meta": node.meta,
+    })
+}

@@ -1,0 +1,110 @@
+//! The reads of `/v1/agent/`, which show the caller's node as if an agent ran there.
+
+use http::{HeaderValue, StatusCode};
+use serde_json::{Map, Value, json};
+
+use super::catalog::{instances_of_node, show_checks};
+use super::{Answer, NodeFilter, Page, Subject, json};
+use crate::error::Result;
+use crate::state::catalog::{all_on_node, find};
+use crate::state::paths::{self, Kind};
+use crate::state::records::{Check, Instance, Source, Status};
+use crate::storage::{Right, Transaction};
+
+pub(super) fn services(txn: &mut Transaction<'_>, node: &str, datacenter: &str) -> Result<Value> {
+    let instances = instances_of_node(txn, node)?;
+    let by_id = instances.iter().map(|it| (it.id.clone(), json::agent_instance(it, datacenter)));
+    Ok(Map::from_iter(by_id).into())
+}
+
+/// One instance. Clients wait for its changes by `ContentHash`, which is therefore its index.
+pub(super) fn service(
+    txn: &mut Transaction<'_>,
+    node: &str,
+    id: &str,
+    datacenter: &str,
+) -> Result<Answer> {
+    let instance = find::<Instance>(txn, Kind::Service, node, id)?;
+    txn.require_all(Right::Read, &paths::service(&instance.service))?;
+    let mut fields = json::agent_instance(&instance, datacenter);
+    fields["ContentHash"] = instance.modify_index.to_string().into();
+    Ok(Answer::Http { page: Page::json(&fields), index: Some(instance.modify_index) })
+}
+
+pub(super) fn checks(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
+    let checks = all_on_node(txn, Kind::Check, node)?;
+    let id = |check: &Value| check["CheckID"].as_str().unwrap_or_default().to_owned();
+    let shown = show_checks(txn, checks, &NodeFilter::default())?;
+    Ok(Map::from_iter(shown.into_iter().map(|check| (id(&check), check))).into())
+}
+
+/// The worst result of some checks, where maintenance is worse than any.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Checked(Status),
+    Maintenance,
+}
+
+impl Health {
+    fn of(check: &Check) -> Health {
+        match check.source {
+            Source::Maintenance => Health::Maintenance,
+            _ => Health::Checked(check.status),
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Health::Checked(status) => status.name(),
+            Health::Maintenance => "maintenance",
+        }
+    }
+
+    fn http_status(self) -> StatusCode {
+        match self {
+            Health::Checked(Status::Passing) => StatusCode::OK,
+            Health::Checked(Status::Warning) => StatusCode::TOO_MANY_REQUESTS,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+}
+
+/// The health of instances on the node. A load balancer needs only the response's status.
+pub(super) fn health(
+    txn: &mut Transaction<'_>,
+    node: &str,
+    subject: &Subject,
+    is_text: bool,
+    datacenter: &str,
+) -> Result<Page> {
+    let is_meant = |instance: &Instance| match subject {
+        Subject::Id(id) => instance.id == *id,
+        Subject::Name(name) => instance.service == *name,
+    };
+    let (mut worst, mut shown) = (None, Vec::new());
+    for instance in instances_of_node(txn, node)?.iter().filter(|it| is_meant(it)) {
+        let mut checks = txn.records::<Check>(&instance.checks())?;
+        checks.extend(txn.records(&paths::checks_of("", node, ""))?);
+        let health = checks.iter().map(|check| Health::of(check)).max();
+        let health = health.unwrap_or(Health::Checked(Status::Passing));
+        worst = worst.max(Some(health));
+        shown.push(json!({
+            "AggregatedStatus": health.name(),
+            "Service": json::agent_instance(instance, datacenter),
+            "Checks": show_checks(txn, checks, &NodeFilter::default())?,
+        }));
+    }
+    let status = worst.map_or(StatusCode::NOT_FOUND, Health::http_status);
+    let reason = worst.map_or("not found", Health::name);
+    let extra_header = Some(("x-consul-reason", HeaderValue::from_static(reason)));
+    if is_text {
+        return Ok(Page { extra_header, ..Page::text(status, reason) });
+    }
+    let body = match subject {
+        Subject::Name(_) => shown.into(),
+        Subject::Id(_) => shown.pop().unwrap_or_else(
+            || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}),
+        ),
+    };
+    Ok(Page { status, extra_header, ..Page::json(&body) })
+}

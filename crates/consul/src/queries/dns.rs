@@ -1,0 +1,112 @@
+//! Prepares what DNS answers are drawn from, so that a query costs the same for any number of
+//! instances.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hickory_proto::rr::Name;
+use hickory_proto::rr::rdata::SRV;
+
+use super::Selection;
+use super::catalog::{Entry, readable_node, select_checked};
+use crate::error::Result;
+use crate::settings::Settings;
+use crate::state::records::Status;
+use crate::storage::Transaction;
+
+/// Where a service or a node is reached. Each list is without repeats.
+#[derive(Debug, Default)]
+pub(crate) struct Endpoints {
+    pub(crate) v4: Vec<Ipv4Addr>,
+    pub(crate) v6: Vec<Ipv6Addr>,
+    /// The addresses that are host names.
+    pub(crate) hosts: Vec<Name>,
+    /// The SRV records, each with the address of its target unless that is a host name.
+    pub(crate) targets: Vec<(SRV, Option<IpAddr>)>,
+}
+
+impl Endpoints {
+    pub(crate) fn of_addresses<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Endpoints {
+        let mut endpoints = Endpoints::default();
+        for address in BTreeSet::from_iter(addresses) {
+            match address.parse() {
+                Ok(IpAddr::V4(address)) => endpoints.v4.push(address),
+                Ok(IpAddr::V6(address)) => endpoints.v6.push(address),
+                Err(_) => endpoints.hosts.extend(name_of(address)),
+            }
+        }
+        endpoints
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.v4.is_empty() && self.v6.is_empty() && self.hosts.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.v4)
+            + size_of_val(&*self.v6)
+            + size_of_val(&*self.hosts)
+            + 2 * size_of_val(&*self.targets)
+    }
+}
+
+pub(super) fn service(
+    txn: &mut Transaction<'_>,
+    selection: &Selection,
+    settings: &Settings,
+) -> Result<Endpoints> {
+    let mut entries = select_checked(txn, selection)?;
+    entries.retain(|entry| entry.status() != Status::Critical);
+    let mut seen = BTreeSet::new();
+    let distinct = entries.iter().filter(|it| seen.insert((address_of(it), it.instance.port)));
+    let targets = distinct.filter_map(|entry| target_of(entry, settings)).collect();
+    Ok(Endpoints { targets, ..Endpoints::of_addresses(entries.iter().map(address_of)) })
+}
+
+pub(super) fn node(txn: &mut Transaction<'_>, name: &str) -> Result<Endpoints> {
+    let node = readable_node(txn, name)?;
+    Ok(Endpoints::of_addresses(node.as_ref().map(|node| node.address.as_str())))
+}
+
+fn address_of(Entry { instance, node, .. }: &Entry) -> &str {
+    if instance.address.is_empty() { &node.address } else { &instance.address }
+}
+
+/// An SRV record needs a name as its target. That of an instance with an address of its own spells
+/// the address in hexadecimal.
+fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)> {
+    let (Entry { instance, node, .. }, Settings { datacenter, domain, .. }) = (entry, settings);
+    let address = address_of(entry).parse::<IpAddr>().ok();
+    let of_node = || name_of(&format!("{}.node.{datacenter}.{domain}", node.node));
+    let spelt = |address| name_of(&format!("{}.addr.{datacenter}.{domain}", label_of(address)));
+    let target = match address {
+        None => name_of(address_of(entry))?,
+        Some(address) if instance.address.is_empty() => of_node().or_else(|| spelt(address))?,
+        Some(address) => spelt(address)?,
+    };
+    let weights = instance.weights;
+    let weight = if entry.status() == Status::Passing { weights.passing } else { weights.warning };
+    Some((SRV::new(1, weight, instance.port, target), address))
+}
+
+fn name_of(text: &str) -> Option<Name> {
+    let mut name = Name::from_ascii(text).ok().filter(|name| name.num_labels() > 0)?;
+    name.set_fqdn(true);
+    Some(name)
+}
+
+fn label_of(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
+        IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
+    }
+}
+
+/// The address that the first label of `HEX.addr.DATACENTER.DOMAIN` spells.
+pub(crate) fn address_of_label(label: &str) -> Option<IpAddr> {
+    match label.len() {
+        8 => u32::from_str_radix(label, 16).ok().map(|bits| Ipv4Addr::from_bits(bits).into()),
+        32 => u128::from_str_radix(label, 16).ok().map(|bits| Ipv6Addr::from_bits(bits).into()),
+        _ => None,
+    }
+}

@@ -1,0 +1,147 @@
+//! The records in the shapes of Consul's responses.
+
+use serde_json::{Value, json};
+
+use crate::state::records::{Check, Instance, Node, Protocol, Source, Status};
+use crate::state::sessions::{SERF_HEALTH, Session};
+use crate::storage::Stored;
+
+pub(crate) fn session(session: &Stored<Session>) -> Value {
+    let by_id: Vec<Value> = session.service_checks.iter().map(|id| json!({"ID": id})).collect();
+    let fields = json!({
+        "ID": session.id,
+        "Name": session.name,
+        "Node": session.node,
+        "LockDelay": session.lock_delay,
+        "Behavior": session.behavior,
+        "TTL": session.ttl,
+        "Checks": session.checks,
+        "NodeChecks": session.node_checks,
+        "ServiceChecks": Some(by_id).filter(|checks| !checks.is_empty()),
+    });
+    with_indexes(fields, session)
+}
+
+pub(super) fn node(node: &Stored<Node>, datacenter: &str) -> Value {
+    let fields = json!({
+        "ID": node.id,
+        "Node": node.node,
+        "Address": node.address,
+        "Datacenter": datacenter,
+        "TaggedAddresses": node.tagged_addresses,
+        "Meta": node.meta,
+    });
+    with_indexes(fields, node)
+}
+
+/// An instance as `/v1/agent/` shows it.
+pub(super) fn agent_instance(instance: &Instance, datacenter: &str) -> Value {
+    let mut fields = instance_fields(instance);
+    fields["Meta"] = json!(instance.meta.clone().unwrap_or_default());
+    fields["Datacenter"] = datacenter.into();
+    fields
+}
+
+/// An instance beside its node.
+pub(super) fn instance(instance: &Stored<Instance>) -> Value {
+    let mut fields = instance_fields(instance);
+    (fields["Proxy"], fields["Connect"]) = (no_proxy(), json!({}));
+    with_indexes(fields, instance)
+}
+
+fn instance_fields(instance: &Instance) -> Value {
+    let mut fields = json!({
+        "ID": instance.id,
+        "Service": instance.service,
+        "Tags": instance.tags,
+        "Address": instance.address,
+        "Meta": instance.meta,
+        "Port": instance.port,
+        "Weights": instance.weights,
+        "EnableTagOverride": instance.enable_tag_override,
+    });
+    if !instance.tagged_addresses.is_empty() {
+        fields["TaggedAddresses"] = json!(instance.tagged_addresses);
+    }
+    fields
+}
+
+/// An instance and its node in one object, as `/v1/catalog/service/` shows them.
+pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter: &str) -> Value {
+    let mut fields = json!({
+        "ID": node.id,
+        "Node": node.node,
+        "Address": node.address,
+        "Datacenter": datacenter,
+        "TaggedAddresses": node.tagged_addresses,
+        "NodeMeta": node.meta,
+        "ServiceKind": "",
+        "ServiceID": instance.id,
+        "ServiceName": instance.service,
+        "ServiceTags": instance.tags,
+        "ServiceAddress": instance.address,
+        "ServiceWeights": instance.weights,
+        "ServiceMeta": instance.meta.clone().unwrap_or_default(),
+        "ServicePort": instance.port,
+        "ServiceEnableTagOverride": instance.enable_tag_override,
+        "ServiceProxy": no_proxy(),
+        "ServiceConnect": {},
+    });
+    if !instance.tagged_addresses.is_empty() {
+        fields["ServiceTaggedAddresses"] = json!(instance.tagged_addresses);
+    }
+    with_indexes(fields, instance)
+}
+
+fn no_proxy() -> Value {
+    json!({"MeshGateway": {}, "Expose": {}})
+}
+
+/// A check, with the tags of its instance. A probe's definition may hold secrets, and is not shown.
+pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
+    let (kind, definition) = match &check.source {
+        Source::Catalog { definition } => ("", definition.clone()),
+        Source::Maintenance => ("maintenance", json!({})),
+        Source::Ttl { .. } => ("ttl", json!({})),
+        Source::Probe(probe) => match probe.protocol {
+            Protocol::Http(_) => ("http", json!({})),
+            Protocol::Tcp { .. } => ("tcp", json!({})),
+            Protocol::Grpc { .. } => ("grpc", json!({})),
+        },
+    };
+    let fields = json!({
+        "Node": check.node,
+        "CheckID": check.id,
+        "Name": check.name,
+        "Status": check.status,
+        "Notes": check.notes,
+        "Output": check.output,
+        "ServiceID": check.service_id,
+        "ServiceName": check.service_name,
+        "ServiceTags": tags,
+        "Type": kind,
+        "Definition": definition,
+    });
+    with_indexes(fields, check)
+}
+
+/// The check of a node's agent, which clients expect of a node that they have not registered.
+pub(super) fn serf_health(node: &Stored<Node>) -> Option<Stored<Check>> {
+    node.is_agent.then(|| {
+        node.with(Check {
+            node: node.node.clone(),
+            id: SERF_HEALTH.to_owned(),
+            name: "Serf Health Status".to_owned(),
+            status: Status::Passing,
+            output: "There are no agents, so this check always passes".to_owned(),
+            source: Source::Catalog { definition: json!({}) },
+            ..Check::default()
+        })
+    })
+}
+
+fn with_indexes<T>(mut fields: Value, record: &Stored<T>) -> Value {
+    fields["CreateIndex"] = record.create_index.into();
+    fields["ModifyIndex"] = record.modify_index.into();
+    fields
+}

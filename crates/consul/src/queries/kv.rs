@@ -1,0 +1,71 @@
+//! The reads of keys and sessions.
+
+use http::StatusCode;
+use serde_json::Value;
+
+use super::{Answer, Page, json};
+use crate::error::Result;
+use crate::state::paths::{self, KV, SESSIONS};
+use crate::state::sessions::Session;
+use crate::state::{kv, sessions};
+use crate::storage::{Right, Transaction};
+
+pub(super) fn key(txn: &mut Transaction<'_>, key: &str, is_raw: bool) -> Result<Answer> {
+    let Some(entry) = kv::get(txn, key)? else { return Ok(missing().into()) };
+    // Clients pass this index to `cas`.
+    let index = Some(entry.modify_index);
+    let page = if is_raw { Page::text(StatusCode::OK, entry.value) } else { Page::json(&[entry]) };
+    Ok(Answer::Http { page, index })
+}
+
+pub(super) fn tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<Page> {
+    let entries = kv::list(txn, prefix)?;
+    Ok(if entries.is_empty() { empty_folder(txn, prefix) } else { Page::json(&entries) })
+}
+
+/// The keys below `prefix`, each cut off after the first separator behind the prefix.
+pub(super) fn keys(txn: &mut Transaction<'_>, prefix: &str, separator: &str) -> Result<Page> {
+    let mut keys = kv::keys(txn, prefix)?;
+    for key in keys.iter_mut().filter(|_| !separator.is_empty()) {
+        if let Some(at) = key[prefix.len()..].find(separator) {
+            key.truncate(prefix.len() + at + separator.len());
+        }
+    }
+    keys.dedup();
+    let is_missing = keys.is_empty() && !prefix.is_empty();
+    Ok(if is_missing { empty_folder(txn, prefix) } else { Page::json(&keys) })
+}
+
+/// Spring Cloud waits for several folders in turn, of which most are empty. It notices a change in
+/// time only if that also ends the wait for the empty ones beside it, as in Consul.
+fn empty_folder(txn: &mut Transaction<'_>, prefix: &str) -> Page {
+    let name = prefix.strip_suffix('/').unwrap_or(prefix);
+    let parent = name.rfind('/').map_or("", |at| &name[..=at]);
+    txn.watch(&format!("{KV}{parent}"));
+    missing()
+}
+
+fn missing() -> Page {
+    Page::text(StatusCode::NOT_FOUND, "")
+}
+
+/// Those of the sessions that exist.
+pub(super) fn sessions(txn: &mut Transaction<'_>, ids: &[String]) -> Result<Value> {
+    let mut found = Vec::new();
+    if txn.may_all(Right::Read, SESSIONS)? {
+        for id in ids {
+            found.extend(txn.record::<Session>(&paths::session(id))?);
+        }
+    }
+    Ok(found.iter().map(json::session).collect())
+}
+
+pub(super) fn all_sessions(txn: &mut Transaction<'_>) -> Result<Value> {
+    let may_read = txn.may_all(Right::Read, SESSIONS)?;
+    Ok(txn.records(SESSIONS)?.iter().filter(|_| may_read).map(json::session).collect())
+}
+
+pub(super) fn sessions_of_node(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
+    let ids = sessions::bound_to(txn, &paths::node(node))?;
+    sessions(txn, &ids)
+}

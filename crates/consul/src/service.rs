@@ -1,0 +1,87 @@
+//! The front of one member, as a server starts it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use jangada_listen::{Limiter, Share};
+use jangada_ops::audit::AuditLog;
+use jangada_store::MemberApi;
+
+use crate::dns::{self, DnsFront};
+use crate::http::{self, HttpFront};
+use crate::leader;
+use crate::member::{Caller, Member};
+use crate::metrics::Metrics;
+use crate::settings::Settings;
+
+/// What the front gets from the server that it runs in.
+pub struct Resources {
+    /// Runs a task beside the requests. Each waits for the changes of one blocking query.
+    pub spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
+    /// Where changes and refusals are recorded; `None` for nowhere.
+    pub audit_log: Option<AuditLog>,
+    /// Where the front counts its work.
+    pub metrics: Arc<Metrics>,
+}
+
+impl std::fmt::Debug for Resources {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Resources").finish_non_exhaustive()
+    }
+}
+
+/// Consul's API on one member. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct Consul<B>(Arc<Member<B>>);
+
+impl<B: MemberApi> Consul<B> {
+    /// Creates the front. Besides serving its clients, the caller must run [`Consul::expire`] and
+    /// [`Consul::probe`].
+    #[must_use]
+    pub fn new(api: B, settings: Settings, resources: Resources) -> Consul<B> {
+        let Resources { spawn, audit_log, metrics } = resources;
+        Consul(Arc::new(Member::new(api, settings, spawn, audit_log, metrics)))
+    }
+
+    /// Serves HTTP connections within `limiter`.
+    #[must_use]
+    pub fn http(&self, limiter: Limiter) -> HttpFront<B> {
+        HttpFront { member: Arc::clone(&self.0), limiter }
+    }
+
+    /// Serves DNS over TCP within `limiter`.
+    #[must_use]
+    pub fn dns_over_tcp(&self, limiter: Limiter) -> DnsFront<B> {
+        DnsFront { member: Arc::clone(&self.0), limiter }
+    }
+
+    /// Serves DNS over UDP until the future is dropped.
+    pub fn dns_over_udp(self, socket: tokio::net::UdpSocket) -> BoxFuture<'static, ()> {
+        Box::pin(async move { dns::serve_udp(&self.0, socket).await })
+    }
+
+    /// Answers one HTTP request from `remote`, without a connection or a runtime.
+    pub fn answer(
+        self,
+        request: ::http::Request<Bytes>,
+        remote: SocketAddr,
+    ) -> BoxFuture<'static, ::http::Response<Bytes>> {
+        let (head, body) = request.into_parts();
+        Box::pin(http::answer(self.0, Caller::new(remote, Share::UNLIMITED), head, body))
+    }
+
+    /// While this member leads, ends the sessions and fails the checks whose TTL has run out. It
+    /// runs until the future is dropped.
+    pub fn expire(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move { leader::expire(&self.0).await })
+    }
+
+    /// While this member leads, runs the HTTP, TCP and gRPC checks, and deregisters the instances
+    /// that stay critical. It runs until the future is dropped, and spawns a task for each check,
+    /// so it should have a runtime of its own.
+    pub fn probe(self) -> BoxFuture<'static, ()> {
+        Box::pin(leader::probe(self.0))
+    }
+}

@@ -1,0 +1,351 @@
+//! Registers and deregisters nodes, instances and checks, and changes the status of checks.
+
+use serde::de::DeserializeOwned;
+
+use super::paths::{self, Kind};
+use super::records::{Check, Instance, Node, Source, Status};
+use super::{sessions, timers};
+use crate::error::{Error, Result};
+use crate::storage::{Right, Row, Stored, Transaction};
+
+const NODE_MAINTENANCE: &str = "_node_maintenance";
+const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+
+/// A change of the catalog. In the variants for `/v1/agent/`, the node is the caller's.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Change {
+    Register(Box<Registration>),
+    /// Removes an instance or a check, which must exist.
+    Remove {
+        kind: Kind,
+        node: String,
+        id: String,
+    },
+    /// The same, if it exists.
+    RemoveIfExists {
+        kind: Kind,
+        node: String,
+        id: String,
+    },
+    RemoveNode(String),
+    /// Begins the maintenance of an instance, or of the node. Without a reason, it ends it.
+    Maintain {
+        node: Node,
+        service_id: Option<String>,
+        reason: Option<String>,
+    },
+}
+
+/// A node, with an instance and checks on it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Registration {
+    pub(crate) node: Node,
+    /// Whether a node that exists stays as it is.
+    pub(crate) keeps_node: bool,
+    pub(crate) instance: Option<Instance>,
+    /// Their `service_name` is still empty.
+    pub(crate) checks: Vec<Check>,
+    /// Whether the instance loses its other checks.
+    pub(crate) replaces_checks: bool,
+}
+
+impl Change {
+    /// Checks the user's permissions, and makes the change.
+    pub(crate) fn run(&self, txn: &mut Transaction<'_>) -> Result<()> {
+        match self {
+            Change::Register(registration) => registration.run(txn),
+            Change::Remove { kind: Kind::Service, node, id } => {
+                let instance = find(txn, Kind::Service, node, id)?;
+                remove_instance(txn, &instance)
+            }
+            Change::Remove { kind: Kind::Check, node, id } => {
+                let check = find(txn, Kind::Check, node, id)?;
+                remove_check(txn, &check)
+            }
+            Change::RemoveIfExists { kind: Kind::Service, node, id } => {
+                on_node(txn, Kind::Service, node, id)?
+                    .map_or(Ok(()), |it| remove_instance(txn, &it))
+            }
+            Change::RemoveIfExists { kind: Kind::Check, node, id } => {
+                on_node(txn, Kind::Check, node, id)?.map_or(Ok(()), |it| remove_check(txn, &it))
+            }
+            Change::RemoveNode(node) => remove_node(txn, node),
+            Change::Maintain { node, service_id, reason } => {
+                maintain(txn, node, service_id.as_deref(), reason.as_deref())
+            }
+        }
+    }
+}
+
+impl Registration {
+    fn run(&self, txn: &mut Transaction<'_>) -> Result<()> {
+        if let Some(instance) = &self.instance {
+            put_instance(txn, instance)?;
+        }
+        for check in &self.checks {
+            let check = self.attach(txn, check)?;
+            put_check(txn, check)?;
+        }
+        put_node(txn, &self.node, self.keeps_node)?;
+        let Some(instance) = self.instance.as_ref().filter(|_| self.replaces_checks) else {
+            return Ok(());
+        };
+        for old in txn.records::<Check>(&instance.checks())? {
+            // An operator has asked for the maintenance, and a restart must not end it.
+            if old.source != Source::Maintenance && self.checks.iter().all(|it| it.id != old.id) {
+                remove_check(txn, &old)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The check with the name of its instance's service.
+    fn attach(&self, txn: &mut Transaction<'_>, check: &Check) -> Result<Check> {
+        let Check { node, service_id: id, .. } = check;
+        if id.is_empty() {
+            return Ok(check.clone());
+        }
+        match on_node::<Instance>(txn, Kind::Service, node, id)? {
+            Some(instance) => Ok(Check { service_name: instance.value.service, ..check.clone() }),
+            None if self.node.is_agent => {
+                Err(Error::not_found(format!("ServiceID {id:?} does not exist")))
+            }
+            None => Err(Error::failed("failed inserting check: Missing service registration")),
+        }
+    }
+}
+
+/// The record with this ID on this node.
+pub(crate) fn on_node<T: DeserializeOwned>(
+    txn: &mut Transaction<'_>,
+    kind: Kind,
+    node: &str,
+    id: &str,
+) -> Result<Option<Stored<T>>> {
+    txn.get(&kind.entry(node, id))?.map_or(Ok(None), |entry| indexed(txn, &entry))
+}
+
+/// All records of a kind on this node, in the order of their IDs.
+pub(crate) fn all_on_node<T: DeserializeOwned>(
+    txn: &mut Transaction<'_>,
+    kind: Kind,
+    node: &str,
+) -> Result<Vec<Stored<T>>> {
+    let entries = txn.list(&kind.of_node(node))?;
+    entries.iter().filter_map(|entry| indexed(txn, entry).transpose()).collect()
+}
+
+fn indexed<T: DeserializeOwned>(
+    txn: &mut Transaction<'_>,
+    entry: &Row,
+) -> Result<Option<Stored<T>>> {
+    txn.record(&String::from_utf8_lossy(&entry.value))
+}
+
+/// As [`on_node`], for a caller on `node` that expects the record to exist.
+///
+/// It never looks on other nodes. Hosts often use the same IDs, and one that deregisters twice, or
+/// before it registers, must not remove the instance of another.
+pub(crate) fn find<T: DeserializeOwned>(
+    txn: &mut Transaction<'_>,
+    kind: Kind,
+    node: &str,
+    id: &str,
+) -> Result<Stored<T>> {
+    on_node(txn, kind, node, id)?.ok_or_else(|| {
+        // Clients match the first sentence.
+        let what = kind.name();
+        Error::not_found(format!(
+            "Unknown {what} ID {id:?}. It is not on your node {node}; /v1/catalog/ reaches others."
+        ))
+    })
+}
+
+/// Whether the user has this right to a check: that to its service, or else that to its node.
+pub(crate) fn may_check(txn: &Transaction<'_>, right: Right, check: &Check) -> Result<bool> {
+    match check.service() {
+        Some(service) => txn.may_all(right, &service),
+        None => txn.may(right, &paths::node(&check.node)),
+    }
+}
+
+fn require_check(txn: &Transaction<'_>, check: &Check) -> Result<()> {
+    may_check(txn, Right::Write, check)?.then_some(()).ok_or(Error::PermissionDenied)
+}
+
+fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<()> {
+    let path = paths::node(&node.node);
+    if txn.record::<Node>(&path)?.is_some_and(|old| keeps_old || *old == *node) {
+        return Ok(());
+    }
+    if !node.is_agent {
+        txn.require(Right::Write, &path)?;
+    }
+    txn.put_record(&path, node);
+    Ok(())
+}
+
+fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
+    txn.require_all(Right::Write, &paths::service(&instance.service))?;
+    let (Instance { node, id, .. }, path) = (instance, instance.path());
+    match on_node::<Instance>(txn, Kind::Service, node, id)? {
+        Some(old) if *old == *instance => return Ok(()),
+        Some(old) if old.path() == path => {}
+        old => {
+            // The ID has belonged to another service.
+            old.map_or(Ok(()), |old| remove_instance(txn, &old))?;
+            txn.put(&Kind::Service.entry(node, id), path.clone());
+        }
+    }
+    txn.put_record(&path, instance);
+    Ok(())
+}
+
+/// Adds a check, or changes its definition. A check that exists keeps its status, unless the
+/// registration is where that comes from.
+fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
+    require_check(txn, &check)?;
+    let path = check.path();
+    let old = match on_node::<Check>(txn, Kind::Check, &check.node, &check.id)? {
+        Some(old) if old.path() == path => Some(old.value),
+        old => {
+            old.map_or(Ok(()), |old| remove_check(txn, &old))?;
+            txn.put(&Kind::Check.entry(&check.node, &check.id), path.clone());
+            None
+        }
+    };
+    if let Some(old) = &old
+        && matches!(check.source, Source::Ttl { .. } | Source::Probe(_))
+    {
+        (check.status, check.output) = (old.status, old.output.clone());
+    }
+    if old.as_ref().is_none_or(|old| old.source != check.source) {
+        match check.source {
+            Source::Ttl { ttl_ms } => timers::start(txn, &path, ttl_ms)?,
+            _ => timers::stop(txn, &path)?,
+        }
+    }
+    if old.as_ref() == Some(&check) { Ok(()) } else { save_check(txn, &check) }
+}
+
+/// Writes a check. Its sessions end in the same transaction, so that none can miss a short failure.
+pub(crate) fn save_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
+    let path = check.path();
+    txn.put_record(&path, check);
+    if check.status == Status::Critical { sessions::end_bound_to(txn, &path) } else { Ok(()) }
+}
+
+pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
+    txn.require_all(Right::Write, &paths::service(&instance.service))?;
+    erase_instance(txn, instance)
+}
+
+fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
+    txn.records::<Check>(&instance.checks())?.iter().try_for_each(|it| erase_check(txn, it))?;
+    txn.delete(&Kind::Service.entry(&instance.node, &instance.id));
+    txn.delete(&instance.path());
+    Ok(())
+}
+
+fn remove_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
+    require_check(txn, check)?;
+    erase_check(txn, check)
+}
+
+fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
+    let path = check.path();
+    txn.delete(&Kind::Check.entry(&check.node, &check.id));
+    txn.delete(&path);
+    timers::stop(txn, &path)?;
+    sessions::end_bound_to(txn, &path)
+}
+
+/// Removes a node with all that is on it. As in Consul, the right to the node is enough for that.
+fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
+    let path = paths::node(node);
+    txn.require(Right::Write, &path)?;
+    all_on_node(txn, Kind::Service, node)?.iter().try_for_each(|it| erase_instance(txn, it))?;
+    all_on_node(txn, Kind::Check, node)?.iter().try_for_each(|it| erase_check(txn, it))?;
+    if txn.get(&path)?.is_some() {
+        txn.delete(&path);
+    }
+    sessions::end_bound_to(txn, &path)
+}
+
+/// Whether a node has come into being for a caller, and has nothing on it any more.
+pub(crate) fn is_abandoned(txn: &mut Transaction<'_>, node: &Node) -> Result<bool> {
+    Ok(node.is_agent
+        && txn.list_keys(&Kind::Service.of_node(&node.node))?.is_empty()
+        && txn.list_keys(&Kind::Check.of_node(&node.node))?.is_empty())
+}
+
+/// Maintenance is a check that is critical for as long as it exists.
+fn maintain(
+    txn: &mut Transaction<'_>,
+    node: &Node,
+    service_id: Option<&str>,
+    reason: Option<&str>,
+) -> Result<()> {
+    let (what, check) = match service_id {
+        None => {
+            let (id, name) = (NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode".to_owned());
+            ("node", Check { node: node.node.clone(), id, name, ..Check::default() })
+        }
+        Some(id) => {
+            let Instance { node, service, .. } = find(txn, Kind::Service, &node.node, id)?.value;
+            let check = Check {
+                node,
+                id: format!("{SERVICE_MAINTENANCE}{id}"),
+                name: "Service Maintenance Mode".to_owned(),
+                service_id: id.to_owned(),
+                service_name: service,
+                ..Check::default()
+            };
+            ("service", check)
+        }
+    };
+    require_check(txn, &check)?;
+    let notes = match (reason, txn.get(&check.path())?) {
+        (None, Some(_)) => return erase_check(txn, &check),
+        (None, None) | (Some(_), Some(_)) => return Ok(()),
+        (Some(""), None) => format!("Maintenance mode is enabled for this {what}"),
+        (Some(reason), None) => reason.to_owned(),
+    };
+    if service_id.is_none() {
+        put_node(txn, node, true)?;
+    }
+    put_check(txn, Check { notes, ..check })
+}
+
+/// What a client reports about a check with a TTL.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Heartbeat {
+    /// The caller's node.
+    pub(crate) node: String,
+    pub(crate) id: String,
+    pub(crate) status: Status,
+    pub(crate) output: String,
+}
+
+impl Heartbeat {
+    /// Records the status if it has changed. Returns the lease that the caller must renew, unless
+    /// the TTL starts anew here. It does if it has run out, or if its lease is `ended`.
+    pub(crate) fn run(&self, txn: &mut Transaction<'_>, ended: Option<i64>) -> Result<Option<i64>> {
+        let check = find::<Check>(txn, Kind::Check, &self.node, &self.id)?.value;
+        require_check(txn, &check)?;
+        let (Source::Ttl { ttl_ms }, path) = (&check.source, check.path()) else {
+            return Err(Error::failed(format!(
+                "CheckID {:?} does not have associated TTL",
+                self.id
+            )));
+        };
+        let lease = timers::lease(txn, &path)?.filter(|lease| Some(*lease) != ended);
+        if lease.is_none() {
+            timers::start(txn, &path, *ttl_ms)?;
+        }
+        if check.status != self.status {
+            save_check(txn, &Check { status: self.status, output: self.output.clone(), ..check })?;
+        }
+        Ok(lease)
+    }
+}

@@ -1,0 +1,344 @@
+//! Consul's keys, with their flags and locks.
+//!
+//! A key's value is stored as it is, so that etcd's clients can use it. Its flags and its lock are
+//! in a second key. Every change rewrites the first, so that its mod revision is the `ModifyIndex`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::paths::{self, DELAYS, KV, META};
+use super::sessions::{self, Behavior};
+use crate::error::Result;
+use crate::storage::{Right, Row, Transaction, UNCOMMITTED};
+
+/// What a key has besides its value.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Meta {
+    flags: u64,
+    /// How often the key was acquired.
+    lock_index: u64,
+    /// The holder; empty for none.
+    session: String,
+}
+
+/// A key, in the form of the API's responses.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Entry {
+    pub(crate) lock_index: u64,
+    pub(crate) key: String,
+    pub(crate) flags: u64,
+    #[serde(serialize_with = "base64_or_null")]
+    pub(crate) value: Bytes,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) session: String,
+    pub(crate) create_index: i64,
+    pub(crate) modify_index: i64,
+}
+
+fn base64_or_null<S: serde::Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+    (!value.is_empty()).then(|| BASE64_STANDARD.encode(value)).serialize(serializer)
+}
+
+impl Entry {
+    fn new(key: String, row: Row, Meta { flags, lock_index, session }: Meta) -> Entry {
+        let (create_index, modify_index) = (row.create_index, row.modify_index);
+        Entry { lock_index, key, flags, value: row.value, session, create_index, modify_index }
+    }
+
+    fn meta(&self) -> Meta {
+        Meta { flags: self.flags, lock_index: self.lock_index, session: self.session.clone() }
+    }
+
+    fn without_value(self) -> Entry {
+        Entry { value: Bytes::new(), ..self }
+    }
+
+    /// Fills in the revision at which the entry's transaction was applied.
+    pub(crate) fn commit(&mut self, revision: i64) {
+        for index in [&mut self.create_index, &mut self.modify_index] {
+            if *index == UNCOMMITTED {
+                *index = revision;
+            }
+        }
+    }
+}
+
+/// One operation of a transaction, or a whole request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Operation {
+    pub(crate) verb: Verb,
+    pub(crate) key: String,
+    pub(crate) value: Bytes,
+    pub(crate) flags: u64,
+}
+
+/// What an operation does. The numbers are a `ModifyIndex`, and the texts are IDs of sessions.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Verb {
+    Set,
+    Cas(u64),
+    Lock(String),
+    Unlock(String),
+    Get,
+    GetOrEmpty,
+    GetTree,
+    CheckIndex(u64),
+    CheckSession(String),
+    CheckNotExists,
+    Delete,
+    DeleteCas(u64),
+    DeleteTree,
+}
+
+/// Why an operation has had no effect, in Consul's words.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Failure {
+    /// Its condition does not hold. A request of its own answers `false`.
+    Condition(String),
+    /// Its session does not exist.
+    Session(String),
+}
+
+/// The entries that an operation yields.
+pub(crate) type Outcome = Result<Vec<Entry>, Failure>;
+
+impl Operation {
+    /// Checks the user's permission, and runs the operation.
+    pub(crate) fn run(&self, txn: &mut Transaction<'_>) -> Result<Outcome> {
+        let Operation { verb, key, .. } = self;
+        let path = format!("{KV}{key}");
+        match verb {
+            Verb::GetTree => return Ok(Ok(list(txn, key)?)),
+            Verb::DeleteTree => {
+                txn.require_all(Right::Write, &path)?;
+                return delete_tree(txn, key).map(|()| Ok(Vec::new()));
+            }
+            Verb::Get
+            | Verb::GetOrEmpty
+            | Verb::CheckIndex(_)
+            | Verb::CheckSession(_)
+            | Verb::CheckNotExists => txn.require(Right::Read, &path)?,
+            _ => txn.require(Right::Write, &path)?,
+        }
+        let row = if *verb == Verb::Set { txn.peek(&path)? } else { txn.get(&path)? };
+        let old = with_meta(txn, key, row)?;
+        if let Some(failure) = self.failure(txn, old.as_ref())? {
+            return Ok(Err(failure));
+        }
+        let meta = Meta { flags: self.flags, ..old.as_ref().map(Entry::meta).unwrap_or_default() };
+        let entry = match verb {
+            Verb::Set | Verb::Cas(_) => Some(self.set(txn, old, meta)?),
+            Verb::Lock(session) => {
+                let lock_index = meta.lock_index.saturating_add(meta.session.is_empty().into());
+                Some(self.set(txn, old, Meta { lock_index, session: session.clone(), ..meta })?)
+            }
+            Verb::Unlock(_) => Some(self.set(txn, old, Meta { session: String::new(), ..meta })?),
+            Verb::Get => old,
+            Verb::GetOrEmpty => old.or_else(|| Some(self.entry(Meta::default(), 0, 0))),
+            Verb::CheckIndex(_) | Verb::CheckSession(_) => old.map(Entry::without_value),
+            Verb::Delete | Verb::DeleteCas(_) => {
+                old.inspect(|old| delete(txn, key, &old.session));
+                None
+            }
+            Verb::CheckNotExists | Verb::GetTree | Verb::DeleteTree => None,
+        };
+        Ok(Ok(entry.into_iter().collect()))
+    }
+
+    /// Why the operation cannot run on a key that is `old`, if it cannot.
+    fn failure(&self, txn: &mut Transaction<'_>, old: Option<&Entry>) -> Result<Option<Failure>> {
+        let key = &self.key;
+        let index = old.map_or(0, |old| old.modify_index.cast_unsigned());
+        let holder = old.map_or("", |old| &old.session);
+        let text = match &self.verb {
+            Verb::Cas(wanted) if *wanted != index => {
+                format!("failed to set key {key:?}, index is stale")
+            }
+            Verb::DeleteCas(wanted) if old.is_some() && *wanted != index => {
+                format!("failed to delete key {key:?}, index is stale")
+            }
+            Verb::Lock(session) | Verb::Unlock(session) if session.is_empty() => {
+                return Ok(Some(Failure::Session("missing session".to_owned())));
+            }
+            Verb::Lock(_) if is_delayed(txn, key)? => {
+                format!("failed to lock key {key:?} due to lock delay")
+            }
+            Verb::Lock(session) if sessions::live(txn, session)?.is_none() => {
+                return Ok(Some(Failure::Session(format!("invalid session {session:?}"))));
+            }
+            Verb::Lock(session) if !holder.is_empty() && holder != session => {
+                format!("failed to lock key {key:?}, lock is already held")
+            }
+            Verb::Unlock(session) if holder != session => format!(
+                "failed to unlock key {key:?}, lock isn't held, or is held by another session"
+            ),
+            Verb::Get if old.is_none() => format!("key {key:?} doesn't exist"),
+            Verb::CheckIndex(_) if old.is_none() => {
+                format!("failed to check index, key {key:?} doesn't exist")
+            }
+            Verb::CheckIndex(wanted) if *wanted != index => {
+                format!(
+                    "failed index check for key {key:?}, current modify index {index} != {wanted}"
+                )
+            }
+            Verb::CheckSession(_) if old.is_none() => {
+                format!("failed to check session, key {key:?} doesn't exist")
+            }
+            Verb::CheckSession(wanted) if wanted != holder => {
+                format!(
+                    "failed session check for key {key:?}, current session {holder:?} != {wanted:?}"
+                )
+            }
+            Verb::CheckNotExists if old.is_some() => format!("key {key:?} exists"),
+            _ => return Ok(None),
+        };
+        Ok(Some(Failure::Condition(text)))
+    }
+
+    /// Gives the key the operation's value and `meta`. Returns the entry without its value.
+    fn set(&self, txn: &mut Transaction<'_>, old: Option<Entry>, meta: Meta) -> Result<Entry> {
+        let (key, path) = (&self.key, format!("{KV}{}", self.key));
+        let before = old.as_ref().map(Entry::meta).unwrap_or_default();
+        if let Some(old) = old.clone().filter(|old| old.value == self.value && before == meta) {
+            // Leaving the write out is right only as long as the value stays.
+            txn.get(&path)?;
+            return Ok(old.without_value());
+        }
+        txn.put(&path, self.value.clone());
+        // Without a value, a record that a client of etcd has left behind counts for nothing.
+        if before != meta || old.is_none() && txn.get(&format!("{META}{key}"))?.is_some() {
+            put_meta(txn, key, &meta);
+        }
+        if before.session != meta.session {
+            match meta.session.is_empty() {
+                true => txn.delete(&(paths::held_by(&before.session) + key)),
+                false => txn.put(&(paths::held_by(&meta.session) + key), ""),
+            }
+        }
+        // A key that the same transaction has deleted keeps its create revision in the store.
+        let create_index = match old {
+            Some(old) => old.create_index,
+            None => txn.peek(&path)?.map_or(UNCOMMITTED, |row| row.create_index),
+        };
+        Ok(self.entry(meta, create_index, UNCOMMITTED))
+    }
+
+    fn entry(&self, meta: Meta, create_index: i64, modify_index: i64) -> Entry {
+        let (Meta { flags, lock_index, session }, key) = (meta, self.key.clone());
+        Entry { lock_index, key, flags, value: Bytes::new(), session, create_index, modify_index }
+    }
+}
+
+pub(crate) fn get(txn: &mut Transaction<'_>, key: &str) -> Result<Option<Entry>> {
+    let path = format!("{KV}{key}");
+    txn.require(Right::Read, &path)?;
+    let row = txn.get(&path)?;
+    with_meta(txn, key, row)
+}
+
+/// The entries that begin with `prefix`, as far as the user may read them.
+pub(crate) fn list(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<Entry>> {
+    let metas = txn.records::<Meta>(&format!("{META}{prefix}"))?;
+    let mut metas: BTreeMap<_, _> =
+        metas.into_iter().map(|meta| (meta.path_after(META), meta.value)).collect();
+    let rows = txn.list(&format!("{KV}{prefix}"))?;
+    let entry = |(key, row): (String, Row)| {
+        let meta = metas.remove(&key).unwrap_or_default();
+        Entry::new(key, row, meta)
+    };
+    Ok(readable(txn, rows)?.into_iter().map(entry).collect())
+}
+
+/// The keys that begin with `prefix`, as far as the user may read them.
+pub(crate) fn keys(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<String>> {
+    let rows = txn.list_keys(&format!("{KV}{prefix}"))?;
+    Ok(readable(txn, rows)?.into_iter().map(|(key, _)| key).collect())
+}
+
+fn readable(txn: &Transaction<'_>, rows: Vec<Row>) -> Result<Vec<(String, Row)>> {
+    let mut readable = Vec::with_capacity(rows.len());
+    for row in rows {
+        if txn.may(Right::Read, &row.path_after(""))? {
+            readable.push((row.path_after(KV), row));
+        }
+    }
+    Ok(readable)
+}
+
+fn with_meta(txn: &mut Transaction<'_>, key: &str, row: Option<Row>) -> Result<Option<Entry>> {
+    let Some(row) = row else { return Ok(None) };
+    let meta = txn.record::<Meta>(&format!("{META}{key}"))?;
+    Ok(Some(Entry::new(key.to_owned(), row, meta.map(|it| it.value).unwrap_or_default())))
+}
+
+fn put_meta(txn: &mut Transaction<'_>, key: &str, meta: &Meta) {
+    let path = format!("{META}{key}");
+    if *meta == Meta::default() { txn.delete(&path) } else { txn.put_record(&path, meta) }
+}
+
+/// Deletes a key, which `holder` may hold. Locks are advisory, so that prevents nothing.
+fn delete(txn: &mut Transaction<'_>, key: &str, holder: &str) {
+    txn.delete(&format!("{KV}{key}"));
+    txn.delete(&format!("{META}{key}"));
+    if !holder.is_empty() {
+        txn.delete(&(paths::held_by(holder) + key));
+    }
+}
+
+fn delete_tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<()> {
+    // A lock that is acquired meanwhile stays in its session's list, where it does no harm.
+    for meta in txn.peek_list(&format!("{META}{prefix}"))?.iter().filter_map(Row::parse::<Meta>) {
+        if !meta.session.is_empty() {
+            txn.delete(&(paths::held_by(&meta.session) + &meta.path_after(META)));
+        }
+    }
+    txn.delete_all(&format!("{KV}{prefix}"));
+    txn.delete_all(&format!("{META}{prefix}"));
+    Ok(())
+}
+
+/// Takes a key from a session that ends. The holder may not know that yet, so nobody gets the key
+/// for `delay`.
+pub(super) fn take_away(
+    txn: &mut Transaction<'_>,
+    key: &str,
+    session: &str,
+    behavior: Behavior,
+    delay: Duration,
+) -> Result<()> {
+    let meta = txn.record::<Meta>(&format!("{META}{key}"))?;
+    let Some(meta) = meta.filter(|meta| meta.session == session) else { return Ok(()) };
+    match behavior {
+        Behavior::Delete => delete(txn, key, session),
+        Behavior::Release => {
+            put_meta(txn, key, &Meta { session: String::new(), ..meta.value });
+            txn.touch(&format!("{KV}{key}"))?;
+        }
+    }
+    if !delay.is_zero() {
+        let until_ms = txn.time_ms()? + delay.as_millis() as u64;
+        txn.put_record(&format!("{DELAYS}{key}"), &until_ms);
+    }
+    Ok(())
+}
+
+fn is_delayed(txn: &mut Transaction<'_>, key: &str) -> Result<bool> {
+    match txn.record::<u64>(&format!("{DELAYS}{key}"))? {
+        Some(until_ms) => Ok(txn.time_ms()? < *until_ms),
+        None => Ok(false),
+    }
+}
+
+/// Deletes the record of a key's lock-delay, if that is over.
+pub(crate) fn forget_delay(txn: &mut Transaction<'_>, key: &str) -> Result<()> {
+    if !is_delayed(txn, key)? {
+        txn.delete(&format!("{DELAYS}{key}"));
+    }
+    Ok(())
+}

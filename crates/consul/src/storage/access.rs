@@ -1,0 +1,110 @@
+//! Finds a request's user, and checks the user's roles.
+//!
+//! Consul's tokens are secrets that never change, so each is stored as a key whose name is the
+//! secret's hash, and whose value names a user of the store. A transaction reads that key like any
+//! other. Deleting it therefore fails the writes in flight and ends the blocking queries.
+
+use std::fmt::Write;
+
+use bytes::Bytes;
+use jangada_kv::auth::{Access, AuthInfo};
+use jangada_kv::{DeleteRangeRequest, KvError};
+use ring::digest::{SHA256, digest};
+
+use super::key_of;
+use super::spans::Span;
+use super::transaction::Transaction;
+use crate::error::{Error, Result};
+
+/// The prefix of the tokens' keys. It is outside `/consul/`, so that a role for all services and
+/// keys does not allow making tokens.
+const TOKENS: &str = "/consul-tokens/";
+
+/// The user, if it exists, whose roles apply to DNS and to requests without a token.
+const ANONYMOUS_USER: &str = "consul-anonymous";
+
+/// Who runs a transaction.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum Identity {
+    /// The member itself, which may do everything.
+    Member,
+    Anonymous,
+    /// The key of a token.
+    Token(Bytes),
+}
+
+impl Identity {
+    pub(crate) fn of_secret(secret: &[u8]) -> Identity {
+        let mut key = TOKENS.to_owned();
+        for byte in digest(&SHA256, secret).as_ref() {
+            write!(key, "{byte:02x}").expect("a string takes any text");
+        }
+        Identity::Token(key.into())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Right {
+    Read,
+    Write,
+}
+
+impl Transaction<'_> {
+    /// Limits the transaction to the roles of `identity`, if authentication is enabled.
+    pub(crate) fn identify(&mut self, identity: &Identity) -> Result<()> {
+        let revision = self.plan.auth_version;
+        let user = match identity {
+            _ if revision == 0 => return Ok(()),
+            Identity::Member => return Ok(()),
+            Identity::Anonymous => ANONYMOUS_USER.to_owned(),
+            Identity::Token(key) => {
+                let token = self.read_key(key.clone())?.ok_or(Error::UnknownToken)?;
+                let user = String::from_utf8_lossy(&token.value).trim().to_owned();
+                if !self.store.read().auth().users().contains_key(&user) {
+                    return Err(Error::UnknownToken);
+                }
+                user
+            }
+        };
+        self.plan.user = Some(AuthInfo { user, revision });
+        Ok(())
+    }
+
+    /// Whether the user has this right to the key at `path`.
+    pub(crate) fn may(&self, right: Right, path: &str) -> Result<bool> {
+        self.is_permitted(right, || (key_of(path), Bytes::new()))
+    }
+
+    /// Whether the user has this right to all keys whose paths begin with `prefix`.
+    pub(crate) fn may_all(&self, right: Right, prefix: &str) -> Result<bool> {
+        self.is_permitted(right, || {
+            let Span { start, end } = Span::below(prefix);
+            (start, end)
+        })
+    }
+
+    /// As [`Transaction::may`], but a refusal is an error.
+    pub(crate) fn require(&self, right: Right, path: &str) -> Result<()> {
+        self.may(right, path)?.then_some(()).ok_or(Error::PermissionDenied)
+    }
+
+    /// As [`Transaction::may_all`], but a refusal is an error.
+    pub(crate) fn require_all(&self, right: Right, prefix: &str) -> Result<()> {
+        self.may_all(right, prefix)?.then_some(()).ok_or(Error::PermissionDenied)
+    }
+
+    fn is_permitted(&self, right: Right, range: impl FnOnce() -> (Bytes, Bytes)) -> Result<bool> {
+        let Some(user) = &self.plan.user else { return Ok(true) };
+        let (key, range_end) = range();
+        let write = DeleteRangeRequest { key, range_end, prev_kv: false };
+        let access = match right {
+            Right::Read => Access::Read(&write.key, &write.range_end),
+            Right::Write => Access::Delete(&write),
+        };
+        match self.store.read().permit(user, access) {
+            Ok(()) => Ok(true),
+            Err(KvError::PermissionDenied) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Reads and changes the keys below `/consul/`, and remembers what was read.
+//!
+//! The store has no command for "acquire this lock" or "register this service". So the member that
+//! receives such a request runs it against its own copy, and proposes only the net effect, on the
+//! condition that what it has read is still the same (optimistic concurrency control). The same
+//! record of reads tells a blocking query which changes concern it.
+//!
+//! Invariants:
+//! 1. A transaction sees one revision, and its own writes.
+//! 2. Whatever a result depends on is recorded, unless the caller has asked only to peek.
+
+mod access;
+mod plan;
+mod spans;
+mod transaction;
+
+use bytes::Bytes;
+use jangada_kv::ReadHandle;
+
+pub(crate) use access::{Identity, Right};
+pub(crate) use plan::Plan;
+pub(crate) use spans::{Span, Spans};
+pub(crate) use transaction::{Means, Row, Stored, Transaction, UNCOMMITTED};
+
+/// The prefix of all keys. The layers above name a key by its *path*, which is the rest.
+const ROOT: &str = "/consul/";
+
+fn key_of(path: &str) -> Bytes {
+    [ROOT, path].concat().into()
+}
+
+/// Whether the store has checks or running TTLs, which need a leader that serves Consul's API.
+#[must_use]
+pub fn is_in_use(store: &ReadHandle) -> bool {
+    ["check/", "timer/"].into_iter().any(|prefix| {
+        let Span { start: key, end: range_end } = Span::below(prefix);
+        let count =
+            jangada_kv::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        store.range(&count).1.is_ok_and(|response| response.count > 0)
+    })
+}
