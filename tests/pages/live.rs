@@ -19,8 +19,8 @@ use crate::support::{run, until, users};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-const VIEWS: [&str; 8] =
-    ["cluster", "keys", "usage", "watch", "leases", "locks", "clients", "users"];
+const VIEWS: [&str; 9] =
+    ["cluster", "keys", "usage", "watch", "leases", "locks", "services", "clients", "users"];
 
 const PAGE_HEADER: (&str, &str) = ("jangada-page", "1");
 
@@ -212,7 +212,8 @@ fn keys_watches_leases_and_locks_appear_by_themselves() {
     run(LIMIT, async {
         let Some(browser) = Browser::start().await else { return };
         let plan = Plan::new(Program::Jangada, 1).flag("backup-url", "backups");
-        let cluster = plan.flag("ui", "write").start().await;
+        let consul = format!("http://127.0.0.1:{}", free_port());
+        let cluster = plan.flag("ui", "write").flag("listen-consul-urls", &consul).start().await;
         let api = Api::of(&cluster, 0);
         browser.open(&format!("{}/#keys", api.url)).await;
         browser.wait_for_text("main", "There are no keys yet").await;
@@ -223,6 +224,7 @@ fn keys_watches_leases_and_locks_appear_by_themselves() {
         see_objects_of_kubernetes(&browser, &api).await;
         see_what_fills_the_store(&browser, &api).await;
         see_hostile_data(&browser, &api).await;
+        see_services(&browser, &consul).await;
         visit(&browser, "cluster", "backup of ").await;
         browser.resize(360, 740).await;
         for view in VIEWS {
@@ -422,6 +424,21 @@ async fn see_hostile_data(browser: &Browser, api: &Api) {
         let harm = "return window.ran ?? document.querySelector('main img, main script')";
         assert_eq!(browser.run(harm).await, Value::Null, "{fragment}");
     }
+}
+
+async fn see_services(browser: &Browser, consul: &str) {
+    let put = async |path: &str, body: Value| {
+        let (mut http, path) = (Http::connect(consul).await, format!("/v1/agent/{path}"));
+        assert_eq!(http.ask("PUT", &path, &[], body.to_string()).await.status, 200);
+    };
+    visit(browser, "services", "No service was found").await;
+    let check = json!({"TTL": "1h", "Status": "passing"});
+    put("service/register", json!({"Name": "web", "Port": 80, "Check": check})).await;
+    browser.wait_for_text(".service", "1 passing").await;
+    browser.wait_for_text(".service tbody", "127.0.0.1 port 80").await;
+    put("check/update/service:web", json!({"Status": "critical", "Output": MARKUP})).await;
+    browser.wait_for_text(".service", "1 critical").await;
+    browser.wait_for_text(".service tbody", MARKUP).await;
 }
 
 async fn change_a_key(browser: &Browser, cluster: &Cluster) {

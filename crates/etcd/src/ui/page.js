@@ -1410,6 +1410,83 @@ function locksView({ locks, more }) {
   ];
 }
 
+// ---- Services ----------------------------------------------------------------------------------
+
+// Consul's API keeps its catalog as JSON below these keys (docs/consul/reference.md).
+const CATALOG = { instances: "/consul/service/", checks: "/consul/check/", nodes: "/consul/node/" };
+const INSTANCES_LOADED_MAX = 2000;
+const RECORDS_LOADED_MAX = 20_000;
+const INSTANCES_SHOWN_MAX = 50;
+// From the best to the worst.
+const HEALTH = new Map([["passing", "good"], ["warning", "warn"], ["critical", "bad"]]);
+
+// The objects below a prefix that the user may read. Other values are skipped, as the API does.
+async function records(prefix, limit, signal) {
+  const ranges = await readable(prefix, signal);
+  const parts = await Promise.all(ranges.map(({ from, end }) =>
+    range({ ...bounds(from, end), limit }, signal)));
+  const texts = parts.flatMap(({ kvs }) => kvs.map(({ value }) => textOf(value)));
+  const objects = texts.filter(isJson).map((text) => JSON.parse(text));
+  return { list: objects.filter((it) => it?.Node), more: parts.some(({ more }) => more) };
+}
+
+async function loadServices(data, signal) {
+  const name = bytesOf((state.route.find ?? "").toLowerCase());
+  const [instances, checks, nodeChecks, nodes] = await Promise.all([
+    records(CATALOG.instances + name, INSTANCES_LOADED_MAX, signal),
+    records(CATALOG.checks + name, RECORDS_LOADED_MAX, signal),
+    records(`${CATALOG.checks}/`, RECORDS_LOADED_MAX, signal),
+    records(CATALOG.nodes, RECORDS_LOADED_MAX, signal),
+  ]);
+  const owner = (node, id) => JSON.stringify([node, id ?? ""]);
+  const all = [...nodeChecks.list, ...checks.list.filter(({ ServiceID }) => ServiceID)];
+  const checksOf = Map.groupBy(all, ({ Node, ServiceID }) => owner(Node, ServiceID));
+  const addresses = new Map(nodes.list.map(({ Node, Address }) => [Node, Address]));
+  const rank = ({ Status }) => [...HEALTH.keys()].indexOf(Status);
+  const joined = instances.list.map((instance) => {
+    const { Node, ID, Address } = instance;
+    const own = [owner(Node), owner(Node, ID)].flatMap((it) => checksOf.get(it) ?? []);
+    const worst = Math.max(0, ...own.map(rank));
+    return { ...instance, Address: Address || addresses.get(Node), checks: own, worst };
+  });
+  data.services = [...Map.groupBy(joined, ({ Service }) => String(Service).toLowerCase())];
+  data.more = instances.more || checks.more;
+}
+
+function serviceCard([name, instances]) {
+  const shown = (text) => oneLine(bytesOf(String(text ?? "")));
+  const check = ({ Status, Name, Output }) => h("li",
+    badge(HEALTH.get(Status) ?? "plain", shown(Status)), " ", shown(Name),
+    Output && h("span.muted", ` · ${shown(Output).slice(0, 200)}`));
+  const row = ({ ID, Node, Address, Port, Tags, checks }) => ({
+    id: JSON.stringify([Node, ID]),
+    cells: [h("strong", shown(ID)), shown(Node),
+      h("span.mono", shown(Address), Port && ` port ${shown(Port)}`),
+      shown([Tags].flat().join(", ")),
+      h("ul", checks.map(check), !checks.length && h("li.muted", "none"))],
+  });
+  const tally = [...HEALTH].map(([status, tone], rank) => {
+    const total = instances.filter(({ worst }) => worst === rank).length;
+    return total && [badge(tone, `${number(total)} ${status}`), " "];
+  });
+  const worstFirst = instances.toSorted((a, b) => b.worst - a.worst).slice(0, INSTANCES_SHOWN_MAX);
+  const hidden = instances.length - worstFirst.length;
+  return h("section.card.service", { "data-id": name },
+    h("div.title", h("h2.mono", shown(name)), h("span", tally)),
+    table(["Instance", "Node", "Address", "Tags", "Checks"], worstFirst.map(row)),
+    hidden && h("p.muted", `and ${number(hidden)} more`));
+}
+
+function servicesView({ services, more }) {
+  return [
+    heading("Services", searchField("Name begins with")),
+    h("p.muted", "Registered through Consul's API. A service's failing instances come first. ",
+      more && "The catalog is too large to load, so the counts are incomplete. Search by name."),
+    !services ? loading() : services.length ? services.map(serviceCard) : h("section.card",
+      empty(withCode("No service was found. Members take them with `--listen-consul-urls`."))),
+  ];
+}
+
 // ---- Users and roles ---------------------------------------------------------------------------
 
 // Each takes a request.
@@ -1509,6 +1586,7 @@ const VIEWS = new Map([
   ["watch", { title: "Watch", show: watchView, load: loadWatch, isStream: true }],
   ["leases", { title: "Leases", show: leasesView, load: filtered("leases") }],
   ["locks", { title: "Locks", show: locksView, load: filtered("locks") }],
+  ["services", { title: "Services", show: servicesView, load: loadServices }],
   ["clients", { title: "Clients", show: clientsView, load: loadClients }],
   ["users", { title: "Users", show: usersView, load: loadUsers }],
 ]);
