@@ -5,6 +5,7 @@ use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
 use crate::support::client::Client;
+use crate::support::http::Http;
 use crate::support::ports::free_base_port;
 use crate::support::process::Process;
 use crate::support::{run, until};
@@ -169,6 +170,23 @@ fn see_commands(endpoints: &str) {
     assert_eq!(anonymous.status.code(), Some(1), "no member answers");
     assert!(!anonymous.stderr.is_empty());
     assert_eq!(jangada(endpoints, &["gett", "greeting"]).status.code(), Some(2));
+}
+
+#[test]
+fn with_consul_a_member_takes_services_with_checks_on_this_machine() {
+    run(LIMIT, async {
+        let (home, base_port) = (tempfile::tempdir().expect("a folder"), free_base_port());
+        let flags = ["--consul", "--members=1"];
+        let mut dev = Dev::start(&home.path().join("dev"), base_port, &flags).await;
+        let ask = async |method, path, body: &'static str| {
+            let url = format!("http://127.0.0.1:{}", base_port + 8500 - 2379);
+            Http::connect(&url).await.ask(method, path, &[], body).await
+        };
+        let service = r#"{"Name": "web", "Check": {"TCP": "localhost:1", "Interval": "1s"}}"#;
+        assert_eq!(ask("PUT", "/v1/agent/service/register", service).await.status, 200);
+        assert_eq!(ask("GET", "/v1/catalog/services", "").await.body, r#"{"web":[]}"#);
+        assert!(dev.stop(Signal::TERM).await.success());
+    });
 }
 
 #[test]

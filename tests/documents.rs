@@ -171,13 +171,16 @@ fn the_library_has_few_dependencies() {
 
 #[test]
 fn the_crates_below_a_front_know_no_protocol() {
-    let protocol = ["jangada-etcd", "jangada-zookeeper", "tonic", "prost", "hyper"];
+    let protocol =
+        ["jangada-etcd", "jangada-consul", "jangada-zookeeper", "tonic", "prost", "hyper"];
     let store = ["jangada-kv", "jangada-store"];
     for (name, banned) in [
         ("listen", [&protocol[..], &store].concat()),
         ("ops", [&protocol[..], &store].concat()),
         ("store", protocol.to_vec()),
-        ("zookeeper", [&["jangada-etcd", "jangada-server"][..], &store].concat()),
+        ("etcd", vec!["jangada-consul", "jangada-zookeeper", "jangada-server"]),
+        ("consul", vec!["jangada-etcd", "jangada-zookeeper", "jangada-server"]),
+        ("zookeeper", [&["jangada-etcd", "jangada-consul", "jangada-server"][..], &store].concat()),
     ] {
         let manifest = read(&root().join("crates").join(name).join("Cargo.toml"));
         let is_banned = |line: &&str| banned.iter().any(|package| line.starts_with(package));

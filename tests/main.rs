@@ -12,6 +12,7 @@ mod bad_input;
 mod bench;
 mod bulk_load;
 mod chaos;
+mod consul;
 mod corruption;
 mod deployments;
 mod dev;

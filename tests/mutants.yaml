@@ -300,3 +300,48 @@ mutants:
   - file: crates/zookeeper/src/service/liveness.rs
     before: "let restarted = state.sessions().keys().copied().collect();"
     after: "let restarted = Vec::new();"
+
+- name: lock_is_taken_on_stale_reads
+  bug: A lock is granted although its key has changed since it was read
+  find: jangada sim --seed 0 --world consul --members 3
+  prints: a lock has one holder
+  edits:
+  - file: crates/consul/src/storage/plan.rs
+    before: "conditions.push(of_key(key, Equal, Mod(*revision)))"
+    after: "conditions.push(of_key(key, Greater, Mod(-1 - *revision)))"
+
+- name: renewal_skips_the_lease
+  bug: A renewal of a Consul session is acknowledged, but does not reach its lease
+  find: jangada sim --seed 0 --world consul --members 3
+  prints: a lock has one holder
+  edits:
+  - file: crates/consul/src/http/mod.rs
+    before: "member.api.renew_leases(vec![lease])"
+    after: "member.api.leases_remaining(vec![lease])"
+
+- name: follower_watches_only_one_span
+  bug: A blocking query watches only some of the keys that it has read
+  find: jangada sim --seed 0 --world consul --members 3
+  prints: no wake-up is lost
+  edits:
+  - file: crates/consul/src/member/views.rs
+    before: "watches.iter().for_each("
+    after: "watches.iter().skip(1).for_each("
+
+- name: view_is_checked_in_part
+  bug: A shared answer is reused although some of its keys have changed
+  find: jangada sim --seed 0 --world consul --members 3
+  prints: no wake-up is lost
+  edits:
+  - file: crates/consul/src/storage/spans.rs
+    before: "|| have_changed(low, store, revision)"
+    after: ""
+
+- name: expired_session_stays
+  bug: The leader stops the timer of an expired session, but does not end it
+  find: jangada sim --seed 0 --world consul --members 3
+  prints: the end of sessions that nobody renews
+  edits:
+  - file: crates/consul/src/leader/expiry.rs
+    before: "if path.starts_with(SESSIONS) {"
+    after: "if path == SESSIONS {"

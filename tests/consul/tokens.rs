@@ -1,0 +1,98 @@
+//! Tokens, and the audit log.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use domain::base::iana::{Rcode, Rtype};
+use futures_util::future::join;
+use serde_json::{Value, json};
+
+use super::dns::{Over, dig};
+use super::{Consul, LIMIT, start, wait_for_queries};
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
+use crate::support::{run, until, users};
+
+/// The key of the token `secret`.
+const TOKEN_KEY: &str =
+    "/consul-tokens/2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
+
+async fn call_etcd(cluster: &Cluster, token: &str, method: &str, request: Value) {
+    let mut http = Http::connect(&cluster.members[0].client_url).await;
+    let headers = [("authorization", token)];
+    let response = http.ask("POST", &format!("/v3/{method}"), &headers, request.to_string()).await;
+    assert_eq!(response.status, 200, "{method}: {response:?}");
+}
+
+/// Adds a user with these permissions for prefixes below `/consul/`, which end in a slash.
+async fn add_user(cluster: &Cluster, name: &str, permissions: &[(&str, &str)]) {
+    let call = async |method, request| call_etcd(cluster, "", method, request).await;
+    call("auth/user/add", json!({"name": name, "options": {"no_password": true}})).await;
+    call("auth/role/add", json!({"name": name})).await;
+    call("auth/user/grant", json!({"user": name, "role": name})).await;
+    for (kind, folder) in permissions {
+        let [key, range_end] =
+            ["/", "0"].map(|end| BASE64_STANDARD.encode(format!("/consul/{folder}{end}")));
+        let permission = json!({"permType": kind, "key": key, "range_end": range_end});
+        call("auth/role/grant", json!({"name": name, "perm": permission})).await;
+    }
+}
+
+#[test]
+fn a_token_allows_what_the_roles_of_its_user_do_until_it_is_deleted() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).flag("audit-log", "audit");
+        let (cluster, clients) = start(plan).await;
+        let (anonymous, ada) = (&clients[0], Consul { token: "secret", ..clients[0].clone() });
+        anonymous.put("kv/other/a", "x").await;
+        anonymous.put("agent/service/register", json!({"Name": "db"})).await;
+        assert_eq!(
+            dig(anonymous, "db.service.consul", Rtype::A, Over::Udp).await.0,
+            Rcode::NOERROR
+        );
+        add_user(&cluster, "ada", &[("READWRITE", "kv/app"), ("READWRITE", "service/web")]).await;
+        add_user(&cluster, "consul-anonymous", &[("READ", "service/web")]).await;
+        cluster.client(0).put_key(TOKEN_KEY, "ada").await.expect("a write");
+        users::enable(&mut users::users(&cluster, 0)).await;
+
+        ada.put("kv/app/a", "x").await;
+        ada.register("w", json!({"TTL": "1h", "Status": "passing"})).await;
+        assert_eq!(ada.get("kv/?keys").await, json!(["app/a"]));
+        assert_eq!(ada.get("catalog/services").await, json!({"web": []}));
+        assert_eq!(anonymous.get("health/service/db").await, json!([]));
+        for (name, code) in [("web", Rcode::NOERROR), ("db", Rcode::NXDOMAIN)] {
+            let name = format!("{name}.service.consul");
+            assert_eq!(dig(anonymous, &name, Rtype::A, Over::Udp).await.0, code, "{name}");
+        }
+        for (client, method, path, body) in [
+            (&ada, "GET", "kv/other/a", ""),
+            (&ada, "DELETE", "kv/?recurse", ""),
+            (&ada, "PUT", "session/create", ""),
+            (&ada, "PUT", "agent/service/deregister/db", ""),
+            (&ada, "PUT", "agent/service/register", r#"{"Name": "web", "ID": "db"}"#),
+            (&ada, "PUT", "agent/maintenance?enable=true", ""),
+            (&ada, "PUT", "catalog/deregister", r#"{"Node": "ip-127-0-0-1"}"#),
+            (anonymous, "GET", "kv/app/a", ""),
+            (anonymous, "PUT", "agent/check/fail/service:w", ""),
+        ] {
+            client.refuses(method, path, body, 403, "Permission denied").await;
+        }
+
+        let path = format!("kv/app/a?wait=10m&index={}", ada.index("kv/app/a").await);
+        let revoke = async {
+            wait_for_queries(&cluster, 1).await;
+            let (root, key) = (users::login(&cluster, 0).await, BASE64_STANDARD.encode(TOKEN_KEY));
+            call_etcd(&cluster, &root, "kv/deleterange", json!({"key": key})).await;
+        };
+        join(ada.refuses("GET", &path, "", 403, "ACL not found"), revoke).await;
+
+        let read_log = || std::fs::read_to_string(cluster.home().join("audit")).ok();
+        let log = until(async || read_log().filter(|log| log.contains("ACL not found"))).await;
+        let lines: Vec<Value> =
+            log.lines().filter_map(|it| serde_json::from_str(it).ok()).collect();
+        let has = |name, text, result| {
+            lines.iter().any(|it| it["user"] == "ada" && it[name] == text && it["result"] == result)
+        };
+        assert!(has("key", "/consul/kv/app/a", "ok"), "{log}");
+        assert!(has("method", "GET /v1/kv/other/a", "refused"), "{log}");
+        assert!(!log.contains("secret"), "{log}");
+    });
+}
