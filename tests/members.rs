@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::{run, until};
-use jangada::driver::runtime::{LogStatus, StateRecord};
+use jangada::identity::{LogStatus, StateRecord};
 use jangada::wal::FileDisk;
 use jangada_etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::Signal;

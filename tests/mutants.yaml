@@ -118,7 +118,7 @@ mutants:
   find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
   prints: member 1 remembers
   edits:
-  - file: crates/jangada/src/driver/network/transport.rs
+  - file: crates/jangada/src/runtime/transport.rs
     before: boots.iter().for_each(|(peer, boot)| tcp.remember_boot(*peer, *boot));
     after: ""
 
@@ -136,7 +136,7 @@ mutants:
   find: "JANGADA_OPERATOR_SEED=6 cargo test --workspace --test binary operator::"
   prints: joins under its new ID
   edits:
-  - file: crates/jangada/src/driver/network/open.rs
+  - file: crates/jangada/src/runtime/open.rs
     before: is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?
     after: "false"
   - file: crates/server/src/member/start.rs

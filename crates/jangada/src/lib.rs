@@ -65,7 +65,8 @@
 //! An application needs only the crate's root. [`raw`] has commands as bytes, applied in batches,
 //! and takes your own log or transport. [`driver`] has the member as a sans-I/O component, which
 //! joins the consensus module ([`raft`]), the log ([`wal`]) and the transport ([`net`]), for a
-//! runtime of your own. [`replica`] has the adapter that runs a typed state machine on both.
+//! runtime of your own. [`host`] steps many such members in one process. [`replica`] has the
+//! adapter that runs a typed state machine on these layers.
 
 #![warn(missing_debug_implementations)]
 
@@ -75,19 +76,18 @@ struct Readme;
 
 pub mod driver;
 mod handle;
-mod host;
+pub mod host;
+#[doc(hidden)]
+pub mod identity;
 mod log;
 mod machine;
 mod member;
 pub mod raw;
 pub mod replica;
+mod runtime;
 mod typed;
 
 pub use bytes::Bytes;
-pub use driver::host::operations::{GroupError, GroupState, GroupStatus, GroupsWatch};
-pub use driver::host::operations::{HostProblem, HostStatus};
-pub use driver::network::{LogWrites, NodeExit};
-pub use driver::network::{Metrics, NodeError, RestoreError};
 pub use handle::ReadError;
 pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
@@ -96,6 +96,8 @@ pub use handle::members::{ClusterMember, MemberError, MemberRole};
 pub use handle::operation::{Changed, Operation};
 pub use handle::queries::{ReadContext, ReadLevel};
 pub use handle::readers::ReaderKind;
+pub use host::operations::{GroupError, GroupState, GroupStatus, GroupsWatch};
+pub use host::operations::{HostProblem, HostStatus};
 pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
 pub use jangada_net::{ConnectionClass, Peer, PeerStats, Security};
 pub use jangada_raft::RoleKind;
@@ -105,6 +107,8 @@ pub use machine::Placement;
 pub use machine::snapshot::View;
 pub use member::{ChangeError, ProposeError, StartError, StopReason, TransferError};
 pub use member::{GroupId, ParseGroupIdError};
+pub use runtime::{LogWrites, NodeExit};
+pub use runtime::{Metrics, NodeError, RestoreError};
 pub use typed::config::ConfigError;
 pub use typed::config::{Config, ConfigBuilder};
 pub use typed::digest::digest;

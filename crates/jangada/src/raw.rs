@@ -32,18 +32,16 @@
 //! The layers also combine: [`IntoReplica`](crate::IntoReplica) turns a typed state machine into
 //! one of this layer, and [`crate::Handle::from`] turns its [`Handle`] into a typed one.
 
-pub use crate::driver::host::operations::Groups;
-pub use crate::driver::local::{LocalCluster, LocalMembers};
-pub use crate::driver::network::{LogWrites, Node, NodeMetrics, Opened, open, restore};
 pub use crate::handle::admin::MembershipWatch;
 pub use crate::handle::leader_calls::LeaderCallStream;
 pub use crate::handle::leadership::LeadershipWatch;
 pub use crate::handle::queries::Read;
 pub use crate::handle::readers::Readers;
 pub use crate::handle::{Handle, Proposed, ReadBarrier};
-pub use crate::host::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
-pub use crate::host::forced::ForceError;
-pub use crate::host::record::OwnStateError;
+pub use crate::host::operations::Groups;
+pub use crate::identity::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
+pub use crate::identity::forced::ForceError;
+pub use crate::identity::record::OwnStateError;
 pub use crate::log::store::{LogStore, LogWrite};
 pub use crate::machine::applied_state::Membership;
 pub use crate::machine::saved::SavedError;
@@ -58,6 +56,8 @@ pub use crate::member::{
     LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, Stage, StageObserver,
     StartError, StartupWarning, Status,
 };
+pub use crate::runtime::local::{LocalCluster, LocalMembers};
+pub use crate::runtime::{LogWrites, Node, NodeMetrics, Opened, open, restore};
 pub use bytes::Bytes;
 pub use jangada_entry::Entry;
 pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::journals::{Journal, config, journal, places, propose, start_all};
-use jangada::driver::runtime::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
+use jangada::identity::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
 use jangada::net::handshake::{Advertised, PeerKey};
 use jangada::net::transport::Proof;
 use jangada::net::{

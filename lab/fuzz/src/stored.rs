@@ -3,8 +3,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::Index;
-use jangada::driver::runtime::OwnState;
 use jangada::driver::{AppliedState, MemberMetadata, PeerIncarnations};
+use jangada::identity::OwnState;
 use jangada::raw::Quarantine;
 use jangada_kv::fuzz::{check_command, check_member, check_row, check_row_key, row};
 use jangada_kv::{

@@ -4,8 +4,9 @@
 //! within a disk operation of the work, nobody learns its result.
 
 use jangada::driver::{
-    Event, HostEvent, Job, LogRequest, LogResponse, MemberMetadata, Origin, SnapshotWork, StateJob,
+    Event, Job, LogRequest, LogResponse, MemberMetadata, Origin, SnapshotWork, StateJob,
 };
+use jangada::host::HostEvent;
 use jangada::raw::StepResult;
 use jangada::{GroupId, NodeId};
 use jangada_sim::Fault;

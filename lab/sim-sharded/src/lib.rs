@@ -1,6 +1,6 @@
 //! The simulator's world `sharded`: hosts with many Raft groups, which split and move under faults.
 //!
-//! Each host runs the shipped [`Host`](jangada::driver::Host) and the shipped log, on the simulated
+//! Each host runs the shipped [`Host`](jangada::host::Host) and the shipped log, on the simulated
 //! disks, network and clocks of [`jangada_sim`]. Its groups are the ranges of the store in
 //! `examples/sharded`, whose router, agent and balancer run here too.
 //!

@@ -3,7 +3,8 @@
 use std::io;
 use std::sync::mpsc::Sender;
 
-use jangada::driver::{Machines, Place};
+use jangada::driver::Place;
+use jangada::host::Machines;
 use jangada::replica::Replica;
 use jangada::{
     Context, GroupId, Index, IntoReplica, Placement, Snapshot, StateMachine, StorageError, View,

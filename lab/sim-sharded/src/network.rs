@@ -4,7 +4,8 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use bytes::Bytes;
-use jangada::driver::{Event, HostEvent, PeerRejection};
+use jangada::driver::{Event, PeerRejection};
+use jangada::host::HostEvent;
 use jangada::{GroupId, NodeId};
 use jangada_net::handshake::{Identity, Known, KnownPeer, check_hello, check_welcome};
 use jangada_net::wire::{self, HEADER_BYTES, NEWEST_VERSION};

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::driver::runtime::{Boots, LogStatus, StateRecord};
 use jangada::driver::{
-    AppliedState, Factory, GroupsStart, Host, HostStart, Job, LogRequest, Mailbox, Member,
-    MemberMetadata, MemberStart, Now, Place, SavedState, SharedHost, SharedLog, StartedHost,
-    StateJob, last_time_ms,
+    AppliedState, Job, LogRequest, Member, MemberMetadata, MemberStart, Now, Place, SavedState,
+    SharedLog, StateJob, last_time_ms,
 };
+use jangada::host::{Factory, GroupsStart, Host, HostStart, Mailbox, SharedHost, StartedHost};
+use jangada::identity::{Boots, LogStatus, StateRecord};
 use jangada::raw::{self, Versions};
 use jangada::replica::Replica;
 use jangada::{GroupId, Groups, Handle, IntoReplica, NodeId};

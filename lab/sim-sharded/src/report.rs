@@ -5,7 +5,8 @@
 //! trace has every line, and ends with all members of all hosts.
 
 use jangada::GroupId;
-use jangada::driver::{MemberState, Place, generation_of, host_of};
+use jangada::driver::{Place, generation_of, host_of};
+use jangada::host::MemberState;
 use jangada::raw::Status;
 use jangada_sim::world::panics::{caught, take_last};
 use jangada_sim::{Failure, Held, OperatorActions, Report, Rest};

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use jangada::driver::{MemberState, Place, host_of, member_name};
+use jangada::driver::{Place, host_of};
+use jangada::host::{MemberState, member_name};
 use jangada::raw::Status;
 use jangada::{GroupId, NodeId, RoleKind};
 use jangada_sharded::balancer;

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::task::Waker;
 
 use jangada::driver::{
-    Effect, Host, HostIo, Job, LogRequest, Member, MemberState, Peers, Place, Readiness,
-    RecoveryReport, SnapshotWork, StateJob,
+    Effect, Job, LogRequest, Member, Peers, Place, RecoveryReport, SnapshotWork, StateJob,
 };
+use jangada::host::{Host, HostIo, MemberState, Readiness};
 use jangada::replica::{Replica, SessionReply};
 use jangada::{GroupId, NodeId};
 use jangada_net::{PeerMessage, Route, SendError};

@@ -6,7 +6,7 @@ mutants:
   bug: A split creates the new group's member again, although a message has created it already
   seen: "TiKV #413, #9388, #17469, #18427; CockroachDB #7600, #16749"
   edits:
-  - file: crates/jangada/src/driver/host/splits.rs
+  - file: crates/jangada/src/host/splits.rs
     before: let place = creation.place;
     after: |
       let place = creation.place;
@@ -21,7 +21,7 @@ mutants:
   bug: A late split creates a member that its group has removed already
   seen: "CockroachDB #40470"
   edits:
-  - file: crates/jangada/src/driver/host/routing.rs
+  - file: crates/jangada/src/host/routing.rs
     before: "!it.is_deleted && is_earlier(it.place)"
     after: "!it.is_deleted && it.place.member <= place.member"
 
@@ -29,7 +29,7 @@ mutants:
   bug: The old group drops the right half before a quorum of the new group holds it
   seen: "CockroachDB #73462"
   edits:
-  - file: crates/jangada/src/driver/host/splits.rs
+  - file: crates/jangada/src/host/splits.rs
     before: running.member.raft().commit_index() > *index
     after: running.member.raft().commit_index() > *index || true
 
@@ -37,7 +37,7 @@ mutants:
   bug: A member that has no entry yet starts without its vote
   seen: "TiKV #9579"
   edits:
-  - file: crates/jangada/src/driver/host/factory.rs
+  - file: crates/jangada/src/host/factory.rs
     before: "hard_state: recovered.hard_state,"
     after: |
       hard_state: jangada_raft::HardState {
@@ -66,6 +66,6 @@ mutants:
   bug: A member that was down during its removal stays for ever
   seen: "TiKV #804; CockroachDB #60259"
   edits:
-  - file: crates/jangada/src/driver/host/members.rs
+  - file: crates/jangada/src/host/members.rs
     before: self.probe_for_leaderless();
     after: ""

@@ -5,26 +5,17 @@
 //! [`Driver::step`]. The networked runtime, the in-process runtime, the simulator and the tests all
 //! call it, and differ in their [`Process`] and its [`Io`]. A runtime of your own does the same.
 //!
-//! A process with many groups has a [`Host`] above that. It owns the drivers of all members, and
-//! shares one log, one set of connections and one pool of workers among them ([`HostIo`]).
+//! A process with many groups has a [`Host`](crate::host::Host) above that. It owns the drivers of
+//! all members, and shares one log, one set of connections and one pool of workers among them.
 
-mod clock;
-pub(crate) mod host;
 mod io;
-mod job;
-pub(crate) mod local;
-pub(crate) mod network;
+pub(crate) mod job;
 pub(crate) mod pending_requests;
-mod pool;
-mod restore;
-mod serving;
+pub(crate) mod restore;
+pub(crate) mod serving;
 mod worker;
 
 // The typed layer imports this module, so `Replica` and the sessions are in `jangada::replica`.
-pub use host::{
-    Factory, GroupsStart, Host, HostCounts, HostEvent, HostIo, HostStart, Internal, Machines,
-    Mailbox, MemberState, Readiness, SharedHost, StartedHost, member_name, parse_member_name,
-};
 pub use io::{Io, Process, Response};
 pub use job::Job;
 
@@ -49,19 +40,6 @@ pub use crate::member::{
     MemberStart, Now, Observer, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch,
     RecoveryReport, RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
 };
-
-/// The parts of the networked runtime that the simulator runs, too.
-#[doc(hidden)]
-pub mod runtime {
-    pub use crate::driver::network::own_list_entry;
-    pub use crate::host::addresses::{Move, Moves, OwnAddresses};
-    pub use crate::host::boots::Boots;
-    pub use crate::host::forced::{Force, force_single_member};
-    pub use crate::host::keys::create_identity;
-    pub use crate::host::own_state::OwnState;
-    pub use crate::host::peers::{Contacts, Directory};
-    pub use crate::host::record::{LogStatus, OWN_STATE_FILES, StateRecord, is_disk_full};
-}
 
 use crate::handle::ReadError;
 use crate::machine::StateMachine;

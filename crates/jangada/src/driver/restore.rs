@@ -54,12 +54,12 @@ pub enum RestoreError {
     Log(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-pub(super) fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreError {
+pub(crate) fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreError {
     RestoreError::Log(Box::new(error))
 }
 
 /// A backup that has been read up to the beginning of its state.
-pub(super) struct OpenBackup<R> {
+pub(crate) struct OpenBackup<R> {
     stream: Stream<R>,
     /// The applied state of the member that wrote it.
     old: AppliedState,
@@ -67,7 +67,7 @@ pub(super) struct OpenBackup<R> {
 
 impl<R: Read> OpenBackup<R> {
     /// Reads the beginning of a backup, and checks that `machine` can take its state.
-    pub(super) fn open<M: StateMachine>(backup: R, machine: &M) -> Result<Self, RestoreError> {
+    pub(crate) fn open<M: StateMachine>(backup: R, machine: &M) -> Result<Self, RestoreError> {
         let (mut stream, kind) = Stream::open(backup).map_err(RestoreError::Backup)?;
         let record = stream.read_part().map_err(RestoreError::Backup)?.content;
         let old = AppliedState::decode(&record)
@@ -90,7 +90,7 @@ impl<R: Read> OpenBackup<R> {
 
     /// Makes the state durable in `machine`, or on `disk` if the machine is in memory. Returns the
     /// log ID after which the new log must begin.
-    pub(super) fn restore<M: StateMachine, D: Disk>(
+    pub(crate) fn restore<M: StateMachine, D: Disk>(
         self,
         machine: &mut M,
         disk: &D,

@@ -10,7 +10,7 @@ use jangada_net::{PeerListener, Security, host_port, is_secured};
 use jangada_raft::{NodeId, VOTERS_MAX};
 
 use crate::handle::members::is_dialable;
-use crate::host::config::{self as raw, InitialClusterState, MemberAddress};
+use crate::identity::config::{self as raw, InitialClusterState, MemberAddress};
 use crate::log::store::LogStore;
 
 /// The shortest interval or timeout, which is the resolution of the timers.

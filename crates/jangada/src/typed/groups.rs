@@ -10,10 +10,8 @@ use super::handle::Handle;
 use super::machine::Replicated;
 use super::replica::Replica;
 use super::sessions::PLAIN;
-use crate::driver::host::operations::{
-    self as raw, GroupError, GroupStatus, GroupsWatch, HostStatus,
-};
 use crate::handle::admin::ResponseFuture;
+use crate::host::operations::{self as raw, GroupError, GroupStatus, GroupsWatch, HostStatus};
 use crate::member::GroupId;
 
 /// Creates, moves, splits and deletes the hosted groups of a node, and finds their handles. It is

@@ -3,8 +3,8 @@
 use jangada_entry::CONFIGURATION_MEMBERS_MAX;
 use jangada_raft::NodeId;
 
-use crate::driver::local;
 use crate::member::{Options, StartError};
+use crate::runtime::local;
 use crate::typed::handle::Handle;
 use crate::typed::machine::Replicated;
 use crate::typed::replica::{IntoReplica, Replica};

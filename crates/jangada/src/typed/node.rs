@@ -10,11 +10,11 @@ use super::groups::Groups;
 use super::handle::Handle;
 use super::machine::Replicated;
 use super::replica::{IntoReplica, Replica};
-use crate::driver::network::{self, GroupMachines, Metrics, NodeError, NodeExit};
 use crate::handle::admin::ResponseFuture;
 use crate::handle::members::{ClusterMember, MemberError};
 use crate::handle::operation::Operation;
 use crate::member::GroupId;
+use crate::runtime::{self, GroupMachines, Metrics, NodeError, NodeExit};
 
 /// One member of a networked cluster, with its log on disk and threads of its own.
 ///
@@ -24,7 +24,7 @@ use crate::member::GroupId;
 /// Dropping a node stops it, and blocks until its files are closed. In async code, await
 /// [`Node::stop`] instead.
 pub struct Node<S: Replicated> {
-    raw: network::Node<Replica<S>>,
+    raw: runtime::Node<Replica<S>>,
     handle: Handle<S>,
 }
 
@@ -59,12 +59,12 @@ impl<S: Replicated> Node<S> {
         machine: impl IntoReplica<Machine = S>,
     ) -> Operation<Result<Node<S>, NodeError>> {
         let Config { mut raw, start } = config;
-        Node::wrap(network::Node::launch(move |is_cancelled| {
+        Node::wrap(runtime::Node::launch(move |is_cancelled| {
             if let Start::Join { cluster } = start {
-                network::join(&mut raw, cluster, is_cancelled)?;
+                runtime::join(&mut raw, cluster, is_cancelled)?;
             }
-            network::lock_directory(&mut raw)?;
-            network::open(raw, open_machine(machine)?)
+            runtime::lock_directory(&mut raw)?;
+            runtime::open(raw, open_machine(machine)?)
         }))
     }
 
@@ -116,14 +116,14 @@ impl<S: Replicated> Node<S> {
     ) -> Operation<Result<WithGroups<S, I::Machine>, NodeError>> {
         let Config { mut raw, start } = config;
         let machines = GroupMachines::new(move |group, path| open(group, path).into_replica());
-        let starting = Node::wrap(network::Node::launch(move |is_cancelled| {
+        let starting = Node::wrap(runtime::Node::launch(move |is_cancelled| {
             // Before a host waits to be added, and before its directory is created.
             raw.check_for_groups().map_err(NodeError::Config)?;
             if let Start::Join { cluster } = start {
-                network::join(&mut raw, cluster, is_cancelled)?;
+                runtime::join(&mut raw, cluster, is_cancelled)?;
             }
-            network::lock_directory(&mut raw)?;
-            network::open_with_groups(raw, open_machine(root)?, machines)
+            runtime::lock_directory(&mut raw)?;
+            runtime::open_with_groups(raw, open_machine(root)?, machines)
         }));
         Operation::new(async move {
             let node = starting.await?;
@@ -155,9 +155,9 @@ impl<S: Replicated> Node<S> {
         machine: impl IntoReplica<Machine = S>,
     ) -> Operation<Result<Node<S>, NodeError>> {
         let mut raw = config.raw;
-        Node::wrap(network::Node::launch(move |is_cancelled| {
-            network::lock_directory(&mut raw)?;
-            network::open_restored(raw, backup, open_machine(machine)?, is_cancelled)
+        Node::wrap(runtime::Node::launch(move |is_cancelled| {
+            runtime::lock_directory(&mut raw)?;
+            runtime::open_restored(raw, backup, open_machine(machine)?, is_cancelled)
         }))
     }
 
@@ -195,7 +195,7 @@ impl<S: Replicated> Node<S> {
     }
 
     fn wrap(
-        starting: Operation<Result<network::Node<Replica<S>>, NodeError>>,
+        starting: Operation<Result<runtime::Node<Replica<S>>, NodeError>>,
     ) -> Operation<Result<Node<S>, NodeError>> {
         Operation::new(async move {
             let raw = starting.await?;

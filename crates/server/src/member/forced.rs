@@ -10,7 +10,7 @@
 use std::io;
 
 use bytes::BytesMut;
-use jangada::driver::runtime::{StateRecord, is_disk_full};
+use jangada::identity::{StateRecord, is_disk_full};
 use jangada::wal::FileDisk;
 use jangada_kv::Command;
 

@@ -5,7 +5,7 @@
 //! failure to save the list does not stop the member, because the peers call it as well.
 
 use jangada::NodeId;
-use jangada::driver::runtime::StateRecord;
+use jangada::identity::StateRecord;
 use jangada::net::MemberList;
 use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::FileDisk;

@@ -32,7 +32,7 @@ mod restore_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::driver::runtime::{LogStatus, StateRecord};
+use jangada::identity::{LogStatus, StateRecord};
 use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
 use jangada::raw::{Options, StartError};

@@ -339,7 +339,7 @@ pub(super) fn create_log(
     let configuration = first_configuration(start);
     let (cluster, member) = (restored.cluster_id, restored.member_id);
     let identity = Identity { cluster, member, incarnation: 0, group: 0 };
-    jangada::driver::runtime::create_identity(&directories.log).map_err(|error| failed(&error))?;
+    jangada::identity::create_identity(&directories.log).map_err(|error| failed(&error))?;
     let created =
         Wal::create(directories.log.clone(), Options::default(), identity, configuration.clone());
     let (mut wal, _) = created.map_err(|error| failed(&error))?;

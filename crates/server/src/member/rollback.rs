@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jangada::driver::AppliedState;
-use jangada::driver::runtime::Boots;
+use jangada::identity::Boots;
 use jangada::raft::{Configuration, Index};
 use jangada::wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 use jangada_kv::{EngineError, Options, VALUES_FOLDER};

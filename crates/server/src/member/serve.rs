@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use jangada::driver::runtime::StateRecord;
+use jangada::identity::StateRecord;
 use jangada::net::Security as PeerSecurity;
 use jangada::raw::Handle;
 use jangada::wal::FileDisk;

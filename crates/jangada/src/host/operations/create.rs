@@ -1,0 +1,119 @@
+//! Creates a group, empty or from a backup.
+//!
+//! There is one way for a group to begin: with a single voter, the *founder*, on the host that is
+//! asked. An ordinary move then takes it to its hosts. So no two hosts must agree on a first
+//! configuration, and a crash at any point leaves a group that works.
+
+use std::task::{Poll, ready};
+
+use jangada_raft::NodeId;
+
+use super::delete::Delete;
+use super::hosts::Obstacle;
+use super::moving::Move;
+use super::observer::{Observer, running};
+use super::{Backup, GroupError, GroupOperation, HostProblem, Outcome};
+use crate::host::MemberState;
+use crate::host::goal::GoalContext;
+use crate::member::GroupId;
+
+/// The operations `create` and `restore`.
+pub(super) struct Create {
+    group: GroupId,
+    hosts: Vec<NodeId>,
+    is_restore: bool,
+    phase: Phase,
+}
+
+enum Phase {
+    /// Waits until the hosts are known to be fit.
+    Checking(Obstacle, Option<Backup>),
+    /// Waits for the founder. That has no limit, because a backup may be of any size.
+    Founding,
+    Moving(Box<Move>),
+    /// Removes a founder of which no other host has heard, and then reports this error.
+    Discarding(GroupError),
+    /// Deletes a group of which other hosts have heard, and then reports this error.
+    Deleting(Delete, GroupError),
+}
+
+impl Create {
+    pub(super) fn new(group: GroupId, hosts: Vec<NodeId>, backup: Option<Backup>) -> Create {
+        let is_restore = backup.is_some();
+        Create { group, hosts, is_restore, phase: Phase::Checking(Obstacle::default(), backup) }
+    }
+}
+
+impl GroupOperation for Create {
+    type Output = GroupId;
+
+    fn group(&self) -> GroupId {
+        self.group
+    }
+
+    fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<GroupId> {
+        let group = self.group;
+        loop {
+            self.phase = match &mut self.phase {
+                Phase::Checking(obstacle, backup) => {
+                    ready!(check_hosts(obstacle, &self.hosts, context))?;
+                    if !context.found(backup.take()) {
+                        // The random ID is in use. The caller's next attempt draws another.
+                        return Poll::Ready(Err(GroupError::Busy));
+                    }
+                    Phase::Founding
+                }
+                Phase::Founding => match ready!(running(group, context)) {
+                    Ok(_) => {
+                        let moving = Move::new(Observer::of_founder(group), self.hosts.clone());
+                        Phase::Moving(Box::new(moving))
+                    }
+                    Err(GroupError::Failed { reason, .. }) if self.is_restore => {
+                        discard(context, GroupError::Restore(reason))
+                    }
+                    Err(error) => discard(context, error),
+                },
+                Phase::Moving(moving) => match ready!(moving.poll(context)) {
+                    Ok(()) => return Poll::Ready(Ok(group)),
+                    Err(error) if !moving.is_begun() => discard(context, error),
+                    Err(error @ GroupError::Withdrawn { .. }) => {
+                        Phase::Deleting(Delete::new(group), error)
+                    }
+                    Err(error) => return Poll::Ready(Err(error)),
+                },
+                Phase::Discarding(error) => {
+                    return match context.state() {
+                        Some(MemberState::Opening | MemberState::Running) => Poll::Pending,
+                        _ => Poll::Ready(Err(error.clone())),
+                    };
+                }
+                Phase::Deleting(delete, error) => {
+                    return Poll::Ready(Err(match ready!(delete.poll(context)) {
+                        Ok(()) => error.clone(),
+                        Err(_) => GroupError::InDoubt { group, new_group: None },
+                    }));
+                }
+            };
+        }
+    }
+}
+
+/// Checks the future hosts and this one, which needs space for the founder even if it is not among
+/// them.
+fn check_hosts(
+    obstacle: &mut Obstacle,
+    hosts: &[NodeId],
+    context: &GoalContext<'_>,
+) -> Outcome<()> {
+    let shared = context.shared();
+    let checked = match shared.is_full() {
+        true => Err((shared.host_id(), HostProblem::Full)),
+        false => ready!(obstacle.check_hosts(&shared.hosts(), hosts, context.now_us())),
+    };
+    Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
+}
+
+fn discard(context: &mut GoalContext<'_>, error: GroupError) -> Phase {
+    context.remove(true);
+    Phase::Discarding(error)
+}

@@ -1,0 +1,83 @@
+//! Makes this host's member the only voter of a group that has lost its quorum.
+//!
+//! Forcing a group that could still elect a leader gives it two histories. A host cannot know that
+//! the others are gone for good, but it can refuse when they evidently are not. One look would not
+//! do: a host that has just started is connected to nobody, and one whose peers have just failed
+//! still believes in its leader. So the operation watches the group for a while before it decides.
+
+use std::task::{Poll, ready};
+
+use jangada_raft::Configuration;
+
+use super::hosts::{Obstacle, PATIENCE_US, is_majority_up};
+use super::moving::hosts_of;
+use super::observer::{request_wait_us, running};
+use super::{GroupError, GroupOperation, Outcome};
+use crate::host::goal::GoalContext;
+use crate::member::{GroupId, Status};
+
+/// For how many election timeouts the group is watched, at least. A leader without a quorum steps
+/// down within two, and a follower gives up its leader within two.
+const WATCHED_TIMEOUTS: u64 = 3;
+
+/// The operation `force_single_member`.
+pub(super) struct Force {
+    group: GroupId,
+    /// When the operation first saw the member run, and again when it first saw the forced one.
+    since_us: Option<u64>,
+    no_quorum: Obstacle,
+    is_forced: bool,
+}
+
+impl Force {
+    pub(super) fn new(group: GroupId) -> Force {
+        Force { group, since_us: None, no_quorum: Obstacle::default(), is_forced: false }
+    }
+}
+
+impl GroupOperation for Force {
+    type Output = ();
+
+    fn group(&self) -> GroupId {
+        self.group
+    }
+
+    fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
+        let (group, now_us) = (self.group, context.now_us());
+        let status = ready!(running(group, context))?;
+        let is_alone = |it: &Configuration| it.forced && it.voters == [status.id];
+        let waited_us = now_us - *self.since_us.get_or_insert(now_us);
+        if self.is_forced || is_alone(&status.configuration) {
+            let serves = status.soft_state.leader.is_some()
+                && is_alone(status.applied_state.membership.configuration());
+            return match serves {
+                true => Poll::Ready(Ok(())),
+                false if waited_us < request_wait_us(context) => Poll::Pending,
+                false => Poll::Ready(Err(GroupError::InDoubt { group, new_group: None })),
+            };
+        }
+        if status.configuration.voters.is_empty() {
+            let reason = "it has received nothing of the group's state".to_owned();
+            return Poll::Ready(Err(GroupError::Failed { group, reason }));
+        }
+
+        let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
+        let (watch_us, has_quorum) = (timeouts_us.max(PATIENCE_US), has_quorum(context, &status));
+        if has_quorum && waited_us >= watch_us {
+            return Poll::Ready(Err(GroupError::HasQuorum(group)));
+        }
+        if self.no_quorum.lasts(!has_quorum, now_us, watch_us) && context.force() {
+            tracing::warn!(%group, "a group is forced to have this host as its only voter");
+            (self.is_forced, self.since_us) = (true, None);
+        }
+        Poll::Pending
+    }
+}
+
+/// Whether the group has a leader, or enough of its hosts are up to elect one.
+fn has_quorum(context: &GoalContext<'_>, status: &Status) -> bool {
+    let rows = context.shared().hosts();
+    let Configuration { voters, outgoing, .. } = &*status.configuration;
+    let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(&rows, &hosts_of(voters));
+    status.soft_state.leader.is_some() || (is_up(voters) && is_up(outgoing))
+}

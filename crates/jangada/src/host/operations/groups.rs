@@ -1,0 +1,290 @@
+//! The byte layer's API for hosted groups. It checks arguments, and passes operations to the host.
+
+use std::io::Read;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jangada_raft::{Index, NodeId, VOTERS_MAX};
+use tokio::sync::watch;
+
+use super::create::Create;
+use super::delete::Delete;
+use super::discard::Discard;
+use super::force::Force;
+use super::moving::{Move, hosts_of};
+use super::observer::{Observer, unavailable};
+use super::split::{Split, SplitCommands};
+use super::transfer::Transfer;
+use super::{
+    Backup, GroupError, GroupOperation, GroupState, GroupStatus, HostProblem, HostStatus, Submitted,
+};
+use crate::handle::Handle;
+use crate::handle::admin::ResponseFuture;
+use crate::handle::operation::Changed;
+use crate::host::shared::Row;
+use crate::host::{MemberState, SharedHost};
+use crate::machine::StateMachine;
+use crate::member::{GroupId, HOST_ID_MAX, ProposeError, SPLIT_COMMAND_BYTES_MAX, host_of};
+
+/// Limits the operations in progress: more than a host has groups, yet they stay within tens of
+/// megabytes.
+const OPERATIONS_MAX: usize = 1 << 16;
+
+type Response<T> = ResponseFuture<Result<T, GroupError>>;
+
+/// The hosted groups of a node, with commands as bytes. It is cheap to clone, and works from any
+/// thread. [`crate::Groups`] describes each method in full.
+pub struct Groups<M: StateMachine> {
+    operations: Operations,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M: StateMachine> Clone for Groups<M> {
+    fn clone(&self) -> Self {
+        Groups { operations: self.operations.clone(), machine: PhantomData }
+    }
+}
+
+impl<M: StateMachine> Groups<M> {
+    /// The groups of a [`Host`](crate::host::Host) in a runtime of your own. `M` must be the
+    /// state machine that its hosted groups run.
+    #[must_use]
+    pub fn new(host: Arc<SharedHost>) -> Groups<M> {
+        Groups { operations: Operations { host, permits: Arc::default() }, machine: PhantomData }
+    }
+
+    /// Creates a group, as [`crate::Groups::create`] describes.
+    pub fn create(&self, hosts: &[NodeId]) -> Response<GroupId> {
+        self.operations.create(hosts, None)
+    }
+
+    /// The handle of this host's member of a group. Its [`Status`](crate::raw::Status) and its
+    /// [`Membership`](crate::raw::Membership) show member IDs, which
+    /// [`host_of`](crate::host_of) turns into host IDs.
+    ///
+    /// # Errors
+    /// As [`crate::Groups::get`].
+    pub fn get(&self, id: GroupId) -> Result<Handle<M>, GroupError> {
+        self.operations.host.handle(id).map_err(|state| self.operations.unavailable(id, state))
+    }
+
+    /// The groups that have a member on this host, ordered by ID.
+    #[must_use]
+    pub fn list(&self) -> Vec<GroupStatus> {
+        list(&self.operations.host)
+    }
+
+    /// The status of a group, as far as its member on this host knows it.
+    ///
+    /// # Errors
+    /// As [`crate::Groups::status`].
+    pub fn status(&self, id: GroupId) -> Result<GroupStatus, GroupError> {
+        self.operations.status(id)
+    }
+
+    /// Watches the groups on this host, as [`crate::Groups::watch`] describes.
+    #[must_use]
+    pub fn watch(&self) -> GroupsWatch {
+        let host = self.operations.host.clone();
+        GroupsWatch { changes: host.subscribe(), host, seen: None }
+    }
+
+    /// The hosts of the cluster, this one included, ordered by ID.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<HostStatus> {
+        self.operations.hosts()
+    }
+
+    /// The ID of this host.
+    #[must_use]
+    pub fn host_id(&self) -> NodeId {
+        self.operations.host.host_id()
+    }
+
+    /// Moves a group, as [`crate::Groups::set_hosts`] describes.
+    pub fn set_hosts(&self, id: GroupId, hosts: &[NodeId]) -> Response<()> {
+        self.operations.set_hosts(id, hosts)
+    }
+
+    /// Transfers leadership, as [`crate::Groups::transfer_leadership`] describes.
+    pub fn transfer_leadership(&self, id: GroupId, host: NodeId) -> Response<()> {
+        self.operations.submit(Ok(Transfer::new(id, host)))
+    }
+
+    /// Deletes a group, as [`crate::Groups::delete`] describes.
+    pub fn delete(&self, id: GroupId) -> Response<()> {
+        self.operations.submit(Ok(Delete::new(id)))
+    }
+
+    /// Splits a group, as [`crate::Groups::split`] describes. `left` and `right` reach the state
+    /// machine as the payloads of ordinary entries, and `version` is their encoding.
+    ///
+    /// The state machine must support [snapshots](crate::raw::StateMachine::snapshots). Otherwise
+    /// the call fails with [`GroupError::NoSnapshots`].
+    pub fn split(&self, id: GroupId, left: Bytes, right: Bytes, version: u16) -> Response<GroupId> {
+        self.operations.split(id, SplitCommands { left, right, version })
+    }
+
+    /// Creates a group from a backup, as [`crate::Groups::restore`] describes.
+    pub fn restore(
+        &self,
+        backup: impl Read + Send + 'static,
+        hosts: &[NodeId],
+    ) -> Response<GroupId> {
+        self.operations.create(hosts, Some(Backup::new(Box::new(backup))))
+    }
+
+    /// Forces a group that has lost its quorum, as [`crate::Groups::force_single_member`]
+    /// describes. Acknowledged writes may be lost.
+    pub fn force_single_member(&self, id: GroupId) -> Response<()> {
+        self.operations.submit(Ok(Force::new(id)))
+    }
+
+    /// Removes a failed member with its data, as [`crate::Groups::discard`] describes.
+    pub fn discard(&self, id: GroupId) -> Response<()> {
+        self.operations.submit(Ok(Discard(id)))
+    }
+}
+
+/// The part of [`Groups`] that does not depend on the state machine.
+#[derive(Clone)]
+struct Operations {
+    host: Arc<SharedHost>,
+    /// Each operation in progress holds a reference, and so does each clone of this.
+    permits: Arc<()>,
+}
+
+impl Operations {
+    fn create(&self, hosts: &[NodeId], backup: Option<Backup>) -> Response<GroupId> {
+        self.submit(sorted(hosts).map(|hosts| Create::new(self.host.new_group_id(), hosts, backup)))
+    }
+
+    fn set_hosts(&self, id: GroupId, hosts: &[NodeId]) -> Response<()> {
+        self.submit(sorted(hosts).map(|hosts| Move::new(Observer::new(id), hosts)))
+    }
+
+    fn split(&self, id: GroupId, commands: SplitCommands) -> Response<GroupId> {
+        if commands.left.len().max(commands.right.len()) > SPLIT_COMMAND_BYTES_MAX {
+            return ResponseFuture::ready(Err(GroupError::Command(ProposeError::TooLarge)));
+        }
+        self.submit(Ok(Split::new(id, self.host.new_group_id(), commands)))
+    }
+
+    /// Passes an operation to the event thread of its group, unless its arguments were invalid.
+    fn submit<O: GroupOperation>(&self, operation: Result<O, GroupError>) -> Response<O::Output> {
+        let error = match operation {
+            Err(error) => error,
+            Ok(operation) if operation.group() == GroupId::ROOT => GroupError::Root,
+            Ok(_) if Arc::strong_count(&self.permits) > OPERATIONS_MAX => GroupError::Busy,
+            Ok(operation) => {
+                let (response, responder) = ResponseFuture::new();
+                let (responder, _permit) = (Some(responder), self.permits.clone());
+                self.host.submit(Box::new(Submitted { operation, responder, _permit }));
+                return response;
+            }
+        };
+        ResponseFuture::ready(Err(error))
+    }
+
+    fn status(&self, id: GroupId) -> Result<GroupStatus, GroupError> {
+        let row = self.host.row(id);
+        let status = row.as_ref().and_then(status_of);
+        status.ok_or_else(|| self.unavailable(id, row.map(|row| row.state)))
+    }
+
+    fn unavailable(&self, id: GroupId, state: Option<MemberState>) -> GroupError {
+        if self.host.is_stopped() { GroupError::Stopped } else { unavailable(id, state) }
+    }
+
+    fn hosts(&self) -> Vec<HostStatus> {
+        let status = self.host.hosts().into_iter().map(|row| {
+            let (is_full, members, leaders) =
+                row.state.map_or((false, 0, 0), |it| (it.is_full, it.members, it.leaders));
+            let is_up = row.is_up && row.state.is_some();
+            HostStatus { id: row.id, is_up, is_full, members, leaders }
+        });
+        status.collect()
+    }
+}
+
+/// The hosts in order, if a group can have them. An ID that is too large belongs to no host.
+fn sorted(hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
+    if let Some(&host) = hosts.iter().find(|host| **host > HOST_ID_MAX) {
+        return Err(GroupError::Host { host, problem: HostProblem::Unknown });
+    }
+    let sorted = hosts_of(hosts);
+    let is_valid = (1..=VOTERS_MAX).contains(&hosts.len()) && sorted.len() == hosts.len();
+    if is_valid { Ok(sorted) } else { Err(GroupError::InvalidHosts) }
+}
+
+fn list(host: &SharedHost) -> Vec<GroupStatus> {
+    host.rows().iter().filter_map(status_of).collect()
+}
+
+/// `None` for a member that has left this host, or is about to.
+fn status_of(row: &Row) -> Option<GroupStatus> {
+    let state = match &row.state {
+        MemberState::Opening => GroupState::Opening,
+        MemberState::Running => GroupState::Running,
+        MemberState::Failed(reason) => GroupState::Failed(reason.to_string()),
+        MemberState::Closing | MemberState::Removed | MemberState::Deleted => return None,
+    };
+    let id = row.place.group;
+    let Some(status) = row.handle.as_ref().map(|handle| handle.status()) else {
+        let (hosts, joining) = (Vec::new(), Vec::new());
+        return Some(GroupStatus { id, state, hosts, joining, leader: None, applied: Index(0) });
+    };
+    let configuration = status.applied_state.membership.configuration();
+    Some(GroupStatus {
+        id,
+        state,
+        hosts: hosts_of(&[&configuration.voters[..], &configuration.outgoing].concat()),
+        joining: hosts_of(&configuration.learners),
+        leader: status.soft_state.leader.map(host_of),
+        applied: status.applied_state.applied.index,
+    })
+}
+
+/// Watches the groups on one host. See [`crate::Groups::watch`].
+pub struct GroupsWatch {
+    host: Arc<SharedHost>,
+    changes: watch::Receiver<()>,
+    /// The last list that was returned, without its applied indexes.
+    seen: Option<Vec<GroupStatus>>,
+}
+
+impl GroupsWatch {
+    /// Returns the list of groups: at once the first time, and later when it has changed in
+    /// anything but an applied index. Intermediate lists may be skipped. `None` once the host has
+    /// stopped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no change.
+    pub fn changed(&mut self) -> Changed<'_, Vec<GroupStatus>> {
+        // `Changed::wait` may block a task of tokio that has used up its budget.
+        Changed::new(tokio::task::coop::unconstrained(async move {
+            loop {
+                self.changes.mark_unchanged();
+                let groups = list(&self.host);
+                if self.host.is_stopped() {
+                    return None;
+                }
+                let compared =
+                    groups.iter().map(|it| GroupStatus { applied: Index(0), ..it.clone() });
+                let compared = Some(compared.collect());
+                if self.seen != compared {
+                    self.seen = compared;
+                    return Some(groups);
+                }
+                self.changes.changed().await.ok()?;
+            }
+        }))
+    }
+}
+
+impl std::fmt::Debug for GroupsWatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GroupsWatch").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,94 @@
+//! Decides whether hosts can take new members.
+
+use std::task::Poll;
+
+use jangada_raft::NodeId;
+
+use super::HostProblem;
+use crate::host::shared::HostRow;
+
+/// How long a host must seem unfit before an operation believes it: long enough for a host that
+/// has just started or joined to connect and to report, which it does at least once a second.
+pub(super) const PATIENCE_US: u64 = 3_000_000;
+
+/// Why `host` cannot take a new member at present.
+pub(super) fn problem(rows: &[HostRow], host: NodeId) -> Option<HostProblem> {
+    let Some(row) = rows.iter().find(|row| row.id == host) else {
+        return Some(HostProblem::Unknown);
+    };
+    match &row.state {
+        _ if !row.is_up => Some(HostProblem::Down),
+        None => Some(HostProblem::NoGroups),
+        Some(state) => state.is_full.then_some(HostProblem::Full),
+    }
+}
+
+/// Whether more than half of `hosts` are connected to this one, which counts as connected.
+pub(super) fn is_majority_up(rows: &[HostRow], hosts: &[NodeId]) -> bool {
+    let up = rows.iter().filter(|row| row.is_up && hosts.contains(&row.id));
+    up.count() > hosts.len() / 2
+}
+
+/// Tells an obstacle that lasts from one that passes.
+#[derive(Default)]
+pub(super) struct Obstacle {
+    since_us: Option<u64>,
+}
+
+impl Obstacle {
+    /// Notes whether the obstacle is there, and returns whether it has been for `limit_us`.
+    pub(super) fn lasts(&mut self, is_there: bool, now_us: u64, limit_us: u64) -> bool {
+        self.since_us = is_there.then(|| self.since_us.unwrap_or(now_us));
+        self.since_us.is_some_and(|since_us| now_us - since_us >= limit_us)
+    }
+
+    /// Ready at once if all `hosts` can take a new member, and with the problem once it is certain
+    /// that one cannot. A full host has said so itself, so that needs no patience.
+    pub(super) fn check_hosts(
+        &mut self,
+        rows: &[HostRow],
+        hosts: &[NodeId],
+        now_us: u64,
+    ) -> Poll<Result<(), (NodeId, HostProblem)>> {
+        let unfit = hosts.iter().filter_map(|host| Some((*host, problem(rows, *host)?)));
+        let unfit = unfit.min_by_key(|(_, problem)| *problem != HostProblem::Full);
+        let lasts = self.lasts(unfit.is_some(), now_us, PATIENCE_US);
+        match unfit {
+            None => Poll::Ready(Ok(())),
+            Some(unfit @ (_, problem)) if lasts || problem == HostProblem::Full => {
+                Poll::Ready(Err(unfit))
+            }
+            Some(_) => Poll::Pending,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jangada_net::HostState;
+
+    use super::*;
+
+    fn row(id: u64, is_up: bool, is_full: bool) -> HostRow {
+        let state = Some(HostState { level: 1, is_full, members: 0, leaders: 0 });
+        HostRow { id: NodeId(id), is_up, state }
+    }
+
+    #[test]
+    fn a_full_host_is_refused_at_once_even_behind_one_that_is_down() {
+        let rows = [row(1, false, false), row(2, true, true)];
+        let checked = Obstacle::default().check_hosts(&rows, &[NodeId(1), NodeId(2)], 0);
+        assert_eq!(checked, Poll::Ready(Err((NodeId(2), HostProblem::Full))));
+    }
+
+    #[test]
+    fn a_host_is_refused_only_if_it_stays_down() {
+        let mut obstacle = Obstacle::default();
+        let mut check =
+            |is_up, now_us| obstacle.check_hosts(&[row(1, is_up, false)], &[NodeId(1)], now_us);
+        assert_eq!(check(false, 0), Poll::Pending);
+        assert_eq!(check(true, PATIENCE_US - 1), Poll::Ready(Ok(())));
+        assert_eq!(check(false, PATIENCE_US), Poll::Pending);
+        assert_eq!(check(false, 2 * PATIENCE_US), Poll::Ready(Err((NodeId(1), HostProblem::Down))));
+    }
+}

@@ -1,0 +1,148 @@
+//! How an operation looks at its group's member, and how long it waits for one.
+
+use std::task::Poll;
+
+use jangada_raft::{Index, NodeId, Term};
+
+use super::{GroupError, Outcome, take_answer};
+use crate::handle::ReadError;
+use crate::handle::operation::Operation;
+use crate::host::MemberState;
+use crate::host::goal::GoalContext;
+use crate::member::{GroupId, Status};
+
+/// For how many request timeouts an operation waits for work that is known to take longer than a
+/// request, such as the copy of a state in a split. By default that is a little over a minute.
+const SLOW_WORK_TIMEOUTS: u64 = 10;
+
+/// Follows the member of one group on this host, on behalf of one operation.
+pub(super) struct Observer {
+    pub(super) group: GroupId,
+    /// The member that the operation has found. A later one on this host knows nothing of it.
+    member: Option<NodeId>,
+    /// Since when the member has had no leader, or has not been running.
+    unled_since_us: Option<u64>,
+    barrier: Option<Operation<Result<(), ReadError>>>,
+    is_caught_up: bool,
+}
+
+impl Observer {
+    pub(super) fn new(group: GroupId) -> Observer {
+        Observer { group, member: None, unled_since_us: None, barrier: None, is_caught_up: false }
+    }
+
+    /// For the founder of a group, which has missed nothing.
+    pub(super) fn of_founder(group: GroupId) -> Observer {
+        Observer { is_caught_up: true, ..Observer::new(group) }
+    }
+
+    /// The member's status, once it runs. Fails if the member is gone, or has had no leader for a
+    /// request timeout.
+    pub(super) fn status(&mut self, context: &GoalContext<'_>) -> Outcome<Status> {
+        let status = match running(self.group, context) {
+            Poll::Ready(status) => Some(status?),
+            Poll::Pending => None,
+        };
+        if status.as_ref().is_some_and(|it| *self.member.get_or_insert(it.id) != it.id) {
+            return Poll::Ready(Err(GroupError::NotHere(self.group)));
+        }
+        let now_us = context.now_us();
+        if status.as_ref().is_some_and(|status| status.soft_state.leader.is_some()) {
+            self.unled_since_us = None;
+        } else if now_us - *self.unled_since_us.get_or_insert(now_us) >= request_wait_us(context) {
+            let error = if status.is_some() { GroupError::NoLeader } else { GroupError::Opening };
+            return Poll::Ready(Err(error(self.group)));
+        }
+        status.map_or(Poll::Pending, |status| Poll::Ready(Ok(status)))
+    }
+
+    /// Ready once the member has applied everything that was committed when the operation began.
+    /// A member that lags could otherwise report a goal as reached that the group has since left.
+    pub(super) fn catch_up(&mut self, context: &GoalContext<'_>) -> Outcome<()> {
+        if self.is_caught_up {
+            return Poll::Ready(Ok(()));
+        }
+        if self.barrier.is_none() {
+            self.barrier = context.handle().map(|handle| handle.read_barrier());
+        }
+        let group = self.group;
+        match take_answer(&mut self.barrier) {
+            Some(Ok(())) => {
+                self.is_caught_up = true;
+                Poll::Ready(Ok(()))
+            }
+            // The member's next state says why it has stopped.
+            None | Some(Err(ReadError::Stopped)) => Poll::Pending,
+            Some(Err(ReadError::NoLeader | ReadError::Lagging)) => {
+                Poll::Ready(Err(GroupError::NoLeader(group)))
+            }
+            Some(Err(ReadError::Busy)) => Poll::Ready(Err(GroupError::Busy)),
+            Some(Err(error @ ReadError::Quarantined)) => {
+                Poll::Ready(Err(GroupError::Failed { group, reason: error.to_string() }))
+            }
+        }
+    }
+}
+
+/// The status of the member if it runs, and pending while it opens or closes.
+pub(super) fn running(group: GroupId, context: &GoalContext<'_>) -> Outcome<Status> {
+    match (context.state(), context.handle()) {
+        (Some(MemberState::Running), Some(handle)) => Poll::Ready(Ok(handle.status())),
+        (Some(MemberState::Opening | MemberState::Running | MemberState::Closing), _) => {
+            Poll::Pending
+        }
+        (state, _) => Poll::Ready(Err(unavailable(group, state))),
+    }
+}
+
+/// The error for a member in this state that has no handle.
+pub(super) fn unavailable(group: GroupId, state: Option<MemberState>) -> GroupError {
+    match state {
+        None if group == GroupId::ROOT => GroupError::Root,
+        None | Some(MemberState::Removed | MemberState::Closing) => GroupError::NotHere(group),
+        Some(MemberState::Deleted) => GroupError::Deleted(group),
+        Some(MemberState::Opening | MemberState::Running) => GroupError::Opening(group),
+        Some(MemberState::Failed(reason)) => {
+            GroupError::Failed { group, reason: reason.to_string() }
+        }
+    }
+}
+
+/// How long an operation waits for a leader, or for the effect of a request.
+pub(super) fn request_wait_us(context: &GoalContext<'_>) -> u64 {
+    context.options().leader_wait_us
+}
+
+/// How long an operation waits for slow work: see [`SLOW_WORK_TIMEOUTS`].
+pub(super) fn slow_wait_us(context: &GoalContext<'_>) -> u64 {
+    request_wait_us(context).saturating_mul(SLOW_WORK_TIMEOUTS)
+}
+
+/// Decides when to propose a [`GroupChange`](crate::member::GroupChange), whose loss nothing
+/// reports: once to each leader, and again after each election timeout.
+#[derive(Default)]
+pub(super) struct Proposals {
+    /// The term, the basis and the time of the last proposal.
+    last: Option<(Term, Index, u64)>,
+}
+
+impl Proposals {
+    /// Whether to propose now. If so, the proposal counts as made.
+    pub(super) fn take_turn(&mut self, context: &GoalContext<'_>, status: &Status) -> bool {
+        let (term, based_on) = (status.soft_state.term, status.applied_state.changed_at());
+        let now_us = context.now_us();
+        let is_recent = self.last.is_some_and(|(last_term, last_based_on, last_us)| {
+            (last_term, last_based_on) == (term, based_on)
+                && now_us - last_us < context.options().election_timeout_us
+        });
+        if is_recent || status.soft_state.leader.is_none() {
+            return false;
+        }
+        self.last = Some((term, based_on, now_us));
+        true
+    }
+
+    pub(super) fn is_begun(&self) -> bool {
+        self.last.is_some()
+    }
+}

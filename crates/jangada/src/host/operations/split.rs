@@ -1,0 +1,167 @@
+//! Splits a group, by proposing the split entry and waiting until both groups serve.
+//!
+//! The members carry out a split by themselves once its entry is committed. The entry takes effect
+//! only if the group has not changed since the state that it names, so of all its repetitions at
+//! most one does.
+//!
+//! The caller has chosen its two commands for the state that it has seen. So the operation never
+//! waits for another split and then goes on: it fails, and the caller looks again.
+
+use std::task::{Poll, ready};
+
+use bytes::Bytes;
+use jangada_raft::Index;
+
+use super::observer::{Observer, Proposals, request_wait_us, running, slow_wait_us};
+use super::{GroupError, GroupOperation, Outcome};
+use crate::host::goal::GoalContext;
+use crate::member::{GroupChange, GroupId, ProposeError, Status};
+
+/// The commands of a split, and the version of their encoding.
+pub(super) struct SplitCommands {
+    pub(super) left: Bytes,
+    pub(super) right: Bytes,
+    pub(super) version: u16,
+}
+
+/// The operation `split`.
+pub(super) struct Split {
+    observer: Observer,
+    new_group: GroupId,
+    commands: SplitCommands,
+    proposals: Proposals,
+    /// The index of the group's last split when the operation began; 0 if there was none.
+    earlier_split: Option<Index>,
+    phase: Phase,
+    /// When the phase began.
+    since_us: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The entry has not taken effect here. The last proposal, if any, had this basis.
+    Proposing(Option<Index>),
+    /// The old group's member waits for the new group.
+    Copying,
+    /// The old group serves again. The operation now looks at the new group's member.
+    Established,
+}
+
+impl GroupOperation for Split {
+    type Output = GroupId;
+
+    fn group(&self) -> GroupId {
+        if self.phase == Phase::Established { self.new_group } else { self.observer.group }
+    }
+
+    fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<GroupId> {
+        if self.phase == Phase::Established {
+            return self.await_new_group(context).map(|()| Ok(self.new_group));
+        }
+        let status = match ready!(self.observer.status(context)) {
+            Ok(status) => status,
+            Err(_) if self.proposals.is_begun() => return Poll::Ready(Err(self.in_doubt())),
+            Err(error) => return Poll::Ready(Err(error)),
+        };
+        if let Phase::Proposing(based_on) = self.phase {
+            ready!(self.propose(context, &status, based_on))?;
+            (self.phase, self.since_us) = (Phase::Copying, None);
+        }
+        let pending = status.applied_state.pending_split();
+        if pending.is_none_or(|pending| pending.new_group != self.new_group.0) {
+            (self.phase, self.since_us) = (Phase::Established, None);
+        } else if self.waited_us(context) >= slow_wait_us(context) {
+            return Poll::Ready(Err(self.in_doubt()));
+        }
+        Poll::Pending
+    }
+}
+
+impl Split {
+    pub(super) fn new(group: GroupId, new_group: GroupId, commands: SplitCommands) -> Split {
+        Split {
+            observer: Observer::new(group),
+            new_group,
+            commands,
+            proposals: Proposals::default(),
+            earlier_split: None,
+            phase: Phase::Proposing(None),
+            since_us: None,
+        }
+    }
+
+    /// Proposes the entry whenever that is due. Ready once it has taken effect, or never will.
+    fn propose(
+        &mut self,
+        context: &GoalContext<'_>,
+        status: &Status,
+        based_on: Option<Index>,
+    ) -> Outcome<()> {
+        let (group, applied) = (self.observer.group, &status.applied_state);
+        if context.lacks_snapshots() {
+            return Poll::Ready(Err(GroupError::NoSnapshots(group)));
+        }
+        let last = applied.last_split();
+        if last.as_ref().is_some_and(|last| last.new_group == self.new_group.0) {
+            return Poll::Ready(Ok(()));
+        }
+        let last_index = last.as_ref().map_or(Index(0), |last| last.index);
+        let has_split = *self.earlier_split.get_or_insert(last_index) != last_index;
+        if has_split || applied.pending_split().is_some() {
+            // A member remembers only the last split. If that has a later basis than this one, this
+            // one may have come before it, within one step or one snapshot.
+            let is_lost = based_on.is_none() || based_on == last.map(|last| last.based_on);
+            return Poll::Ready(match is_lost {
+                true => Err(GroupError::Splitting(group)),
+                false if context.shared().row(self.new_group).is_some() => Ok(()),
+                false => Err(self.in_doubt()),
+            });
+        }
+        ready!(self.observer.catch_up(context))?;
+        if !applied.membership.is_settled() {
+            return Poll::Ready(Err(GroupError::ChangingHosts(group)));
+        }
+        let SplitCommands { left, right, version } = &self.commands;
+        if *version > applied.versions().commands {
+            return Poll::Ready(Err(GroupError::Command(ProposeError::UnsupportedVersion)));
+        }
+        if self.proposals.take_turn(context, status)
+            && let Some(handle) = context.handle()
+        {
+            // If the basis has moved without a split, no earlier proposal can take effect any more.
+            let (based_on, new_group) = (applied.changed_at(), self.new_group);
+            let (left, right, version) = (left.clone(), right.clone(), *version);
+            handle.propose_change(GroupChange::Split { based_on, new_group, left, right, version });
+            self.phase = Phase::Proposing(Some(based_on));
+        }
+        if self.proposals.is_begun() && self.waited_us(context) >= request_wait_us(context) {
+            return Poll::Ready(Err(self.in_doubt()));
+        }
+        Poll::Pending
+    }
+
+    /// Waits until the new group's member here has applied its command. The new group is certain to
+    /// exist by now, so the split has succeeded even if this member lags, has failed or is gone.
+    fn await_new_group(&mut self, context: &GoalContext<'_>) -> Poll<()> {
+        let is_starting = match running(self.new_group, context) {
+            Poll::Pending => true,
+            Poll::Ready(Ok(Status { applied_state: applied, .. })) => {
+                let pending = applied.pending_split();
+                applied.applied.index == Index(0)
+                    || pending.is_some_and(|pending| pending.new_group == self.new_group.0)
+            }
+            Poll::Ready(Err(_)) => context.state().is_none(),
+        };
+        let waits = is_starting && self.waited_us(context) < request_wait_us(context);
+        if waits { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn waited_us(&mut self, context: &GoalContext<'_>) -> u64 {
+        let now_us = context.now_us();
+        now_us.saturating_sub(*self.since_us.get_or_insert(now_us))
+    }
+
+    fn in_doubt(&self) -> GroupError {
+        GroupError::InDoubt { group: self.observer.group, new_group: Some(self.new_group) }
+    }
+}

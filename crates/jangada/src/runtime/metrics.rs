@@ -1,0 +1,279 @@
+//! Metrics of a networked member.
+//!
+//! A host may have thousands of groups, and a series for each would swamp a monitoring system. So
+//! the metrics of Raft describe the root group, and the other groups appear only as sums.
+
+use std::fmt::{self, Display, Formatter};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use jangada_net::PeerStats;
+use jangada_raft::{Index, NodeId, RoleKind, Term};
+
+use crate::host::SharedHost;
+use crate::member::Status;
+use crate::runtime::pool::Workers;
+
+/// The counters that a running member updates. [`Metrics`] is a copy of them.
+#[derive(Debug, Default)]
+pub struct NodeMetrics {
+    /// The bytes that the log retains.
+    pub log_bytes: AtomicU64,
+    /// Whether the log is short of space.
+    pub log_full: AtomicBool,
+    /// Whether the log has used up its reserve, so that a write waits.
+    pub log_blocked: AtomicBool,
+    /// Heartbeats and votes dropped because a peer's queue was full.
+    pub control_queue_full: AtomicU64,
+    pub(super) log_rewritten_bytes: AtomicU64,
+    /// When the log's write in progress began.
+    log_write: Mutex<Option<Instant>>,
+    log_writes: Mutex<LogWrites>,
+    peers: Mutex<Vec<PeerStats>>,
+    workers: Option<Workers>,
+    /// `None` on a host without groups.
+    pub(super) groups: Option<Arc<SharedHost>>,
+}
+
+const NOT_POISONED: &str = "metrics are only copied under the lock";
+
+impl NodeMetrics {
+    pub(super) fn new(workers: Workers, groups: Option<Arc<SharedHost>>) -> NodeMetrics {
+        NodeMetrics { workers: Some(workers), groups, ..NodeMetrics::default() }
+    }
+
+    /// The age of the write in progress, or zero.
+    #[must_use]
+    pub fn log_write_lasts(&self) -> Duration {
+        let began = *self.log_write.lock().expect(NOT_POISONED);
+        began.map_or(Duration::ZERO, |began| began.elapsed())
+    }
+
+    pub(super) fn set_log_write(&self, began: Option<Instant>) {
+        *self.log_write.lock().expect(NOT_POISONED) = began;
+    }
+
+    pub(super) fn count_log_write(&self, took: Duration, bytes: u64) {
+        let mut writes = self.log_writes.lock().expect(NOT_POISONED);
+        writes.count += 1;
+        writes.time += took;
+        writes.bytes += bytes;
+        if let Some(bucket) = LogWrites::BOUNDS.iter().position(|bound| took <= *bound) {
+            writes.buckets[bucket..].iter_mut().for_each(|count| *count += 1);
+        }
+    }
+
+    /// Each peer's counters, about a second old.
+    #[must_use]
+    pub fn peers(&self) -> Vec<PeerStats> {
+        self.peers.lock().expect(NOT_POISONED).clone()
+    }
+
+    pub(super) fn set_peers(&self, peers: Vec<PeerStats>) {
+        *self.peers.lock().expect(NOT_POISONED) = peers;
+    }
+}
+
+/// The batches written and synced since the start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LogWrites {
+    /// Their number.
+    pub count: u64,
+    /// Their total time.
+    pub time: Duration,
+    /// The bytes of their entries.
+    pub bytes: u64,
+    /// For each of [`LogWrites::BOUNDS`], how many took at most that long.
+    pub buckets: [u64; 8],
+}
+
+impl LogWrites {
+    /// The upper bounds of the buckets, from a disk with a protected cache to one that costs a
+    /// leader its role.
+    pub const BOUNDS: [Duration; 8] = [
+        Duration::from_micros(250),
+        Duration::from_millis(1),
+        Duration::from_millis(4),
+        Duration::from_millis(16),
+        Duration::from_millis(64),
+        Duration::from_millis(256),
+        Duration::from_millis(1024),
+        Duration::from_millis(4096),
+    ];
+}
+
+/// A member's metrics at one moment. Counters begin at 0 with each start.
+///
+/// On a host with groups, roles, terms, indexes and snapshots are those of the root group. The log,
+/// the peers and the workers serve all groups.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// The member's role.
+    pub role: RoleKind,
+    /// Its current term.
+    pub term: Term,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// Leader changes seen.
+    pub leader_changes: u64,
+    /// The number of voters.
+    pub voters: usize,
+    /// The last entry of the log.
+    pub last_index: Index,
+    /// The highest index known to be committed.
+    pub commit_index: Index,
+    /// The last applied entry. Its distance from `commit_index` is the state machine's backlog.
+    pub applied_index: Index,
+    /// The last entry whose effects are durable.
+    pub persisted_index: Index,
+    /// The last purged entry.
+    pub purged_index: Index,
+    /// The bytes that the log retains.
+    pub log_bytes: u64,
+    /// Whether the log is short of space.
+    pub log_full: bool,
+    /// The age of the log's write in progress, or zero.
+    pub log_write_in_progress: Duration,
+    /// The log's completed writes.
+    pub log_writes: LogWrites,
+    /// The bytes that the log has written again in order to release old segments. Only a host with
+    /// groups does that.
+    pub log_rewritten_bytes: u64,
+    /// Snapshots sent completely.
+    pub snapshots_sent: u64,
+    /// Snapshots installed.
+    pub snapshots_installed: u64,
+    /// Whether its state differs from the majority's, so that it serves no requests.
+    pub quarantined: bool,
+    /// Each peer's counters, about a second old.
+    pub peers: Vec<PeerStats>,
+    /// The members of hosted groups on this host.
+    pub hosted_members: u64,
+    /// How many of them lead their group.
+    pub hosted_leaders: u64,
+    /// How many of them have failed, and serve nothing until the host starts again.
+    pub hosted_failed: u64,
+    /// The threads that run state machines and other work that may block.
+    pub workers: usize,
+}
+
+impl Metrics {
+    /// For a member on your own event loop: from [`Handle::status`](crate::raw::Handle::status) and
+    /// [`Opened::metrics`](crate::raw::Opened::metrics).
+    #[must_use]
+    pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
+        let hosted = counters.groups.as_ref().map(|groups| groups.counts()).unwrap_or_default();
+        Metrics {
+            role: status.soft_state.role,
+            term: status.soft_state.term,
+            leader: status.soft_state.leader,
+            leader_changes: status.leader_changes,
+            voters: status.configuration.voters.len(),
+            last_index: status.last,
+            commit_index: status.commit,
+            applied_index: status.applied_state.applied.index,
+            persisted_index: status.machine_durable,
+            purged_index: status.last_purged.index,
+            log_bytes: counters.log_bytes.load(Ordering::Relaxed),
+            log_full: status.log_full,
+            log_write_in_progress: counters.log_write_lasts(),
+            log_writes: *counters.log_writes.lock().expect(NOT_POISONED),
+            log_rewritten_bytes: counters.log_rewritten_bytes.load(Ordering::Relaxed),
+            snapshots_sent: status.snapshots_sent,
+            snapshots_installed: status.snapshots_installed,
+            quarantined: status.quarantine.is_some(),
+            peers: counters.peers(),
+            hosted_members: hosted.members,
+            hosted_leaders: hosted.leaders,
+            hosted_failed: hosted.failed,
+            workers: counters.workers.as_ref().map_or(0, Workers::count),
+        }
+    }
+
+    /// The metrics in the Prometheus text format 0.0.4. All names begin with `jangada_raft_`.
+    #[must_use]
+    pub fn to_prometheus(&self) -> String {
+        Prometheus(self).to_string()
+    }
+}
+
+struct Prometheus<'a>(&'a Metrics);
+
+type PeerValue = fn(&PeerStats) -> u64;
+
+/// The name, help text and value of each metric that has a `peer` label.
+const PEER_METRICS: [(&str, &str, PeerValue); 5] = [
+    ("peer_up", "Whether the peer is connected.", |peer| peer.up.into()),
+    ("peer_sent_bytes_total", "Bytes sent to the peer.", |peer| peer.sent_bytes),
+    ("peer_received_bytes_total", "Bytes received from the peer.", |peer| peer.received_bytes),
+    ("peer_send_failures_total", "Messages that were not queued.", |peer| peer.send_failures),
+    ("peer_connections_lost_total", "Connections that broke.", |peer| peer.connections_lost),
+];
+
+impl Display for Prometheus<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Prometheus(all) = self;
+        let values = [
+            ("term", "The current term.", all.term.0),
+            ("has_leader", "Whether a leader is known.", all.leader.is_some().into()),
+            ("is_leader", "Whether this member leads.", (all.role == RoleKind::Leader).into()),
+            ("leader_changes_total", "Leader changes seen.", all.leader_changes),
+            ("voters", "Voters in the configuration.", all.voters as u64),
+            ("last_index", "The last entry of the log.", all.last_index.0),
+            ("commit_index", "The last entry known to be committed.", all.commit_index.0),
+            ("applied_index", "The last applied entry.", all.applied_index.0),
+            ("persisted_index", "The last entry of the durable state.", all.persisted_index.0),
+            ("purged_index", "The last entry purged from the log.", all.purged_index.0),
+            ("log_bytes", "Bytes that the log retains.", all.log_bytes),
+            ("log_full", "Whether the log is short of space.", all.log_full.into()),
+            ("log_written_bytes_total", "Bytes of entries written.", all.log_writes.bytes),
+            ("log_rewritten_bytes_total", "Bytes written again.", all.log_rewritten_bytes),
+            ("hosted_members", "Members of hosted groups.", all.hosted_members),
+            ("hosted_leaders", "Hosted members that lead.", all.hosted_leaders),
+            ("hosted_failed", "Hosted members that have failed.", all.hosted_failed),
+            ("workers", "Threads for work that may block.", all.workers as u64),
+            ("snapshots_sent_total", "Snapshots sent completely.", all.snapshots_sent),
+            ("snapshots_installed_total", "Snapshots installed.", all.snapshots_installed),
+            (
+                "quarantined",
+                "Whether the state differs from the majority's.",
+                all.quarantined.into(),
+            ),
+        ];
+        for (name, help, value) in values {
+            describe(f, name, kind_of(name), help)?;
+            writeln!(f, "jangada_raft_{name} {value}")?;
+        }
+        let name = "log_write_in_progress_seconds";
+        describe(f, name, "gauge", "The age of the log's unfinished write.")?;
+        writeln!(f, "jangada_raft_{name} {}", all.log_write_in_progress.as_secs_f64())?;
+
+        let (name, LogWrites { count, time, buckets, .. }) = ("log_write_seconds", all.log_writes);
+        describe(f, name, "histogram", "The time to write and sync a batch of the log.")?;
+        for (bound, count) in LogWrites::BOUNDS.iter().zip(buckets) {
+            let bound = bound.as_micros() as f64 / 1e6;
+            writeln!(f, "jangada_raft_{name}_bucket{{le=\"{bound}\"}} {count}")?;
+        }
+        writeln!(f, "jangada_raft_{name}_bucket{{le=\"+Inf\"}} {count}")?;
+        writeln!(f, "jangada_raft_{name}_sum {}", time.as_secs_f64())?;
+        writeln!(f, "jangada_raft_{name}_count {count}")?;
+
+        for (name, help, value) in PEER_METRICS {
+            describe(f, name, kind_of(name), help)?;
+            for peer in &all.peers {
+                writeln!(f, "jangada_raft_{name}{{peer=\"{}\"}} {}", peer.peer, value(peer))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn kind_of(name: &str) -> &'static str {
+    if name.ends_with("_total") { "counter" } else { "gauge" }
+}
+
+fn describe(f: &mut Formatter<'_>, name: &str, kind: &str, help: &str) -> fmt::Result {
+    writeln!(f, "# HELP jangada_raft_{name} {help}\n# TYPE jangada_raft_{name} {kind}")
+}
