@@ -50,7 +50,7 @@ async fn stop_and_read(cluster: &mut Cluster) -> Vec<Value> {
 
 /// Runs a client command, and returns whether it has succeeded.
 fn client(cluster: &Cluster, words: &str) -> bool {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words.split(' ')).args(["--endpoints", &cluster.endpoints()]);
     let command = command.current_dir(cluster.home()).stdin(Stdio::null());
     command.output().expect("the program runs").status.success()

@@ -23,7 +23,7 @@ fn scheduled(plan: Plan) -> Plan {
 }
 
 fn jangada(cluster: &Cluster, words: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words).current_dir(cluster.home()).output().expect("the program runs")
 }
 

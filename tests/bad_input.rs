@@ -113,7 +113,7 @@ fn dev_reports_a_port_in_use_before_it_creates_files() {
         let taken = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let address = taken.local_addr().expect("it is bound");
         let folder = cluster.home().join("dev");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command.args(["dev", "--members=1", &format!("--base-port={}", address.port())]);
         command.arg(format!("--dir={}", folder.display()));
         let said = refused(&cluster, command).await;
@@ -127,7 +127,7 @@ fn an_empty_password_is_refused() {
     run(LIMIT, async {
         let cluster = one().await;
         for words in [&["add", "ada"][..], &["passwd", "ada"], &["add", "ada:"]] {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             command.arg(format!("--endpoints={}", cluster.endpoints())).arg("user").args(words);
             command.arg("--interactive=false").stdin(Stdio::null());
             assert_says(&refused(&cluster, command).await, &["the password is empty"]);
@@ -139,7 +139,7 @@ fn an_empty_password_is_refused() {
 fn missing_tls_files_are_named() {
     run(LIMIT, async {
         let cluster = one().await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command.args(["put", "a", "1", "--cacert=/nowhere/ca.pem"]);
         command.arg(format!("--endpoints=https://{}", cluster.endpoints()));
         let said = refused(&cluster, command).await;
@@ -173,7 +173,7 @@ fn a_bad_config_file_is_named() {
         let file = cluster.home().join("jangada.yaml");
         let path = file.display().to_string();
         let with_file = || {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             command.arg("server").arg(format!("--config-file={path}"));
             command.current_dir(cluster.home());
             command
@@ -292,7 +292,7 @@ fn every_flag_of_a_real_etcd_is_known() {
         let output = command.arg("--help").output().expect("the program runs");
         String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
     };
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     let ours = help(command.arg("server"));
     let words: BTreeSet<&str> = ours.split_whitespace().collect();
     for etcd in etcds {

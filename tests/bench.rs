@@ -18,7 +18,7 @@ async fn bench(endpoints: &str, words: &[&str]) -> Value {
 }
 
 async fn ask(endpoints: &str, words: &[&str]) -> Value {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words).args(["-o", "json"]);
     command.arg(format!("--endpoints={endpoints}"));
     let output = tokio::task::spawn_blocking(move || command.output());
@@ -95,7 +95,7 @@ fn the_load_of_kubernetes_updates_watches_and_compacts() {
 #[test]
 fn bench_baseline_measures_disk_and_network_and_leaves_no_file() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "baseline", "--runs=1", "--duration=200ms", "-o", "json", "--baseline-dir"])
         .arg(folder.path())
         .output()
@@ -113,7 +113,7 @@ fn bench_baseline_measures_disk_and_network_and_leaves_no_file() {
 fn bench_restart_waits_for_the_restarted_member() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "restart", "--etcd=/none", "--keys=100", "--runs=2", "-o", "json"])
         .args(["--base-port", &port, "--dir"])
         .arg(folder.path())
@@ -128,7 +128,7 @@ fn bench_restart_waits_for_the_restarted_member() {
 /// Runs a command that starts its own clusters, and checks that it removes them. This build also
 /// takes the place of etcd, so that the command has two servers to compare.
 fn compare_with_itself(words: &[&str]) -> Value {
-    let program = env!("CARGO_BIN_EXE_jangada-under-test");
+    let program = env!("CARGO_BIN_EXE_jangada-lab");
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(program)
         .arg("bench")
@@ -171,7 +171,7 @@ fn bench_idle_watchers_reaches_its_samples_in_both_layouts() {
 /// Runs `bench groups` with a small load, and checks that it removes its data.
 fn bench_groups(words: &[&str]) -> std::process::Output {
     let folder = tempfile::tempdir().unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "groups", "--runs=1", "--clients=24", "-o", "json"])
         .args(words)
         .args(["--base-port", &free_base_port().to_string(), "--dir"])
@@ -275,7 +275,7 @@ fn bench_compare_compacts_both_servers_and_reports_the_bytes_of_a_put_by_file() 
 fn every_scenario_of_objects_reports_and_removes_its_cluster() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "objects", "--etcd=/none", "--keys=100", "--runs=1", "--duration=900ms"])
         .args(["-o", "json", "--base-port", &port, "--dir"])
         .arg(folder.path())
@@ -307,7 +307,7 @@ fn every_scenario_of_objects_reports_and_removes_its_cluster() {
 fn bench_table_measures_every_row_and_removes_its_clusters() {
     let folder = tempfile::tempdir().unwrap();
     let port = free_base_port().to_string();
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "table", "--etcd=/none", "--runs=1", "--scale=0.002", "-o", "json"])
         .args(["--base-port", &port, "--dir"])
         .arg(folder.path())
@@ -327,7 +327,7 @@ fn bench_table_measures_every_row_and_removes_its_clusters() {
 fn bench_failover_kills_and_restarts_leaders() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(["bench", "failover", "--kills=2", "--before=200ms", "--after=50ms", "-o", "json"])
         .args(["--base-port", &port, "--work-dir"])
         .arg(folder.path())

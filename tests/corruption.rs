@@ -358,7 +358,7 @@ fn a_member_with_a_full_disk_gives_a_complete_backup() {
         let backup = format!("{}/backup", restored.home().display());
         let save = format!("save {backup} --timeout 60s --endpoints {}", full.endpoints());
         for line in [save, format!("restore {backup} {}", restored.restore_flags(0).join(" "))] {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             let done = command.arg("snapshot").args(line.split(' ')).output().expect("it runs");
             assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
         }

@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn jangada(line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(line.split(' '));
     command
 }

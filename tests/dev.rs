@@ -21,7 +21,7 @@ struct Dev {
 
 impl Dev {
     async fn start(folder: &Path, base_port: u16, flags: &[&str]) -> Dev {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command
             .arg("dev")
             .arg(format!("--dir={}", folder.display()))
@@ -92,7 +92,7 @@ impl Drop for Dev {
 }
 
 fn jangada(endpoints: &str, words: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
         .args(words)
         .arg(format!("--endpoints={endpoints}"))
         .output()
@@ -196,7 +196,7 @@ fn fresh_removes_no_folder_that_dev_did_not_make() {
         let folder = home.path().join("precious");
         std::fs::create_dir(&folder).expect("a folder can be made");
         std::fs::write(folder.join("letter"), b"dear").expect("a file can be written");
-        let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
             .args(["dev", "--fresh"])
             .arg(format!("--dir={}", folder.display()))
             .arg(format!("--base-port={}", free_base_port()))

@@ -111,7 +111,7 @@ fn members_find_one_another_and_clients_find_them() {
 
         let home = cluster.home().to_owned();
         let client = |words: &[&str]| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             command.args(words).arg("--discovery-srv=cluster.test").arg(server.resolver());
             let log = home.join(format!("{}.log", words.join("-")));
             ended(Process::start("client", command, &log))
@@ -122,7 +122,7 @@ fn members_find_one_another_and_clients_find_them() {
         assert_eq!(status, Some(1));
         assert!(log.contains("plain text alone"), "{log}");
 
-        let mut etcdctl = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut etcdctl = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         std::os::unix::process::CommandExt::arg0(&mut etcdctl, "etcdctl");
         etcdctl.args(["-d", "cluster.test", "get", "a", "--command-timeout=60s"]);
         etcdctl.env("JANGADA_DISCOVERY_SRV_RESOLVER", server.address.to_string());

@@ -7,7 +7,7 @@ use jangada_server::config::State;
 use jangada_server::config::table;
 
 fn documented() -> BTreeMap<String, (String, String)> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/flags.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `--"));
     rows.filter_map(|row| {
@@ -39,7 +39,7 @@ fn the_documentation_of_every_flag_is_current() {
 fn the_printed_configuration_names_the_source_of_each_value() {
     let folder = tempfile::tempdir().expect("a temporary folder can be made");
     let print = |words: &[&str], variables: &[(&str, &str)]| {
-        let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
             .arg("server")
             .args(words)
             .arg("--print-config")

@@ -12,7 +12,7 @@ use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");
+const BINARY: &str = env!("CARGO_BIN_EXE_jangada-lab");
 const LIMIT: Duration = Duration::from_secs(240);
 /// A busy host can exceed the client's fixed connect timeout.
 const ATTEMPTS_MAX: usize = 30;
@@ -225,7 +225,10 @@ fn a_support_report_covers_all_members_with_the_cluster_option() {
 fn the_python_helper_passes_its_tests() {
     let mut python = Command::new("python3");
     python.args(["-B", "-m", "unittest", "test_server"]).env("JANGADA_BINARY", BINARY);
-    match python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/python")).output() {
+    match python
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/python"))
+        .output()
+    {
         Ok(output) => assert!(output.status.success(), "{output:?}"),
         Err(_) => third_party::skip("python3"),
     }

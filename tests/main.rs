@@ -1,5 +1,5 @@
 //! The tests of the binary, a module for each topic:
-//! `cargo test --workspace --test binary leases::`.
+//! `cargo test-lab --test binary leases::`.
 
 mod support;
 

@@ -529,9 +529,8 @@ fn a_member_joins_a_cluster_that_was_restored_without_urls() {
         cluster.client(0).put_key("kept", "yes").await.expect("a healthy member");
         let file = cluster.home().join("backup.db");
         let jangada = |words: &[&std::ffi::OsStr]| {
-            let done = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
-                .args(words)
-                .output();
+            let done =
+                std::process::Command::new(env!("CARGO_BIN_EXE_jangada-lab")).args(words).output();
             let done = done.expect("the binary under test is there");
             assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
         };
@@ -860,7 +859,7 @@ fn leadership_is_not_transferred_to_a_member_whose_disk_counts_as_full() {
 }
 
 fn jangada(cluster: &Cluster, member: usize, line: &str) -> std::process::Output {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(line.split(' ')).arg("--timeout=60s");
     command.args(["--endpoints", &cluster.members[member].client_url]).output().expect("it runs")
 }
@@ -878,7 +877,7 @@ fn status_fails_for_members_that_were_forced_one_after_the_other() {
             cluster.terminate(member).await;
         }
         cluster.start_all().await;
-        let mut status = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut status = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         status.args(["status", "--timeout=60s", "--endpoints", &cluster.endpoints()]);
         let output = status.output().expect("it runs");
         assert!(
@@ -896,7 +895,7 @@ fn a_member_that_is_forced_at_another_address_ignores_its_own_port() {
             cluster.kill(member).await;
         }
         let (own, port) = (&cluster.members[0], free_port());
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command.args(["server", "--force-new-cluster", "--data-dir"]).arg(&own.data);
         command.args([
             "--listen-client-urls",

@@ -100,7 +100,7 @@ fn all_that_etcds_dashboard_and_alerts_read_is_served_with_true_values() {
 }
 
 fn documented(part: &str) -> BTreeMap<String, String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
     let (_, rest) = text.split_once(&format!("## {part}\n")).expect("the document has this part");
     let part = rest.split("\n## ").next().unwrap_or(rest);

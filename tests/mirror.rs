@@ -20,7 +20,7 @@ async fn one(program: Program) -> Cluster {
 }
 
 fn mirror(name: &str, from: &Cluster, to: &Cluster, words: &[&str]) -> Process {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command
         .arg("make-mirror")
         .arg(format!("--endpoints={}", from.endpoints()))

@@ -22,7 +22,7 @@ mutants:
 
 - name: clone_unnoticed
   bug: Two machines run as one member, and no member notices
-  find: "JANGADA_OPERATOR_SEED=3 cargo test --workspace --test binary operator::"
+  find: "JANGADA_OPERATOR_SEED=3 cargo test-lab --test binary operator::"
   prints: or its clone ends
   edits:
   - file: crates/net/src/handshake/boots.rs
@@ -76,7 +76,7 @@ mutants:
 
 - name: moved_members_do_not_meet
   bug: After all members have got new addresses, there is never a leader again
-  find: "JANGADA_OPERATOR_SEED=2 cargo test --workspace --test binary operator::"
+  find: "JANGADA_OPERATOR_SEED=2 cargo test-lab --test binary operator::"
   prints: complete no write
   edits:
   - file: crates/net/src/transport/probe.rs
@@ -106,7 +106,7 @@ mutants:
 
 - name: rollback_is_forgotten_at_a_restart
   bug: A member on an older image votes again after a restart during its recovery
-  find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
+  find: "cargo test-lab --test binary images::a_member_waits_for_a_stopped_peer"
   prints: it still may not vote
   edits:
   - file: crates/jangada/src/member/start.rs
@@ -115,7 +115,7 @@ mutants:
 
 - name: boot_counts_are_forgotten_at_a_restart
   bug: A restart of its peers hides that a member is on an older image
-  find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
+  find: "cargo test-lab --test binary images::a_member_waits_for_a_stopped_peer"
   prints: member 1 remembers
   edits:
   - file: crates/jangada/src/runtime/transport.rs
@@ -133,7 +133,7 @@ mutants:
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again
-  find: "JANGADA_OPERATOR_SEED=6 cargo test --workspace --test binary operator::"
+  find: "JANGADA_OPERATOR_SEED=6 cargo test-lab --test binary operator::"
   prints: joins under its new ID
   edits:
   - file: crates/jangada/src/runtime/open.rs

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn jangada(words: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words);
     command
 }

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 fn jangada(words: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words).output().expect("the binary runs")
 }
 

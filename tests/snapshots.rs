@@ -62,7 +62,7 @@ async fn compare(one: &mut Client, other: &mut Client, newest: i64) {
 }
 
 fn jangada() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
 }
 
 fn etcdctl(program: &Etcd) -> Command {

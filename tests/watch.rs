@@ -12,7 +12,7 @@ use serde_json::Value;
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn watch(cluster: &Cluster, name: &str, words: &[&str]) -> Process {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.arg("watch").arg(format!("--endpoints={}", cluster.endpoints())).args(words);
     Process::start(name, command, &cluster.home().join(format!("{name}.log")))
 }

@@ -22,7 +22,7 @@ fn links_in(home: &Path) -> PathBuf {
     std::fs::create_dir_all(&folder).expect("a directory can be made");
     for name in ["etcdctl", "etcdutl"].map(|name| folder.join(name)) {
         if !name.exists() {
-            let binary = env!("CARGO_BIN_EXE_jangada-under-test");
+            let binary = env!("CARGO_BIN_EXE_jangada-lab");
             std::os::unix::fs::symlink(binary, name).expect("a link can be made");
         }
     }
@@ -45,7 +45,7 @@ fn etcdctl(cluster: &Cluster, words: &[&str]) -> Command {
 }
 
 fn jangada(cluster: &Cluster, words: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.arg(format!("--endpoints={}", cluster.endpoints())).arg("--timeout=300s");
     command.args(words).current_dir(cluster.home()).stdin(Stdio::null());
     command

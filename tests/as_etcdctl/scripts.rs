@@ -68,7 +68,7 @@ fn check_perf_prints_what_the_real_etcdctl_prints() {
 }
 
 fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("as_etcdctl/scripts").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/as_etcdctl/scripts").join(name)
 }
 
 fn recorded(name: &str) -> String {

@@ -108,7 +108,7 @@ fn a_member_that_joins_and_a_member_that_lost_its_store_know_the_users() {
 }
 
 fn watch(cluster: &Cluster, name: &str, user: Option<&str>) -> Process {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     let member = cluster.members.last().expect("there are members");
     command.arg("watch").arg(format!("--endpoints={}", member.client_url)).args(["a", "--rev=2"]);
     command.args(user.map(|user| format!("--user={user}:{user}")));

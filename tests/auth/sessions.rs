@@ -110,7 +110,7 @@ fn etcdctl_prints_the_same_about_users_as_against_etcd() {
 }
 
 fn jangada() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
 }
 
 #[track_caller]

@@ -70,7 +70,7 @@ impl Ballast {
 
     async fn put(&self, cluster: &Cluster, total: u64, key_order: &str) {
         let leader = cluster.leader().await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command
             .args(["bench", "put", "--no-baseline", "--key-order", key_order])
             .arg(format!("--total={total}"))

@@ -98,7 +98,7 @@ fn a_blocking_query_learns_that_a_restore_has_taken_its_key_back() {
         let backup = cluster.home().join("backup");
         let endpoints = format!("--endpoints={}", cluster.endpoints());
         let snapshot = |arguments: &[&str], flags: &[String]| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             let output = command.arg("snapshot").args(arguments).arg(&backup).args(flags).output();
             assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
         };

@@ -22,7 +22,7 @@ fn signs_of_data(data: &Path) -> [bool; 4] {
 
 /// Runs a command that must succeed.
 fn jangada(words: &[&str]) {
-    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test")).args(words).output();
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab")).args(words).output();
     let output = output.expect("the program starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -11,7 +11,7 @@ use crate::support::process::Process;
 use crate::support::{run, third_party};
 
 fn python(module: &str) -> Option<PathBuf> {
-    let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/foreign/bin/python");
+    let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/foreign/bin/python");
     let named = std::env::var_os("JANGADA_PYTHON").map(PathBuf::from);
     named.into_iter().chain([ours, PathBuf::from("python3")]).find(|python| {
         let output = Command::new(python).args(["-c", &format!("import {module}")]).output();
@@ -20,7 +20,7 @@ fn python(module: &str) -> Option<PathBuf> {
 }
 
 fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("third_party").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/third_party").join(name)
 }
 
 fn drive(module: &str, name: &str) {

@@ -23,7 +23,7 @@ fn etcdctl(program: &Etcd, cluster: &Cluster, words: &[&str]) -> Command {
 }
 
 fn jangada(cluster: &Cluster, words: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.arg(format!("--endpoints={}", cluster.endpoints())).args(["--timeout", "30s"]);
     command.args(words);
     command
@@ -181,8 +181,8 @@ fn jangada_lock_and_elect_admit_one_holder_at_a_time() {
 
         let mut fencing = Command::new("sh");
         fencing
-            .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/fencing.sh")])
-            .arg(env!("CARGO_BIN_EXE_jangada-under-test"))
+            .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/fencing.sh")])
+            .arg(env!("CARGO_BIN_EXE_jangada-lab"))
             .env("JANGADA_ENDPOINTS", cluster.endpoints())
             .current_dir(cluster.home());
         assert!(ran(fencing).ends_with("nothing was written"));
@@ -227,7 +227,7 @@ fn a_lease_is_renewed_while_the_first_endpoint_is_frozen() {
         let id = ran(jangada(&cluster, &["lease", "grant", "10"]));
         cluster.process(frozen).signal(Signal::STOP);
         let urls = [frozen, leader].map(|member| cluster.members[member].client_url.clone());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command.args(["lease", "keep-alive", "--once", &id, "--timeout=1h"]);
         command.args(["--endpoints", &urls.join(",")]);
         let mut renewal = Process::start("renewal", command, &cluster.home().join("renewal.log"));

@@ -31,7 +31,7 @@ const LONG_TTL: i64 = 7200;
 const FINISH: &str = "--finish --max-pause=10m";
 
 fn jangada() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+    Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
 }
 
 fn start(cluster: &Cluster, line: &str) -> Process {

@@ -552,7 +552,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn jangada(words: &[&str]) {
-    let done = Command::new(env!("CARGO_BIN_EXE_jangada-under-test")).args(words).output();
+    let done = Command::new(env!("CARGO_BIN_EXE_jangada-lab")).args(words).output();
     let done = done.expect("the binary under test is there");
     assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
 }

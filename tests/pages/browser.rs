@@ -145,7 +145,7 @@ impl Browser {
     /// Saves to `target/tmp/screenshots`, or with `JANGADA_REWRITE` to `docs/screenshots`.
     pub(crate) async fn screenshot(&self, name: &str) {
         let folder = match std::env::var_os("JANGADA_REWRITE") {
-            Some(_) => Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/screenshots"),
+            Some(_) => Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/screenshots"),
             None => Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots"),
         };
         let image = self.devtools("Page.captureScreenshot", json!({"format": "png"})).await;

@@ -340,7 +340,7 @@ async fn see_objects_of_kubernetes(browser: &Browser, api: &Api) {
     assert_eq!(browser.text("del").await, "-   level: info");
     assert_eq!(browser.text("ins").await, "+   level: debug");
 
-    let mut get = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    let mut get = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     let printed = get.args(["get", KEY, "--endpoints", &api.url]).output().expect("it runs").stdout;
     let object: Value = serde_json::from_slice(&printed[KEY.len()..]).expect("it is JSON");
     assert_eq!(object["data"], json!({"level": "debug"}));

@@ -14,7 +14,7 @@ use crate::support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");
+const BINARY: &str = env!("CARGO_BIN_EXE_jangada-lab");
 
 struct Page {
     _process: Process,

@@ -36,7 +36,7 @@ impl Program {
     fn command(&self) -> Command {
         match self {
             Program::Jangada => {
-                let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+                let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
                 command.arg("server");
                 command
             }

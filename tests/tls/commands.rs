@@ -98,7 +98,7 @@ fn a_mirror_is_made_over_tls_on_both_sides() {
         members.start(0);
         let endpoint = members.members[0].client.clone();
         access.put(&endpoint, "from/a", "1").await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command
             .args(["make-mirror", "--prefix=from/", "--dest-prefix=to/", &endpoint])
             .arg(format!("--endpoints={endpoint}"))
@@ -214,7 +214,7 @@ fn jangada_ui_serves_the_page_of_a_member_that_demands_a_certificate() {
         let refused = Access { own: None, ..access.clone() }.jangada(&endpoint, &["ui"]);
         assert!(!refused.status.success() && text(&refused).contains("--cert"), "{refused:?}");
 
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         command.args(["ui", "--endpoints", &endpoint]).args(access.arguments());
         let mut relay = Process::start("ui", command, &members.folder().join("ui.log"));
         relay.logged("Open this address").await;

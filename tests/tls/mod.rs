@@ -60,7 +60,7 @@ impl Members {
             self.members.iter().enumerate().map(|(n, m)| format!("m{n}={}", m.peer)).collect();
         let home = self.home.path();
         let Member { client, peer, flags, process } = &mut self.members[member];
-        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         let listen = format!("--listen-client-urls={client}");
         let listens = flags.iter().any(|flag| flag.starts_with("--listen-client-urls="));
         command
@@ -105,7 +105,7 @@ impl Access {
 
     /// Blocking is harmless, because the members run in their own processes.
     fn jangada(&self, endpoint: &str, command: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
             .args(command)
             .arg(format!("--endpoints={endpoint}"))
             .args(self.arguments())
@@ -169,7 +169,7 @@ fn clients_with_valid_certificates_are_served_over_tls() {
         let trusting = Access { trusted: theirs.file.clone(), own: Some(good.clone()) };
         let refused = trusting.refused(&endpoint).await;
         assert!(refused.contains("UnknownIssuer"), "{refused}");
-        let plain = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        let plain = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
             .args(["get", "a", "--timeout=2s"])
             .arg(format!("--endpoints=http://{}", members.authority(0)))
             .output()
@@ -223,7 +223,7 @@ fn changed_certificates_are_reloaded_without_a_restart() {
         access(&new, &first).put(&endpoint, "a", "2").await;
         access(&old, &first).refused(&endpoint).await;
 
-        let mut watch = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        let mut watch = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
         watch.args(["watch", "a"]).arg(format!("--endpoints={endpoint}"));
         watch.args(access(&new, &first).arguments());
         let log = members.folder().join("watch.log");
@@ -351,7 +351,7 @@ fn a_member_joins_with_generated_certificates() {
             members.start(member);
         }
         let ask = |endpoint: &str, command: &[&str]| {
-            Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+            Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
                 .args(command)
                 .arg(format!("--endpoints={endpoint}"))
                 .arg("--insecure-skip-tls-verify")

@@ -11,7 +11,7 @@ use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::until;
 
-pub(super) const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");
+pub(super) const BINARY: &str = env!("CARGO_BIN_EXE_jangada-lab");
 
 /// The settings of all servers. The digest is that of `super:test`.
 const SETTINGS: &str = "maxSessionTimeout=120000\nminSessionTimeout=100\n4lw.commands.whitelist=*\n\

@@ -25,7 +25,7 @@ use crate::support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(240);
 
-const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates");
+const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates");
 
 const PERSISTENT: i32 = 0;
 const EPHEMERAL: i32 = 1;

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 
 use jangada_server::config::ConfigError;
 
-/// Why a command failed, as a sentence.
+/// Why a command failed, as the message that the user gets.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The command line is invalid; exit status 2.
     Usage(String),
     /// The command failed; exit status 1.

@@ -7,6 +7,8 @@
 //!
 //! Otherwise the exit status is 1 for a failure and 2 for an invalid command line. Only results go
 //! to standard output.
+//!
+//! Another program can have all these commands and further ones: see [`extension`].
 
 #[macro_use]
 mod output;
@@ -17,8 +19,10 @@ mod commands;
 mod dev;
 mod discovery_service;
 mod etcdctl;
+pub mod extension;
 mod failure;
 mod go;
+mod lab;
 mod server;
 mod signals;
 mod zookeeper;
@@ -27,19 +31,25 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::FromArgMatches;
 
-use arguments::{Arguments, CLIENT_FLAGS, Command};
+use arguments::{Arguments, CLIENT_FLAGS, Client, Command};
+use extension::Extension;
 use failure::Failure;
 
 /// Runs the command in the process's arguments.
 pub fn main() -> ExitCode {
+    main_with::<lab::Forwarded>()
+}
+
+/// Runs the command in the process's arguments, which may also be one of the commands in `E`.
+pub fn main_with<E: Extension>() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| OsString::from("jangada"));
     if let Some(tool) = etcdctl::tool_named(&name_of(&program)) {
         return etcdctl::main(tool, words.collect());
     }
-    match run(&program, words.collect()).map_err(commands::advice::add_to) {
+    match run::<E>(&program, words.collect()).map_err(commands::advice::add_to) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))
@@ -53,22 +63,35 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
+fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
     if name_of(program) == zookeeper::SCRIPT_NAME {
         return zookeeper::run_script(program, &words);
     }
     if let Some(flags) = server_flags(program, &words) {
         return server::run(flags.to_vec());
     }
-    let mut arguments = Arguments::parse_from(std::iter::once(program.clone()).chain(words));
+    let line = std::iter::once(program.clone()).chain(words);
+    let matches = extension::syntax::<E>().get_matches_from(line);
+    if !matches.subcommand_name().is_some_and(E::has_subcommand) {
+        let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        return run_command(program, arguments, extension::syntax::<E>);
+    }
+    let command = E::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut client = Client::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if command.asks_a_cluster() {
+        prepare_connection(&mut client)?;
+    }
+    command.run(&client)
+}
+
+/// Runs one of this crate's own commands. `syntax` is that of the whole program, for completions.
+fn run_command(
+    program: &OsString,
+    mut arguments: Arguments,
+    syntax: fn() -> clap::Command,
+) -> Result<(), Failure> {
     if arguments.command.asks_a_cluster() {
-        arguments.client.login.complete(|prompt| {
-            commands::user::prompt_password(
-                prompt,
-                "give it with --password, or as --user NAME:PASSWORD",
-            )
-        })?;
-        arguments.client.discover()?;
+        prepare_connection(&mut arguments.client)?;
     }
     let client = &arguments.client;
     match &arguments.command {
@@ -101,22 +124,21 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::Check(check) => commands::check::run(client, check),
         Command::Cert(cert) => commands::cert::run(client, cert),
         Command::Support(support) => commands::support::run(client, support),
-        Command::Completion(completion) => commands::completion::run(completion),
+        Command::Completion(completion) => commands::completion::run(completion, syntax()),
         Command::Version => commands::version::run(client),
         Command::Log(log) => commands::log::run(client, log),
-        #[cfg(feature = "lab")]
-        Command::Bench(bench) => commands::bench::run(client, bench),
-        #[cfg(feature = "lab")]
-        Command::Sim(sim) => commands::sim::run(client, sim),
-        #[cfg(feature = "lab")]
-        Command::Play(play) => commands::play::run(play),
-        #[cfg(not(feature = "lab"))]
-        Command::Bench(_) => commands::not_built::run("bench"),
-        #[cfg(not(feature = "lab"))]
-        Command::Sim(_) => commands::not_built::run("sim"),
-        #[cfg(not(feature = "lab"))]
-        Command::Play(_) => commands::not_built::run("play"),
     }
+}
+
+/// Asks for a password that is missing, and looks for the endpoints in DNS if that was requested.
+fn prepare_connection(client: &mut Client) -> Result<(), Failure> {
+    client.login.complete(|prompt| {
+        commands::user::prompt_password(
+            prompt,
+            "give it with --password, or as --user NAME:PASSWORD",
+        )
+    })?;
+    client.discover()
 }
 
 /// The program's name without its path.

@@ -19,13 +19,23 @@ macro_rules! tell {
 /// columns.
 const COLUMNS: u16 = 80;
 
-pub(crate) fn print_json(value: &Value) -> io::Result<()> {
+/// Prints a value to standard output as one line of JSON.
+///
+/// # Errors
+///
+/// Standard output cannot be written.
+pub fn print_json(value: &Value) -> io::Result<()> {
     let mut out = io::stdout().lock();
     serde_json::to_writer(&mut out, value)?;
     out.write_all(b"\n")
 }
 
-pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
+/// Prints a table to standard output, as wide as the terminal at most.
+///
+/// # Errors
+///
+/// Standard output cannot be written.
+pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_FULL_CONDENSED);
     table.set_content_arrangement(ContentArrangement::Dynamic);

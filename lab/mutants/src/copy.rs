@@ -15,14 +15,6 @@ use crate::sources::Sources;
 /// The environment variable that names the active mutant.
 pub(crate) const ACTIVE: &str = "JANGADA_MUTANT";
 
-/// The profile of everything that is built in the copy: `test`, unless this program is a release
-/// build. With `dev`, the searches would be too slow, and the third-party crates that the
-/// workspace's tests have built would be compiled again.
-const PROFILE: &str = if cfg!(debug_assertions) { "test" } else { "release" };
-
-/// The folder in which Cargo puts the programs of [`PROFILE`].
-const PROFILE_FOLDER: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
-
 /// The folders in which the copy is written and built.
 pub(crate) struct Copy {
     /// Where the workspace is built. The copy shares the third-party crates there.
@@ -30,6 +22,8 @@ pub(crate) struct Copy {
     /// Where the programs and logs of the copy go.
     target: PathBuf,
     sources: PathBuf,
+    /// The Cargo profile for the workspace `lab`. Tests of the product always have their own.
+    profile: String,
 }
 
 /// The relevant fields of a line of Cargo's JSON output.
@@ -45,14 +39,21 @@ struct Target {
 }
 
 impl Copy {
-    pub(crate) fn write(mut sources: Sources) -> Result<Copy, String> {
+    pub(crate) fn write(mut sources: Sources, profile: &str) -> Result<Copy, String> {
         sources.change_version();
         let shared = root().join("target");
         sources.write(&shared.join("mutants/sources"))?;
         // The path must be absolute, because programs run in other folders.
         let shared = shared.canonicalize().map_err(|error| error.to_string())?;
         let target = shared.join("mutants");
-        Ok(Copy { sources: target.join("sources"), target, shared })
+        Ok(Copy { sources: target.join("sources"), target, shared, profile: profile.to_owned() })
+    }
+
+    /// The path of a program of `lab`, given relative to the folder of its profile.
+    fn program(&self, name: &str) -> PathBuf {
+        let folder =
+            if ["test", "dev"].contains(&&*self.profile) { "debug" } else { &self.profile };
+        self.target.join(folder).join(name)
     }
 
     /// The command in a line of a mutant's file, with `more` after its first argument.
@@ -63,13 +64,13 @@ impl Copy {
                 .collect();
         let program = words.next();
         let mut command = match program {
-            Some("jangada") => Command::new(self.target.join(PROFILE_FOLDER).join("jangada")),
+            Some("jangada") => Command::new(self.program("jangada-lab")),
             Some("cargo") => Command::new("cargo"),
             _ => return Err(format!("{line:?} runs neither jangada nor cargo")),
         };
         command.args(words.next()).envs(variables);
-        if program == Some("cargo") {
-            command.args(["--profile", PROFILE]);
+        if line.contains("cargo test-lab") || line.contains("lab/Cargo.toml") {
+            command.args(["--profile", &self.profile]);
         }
         command
             .args(more)
@@ -81,18 +82,18 @@ impl Copy {
         Ok(command)
     }
 
-    /// Builds the finders, the tests and the binary at once. Tests of a single package are built
-    /// when they run.
+    /// Builds the finders, the tests and the binary at once. Tests of the product and of a single
+    /// package are built when they run.
     pub(crate) fn build(&self, mutants: &[&Mutant]) -> Result<Finders, String> {
         let mut tests = BTreeSet::from(["finders"]);
         for find in mutants.iter().filter_map(|mutant| mutant.find.as_deref()) {
-            let test = find.split_once("cargo test --workspace --test ");
+            let test = find.split_once("cargo test-lab --test ");
             tests.extend(test.and_then(|(_, test)| test.split_whitespace().next()));
-            // Any test of its package also builds the binary.
-            tests.insert("exit_status");
+            // Cargo builds `jangada-lab` for this test.
+            tests.insert("binary");
         }
         let tests: Vec<&str> = tests.into_iter().flat_map(|test| ["--test", test]).collect();
-        let line = "cargo test --workspace --no-run --message-format=json-render-diagnostics";
+        let line = "cargo test-lab --no-run --message-format=json-render-diagnostics";
         let built = self.command(line, &tests)?.stderr(Stdio::inherit()).output();
         let built = built.map_err(|error| format!("cargo does not start: {error}"))?;
         if !built.status.success() {
@@ -108,11 +109,12 @@ impl Copy {
 
     /// Runs a story of `jangada play` with an active mutant, and returns its recording.
     pub(crate) fn record(&self, mutant: &Mutant, story: &Path) -> Result<String, String> {
-        let mut build = self.command("cargo build --workspace --example record", &[])?;
+        let line = "cargo build --manifest-path lab/Cargo.toml --workspace --example record";
+        let mut build = self.command(line, &["--quiet"])?;
         if !build.status().map_err(|error| format!("cargo does not start: {error}"))?.success() {
             return Err(format!("the copy in {} does not build", self.sources.display()));
         }
-        let mut record = Command::new(self.target.join(PROFILE_FOLDER).join("examples/record"));
+        let mut record = Command::new(self.program("examples/record"));
         let output = record.arg(story).env(ACTIVE, &mutant.name).stderr(Stdio::inherit()).output();
         let output = output.ok().filter(|output| output.status.success());
         let output = output.ok_or(format!("{} cannot be recorded", story.display()))?;

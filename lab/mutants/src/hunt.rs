@@ -95,7 +95,7 @@ pub(crate) fn hunt_all<'a>(
         hunt.print();
         hunts.push(hunt);
     }
-    let place = |hunt: &Hunt<'_>| mutants.iter().position(|it| it.name == hunt.mutant.name);
+    let place = |hunt: &Hunt<'_>| mutants.iter().position(|mutant| mutant.name == hunt.mutant.name);
     hunts.sort_by_key(place);
     Ok(hunts)
 }

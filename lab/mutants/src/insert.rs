@@ -46,7 +46,8 @@ type Change<'a> = (Range<usize>, &'a str);
 pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), String> {
     let mut bodies: BTreeMap<Body<'_>, BTreeMap<&str, Vec<Change<'_>>>> = BTreeMap::new();
     let mut misfits = String::new();
-    for (mutant, edit) in mutants.iter().flat_map(|it| it.edits.iter().map(move |edit| (it, edit)))
+    for (mutant, edit) in
+        mutants.iter().flat_map(|mutant| mutant.edits.iter().map(move |edit| (mutant, edit)))
     {
         let Edit { file, before, after } = edit;
         match place(edit, sources) {

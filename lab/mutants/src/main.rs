@@ -1,6 +1,6 @@
 //! Inserts known bugs, and runs the checks that must find them.
 //!
-//! `cargo run -p jangada-mutants -- --help` lists the options.
+//! `cargo known-bugs --help` lists the options.
 //!
 //! A *mutant* is a known bug. All are built into one copy of the sources, and `JANGADA_MUTANT=name`
 //! activates one at run time.
@@ -40,11 +40,14 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["names", "quick"])]
     write: bool,
     /// Write the recordings of known bugs that `jangada play` shows
-    #[arg(long, exclusive = true)]
+    #[arg(long, conflicts_with_all = ["names", "quick", "sound", "write"])]
     record: bool,
     /// Only check that these recordings are up to date
-    #[arg(long, exclusive = true)]
+    #[arg(long, conflicts_with_all = ["names", "quick", "sound", "write", "record"])]
     check_recordings: bool,
+    /// The profile of lab/Cargo.toml with which the copy is built
+    #[arg(long, default_value = "test")]
+    profile: String,
 }
 
 fn main() -> ExitCode {
@@ -58,17 +61,20 @@ fn main() -> ExitCode {
     }
 }
 
-/// The root of the workspace that this program was built in.
+/// The root of the repository that this program was built in.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Returns whether the checks have found what they must.
 fn run(arguments: &Arguments) -> Result<bool, String> {
-    let Arguments { names, quick, sound, check, write, record, check_recordings } = arguments;
+    let Arguments { names, quick, sound, check, write, record, check_recordings, profile } =
+        arguments;
     let mut sources = Sources::read(&root())?;
     let mutants = Mutant::all(&sources)?;
-    if let Some(unknown) = names.iter().find(|name| mutants.iter().all(|it| it.name != **name)) {
+    if let Some(unknown) =
+        names.iter().find(|name| mutants.iter().all(|mutant| mutant.name != **name))
+    {
         return Err(format!(
             "there is no mutant {unknown:?}; docs/internals/mutants.md lists them"
         ));
@@ -83,7 +89,7 @@ fn run(arguments: &Arguments) -> Result<bool, String> {
         false => names.contains(&mutant.name),
     };
     let chosen: Vec<&Mutant> = mutants.iter().filter(is_chosen).collect();
-    let copy = Copy::write(sources)?;
+    let copy = Copy::write(sources, profile)?;
     if *record || *check_recordings {
         let mode = if *record { record::Mode::Write } else { record::Mode::Compare };
         return record::record(&mutants, &copy, mode);

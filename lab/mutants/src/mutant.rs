@@ -16,7 +16,7 @@
 //!
 //! - name: clone_unnoticed
 //!   bug: Two machines run as one member, and no member notices
-//!   find: "cargo test --workspace --test binary operator::"    # or: jangada sim --seed 0
+//!   find: "cargo test-lab --test binary operator::"    # or: jangada sim --seed 0
 //!   prints: or its clone ends
 //!   edits: ...
 //! ```

@@ -51,9 +51,9 @@ Bugs that other Raft systems and stores have shipped, and some that this design 
 minute. This tests the checks, not the code. The shipped sources contain none of them.
 
 ```sh
-cargo run -p jangada-mutants -- --quick                # those found within seconds
-cargo run -p jangada-mutants -- half_is_a_quorum       # one bug, and what its finder saw
-cargo run -p jangada-mutants -- --write                # all of them; writes this page
+cargo known-bugs --quick                # those found within seconds
+cargo known-bugs half_is_a_quorum       # one bug, and what its finder saw
+cargo known-bugs --write                # all of them; writes this page
 ```
 
 These *finders* (`lab/mutants/finders`) look for them:

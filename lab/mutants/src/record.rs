@@ -31,7 +31,8 @@ pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool
         if story.extension() != Some(OsStr::new("story")) {
             continue;
         }
-        let mutant = mutants.iter().find(|it| story.file_stem() == Some(OsStr::new(&it.name)));
+        let mutant =
+            mutants.iter().find(|mutant| story.file_stem() == Some(OsStr::new(&mutant.name)));
         let mutant = mutant.ok_or(format!("{} is named after no mutant", story.display()))?;
         let (name, file) = (&mutant.name, story.with_extension("json"));
         let recording = recording(mutant, copy, &story)?;
@@ -41,7 +42,7 @@ pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool
             std::fs::write(&file, recording).map_err(|error| format!("{name}: {error}"))?;
             println!("{name}: recorded");
         } else {
-            println!("{name}: the recording is outdated; run jangada-mutants --record");
+            println!("{name}: the recording is outdated; run cargo known-bugs --record");
             are_equal = false;
         }
     }
@@ -60,7 +61,8 @@ fn recording(mutant: &Mutant, copy: &Copy, story: &Path) -> Result<String, Strin
         return Err(format!("the story of {name} violates nothing"));
     }
     let edits = mutant.edits.iter();
-    let edits = edits.map(|it| json!({"after": it.after, "before": it.before, "file": it.file}));
+    let edits =
+        edits.map(|edit| json!({"after": edit.after, "before": edit.before, "file": edit.file}));
     let bug = json!({"edits": edits.collect::<Vec<_>>(), "name": name});
     // The recording keeps its lines.
     Ok(recording.replacen('{', &format!("{{\"bug\":{bug},\n"), 1))

@@ -35,13 +35,14 @@ impl Sources {
     /// Gives the crates another version. Cargo then separates the builds of the copy and of the
     /// workspace, and both can share all other crates.
     pub(crate) fn change_version(&mut self) {
-        let manifest = Path::new("Cargo.toml");
-        let text = self.text(manifest);
-        let start = "\nversion = \"";
-        let (before, after) = text.split_once(start).expect("the crates share a version");
-        let (version, after) = after.split_once('"').expect("a string ends");
-        let text = [before, start, version, "+mutants\"", after].concat();
-        self.0.insert(manifest.to_owned(), text.into_bytes());
+        for manifest in ["Cargo.toml", "lab/Cargo.toml"].map(Path::new) {
+            let text = self.text(manifest);
+            let start = "\nversion = \"";
+            let (before, after) = text.split_once(start).expect("the crates share a version");
+            let (version, after) = after.split_once('"').expect("a string ends");
+            let text = [before, start, version, "+mutants\"", after].concat();
+            self.0.insert(manifest.to_owned(), text.into_bytes());
+        }
     }
 
     /// Unchanged files keep their time, so that they are not built again.

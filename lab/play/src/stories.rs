@@ -1,7 +1,7 @@
 //! The guided stories.
 //!
 //! The server runs most of them when the page asks. A story about a known bug needs a build that
-//! has the bug, so it is served from a recording. `cargo run -p jangada-mutants -- --record` makes
+//! has the bug, so it is served from a recording. `cargo known-bugs --record` makes
 //! these recordings.
 
 use serde_json::{Value, json};

@@ -4,8 +4,6 @@ mod auth;
 mod cert;
 mod discovery;
 mod gateway;
-#[cfg(feature = "lab")]
-mod lab;
 mod leases;
 mod maintenance;
 mod members;
@@ -31,8 +29,6 @@ pub(crate) use auth::{
 pub(crate) use cert::{Cert, CertCommand};
 pub(crate) use discovery::Discover;
 pub(crate) use gateway::{Gateway, GatewayStart};
-#[cfg(feature = "lab")]
-pub(crate) use lab::*;
 pub(crate) use leases::{Elect, Lease, LeaseCommand, Lock};
 pub(crate) use maintenance::{
     BackupKey, CheckCommand, CheckPerf, ClusterCheck, Completion, Defrag, Endpoint,
@@ -75,9 +71,7 @@ impl Command {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
             Command::ZooKeeper(_) | Command::Version | Command::Cert(_) => false,
-            Command::Log(_) | Command::Sim(_) | Command::Play(_) => false,
-            #[cfg(not(feature = "lab"))]
-            Command::Bench(_) => false,
+            Command::Log(_) => false,
             Command::Snapshot(snapshot) => matches!(snapshot.command, SnapshotCommand::Save { .. }),
             _ => true,
         }
@@ -117,8 +111,10 @@ pub(crate) struct Arguments {
     pub(crate) command: Command,
 }
 
+/// The options that every command has: the cluster, the credentials and the form of the output.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Client {
+#[command(about = None, long_about = None)]
+pub struct Client {
     /// Members [default: 127.0.0.1:2379]
     #[arg(long, global = true, value_delimiter = ',', value_name = "LIST",
           help_heading = CONNECTION, display_order = GLOBAL_ORDER - 1)]
@@ -126,7 +122,7 @@ pub(crate) struct Client {
     /// Output: simple, table or json
     #[arg(long, short, alias = "write-out", short_alias = 'w', global = true, value_enum,
           value_name = "FORMAT", hide_possible_values = true, display_order = GLOBAL_ORDER)]
-    pub(crate) output: Option<Format>,
+    pub output: Option<Format>,
     /// Time limit
     #[arg(
         long,
@@ -217,8 +213,9 @@ impl Client {
     }
 }
 
+/// The form in which a command prints its results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// Bare results, for people and shell scripts.
     Simple,
     /// A table.
@@ -423,37 +420,6 @@ Examples:
     Version,
     /// Read a member's Raft log offline, even if it is corrupted.
     Log(Log),
-    /// Benchmark a cluster, of Jangada or of etcd.
-    #[cfg(feature = "lab")]
-    Bench(Bench),
-    /// Simulate clusters on disks, networks and clocks that fail.
-    #[cfg(feature = "lab")]
-    #[command(after_help = SIM_AFTER_HELP)]
-    Sim(Sim),
-    /// Watch Raft in a browser, and break it.
-    #[cfg(feature = "lab")]
-    #[command(after_help = PLAY_AFTER_HELP)]
-    Play(Play),
-    /// Benchmarks; not in this build: cargo run --release --features lab -- bench
-    #[cfg(not(feature = "lab"))]
-    #[command(disable_help_flag = true)]
-    Bench(NotBuilt),
-    /// Simulator; not in this build: cargo run --release --features lab -- sim
-    #[cfg(not(feature = "lab"))]
-    #[command(disable_help_flag = true)]
-    Sim(NotBuilt),
-    /// Raft, live; not in this build: cargo run --release --features lab -- play
-    #[cfg(not(feature = "lab"))]
-    #[command(disable_help_flag = true)]
-    Play(NotBuilt),
-}
-
-/// What follows a command that this build lacks: any options, so that the error is about the build.
-#[cfg(not(feature = "lab"))]
-#[derive(Args, Clone, Debug)]
-pub(crate) struct NotBuilt {
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-    _words: Vec<OsString>,
 }
 
 #[derive(Args, Clone, Copy, Debug)]
@@ -695,6 +661,8 @@ fn hexadecimal(text: &str) -> Result<i64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::extension::{syntax, wide_help_lines};
+    use crate::lab::Forwarded;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
         Arguments::try_parse_from(std::iter::once("jangada").chain(line.split_whitespace()))
@@ -702,26 +670,12 @@ mod tests {
 
     #[test]
     fn the_command_line_is_well_formed() {
-        use clap::CommandFactory;
-        Arguments::command().debug_assert();
+        syntax::<Forwarded>().debug_assert();
     }
 
     #[test]
     fn help_fits_into_80_columns() {
-        /// The lines wider than 80 columns, in this help text and in those of all subcommands.
-        fn wide_lines(path: &[&str], command: &clap::Command) -> Vec<String> {
-            let words = path.iter().copied().chain(["--help"]);
-            let help = Arguments::try_parse_from(words).expect_err("help is printed").to_string();
-            let wide = help.lines().filter(|line| line.chars().count() > 80);
-            let mut found: Vec<String> = wide.map(|line| format!("{path:?}: {line}")).collect();
-            // The server has its own help text.
-            let names = command.get_subcommands().filter(|command| command.get_name() != "server");
-            for subcommand in names {
-                found.extend(wide_lines(&[path, &[subcommand.get_name()]].concat(), subcommand));
-            }
-            found
-        }
-        let found = wide_lines(&["jangada"], &<Arguments as clap::CommandFactory>::command());
+        let found = wide_help_lines::<Forwarded>();
         assert!(found.is_empty(), "{found:#?}");
     }
 

@@ -1,18 +1,34 @@
-//! Connection settings for benchmarks, which open their own connections.
+//! Connection settings for commands that open their own connections.
 
 use std::sync::Arc;
 
 use http::HeaderValue;
-use jangada_bench::Access;
+use jangada_tls::Dialer;
 
 use super::Client;
 use crate::failure::Failure;
 
+/// What a command needs to open its own connections to a cluster.
+pub struct Access {
+    /// The members' client URLs, each with `http://` or `https://`.
+    pub endpoints: Vec<String>,
+    /// Secures the connections to endpoints that begin with `https://`.
+    pub dialer: Option<Arc<Dialer>>,
+    /// The token of the user, if the command line names one.
+    pub token: Option<HeaderValue>,
+}
+
+/// Does not print the token.
+impl std::fmt::Debug for Access {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Access").field("endpoints", &self.endpoints).finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// The members' endpoints including the scheme, and the credentials.
-    pub(crate) async fn access(&self) -> Result<(Vec<String>, Access), Failure> {
-        let mut access = Access::default();
-        let mut endpoints = Vec::new();
+    pub(crate) async fn access(&self) -> Result<Access, Failure> {
+        let mut access = Access { endpoints: Vec::new(), dialer: None, token: None };
         for endpoint in &self.endpoints {
             let authority = super::authority_of(endpoint);
             let is_secured = self.tls.secures(endpoint);
@@ -21,7 +37,7 @@ impl Client {
                 access.dialer = Some(dialer.map_err(Failure::Failed)?);
             }
             let scheme = if is_secured { "https" } else { "http" };
-            endpoints.push(format!("{scheme}://{authority}"));
+            access.endpoints.push(format!("{scheme}://{authority}"));
         }
         if self.user.is_some() {
             self.connect_any().await?;
@@ -31,6 +47,6 @@ impl Client {
                 .transpose()
                 .map_err(|_| Failure::Failed("the token of the member is no header".to_owned()))?;
         }
-        Ok((endpoints, access))
+        Ok(access)
     }
 }

@@ -4,8 +4,7 @@
 //! 1. If a member fails, a read is retried on the next one.
 //! 2. A write that may have been sent is never repeated, since it may have taken effect.
 
-#[cfg(feature = "lab")]
-mod access;
+pub(crate) mod access;
 mod http_get;
 pub(crate) mod leader;
 

@@ -2,14 +2,11 @@
 
 use std::io::{self, Write};
 
-use clap::CommandFactory;
-
-use crate::arguments::{Arguments, Completion};
+use crate::arguments::Completion;
 use crate::failure::Failure;
 
-/// Prints the script.
-pub(crate) fn run(completion: &Completion) -> Result<(), Failure> {
-    let mut command = Arguments::command();
+/// Prints the script for the syntax in `command`.
+pub(crate) fn run(completion: &Completion, mut command: clap::Command) -> Result<(), Failure> {
     // clap panics if it cannot write, so it writes to memory.
     let mut script = Vec::new();
     clap_complete::generate(completion.shell, &mut command, "jangada", &mut script);

@@ -1,10 +1,8 @@
-//! The commands that call a cluster, read a log or run simulations.
+//! The commands that call a cluster or read a log.
 
 pub(crate) mod advice;
 pub(crate) mod alarm;
 pub(crate) mod auth;
-#[cfg(feature = "lab")]
-pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod check;
 pub(crate) mod completion;
@@ -18,13 +16,7 @@ pub(crate) mod log;
 pub(crate) mod member;
 pub(crate) mod migrate;
 pub(crate) mod mirror;
-#[cfg(any(not(feature = "lab"), test))]
-pub(crate) mod not_built;
-#[cfg(feature = "lab")]
-pub(crate) mod play;
 pub(crate) mod role;
-#[cfg(feature = "lab")]
-pub(crate) mod sim;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod support;

@@ -247,7 +247,7 @@ impl Cluster {
         if let Some(pid) = leader_pid.filter(|_| self.children.len() > 2) {
             let folder = self.folder.path().display();
             writeln!(out, "  kill -9 {pid}    # the leader; the others continue")?;
-            if cfg!(feature = "lab") && is_etcd {
+            if is_etcd && crate::lab::find().is_some() {
                 writeln!(out, "  {program} bench failover --dir {folder}    # measures just that")?;
             }
         }

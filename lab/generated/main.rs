@@ -1,8 +1,11 @@
-//! The committed code and descriptors are what the generators make of `proto/*.proto`.
+//! The committed code and descriptors are what the generators make of the files in
+//! `crates/etcd-proto/proto`.
 //!
-//! `JANGADA_REWRITE=1 cargo test --workspace --test generated` writes the files.
+//! `JANGADA_REWRITE=1 cargo test-lab --test generated` writes the files.
 
 use std::path::Path;
+
+const CRATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/etcd-proto");
 
 const FILES: [&str; 7] = [
     "kv.proto",
@@ -20,7 +23,7 @@ const PACKAGES: [&str; 7] =
 /// Generates messages and clients into `folder`. The server answers calls by its own table of
 /// methods.
 fn generate(folder: &Path) {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
+    let sources = Path::new(CRATE).join("proto");
     let mut compiler = protox::Compiler::new([&sources]).expect("the proto folder can be read");
     compiler.include_source_info(true).include_imports(true);
     compiler.open_files(FILES).expect("the proto files are valid");
@@ -37,7 +40,7 @@ fn generate(folder: &Path) {
 /// The descriptions of the messages, by which the gateway translates them.
 #[test]
 fn committed_descriptors_match_the_proto_files() {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
+    let sources = Path::new(CRATE).join("proto");
     let mut compiler = protox::Compiler::new([&sources]).expect("the proto folder can be read");
     compiler.include_imports(true);
     compiler.open_files(FILES).expect("the proto files are valid");
@@ -59,7 +62,7 @@ fn committed_descriptors_match_the_proto_files() {
 fn committed_code_matches_the_generated_code() {
     let made = tempfile::tempdir().expect("a temporary folder can be made");
     generate(made.path());
-    let committed = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let committed = Path::new(CRATE).join("src");
     let rewrite = std::env::var_os("JANGADA_REWRITE").is_some();
     for package in PACKAGES {
         let name = format!("{package}.rs");

@@ -4,37 +4,37 @@ use std::path::Path;
 
 use jangada_bench::measure::Output;
 use jangada_bench::{Access, Bench, BenchError, CommandLine, Target};
+use jangada_cli::extension::{self, Client, Failure, Format};
 
-use crate::arguments::{self, Format};
-use crate::client::Client;
-use crate::dev::cluster_file::ClusterFile;
-use crate::failure::Failure;
-
-pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Failure> {
-    bench.run(options).map_err(|error| match error {
+pub(crate) fn run(options: &Client, bench: &Bench) -> Result<(), Failure> {
+    bench.run(&GlobalOptions(options)).map_err(|error| match error {
         BenchError::Option { problem } => Failure::Usage(problem),
         BenchError::Output(error) => Failure::from(error),
         error => Failure::Failed(error.to_string()),
     })
 }
 
-impl CommandLine for arguments::Client {
+struct GlobalOptions<'a>(&'a Client);
+
+impl CommandLine for GlobalOptions<'_> {
     fn output(&self) -> Output {
-        match self.output {
+        match self.0.output {
             Some(Format::Json) => Output::Json,
             Some(Format::Simple | Format::Table) | None => Output::Table,
         }
     }
 
     fn named_cluster(&self) -> Result<Target, BenchError> {
-        let (endpoints, access) = Client::block_on(Client::new(self).access()).map_err(error_of)?;
-        Ok(Target { endpoints, access, pids: Vec::new() })
+        let extension::Access { endpoints, dialer, token } =
+            extension::access(self.0).map_err(error_of)?;
+        Ok(Target { endpoints, access: Access { dialer, token }, pids: Vec::new() })
     }
 
     fn dev_cluster(&self, folder: &Path) -> Result<Target, BenchError> {
-        let file = ClusterFile::read(folder).map_err(error_of)?;
-        let pids = file.members.iter().map(|member| member.pid).collect();
-        Ok(Target { endpoints: file.endpoints(), access: Access::default(), pids })
+        let members = extension::dev_members(folder).map_err(error_of)?;
+        let (endpoints, pids) =
+            members.into_iter().map(|member| (member.endpoint, member.pid)).unzip();
+        Ok(Target { endpoints, access: Access::default(), pids })
     }
 }
 

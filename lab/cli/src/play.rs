@@ -4,10 +4,10 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use jangada_cli::extension::Failure;
 use jangada_play::{Recording, Script, Server};
 
 use crate::arguments::Play;
-use crate::failure::Failure;
 
 pub(crate) fn run(play: &Play) -> Result<(), Failure> {
     let Some(file) = &play.file else { return serve(play, None) };

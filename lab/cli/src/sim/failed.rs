@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write as _};
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use jangada_cli::extension::{Client, Failure, Format, print_json};
 use jangada_play::record_seed;
 use jangada_sim::run::explore::{FailureReport, explain_and_shrink, replay_with_timeline};
 use jangada_sim::run::regression::Regression;
@@ -15,10 +16,8 @@ use jangada_sim_sharded::ShardedScenario;
 use serde_json::{Value, json};
 
 use super::interrupt::Interrupt;
-use crate::arguments::{Client, Format, Sweep};
-use crate::commands::play;
-use crate::failure::Failure;
-use crate::output;
+use crate::arguments::Sweep;
+use crate::play;
 
 /// Reports a failed seed.
 pub(super) fn seed(
@@ -52,7 +51,7 @@ pub(super) fn seed(
         file: &file,
     };
     match client.output.unwrap_or(Format::Simple) {
-        Format::Json => output::print_json(&report.json())?,
+        Format::Json => print_json(&report.json())?,
         Format::Simple | Format::Table => {
             let mut out = io::stdout().lock();
             writeln!(out, "{}", report.text(flags.trace, out.is_terminal()))?;
@@ -87,7 +86,7 @@ pub(super) fn replay(client: &Client, flags: &Sweep, file: &Path) -> Result<(), 
     if client.output == Some(Format::Json) {
         let violated =
             failure_report.as_ref().map(|failure_report| failure_report.failure.invariant.clone());
-        output::print_json(&json!({
+        print_json(&json!({
             "name": regression.name,
             "holds": failure_report.is_none(),
             "violated": violated,
@@ -227,8 +226,7 @@ fn progress_bar(runs_max: u32) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arguments::{Arguments, Command};
-    use clap::Parser;
+    use crate::arguments::{Command, parse};
     use jangada::{Context, Snapshot, StateMachine, View};
     use jangada_sim::{Simulation, SweepOptions, sweep};
 
@@ -257,18 +255,15 @@ mod tests {
         let file = folder.path().join("found.regression");
         let simulation = Simulation::new("elsewhere", || Nothing, |_, _| 7)
             .check("pigs fly", |_, _| Err("they walk".to_owned()));
-        let words = ["jangada", "sim", "--shrink", "20", "--save"];
-        let arguments = Arguments::try_parse_from(
-            words.iter().map(ToString::to_string).chain([file.display().to_string()]),
-        )
-        .expect("a good line");
-        let Command::Sim(sim) = arguments.command else { panic!("another command") };
+        let line = format!("sim --shrink 20 --save {}", file.display());
+        let (client, command) = parse(&line).expect("a good line");
+        let Command::Sim(sim) = command else { panic!("another command") };
         let plan = Plan { duration_us: 1_000_000, ..Plan::default() };
         let worlds: Vec<&dyn Scenario> = vec![&simulation];
         let options = SweepOptions { plan, worlds: worlds.clone(), ..SweepOptions::default() };
         let failed = sweep(&options, |_| Next::Seed).expect_err("pigs do not fly");
         let interrupt = Interrupt::default();
-        let said = seed(&arguments.client, &sim.sweep, &worlds, &failed, &interrupt);
+        let said = seed(&client, &sim.sweep, &worlds, &failed, &interrupt);
         let said = said.expect_err("it failed").to_string();
         assert!(said.contains("pigs fly is violated"), "{said}");
         let text = std::fs::read_to_string(&file).expect("it was written");

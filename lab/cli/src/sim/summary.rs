@@ -3,14 +3,13 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
+use jangada_cli::extension::print_table;
 use jangada_sim::Seed;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::{Progress, SweepOptions};
 use jangada_sim_etcd::workload::Coverage;
 use jangada_sim_sharded::HAPPENED;
 use serde_json::{Map, Value, json};
-
-use crate::output;
 
 pub(super) struct Summary<'a> {
     pub(super) options: &'a SweepOptions<'a>,
@@ -110,7 +109,7 @@ impl Summary<'_> {
         );
         rows.extend(self.happened().map(|(what, count)| (what.to_owned(), count.to_string())));
         let rows: Vec<_> = rows.into_iter().map(|(what, value)| vec![what, value]).collect();
-        output::print_table(&["simulation", "value"], &rows)?;
+        print_table(&["simulation", "value"], &rows)?;
         let mut out = io::stdout().lock();
         writeln!(out, "calm: {}", progress.rest)?;
         writeln!(out, "highest: {}", progress.bounds)?;

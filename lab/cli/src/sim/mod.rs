@@ -7,11 +7,12 @@ mod failed;
 mod interrupt;
 mod summary;
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use jangada_cli::extension::{Client, Failure, Format, print_json, print_table};
 use jangada_sim::Plan;
 use jangada_sim::choices::MILLION;
 use jangada_sim::faults::FAULTS;
@@ -19,9 +20,7 @@ use jangada_sim::run::sweep::{Next, Progress, SweepOptions, sweep};
 use jangada_sim_etcd::SCENARIOS;
 use serde_json::json;
 
-use crate::arguments::{Client, Format, Sim, SimCommand, Sweep};
-use crate::failure::Failure;
-use crate::output;
+use crate::arguments::{Sim, SimCommand, Sweep};
 use interrupt::Interrupt;
 use summary::Summary;
 
@@ -47,7 +46,8 @@ pub(crate) fn run(client: &Client, sim: &Sim) -> Result<(), Failure> {
 fn run_seeds(client: &Client, flags: &Sweep) -> Result<(), Failure> {
     let options = sweep_options(flags);
     if flags.seed.is_random {
-        tell!("the first seed is {}", flags.seed.seed);
+        // A closed standard error is no reason to stop.
+        let _ = writeln!(io::stderr(), "the first seed is {}", flags.seed.seed);
     }
     let interrupt = Interrupt::watch();
     let bar = progress_bar(flags);
@@ -65,7 +65,7 @@ fn run_seeds(client: &Client, flags: &Sweep) -> Result<(), Failure> {
         Ok(progress) => {
             let summary = Summary { options: &options, progress: &progress, elapsed };
             match client.output.unwrap_or(Format::Simple) {
-                Format::Json => output::print_json(&summary.json())?,
+                Format::Json => print_json(&summary.json())?,
                 Format::Simple | Format::Table => summary.print()?,
             }
             Ok(())
@@ -143,24 +143,22 @@ fn list_faults(client: &Client) -> io::Result<()> {
     });
     if client.output == Some(Format::Json) {
         let row = |(name, rate_max, sentence)| json!({ "name": name, "rate_max": rate_max, "description": sentence });
-        return output::print_json(&errors.map(row).collect());
+        return print_json(&errors.map(row).collect());
     }
     let row = |(name, rate, sentence): (&str, f64, &str)| {
         vec![name.to_owned(), rate.to_string(), sentence.to_owned()]
     };
     let rows: Vec<_> = errors.map(row).collect();
-    output::print_table(&["fault", "highest rate drawn", "what happens"], &rows)
+    print_table(&["fault", "highest rate drawn", "what happens"], &rows)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::Parser;
+    use crate::arguments::{Command, parse};
 
     fn flags(line: &str) -> Sweep {
-        use crate::arguments::{Arguments, Command};
-        let words = ["jangada", "sim"].into_iter().chain(line.split_whitespace());
-        match Arguments::try_parse_from(words).expect("a good line").command {
+        match parse(&format!("sim {line}")).expect("a good line").1 {
             Command::Sim(sim) => sim.sweep,
             other => panic!("{other:?}"),
         }

@@ -4,15 +4,14 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use jangada_cli::extension::{Client, Failure, Format, print_json, print_table};
 use jangada_sim::checker::{
     self, Counterexample, Coverage, Next, Options, Progress, Report, Scope, UNCOVERED,
 };
 use serde_json::{Map, Value, json};
 
 use super::interrupt::Interrupt;
-use crate::arguments::{Check, Client, Format};
-use crate::failure::Failure;
-use crate::output;
+use crate::arguments::Check;
 
 /// The result of searching one scope.
 struct Searched {
@@ -46,7 +45,7 @@ pub(super) fn run(client: &Client, check: &Check) -> Result<(), Failure> {
         searched.push(Searched { scope, report, elapsed: from.elapsed() });
     }
     match format {
-        Format::Json => output::print_json(&json(&searched, begin.elapsed()))?,
+        Format::Json => print_json(&json(&searched, begin.elapsed()))?,
         Format::Simple | Format::Table => print(&searched, begin.elapsed())?,
     }
     Ok(())
@@ -158,7 +157,7 @@ fn print(searched: &[Searched], elapsed: Duration) -> io::Result<()> {
         ]
     };
     let rows: Vec<Vec<String>> = searched.iter().map(row).collect();
-    output::print_table(&heading, &rows)?;
+    print_table(&heading, &rows)?;
     let states: u64 = searched.iter().map(|searched| searched.report.progress.states).sum();
     let transitions: u64 =
         searched.iter().map(|searched| searched.report.progress.transitions).sum();
