@@ -35,20 +35,71 @@ jobs:
       - run: rustup toolchain install
       - run: .ci/run
 
-  # Steps that fit on a runner's disk, and need neither Go nor the builds of .ci/run.
+  # The steps of .ci/steps, each on a runner of its own. .ci/test-nightly checks the list.
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     strategy:
       fail-fast: false
       matrix:
-        step: [simulation, model, recordings, operator, sqlite, sharded, packages, crates]
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04]
+        step:
+          - workflows
+          - dependencies
+          - advisories
+          - longest
+          - simulation
+          - simulation_operator
+          - simulation_joining
+          - simulation_sharded
+          - simulation_zookeeper
+          - simulation_consul
+          - model
+          - mutants
+          - recordings
+          - fuzz
+          - operator
+          - instructions
+          # not here: gigabytes, which needs more disk than a runner has
+          - sqlite
+          - peers
+          - sharded
+          - groups
+          - foreign_crates
+          - etcd
+          - eetcd
+          - resty_etcd
+          - consul
+          - zookeeper_compare
+          - zookeeper_jobs
+          - zookeeper_clients
+          - zookeeper_java
+          - zookeeper_curator
+          - kubernetes
+          - powercut
+          - packages
+          # not here: chart, whose kubelet needs a machine's own cgroups
+          - crates
+        # The foreign programs of the other steps are pinned for amd64.
+        include:
+          - {step: simulation, runner: ubuntu-24.04-arm}
+          - {step: simulation_operator, runner: ubuntu-24.04-arm}
+          - {step: simulation_joining, runner: ubuntu-24.04-arm}
+          - {step: simulation_sharded, runner: ubuntu-24.04-arm}
+          - {step: simulation_zookeeper, runner: ubuntu-24.04-arm}
+          - {step: simulation_consul, runner: ubuntu-24.04-arm}
+          - {step: model, runner: ubuntu-24.04-arm}
+          - {step: recordings, runner: ubuntu-24.04-arm}
+          - {step: operator, runner: ubuntu-24.04-arm}
+          - {step: sqlite, runner: ubuntu-24.04-arm}
+          - {step: sharded, runner: ubuntu-24.04-arm}
+          - {step: packages, runner: ubuntu-24.04-arm}
+          - {step: crates, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 180
+    timeout-minutes: 90
     container:
       image: rust:bookworm
-      # packaging/test creates namespaces and mounts.
-      options: --init ${{ matrix.step == 'packages' && '--privileged' || '' }}
+      # Several steps create namespaces and mounts. Chromium needs shared memory.
+      options: --init --privileged --shm-size=1g
     steps:
       - uses: actions/checkout@v6
         with:
@@ -56,6 +107,15 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
+      - run: apt-get update && apt-get install -y iproute2 maven openjdk-17-jdk-headless python3-venv
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/nightly 20 "$STEP"
         env:
           STEP: ${{ matrix.step }}

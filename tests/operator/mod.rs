@@ -8,8 +8,8 @@
 //! 4. Every response is correct (`clients.rs`).
 //!
 //! ```text
-//! JANGADA_OPERATOR_SEED=7 cargo test --workspace --test binary operator:: -- --nocapture
-//! JANGADA_OPERATOR_MINUTES=20 cargo test --workspace --test binary operator:: -- --nocapture
+//! JANGADA_OPERATOR_SEED=7 cargo test-lab --test binary operator:: -- --nocapture
+//! JANGADA_OPERATOR_MINUTES=20 cargo test-lab --test binary operator:: -- --nocapture
 //! ```
 
 mod actions;
@@ -27,8 +27,8 @@ use clients::Clients;
 use fastrand::Rng;
 use tempfile::TempDir;
 
-/// CI runs this seed and a random one.
-const SEED: u64 = 1;
+/// Every change runs the same seeds. The nightly step `operator` runs fresh ones.
+const SEEDS: [u64; 2] = [1, 2];
 
 const WORKS: Duration = Duration::from_secs(30);
 
@@ -54,8 +54,7 @@ fn clusters_stay_consistent_during_random_operator_actions() {
         return work(seed);
     }
     let Some(minutes) = variable::<u64>("JANGADA_OPERATOR_MINUTES") else {
-        work(SEED);
-        return work(fastrand::u64(..));
+        return SEEDS.into_iter().for_each(work);
     };
     while began.elapsed() < Duration::from_secs(60 * minutes) {
         work(fastrand::u64(..));
