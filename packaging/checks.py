@@ -77,8 +77,12 @@ class Files(unittest.TestCase):
         sh("diff --recursive --exclude='*.deb' --exclude=SHA256SUMS release upgrade")
 
     def test_the_sbom_describes_the_binary(self):
-        sbom = json.loads(sh("cat release/*.cdx.json"))
-        binary = Path("bin/jangada").read_bytes()
+        for program in ["jangada", "jangada-lab"]:
+            self.check_sbom(program)
+
+    def check_sbom(self, program):
+        sbom = json.loads(sh(f"cat release/{program}-[0-9]*.cdx.json"))
+        binary = Path("bin", program).read_bytes()
         [digest] = sbom["metadata"]["component"]["hashes"]
         self.assertEqual(digest["content"], hashlib.sha256(binary).hexdigest())
         listed = {f"{part['name']}-{part['version']}".encode() for part in sbom["components"]}
@@ -96,6 +100,7 @@ class Package(unittest.TestCase):
         sh("dpkg --install /1.deb; systemctl enable jangada jangada-backup.timer", DEBIAN)
         self.assertEqual(sh("dpkg --verify jangada", DEBIAN), "")
         sh(". /usr/share/bash-completion/completions/jangada; complete -p jangada", DEBIAN)
+        self.assertIn("partition", sh("jangada sim faults", DEBIAN))
         units = "/usr/lib/systemd/system/jangada*"
         # An unknown setting is only a warning.
         self.assertEqual(sh(f"systemd-analyze verify {units}", DEBIAN), "")
@@ -233,6 +238,7 @@ class Image(unittest.TestCase):
         self.exec("etcdctl snapshot save /tmp/a.db")
         self.exec("etcdutl snapshot status /tmp/a.db")
         self.assertEqual(os.listdir("volume"), ["a.etcd"])
+        self.assertIn("partition", self.exec("jangada-lab sim faults"))
 
     def test_a_server_without_root_is_found_by_its_name(self):
         sh("install -d -o 65532 data")

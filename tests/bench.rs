@@ -362,3 +362,19 @@ fn benchmarks_compare_jangada_with_real_etcds() {
         assert_eq!(written(&ours).await.1, 60);
     });
 }
+
+#[test]
+fn a_benchmark_that_cannot_begin_says_why() {
+    for (line, status, advice) in [
+        ("bench put --clients 0 --no-baseline", 2, "at least one client"),
+        ("bench failover", 2, "--pid"),
+        ("bench failover --dir /nowhere", 1, "jangada dev"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
+        let output = command.args(line.split(' ')).output().expect("the binary runs");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(status), "{line}: {said}");
+        assert!(said.contains(advice), "{line}: {said}");
+        assert_eq!(output.stdout, b"", "{line}");
+    }
+}

@@ -59,7 +59,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
       - run: packaging/release --image "$IMAGE"
-      - run: packaging/test --image "$IMAGE" --binary target/dist/jangada
+      - run: packaging/test --image "$IMAGE" --binaries target/dist
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.architecture }}

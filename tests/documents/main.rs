@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 const FOLDERS: [&str; 6] = ["crates/", "docs/", "examples/", "lab/", "packaging/", "tests/"];
 
 fn root() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
 fn read(path: &Path) -> String {
@@ -87,6 +87,7 @@ fn crates() -> impl Iterator<Item = (String, PathBuf)> {
     let list = |folder| std::fs::read_dir(root().join(folder)).expect("the folder can be read");
     let entries = list("crates").chain(list("lab"));
     let entries = entries.map(|entry| entry.expect("the folder can be read"));
+    let entries = entries.filter(|entry| entry.path().join("src").is_dir());
     entries.map(|entry| (entry.file_name().to_string_lossy().into(), entry.path().join("src")))
 }
 
@@ -203,9 +204,63 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
         for key in ["keywords = ", "categories = ", "[package.metadata.docs.rs]"] {
             assert!(manifest.contains(key), "{name}/Cargo.toml has no {key}");
         }
-        // Cargo leaves such a file out of the archive.
+        // Cargo leaves such a file out of the archive, which is right only for the tests that need
+        // the whole repository.
+        let manifest = manifest.replace("path = \"../../tests/main.rs\"", "");
         assert!(!manifest.contains("path = \"../"), "{name}: link the file into the crate");
     }
+}
+
+/// The versions of each package in a workspace's lock file.
+fn locked_versions(lock_file: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let mut versions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for package in read(&root().join(lock_file)).split("[[package]]").skip(1) {
+        let mut values = package.split('"').skip(1).step_by(2).map(str::to_owned);
+        let name = values.next().expect("a package has a name");
+        versions.entry(name).or_default().insert(values.next().expect("and then a version"));
+    }
+    versions
+}
+
+/// The tests in `lab` would otherwise run other code than users get.
+#[test]
+fn both_workspaces_lock_the_same_versions() {
+    let lab = locked_versions("lab/Cargo.lock");
+    let mut product = locked_versions("Cargo.lock");
+    assert!(product.contains_key("tokio") && lab.contains_key("tokio"));
+    // Either may have a further major version of a package, which only its own tools need.
+    product.retain(|name, versions| {
+        lab.get(name)
+            .is_some_and(|others| !versions.is_subset(others) && !others.is_subset(versions))
+    });
+    assert!(product.is_empty(), "lab/Cargo.lock has other versions than these: {product:#?}");
+}
+
+#[test]
+fn both_workspaces_have_the_same_version_lints_and_release_profiles() {
+    let section = |manifest: &str, name: &str| {
+        let text = read(&root().join(manifest));
+        let (_, rest) = text.split_once(&format!("\n[{name}]\n")).expect("the section is there");
+        rest.split("\n\n").next().unwrap_or_default().to_owned()
+    };
+    for name in [
+        "workspace.package",
+        "workspace.lints.rust",
+        "workspace.lints.clippy",
+        "profile.dev.package.h2",
+        "profile.release",
+        "profile.dist",
+    ] {
+        assert_eq!(section("Cargo.toml", name), section("lab/Cargo.toml", name), "[{name}]");
+    }
+}
+
+#[test]
+fn the_product_does_not_depend_on_its_instruments() {
+    let product = locked_versions("Cargo.lock");
+    let ours = product.keys().filter_map(|name| name.strip_prefix("jangada-"));
+    let is_elsewhere = |name: &&str| !root().join("crates").join(name).exists();
+    assert_eq!(ours.filter(is_elsewhere).collect::<Vec<_>>(), ["documents"]);
 }
 
 const COLUMNS_MAX: usize = 100;

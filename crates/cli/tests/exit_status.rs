@@ -1,17 +1,12 @@
 //! The binary's exit status and output without a cluster.
 
 use std::net::TcpListener;
-use std::process::{Command, Output};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Output;
 
 fn jangada(words: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada"));
-    for (variable, _) in std::env::vars_os() {
-        let name = variable.to_string_lossy();
-        if ["ETCD_", "ETCDCTL_", "JANGADA_"].iter().any(|prefix| name.starts_with(prefix)) {
-            command.env_remove(&variable);
-        }
-    }
-    command.args(words).output().expect("the binary runs")
+    crate::jangada().args(words).output().expect("the binary runs")
 }
 
 fn fails(words: &[&str], status: i32, sentence: &str) {
@@ -31,8 +26,6 @@ fn an_invalid_command_line_exits_with_2() {
     fails(&["put", "a", "b", "--timeout", "soon"], 2, "write a duration");
     fails(&["txn", "--interactive=true"], 2, "there are no prompts");
     fails(&["dev", "--base-port", "60000"], 2, "choose a lower --base-port");
-    fails(&["bench", "put", "--clients", "0", "--no-baseline"], 2, "at least one client");
-    fails(&["bench", "failover"], 2, "--pid");
 }
 
 #[test]
@@ -47,7 +40,6 @@ fn invalid_server_flags_exit_with_2() {
 fn failures_exit_with_1() {
     fails(&["server", "--config-file", "/nowhere/etcd.yml"], 1, "cannot be read");
     fails(&["log", "check", "/nowhere/wal"], 1, "/nowhere/wal");
-    fails(&["bench", "failover", "--dir", "/nowhere"], 1, "jangada dev");
 }
 
 #[test]
@@ -81,4 +73,38 @@ fn help_and_version_exit_with_0() {
     }
     let version = jangada(&["--version"]).stdout;
     assert!(version.starts_with(b"etcd Version: 3.7."));
+}
+
+#[test]
+fn commands_of_the_lab_start_the_second_program_with_the_same_words() {
+    // A link in a folder of its own, because a real `jangada-lab` may lie beside the binary.
+    let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let link = home.path().join("jangada");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_jangada"), &link).expect("both are in one file system");
+    let on_path = home.path().join("bin");
+    std::fs::create_dir(&on_path).expect("a folder");
+    let words = ["-o", "json", "sim", "--seeds", "3", "--help"];
+    let run = || {
+        let output = crate::program(&link).env("PATH", &on_path).args(words).output();
+        output.expect("the binary runs")
+    };
+
+    let missing = run();
+    assert_eq!(missing.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&missing.stderr).contains("needs the program jangada-lab"));
+
+    write_script(&on_path.join("jangada-lab"), "echo on the path: \"$@\"");
+    assert_eq!(run().stdout, b"on the path: -o json sim --seeds 3 --help\n");
+
+    write_script(&home.path().join("jangada-lab"), "exit 9");
+    assert_eq!(run().status.code(), Some(9), "the program beside the binary comes first");
+}
+
+/// A shell writes the file. If this process did, a child that another test is starting could still
+/// hold it open for writing, and Linux would refuse to run it.
+fn write_script(path: &Path, line: &str) {
+    let mut shell = crate::program("/bin/sh");
+    shell.args(["-c", "printf '#!/bin/sh\\n%s\\n' \"$1\" >\"$0\""]).arg(path).arg(line);
+    assert!(shell.status().expect("there is a shell").success());
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("the file is ours");
 }

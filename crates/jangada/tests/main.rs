@@ -10,6 +10,7 @@ mod single_member;
 mod transfers;
 
 mod admin;
+mod applications;
 mod clocks_and_slow_peers;
 mod commit_piggyback;
 mod copies;
@@ -30,4 +31,5 @@ mod peer_port;
 mod priority;
 mod quarantine;
 mod sessions;
+mod slow_machines;
 mod snapshots;

@@ -12,7 +12,9 @@ use jangada::{
     BackupError, BackupSummary, Handle, Index, IntoReplica, ReadError, RestoreError, Session,
 };
 
-use crate::machines::{Cluster, OnDisk, Running, Streaming, Sum, Summing, session, sum, until};
+use crate::applications::machines::{
+    Cluster, OnDisk, Running, Streaming, Sum, Summing, session, sum, until,
+};
 
 pub(crate) fn backup<M: Summing>(node: &Running<M>) -> (BackupSummary, Vec<u8>) {
     let mut file = tempfile::tempfile().expect("a file");

@@ -2,7 +2,7 @@
 
 use jangada::Node;
 
-use crate::machines::{Cluster, Sum, session, sum, until};
+use crate::applications::machines::{Cluster, Sum, session, sum, until};
 
 #[test]
 fn a_state_that_differs_outside_the_digests_is_replaced() {

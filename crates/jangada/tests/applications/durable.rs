@@ -7,8 +7,8 @@ use jangada::raw::{BatchEnd, SnapshotError, SnapshotReader, StateMachine, restor
 use jangada::replica::{Replica, Step};
 use jangada::{Durable, DurableStateMachine, Index, IntoReplica, Node, NodeExit, NodeId, Session};
 
-use crate::backups::backup;
-use crate::machines::{
+use crate::applications::backups::backup;
+use crate::applications::machines::{
     Cluster, FileSum, Mistake, OnDisk, Running, Streaming, Summing, session, sum, until,
 };
 

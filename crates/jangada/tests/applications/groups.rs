@@ -13,7 +13,7 @@ use jangada::{
     HostProblem, MemberError, Node, NodeId, ProposeError, Session, TransferError, raw,
 };
 
-use crate::machines::{Cluster, OnDisk, Sum, Summing, until};
+use crate::applications::machines::{Cluster, OnDisk, Sum, Summing, until};
 
 type InMemory = Sum<1>;
 

@@ -10,7 +10,7 @@ use jangada::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::machines::{Cluster, Sum, until};
+use crate::applications::machines::{Cluster, Sum, until};
 
 type Directory = Sum<1>;
 

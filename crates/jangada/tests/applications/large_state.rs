@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use jangada::{Config, ConfigBuilder, Context, Handle, MemberRole, Node, NodeId, StateMachine};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::machines::until;
+use crate::applications::machines::until;
 
-const NAME: &str = "large_state::a_large_state_is_saved_sent_and_loaded_without_a_second_copy";
+const NAME: &str = "applications::large_state::nightly::a_large_state_is_saved_sent_and_loaded_without_a_second_copy";
 
 const VALUE_BYTES: u64 = 4000;
 

@@ -2,7 +2,7 @@
 
 use jangada::{Session, SessionError, SessionId};
 
-use crate::machines::{Cluster, OnDisk, session, sum, until};
+use crate::applications::machines::{Cluster, OnDisk, session, sum, until};
 
 #[test]
 fn a_resumed_session_gets_the_stored_reply_and_continues() {

@@ -13,7 +13,7 @@ use jangada::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::machines::until;
+use crate::applications::machines::until;
 
 type Shelves = HashMap<u32, HashSet<u32>>;
 

@@ -2,7 +2,7 @@
 
 use jangada::{NodeExit, ProposeError, SessionError, StopReason};
 
-use crate::machines::{Cluster, Sum, session, sum, until};
+use crate::applications::machines::{Cluster, Sum, session, sum, until};
 
 #[test]
 fn new_commands_are_rejected_until_every_member_is_upgraded() {

@@ -10,7 +10,7 @@ use jangada::ReadLevel::{AtLeast, Linearizable, Local};
 use jangada::raw::{Handle, LocalCluster, LocalMembers, MemberChange, Options};
 use jangada::{Index, NodeId, ReadContext, ReadError, ReadLevel, ReaderKind};
 
-use crate::support::{Cluster, Counter, Gate, options, until};
+use super::support::{Cluster, Counter, Gate, options, until};
 
 fn count(handle: &Handle<Counter>, level: ReadLevel) -> Result<(u64, ReadContext), ReadError> {
     handle.read_at(level, |counter, context| (counter.count(), context)).wait()

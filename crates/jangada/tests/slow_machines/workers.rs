@@ -10,7 +10,7 @@ use jangada::ReadLevel::{Linearizable, Local};
 use jangada::raw::{Handle, LocalCluster, Options, SpaceReport};
 use jangada::{NodeExit, NodeId, ProposeError, ReadError, ReaderKind};
 
-use crate::support::{Cluster, Counter, options, until};
+use super::support::{Cluster, Counter, options, until};
 
 /// Waits until the follower has heard from member 1 fifty times, in the same term.
 fn heartbeats_arrive(follower: &Handle<Counter>) {

@@ -1,13 +1,9 @@
 //! Filling a new engine with etcd's rows.
 
-#[path = "harness/disk.rs"]
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod disk;
-
 use bytes::Bytes;
 use jangada_kv::{Import, ImportError, ImportMetadata, Options, RangeRequest, WriteHandle};
 
-use disk::Disk;
+use crate::harness::disk::Disk;
 
 fn row_key(main: i64, sub: u64, tombstone: bool) -> Vec<u8> {
     let mark: &[u8] = if tombstone { b"t" } else { b"" };

@@ -1,7 +1,5 @@
 //! Reads and slow state machines on networked members.
 
-#[path = "../journals/mod.rs"]
-mod journals;
 mod reads;
 mod support;
 mod workers;
