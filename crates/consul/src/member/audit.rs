@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use jangada_ops::RequestError;
-use jangada_ops::audit::AuditLog;
+use jangada_ops::audit::{AuditLog, Outcome, RequestLine, TEXT_BYTES_MAX};
 use jangada_store::MemberApi;
 use serde::Serialize;
 
@@ -16,30 +16,21 @@ use crate::storage::{Identity, Plan};
 /// The records that clients know. The other keys only follow them.
 const RECORDED: [&str; 5] = [KV, SESSIONS, NODES, SERVICES, CHECKS];
 
-/// Where a key or a path is cut off, so that a few requests cannot rotate away the whole log.
-const TEXT_BYTES_MAX: usize = 1024;
-
-#[derive(Clone, Default, Serialize)]
-struct Line {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user: Option<String>,
-    remote: Option<SocketAddr>,
-    action: &'static str,
-    #[serde(flatten)]
-    subject: Option<Subject>,
-    result: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    revision: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
-#[derive(Clone, Serialize)]
-#[serde(untagged)]
-enum Subject {
-    Key { key: String },
-    Range { key: String, range_end: String },
-    Call { method: String },
+/// What a client has asked for. Each variant's name is the line's `action`.
+#[derive(Serialize)]
+#[serde(tag = "action", rename_all = "snake_case")]
+enum Action {
+    Put {
+        key: String,
+    },
+    Delete {
+        key: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        range_end: Option<String>,
+    },
+    Call {
+        method: String,
+    },
 }
 
 fn text_of(bytes: &[u8]) -> String {
@@ -50,7 +41,9 @@ fn text_of(bytes: &[u8]) -> String {
 /// has gone, and the change may still be applied.
 pub(super) struct Audited<'a> {
     log: Option<&'a AuditLog>,
-    lines: Vec<Line>,
+    user: Option<String>,
+    remote: Option<SocketAddr>,
+    actions: Vec<Action>,
 }
 
 impl<'a> Audited<'a> {
@@ -61,61 +54,56 @@ impl<'a> Audited<'a> {
         plan: &Plan,
     ) -> Result<Audited<'a>> {
         let Some(log) = log.filter(|_| caller.identity != Identity::Member) else {
-            return Ok(Audited { log: None, lines: Vec::new() });
+            return Ok(Audited { log: None, user: None, remote: None, actions: Vec::new() });
         };
         let user = plan.user.as_ref().map(|it| it.user.clone());
-        let line = |action, subject| Line {
-            user: user.clone(),
-            remote: caller.remote,
-            action,
-            subject: Some(subject),
-            ..Line::default()
-        };
         let cleared = plan.cleared(&RECORDED);
         let cleared = cleared.filter(|(start, end)| log.prefixes().covers_range(start, Some(end)));
-        let mut lines: Vec<Line> = cleared
-            .map(|(start, end)| {
-                line("delete", Subject::Range { key: text_of(start), range_end: text_of(end) })
+        let mut actions: Vec<Action> = cleared
+            .map(|(start, end)| Action::Delete {
+                key: text_of(start),
+                range_end: Some(text_of(end)),
             })
             .collect();
         for (key, exists) in
             plan.written(&RECORDED).filter(|(key, _)| log.prefixes().covers_key(key))
         {
-            lines.push(line(
-                if exists { "put" } else { "delete" },
-                Subject::Key { key: text_of(key) },
-            ));
+            actions.push(match exists {
+                true => Action::Put { key: text_of(key) },
+                false => Action::Delete { key: text_of(key), range_end: None },
+            });
         }
-        if !lines.is_empty() && !log.admits_changes() {
+        if !actions.is_empty() && !log.admits_changes() {
             return Err(Error::failed("the audit log cannot be written, so changes are refused"));
         }
-        Ok(Audited { log: Some(log), lines })
+        Ok(Audited { log: Some(log), user, remote: caller.remote, actions })
     }
 
     /// Records the revision of the change, or why it has none. A conflict gets no line.
     pub(super) fn end(mut self, outcome: &Result<Option<i64>>) {
         use RequestError::{InDoubt, Stopped, Timeout, TimeoutApplied};
         match outcome {
-            Ok(None) => self.lines.clear(),
-            Ok(revision) => self.record("ok", *revision, None),
+            Ok(None) => self.actions.clear(),
+            Ok(revision) => self.record(Outcome::Ok { revision: *revision }),
             Err(error @ Error::Request(InDoubt | Stopped | Timeout | TimeoutApplied)) => {
-                self.record("unknown", None, Some(error));
+                self.record(Outcome::Unknown { error: Some(&error.to_string()) });
             }
-            Err(error) => self.record("failed", None, Some(error)),
+            Err(error) => self.record(Outcome::Failed { error: &error.to_string() }),
         }
     }
 
-    fn record(&mut self, result: &'static str, revision: Option<i64>, error: Option<&Error>) {
+    fn record(&mut self, outcome: Outcome<'_>) {
         let Some(log) = self.log else { return };
-        for line in self.lines.drain(..) {
-            log.record(&Line { result, revision, error: error.map(Error::to_string), ..line });
+        let (user, remote) = (self.user.as_deref(), self.remote);
+        for action in self.actions.drain(..) {
+            log.record(&RequestLine { user, certificate: None, remote, action: &action, outcome });
         }
     }
 }
 
 impl Drop for Audited<'_> {
     fn drop(&mut self) {
-        self.record("unknown", None, None);
+        self.record(Outcome::Unknown { error: None });
     }
 }
 
@@ -129,14 +117,12 @@ impl<B: MemberApi> Member<B> {
         error: &Error,
     ) {
         let Some(log) = &self.audit_log else { return };
-        log.record(&Line {
-            user,
+        log.record(&RequestLine {
+            user: user.as_deref(),
+            certificate: None,
             remote: caller.remote,
-            action: "call",
-            subject: Some(Subject::Call { method: text_of(request.as_bytes()) }),
-            result: "refused",
-            revision: None,
-            error: Some(error.to_string()),
+            action: &Action::Call { method: text_of(request.as_bytes()) },
+            outcome: Outcome::Refused { error: &error.to_string() },
         });
     }
 }

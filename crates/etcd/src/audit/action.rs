@@ -6,12 +6,9 @@ use std::fmt::{self, Display};
 
 use jangada_kv::auth::{AuthCommand, PermissionKind};
 use jangada_kv::{AlarmAction, AlarmKind, Command, LeaseCommand, PutRequest, StandbyCommand};
+use jangada_ops::audit::TEXT_BYTES_MAX;
 use jangada_ops::membership::{Change, NewRole};
 use serde::{Serialize, Serializer};
-
-/// Where a key or a name is cut off. A client could otherwise rotate away the whole log with a few
-/// hundred requests.
-const TEXT_BYTES_MAX: usize = 1024;
 
 /// A change, or another request that is worth a line. Each variant's name is the line's `action`.
 #[derive(Serialize)]

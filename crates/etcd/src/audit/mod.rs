@@ -11,16 +11,14 @@
 
 mod action;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{Command, CommandResponse, PutRequest, Reply, RequestOp, ResponseOp};
 use jangada_kv::{DeleteRangeRequest, TxnRequest, TxnResponse};
 use jangada_ops::RequestError;
-use jangada_ops::audit::{AuditLog, Prefixes};
+use jangada_ops::audit::{AuditLog, Outcome, Prefixes, RequestLine};
 use jangada_store::MemberApi;
-use serde::Serialize;
 
 use crate::auth::Credentials;
 use crate::context::{Caller, Context};
@@ -51,25 +49,6 @@ struct Author {
     log: AuditLog,
     user: Option<String>,
     caller: Arc<Caller>,
-}
-
-/// How a request has ended. Each variant's name is the line's `result`.
-#[derive(Clone, Copy, Serialize)]
-#[serde(tag = "result", rename_all = "snake_case")]
-enum Outcome<'a> {
-    Ok {
-        #[serde(skip_serializing_if = "Option::is_none")]
-        revision: Option<i64>,
-    },
-    Failed {
-        error: &'a str,
-    },
-    Unknown {
-        error: &'a str,
-    },
-    Refused {
-        error: &'a str,
-    },
 }
 
 impl AuditedChange {
@@ -161,7 +140,7 @@ impl Pending {
             | ApiError::TimeoutConnectionLost
             | ApiError::TimeoutWaitingApplied
             | ApiError::TimeoutLeaderTransfer => {
-                self.finish(Outcome::Unknown { error: error.text() });
+                self.finish(Outcome::Unknown { error: Some(error.text()) });
             }
             _ => self.finish(Outcome::Failed { error: error.text() }),
         }
@@ -174,7 +153,7 @@ impl Pending {
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        self.finish(Outcome::Unknown { error: ApiError::Canceled.text() });
+        self.finish(Outcome::Unknown { error: Some(ApiError::Canceled.text()) });
     }
 }
 
@@ -315,20 +294,7 @@ impl Author {
     }
 
     fn record(&self, action: &Action, outcome: Outcome<'_>) {
-        #[derive(Serialize)]
-        struct Line<'a> {
-            #[serde(skip_serializing_if = "Option::is_none")]
-            user: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            certificate: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            remote: Option<SocketAddr>,
-            #[serde(flatten)]
-            action: &'a Action,
-            #[serde(flatten)]
-            outcome: Outcome<'a>,
-        }
-        self.log.record(&Line {
+        self.log.record(&RequestLine {
             user: self.user.as_deref(),
             certificate: self.caller.common_name.as_deref(),
             remote: self.caller.remote,

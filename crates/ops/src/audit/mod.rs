@@ -1,5 +1,5 @@
-//! The audit log: a line of JSON for each change and each refusal. A front decides what a line
-//! says. This module adds the time and the member, and takes the line to its file.
+//! The audit log: a line of JSON for each change and each refusal. A front describes a request
+//! in a [`RequestLine`]. This module adds the time and the member, and takes the line to its file.
 //!
 //! A write to a file for each request would cost more than the request, and a slow disk would hold
 //! up the clients' threads. So lines gather in a queue, which one thread writes in batches. The
@@ -12,6 +12,7 @@
 
 mod output;
 mod prefixes;
+mod request;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use crate::prometheus::{Counter, Exposition, Kind};
 use crate::timestamp;
 pub use output::Output;
 pub use prefixes::Prefixes;
+pub use request::{Outcome, RequestLine, TEXT_BYTES_MAX};
 
 /// The most bytes that wait for the disk. That is about 200,000 lines of puts, so a member with
 /// 50,000 puts a second outlasts a stall of four seconds.

@@ -111,3 +111,23 @@ fn a_range_is_covered_if_one_of_its_keys_is() {
     assert!(!prefixes.covers_range(b"/a0", None));
     assert!(!prefixes.covers_range(b"/", Some(b"/a/")));
 }
+
+#[test]
+fn a_request_line_keeps_its_order_and_omits_missing_fields() {
+    let action = json!({"action": "login"});
+    let complete = RequestLine {
+        user: Some("u"),
+        certificate: Some("c"),
+        remote: Some(([10, 0, 0, 1], 80).into()),
+        action: &action,
+        outcome: Outcome::Ok { revision: Some(2) },
+    };
+    let author = r#""user":"u","certificate":"c","remote":"10.0.0.1:80""#;
+    assert_eq!(
+        serde_json::to_string(&complete).unwrap(),
+        format!(r#"{{{author},"action":"login","result":"ok","revision":2}}"#)
+    );
+    let outcome = Outcome::Unknown { error: None };
+    let bare = RequestLine { user: None, certificate: None, remote: None, outcome, ..complete };
+    assert_eq!(serde_json::to_string(&bare).unwrap(), r#"{"action":"login","result":"unknown"}"#);
+}
