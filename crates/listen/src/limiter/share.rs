@@ -95,7 +95,7 @@ impl Share {
     pub const UNLIMITED: Share = Share(None);
 
     pub(super) fn new(limiter: Limiter, number: u64, remote: SocketAddr) -> Share {
-        let client = Mutex::new(ClientId::Address(jangada::net::site(remote.ip())));
+        let client = Mutex::new(ClientId::Address(jangada_net::site(remote.ip())));
         let (requests, must_close, closing) = Default::default();
         let account = Account { limiter, number, remote, client, requests, must_close, closing };
         Share(Some(Arc::new(account)))
