@@ -170,6 +170,7 @@ mod tests {
 
     /// `openssl x509 -req` of OpenSSL 3.0 makes such certificates, and so do kazoo's tests.
     #[test]
+    #[cfg(feature = "pkcs12")]
     fn an_own_certificate_may_have_version_1() {
         load("version-1.p12");
     }
@@ -177,7 +178,9 @@ mod tests {
     /// `keytool -keyalg EC` of Java 17 has made these.
     #[test]
     fn an_elliptic_curve_key_needs_no_public_point() {
-        ["keys.jks", "keys.p12"].into_iter().for_each(load);
+        load("keys.jks");
+        #[cfg(feature = "pkcs12")]
+        load("keys.p12");
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Java's key stores: JKS and PKCS #12 (RFC 7292). A file's first bytes tell its format.
+//! PKCS #12 needs the feature `pkcs12`.
 //!
 //! JKS is read here, because no maintained library does. It is a list of entries, followed by a
 //! SHA-1 over the password and all that precedes. Only the private keys in it are encrypted.
 
 use std::path::Path;
 
-use p12_keystore::{KeyStoreEntry, Pkcs12ImportPolicy};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::der_parser::der::parse_der;
@@ -69,7 +69,15 @@ impl KeyStore {
     }
 }
 
+#[cfg(not(feature = "pkcs12"))]
+fn pkcs12(_bytes: &[u8], _password: &str) -> Result<KeyStore, String> {
+    Err("PKCS #12 needs the feature `pkcs12` of jangada-tls; convert the file to PEM".to_owned())
+}
+
+#[cfg(feature = "pkcs12")]
 fn pkcs12(bytes: &[u8], password: &str) -> Result<KeyStore, String> {
+    use p12_keystore::{KeyStoreEntry, Pkcs12ImportPolicy};
+
     let decoded = p12_keystore::KeyStore::from_pkcs12(bytes, password, Pkcs12ImportPolicy::Strict);
     let decoded = decoded.map_err(|error| error.to_string())?;
     let certificate = |it: &p12_keystore::Certificate| CertificateDer::from(it.as_der().to_vec());
@@ -158,8 +166,11 @@ mod tests {
     use crate::Certificate;
 
     /// Made with `keytool`: one key for `CN=server,O=Example`, with the password `secret`.
-    const STORES: [&[u8]; 2] =
-        [include_bytes!("../testdata/keys.jks"), include_bytes!("../testdata/keys.p12")];
+    const STORES: &[&[u8]] = &[
+        include_bytes!("../testdata/keys.jks"),
+        #[cfg(feature = "pkcs12")]
+        include_bytes!("../testdata/keys.p12"),
+    ];
 
     fn decode(bytes: &[u8], password: &str) -> Result<Option<KeyStore>, TlsError> {
         KeyStore::decode(Path::new("store"), bytes, password)
@@ -167,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_store_of_keytool_gives_a_key_and_its_certificate() {
-        for bytes in STORES {
+        for &bytes in STORES {
             let store = decode(bytes, "secret").expect("it is whole").expect("it is a store");
             let (chain, _key) = store.own.expect("it has a key");
             assert_eq!(store.trusted, chain);
@@ -178,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_wrong_password_or_a_truncated_store_is_an_error() {
-        for bytes in STORES {
+        for &bytes in STORES {
             assert!(decode(bytes, "wrong").is_err());
             assert!(decode(&bytes[..bytes.len() / 2], "secret").is_err());
         }
