@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use super::command::{SessionCommand, SessionId};
 use super::error::SessionError;
 use super::pipeline::Pipeline;
-use super::sender::{Kind, Proposer};
+use super::sender::{Proposer, RequestKind};
 use super::table::SessionReply;
 use crate::handle::{self as raw, block_on};
 use crate::typed::encoding::{COMMAND_BYTES_TYPICAL, encode_command};
@@ -22,11 +22,11 @@ use crate::typed::replica::Replica;
 /// [`Session::propose`] (thesis §6.3).
 ///
 /// A session repeats a command until it has the reply, through changes of leader and on any of its
-/// members. It does not wait for one reply before it sends the next command, yet no command is
-/// applied unless all earlier ones were.
+/// members. The session does not wait for one reply before it sends the next command, yet no
+/// command is applied unless all earlier ones were.
 ///
-/// It is cheap to clone, and the clones are the same session. It needs no async runtime. An unused
-/// session expires: see [`Session::keep_alive`].
+/// A session is cheap to clone, and all clones are the same session. No async runtime is needed. An
+/// unused session expires: see [`Session::keep_alive`].
 pub struct Session<S: Replicated> {
     id: SessionId,
     pipeline: Arc<Pipeline<Handle<S>>>,
@@ -40,11 +40,12 @@ impl<S: Replicated> Handle<S> {
 }
 
 impl<S: Replicated> Session<S> {
-    /// Opens a session that uses the first of `handles`, and the next one after each failure.
+    /// Opens a session that uses the first of `handles`, and moves on to the next handle after each
+    /// failure.
     pub fn open(handles: impl IntoIterator<Item = Handle<S>>) -> SessionFuture<Session<S>> {
         let handles = handles.into_iter().collect();
         let pipeline = Pipeline::new(handles, S::SESSION_LIMITS.in_flight_max, None);
-        let opened = pipeline.request(Kind::Open);
+        let opened = pipeline.request(RequestKind::Open);
         SessionFuture::new(async move { Ok(Session { id: opened.await?.into_opened(), pipeline }) })
     }
 
@@ -52,14 +53,16 @@ impl<S: Replicated> Session<S> {
     /// the [ID](Session::id), and each command with its [serial number](Session::next_serial)
     /// before proposing it.
     ///
-    /// `next_serial` belongs to the first command without a recorded reply. Propose that command
-    /// and all later ones again, unchanged and in order. Each that was applied gets its stored
-    /// reply.
+    /// `next_serial` is the serial number of the first command without a recorded reply. Propose
+    /// that command and all later ones again, unchanged and in order. A command that was already
+    /// applied gets its stored reply. For example, a process has stored commands 1 to 5 and the
+    /// replies to 1 to 3 when it crashes. Its successor resumes with `next_serial` 4, and proposes
+    /// commands 4 and 5.
     ///
-    /// The cluster forgets a reply once its future has resolved or was dropped, or once
+    /// The cluster may forget a reply once its future has resolved or was dropped, or once
     /// [`in_flight_max`](crate::SessionLimits::in_flight_max) later commands were applied. So a
-    /// repeated command may fail with [`SessionError::StaleSerial`], which means that it was
-    /// applied. Resume again after that command.
+    /// repeated command may fail with [`SessionError::StaleSerial`], which means that the command
+    /// was applied. Resume again after that command.
     ///
     /// Fails with [`SessionError::Expired`] if the session has ended.
     pub fn resume(
@@ -88,18 +91,18 @@ impl<S: Replicated> Session<S> {
         SessionFuture::new(async move { Ok(ticket?.await?.into_applied()) })
     }
 
-    /// Keeps an idle session from expiring. Call it well within
+    /// Keeps an idle session from expiring. Call this method well within
     /// [`SessionLimits::timeout`](crate::SessionLimits::timeout); a command has the same effect.
     pub fn keep_alive(&self) -> SessionFuture<()> {
-        let ticket = self.pipeline.request(Kind::KeepAlive(self.id));
+        let ticket = self.pipeline.request(RequestKind::KeepAlive(self.id));
         SessionFuture::new(async move { ticket.await.map(drop) })
     }
 
-    /// Closes the session, for all its clones, once the earlier commands have their outcomes. It
-    /// succeeds even if they have failed, or if the session has ended already.
+    /// Closes the session, for all its clones, once the earlier commands have their outcomes.
+    /// Closing succeeds even if those commands have failed, or if the session has ended already.
     pub fn close(self) -> SessionFuture<()> {
-        let ticket = self.pipeline.request(Kind::Close(self.id));
-        SessionFuture::new(async move { closed(ticket.await) })
+        let ticket = self.pipeline.request(RequestKind::Close(self.id));
+        SessionFuture::new(async move { close_result(ticket.await) })
     }
 
     /// The session's ID.
@@ -133,12 +136,13 @@ impl<S: Replicated> std::fmt::Debug for Session<S> {
     }
 }
 
-/// A request of a session, in flight from the call on.
+/// The future for a request of a session. The request begins at the call, even if the future is not
+/// polled.
 ///
 /// # Cancel safety
-/// Dropping this cancels nothing, because the later commands depend on this one. A [`Session`]
-/// stops sending only once all its clones and futures are dropped. Of the commands without a reply,
-/// the first few may then be applied, or all, or none.
+/// Dropping the future cancels nothing, because the session's later commands depend on this
+/// command. A [`Session`] stops sending only once all its clones and futures are dropped. Of the
+/// commands without a reply, the first few may then be applied, or all, or none.
 #[must_use = "only the future tells whether the request succeeded"]
 pub struct SessionFuture<T>(Pin<Box<dyn Future<Output = Result<T, SessionError>> + Send>>);
 
@@ -152,7 +156,7 @@ impl<T> SessionFuture<T> {
     /// Blocks until the request has its result.
     ///
     /// # Errors
-    /// As the future.
+    /// The same errors as when the future is awaited.
     pub fn wait(self) -> Result<T, SessionError> {
         block_on(self)
     }
@@ -190,14 +194,17 @@ impl<S: Replicated> Proposer for Handle<S> {
     }
 }
 
+/// Encodes a command, and checks that it can be decoded again. The session's envelope is added for
+/// each attempt, because `answered_up_to` may change between attempts.
 pub(super) fn encode<S: Replicated>(command: &S::Command) -> Result<BytesMut, SessionError> {
     let mut buffer = BytesMut::with_capacity(COMMAND_BYTES_TYPICAL);
     encode_command(command, &mut buffer).map_err(|_| SessionError::Unencodable)?;
     Ok(buffer)
 }
 
-/// A session that has ended already is as good as closed.
-pub(super) fn closed<R>(
+/// Turns the outcome of a request to close into the caller's result. A session that has already
+/// ended counts as closed.
+pub(super) fn close_result<R>(
     outcome: Result<SessionReply<R>, SessionError>,
 ) -> Result<(), SessionError> {
     match outcome {

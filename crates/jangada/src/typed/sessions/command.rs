@@ -25,9 +25,9 @@ pub enum SessionCommand<'a> {
     Propose {
         /// The session.
         session: SessionId,
-        /// Its number in the session, from 1.
+        /// The command's serial number in the session, from 1.
         serial: u64,
-        /// The client has all replies up to this number.
+        /// The client has all replies up to this serial number, so the table may drop them.
         answered_up_to: u64,
         /// The application's command.
         command: &'a [u8],
@@ -38,7 +38,8 @@ pub enum SessionCommand<'a> {
     Close(SessionId),
 }
 
-/// The tag of [`SessionCommand::Plain`], for those who encode a command straight into its entry.
+/// The tag of [`SessionCommand::Plain`]. Handles write this tag themselves, so that they can encode
+/// a command straight into its entry, without a copy.
 pub(crate) const PLAIN: u8 = 0;
 const OPEN: u8 = 1;
 const PROPOSE: u8 = 2;
@@ -92,13 +93,14 @@ impl<'a> SessionCommand<'a> {
         }
     }
 
-    /// Whether a leader with a nearly full disk must accept this. `is_essential` decides for the
-    /// application's command.
+    /// Whether a leader with a nearly full disk must accept this request. Closing a session is
+    /// always essential. For an application's command, `is_essential` decides.
     pub(crate) fn is_essential(&self, is_essential: impl FnOnce(&[u8]) -> bool) -> bool {
         matches!(self, SessionCommand::Close(_)) || self.command().is_some_and(is_essential)
     }
 
-    /// Decodes a command, if it is valid.
+    /// Decodes an entry's payload. Returns `None` if the payload is malformed, or if a command
+    /// acknowledges its own reply or a later one.
     #[must_use]
     #[inline]
     pub fn decode(payload: &'a [u8]) -> Option<SessionCommand<'a>> {
@@ -106,8 +108,9 @@ impl<'a> SessionCommand<'a> {
         let command = match *tag {
             PLAIN => return Some(SessionCommand::Plain(rest)),
             PROPOSE => {
-                let session = SessionId(word(&mut rest)?);
-                let (serial, answered_up_to) = (word(&mut rest)?, word(&mut rest)?);
+                let session = SessionId(take_u64(&mut rest)?);
+                let serial = take_u64(&mut rest)?;
+                let answered_up_to = take_u64(&mut rest)?;
                 let command = rest;
                 return (answered_up_to < serial).then_some(SessionCommand::Propose {
                     session,
@@ -117,18 +120,19 @@ impl<'a> SessionCommand<'a> {
                 });
             }
             OPEN => SessionCommand::Open,
-            KEEP_ALIVE => SessionCommand::KeepAlive(SessionId(word(&mut rest)?)),
-            CLOSE => SessionCommand::Close(SessionId(word(&mut rest)?)),
+            KEEP_ALIVE => SessionCommand::KeepAlive(SessionId(take_u64(&mut rest)?)),
+            CLOSE => SessionCommand::Close(SessionId(take_u64(&mut rest)?)),
             _ => return None,
         };
         rest.is_empty().then_some(command)
     }
 }
 
-pub(super) fn word(rest: &mut &[u8]) -> Option<u64> {
-    let (word, after) = rest.split_first_chunk::<8>()?;
+/// Takes a little-endian `u64` from the front of `rest`.
+pub(super) fn take_u64(rest: &mut &[u8]) -> Option<u64> {
+    let (bytes, after) = rest.split_first_chunk::<8>()?;
     *rest = after;
-    Some(u64::from_le_bytes(*word))
+    Some(u64::from_le_bytes(*bytes))
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use crate::member::ProposeError;
 
 /// Why a command of a session has no reply.
 ///
-/// After any of these but [`SessionError::ReplyLost`], a [`Session`](crate::Session) sends no later
-/// command, because that could be applied without this one. Open another session to go on.
+/// After any error except [`SessionError::ReplyLost`], a [`Session`](crate::Session) sends no
+/// further commands, because a command must not be applied without those before it. Open another
+/// session to continue.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
@@ -24,7 +25,7 @@ pub enum SessionError {
         outcome(*.in_doubt)
     )]
     Aborted {
-        /// The serial number of the command that failed. Its error says why.
+        /// The serial number of the command that failed. That command's error says why.
         failed_serial: u64,
         /// Whether this command may have been applied, or may yet be. If so, all earlier ones are
         /// applied too.
@@ -87,12 +88,13 @@ pub enum SessionError {
     )]
     Overloaded,
     /// One attempt has failed, and it is safe to repeat the call on any member. A
-    /// [`Session`](crate::Session) does that itself, so only calls such as
-    /// [`Handle::propose_in_session`](crate::Handle::propose_in_session) return this.
+    /// [`Session`](crate::Session) retries by itself, so only calls such as
+    /// [`Handle::propose_in_session`](crate::Handle::propose_in_session) return this error.
     #[error("{0}; repeat the request with the same serial number")]
     Unavailable(ProposeError),
 }
 
+/// The part of an error's text that says whether the command was applied.
 fn outcome(in_doubt: bool) -> &'static str {
     if in_doubt {
         "the command is applied once or not at all, so check the state before you repeat it"
@@ -102,7 +104,8 @@ fn outcome(in_doubt: bool) -> &'static str {
 }
 
 impl SessionError {
-    /// The error for a failed attempt. It is [`SessionError::Unavailable`] if another may succeed.
+    /// The error for a failed attempt. The error is [`SessionError::Unavailable`] if another
+    /// attempt may succeed.
     pub(super) fn of_attempt(error: ProposeError, in_doubt: bool) -> SessionError {
         match error {
             ProposeError::TooLarge => SessionError::TooLarge,

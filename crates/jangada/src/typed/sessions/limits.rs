@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use crate::machine::applied_state::mix;
 
-/// What a session counts towards [`SessionLimits::table_bytes_max`] without its replies: roughly
-/// its memory, including the indexes of the table.
+/// The bytes that a session counts towards [`SessionLimits::table_bytes_max`], without its replies.
+/// This is roughly the session's memory, including its share of the table's indexes.
 pub(super) const SESSION_BYTES: usize = 160;
 
-/// What a stored reply counts in addition to its own bytes: its pointer and its allocation.
+/// The bytes that a stored reply counts in addition to its length, for its pointer and the overhead
+/// of its allocation.
 pub(super) const REPLY_BYTES: usize = 32;
 
 /// The limits of a state machine's sessions. They decide which commands are applied, so they must
@@ -23,7 +24,8 @@ pub(super) const REPLY_BYTES: usize = 32;
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
-    /// The most open sessions. Beyond that, the least recently used one ends. By default 65,536.
+    /// The most open sessions. Beyond that, the least recently used session ends. By default
+    /// 65,536.
     pub sessions_max: usize,
     /// The most commands that a session has in flight, and so the most replies that are stored for
     /// it. Further commands wait in the client. By default 512.
@@ -32,31 +34,36 @@ pub struct SessionLimits {
     /// but if it is lost on its way, the client gets
     /// [`SessionError::ReplyLost`](crate::SessionError::ReplyLost). By default 1 MiB.
     pub session_bytes_max: usize,
-    /// The most bytes of memory for all sessions, counting 160 for each session and 32 for each
-    /// reply besides its own. Beyond that, the least recently used sessions end. By default 64 MiB.
+    /// The most bytes of memory for all sessions, counting 160 bytes for each session, and each
+    /// reply's length plus 32 bytes. Beyond that, the least recently used sessions end. By default
+    /// 64 MiB.
     pub table_bytes_max: usize,
-    /// How long an unused session lasts, in cluster time. By default an hour. A leader whose clock
-    /// is that far ahead can end all sessions if it has seen no entry since its start.
+    /// How long an unused session lasts, in cluster time. By default an hour. If a leader's clock
+    /// is ahead by this much, and the leader has seen no entry since it started, its next command
+    /// can end all sessions.
     pub timeout: Duration,
 }
 
 impl SessionLimits {
     /// The default limits.
     pub const DEFAULT: SessionLimits = SessionLimits {
-        // A session for each connection of a large service. Idle, they fill a sixth of the table.
+        // Enough for a session for each connection of a large service. That many idle sessions fill
+        // a sixth of the table.
         sessions_max: 1 << 16,
         // Enough for one client to fill the batches of a log.
         in_flight_max: 512,
-        // Replies of 2 KiB with all commands in flight. A durable state machine writes this much
-        // for a session that a batch has changed.
+        // Enough for 512 replies of 2 KiB each. A durable state machine writes up to this much for
+        // each session that a batch has changed.
         session_bytes_max: 1 << 20,
-        // A snapshot copies the table while nothing is applied, so it must not be much larger.
+        // Nothing is applied while a snapshot copies the table, so the table must not be much
+        // larger.
         table_bytes_max: 64 << 20,
         // As in LogCabin. An hour is longer than any interruption that a client should outlive.
         timeout: Duration::from_secs(3600),
     };
 
-    /// Whether the table can hold one session of the largest size, and a row can encode it.
+    /// Whether the table can hold one session of the largest size, and the 32-bit lengths in a row
+    /// can describe that session.
     pub(super) fn has_room_for_one_session(&self) -> bool {
         let replies =
             self.in_flight_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
@@ -69,7 +76,8 @@ impl SessionLimits {
         u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// A hash of the limits. It is stored with each session, so that a change is detected.
+    /// A hash of the limits. Each session's row stores the hash, so that a build with other limits
+    /// refuses to load the row.
     pub(super) fn fingerprint(&self) -> u64 {
         let counts =
             [self.sessions_max, self.in_flight_max, self.session_bytes_max, self.table_bytes_max];

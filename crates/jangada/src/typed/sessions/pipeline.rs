@@ -1,10 +1,16 @@
-//! The requests of one session between their calls and their replies.
+//! Holds the requests of one session from the call until the reply, and decides which thread sends
+//! them.
 //!
 //! Callers may drop their futures, await them in any order, or leave them unpolled, so no future
-//! can be in charge of sending. The futures only wait for their results. The [`Sender`] runs on
-//! whichever thread brings news: a caller's for a new request, and a member's for a reply, because
-//! the waker that the sender gives to its proposals runs it directly. It never blocks, and needs no
-//! thread or async runtime of its own.
+//! can be in charge of sending. The futures only wait for their results. The [`Sender`] has no
+//! thread or async runtime of its own, and never blocks. It runs on the caller's thread when there
+//! is a new request. It runs on a member's thread when an attempt finishes, because the attempt's
+//! waker runs the sender directly.
+//!
+//! For example, Alice proposes 600 commands with a window of 512, and awaits none of them. Her
+//! thread sends the first 512 within her calls. When the member has applied command 1, the member's
+//! thread wakes the attempt. That thread thereby runs the sender, which stores the reply for
+//! Alice's future and sends command 513.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,24 +23,27 @@ use bytes::BytesMut;
 
 use super::command::SessionId;
 use super::error::SessionError;
-use super::sender::{Ending, Kind, Outcome, Proposer, Queue, Request, Sender};
+use super::sender::{EndReason, Outcome, Proposer, Queue, Request, RequestKind, Sender};
 use crate::handle::lock;
 
-/// Limits the commands of a session that have no reply, as a handle limits its proposals. A caller
-/// that drops its futures is slowed down by nothing else.
+/// Limits the commands of a session that have no reply, as a handle limits its proposals. Without
+/// this limit, a caller that drops its futures could queue commands until memory runs out.
 const UNANSWERED_MAX: usize = 1 << 20;
 
-/// Limits the bytes of those commands.
+/// Limits the bytes of a session's commands that have no reply.
 const UNANSWERED_BYTES_MAX: usize = 256 << 20;
 
-/// What the clones of a session and its futures share.
+/// The state that all clones of a session and all its futures share.
 pub(super) struct Pipeline<P: Proposer> {
-    /// Never locked while other code is called.
+    /// The callers' side. The lock is never held while a waker, a member or the application's code
+    /// runs, because those may call back into the pipeline.
     calls: Mutex<Calls<P>>,
     /// Locked only by the thread that has raised `wakeups` from zero.
     sender: Mutex<Sender<P>>,
-    /// How often the sender was asked to run since it last had nothing to do.
+    /// The number of requests to run the sender that are not served yet. While the count is above
+    /// zero, one thread is running the sender.
     wakeups: AtomicUsize,
+    /// The waker for attempts and barriers, which runs the sender.
     waker: Waker,
 }
 
@@ -42,28 +51,36 @@ pub(super) struct Pipeline<P: Proposer> {
 struct Calls<P: Proposer> {
     /// The requests that the sender has not taken yet.
     requests: Vec<Request>,
-    /// Other members, if the sender has not taken them yet.
+    /// The members from the last `set_members`, until the sender takes them.
     members: Option<Vec<P>>,
     /// The futures that have neither resolved nor been dropped, by their request's number.
     waiters: BTreeMap<u64, Waiter<P::Reply>>,
+    /// The number of the newest request.
     number_last: u64,
+    /// The serial number of the newest command.
     serial_last: u64,
+    /// The number of requests without an outcome, whether or not their futures still exist.
     unanswered: usize,
+    /// The bytes of the commands without an outcome.
     unanswered_bytes: usize,
-    /// Set once a command has failed for good.
-    ending: Option<Ending>,
+    /// Why the session accepts no more commands. Set once a command has failed and is not retried.
+    end_reason: Option<EndReason>,
     /// Whether an earlier process may have proposed the same commands.
     is_resumed: bool,
 }
 
+/// The slot through which a request's outcome reaches its [`Ticket`].
 struct Waiter<R> {
+    /// The number of commands before the request. While this waiter exists, no later reply is
+    /// acknowledged.
     serials_before: u64,
     waker: Option<Waker>,
     outcome: Option<Outcome<R>>,
 }
 
 impl<P: Proposer> Pipeline<P> {
-    /// `resumed_at` is the next serial number of a session that an earlier process has used.
+    /// Creates the pipeline of a session. If an earlier process has used the session, `resumed_at`
+    /// is the serial number with which this process continues.
     pub(super) fn new(
         members: Vec<P>,
         in_flight_max: usize,
@@ -75,11 +92,12 @@ impl<P: Proposer> Pipeline<P> {
             members: None,
             waiters: BTreeMap::new(),
             number_last: 0,
-            // No session gets that far, and the serial numbers after it could overflow.
+            // No real session reaches 2^63 commands, and counting on from such a number could
+            // overflow.
             serial_last: resumed_at.map_or(0, |serial| serial.clamp(1, u64::MAX / 2) - 1),
             unanswered: 0,
             unanswered_bytes: 0,
-            ending: None,
+            end_reason: None,
             is_resumed,
         };
         Arc::new_cyclic(|pipeline| Pipeline {
@@ -94,14 +112,15 @@ impl<P: Proposer> Pipeline<P> {
         lock(&self.calls).serial_last + 1
     }
 
+    /// Replaces the members, and sends all unanswered requests again.
     pub(super) fn set_members(&self, members: Vec<P>) {
         let replaced = lock(&self.calls).members.replace(members);
         drop(replaced);
         self.run();
     }
 
-    /// Numbers a command and sends it. A command that could not be encoded takes its number too,
-    /// and ends the session's commands there.
+    /// Gives a command the next serial number, and sends it. A command that could not be encoded,
+    /// or that exceeds the limits, also uses up its number, and all later commands then fail.
     pub(super) fn propose(
         self: &Arc<Self>,
         session: SessionId,
@@ -111,24 +130,24 @@ impl<P: Proposer> Pipeline<P> {
         let mut calls = lock(&self.calls);
         let serials_before = calls.serial_last;
         calls.serial_last += 1;
-        if let Some(ending) = calls.ending {
-            return Err(ending.error(calls.is_resumed));
+        if let Some(end_reason) = calls.end_reason {
+            return Err(end_reason.error(calls.is_resumed));
         }
         let command = command.and_then(|command| match calls.has_room_for(command.len()) {
             true => Ok(command),
             false => Err(SessionError::Overloaded),
         });
         if command.is_err() {
-            calls.ending = Some(Ending::Failed { serial: calls.serial_last });
+            calls.end_reason = Some(EndReason::Failed { serial: calls.serial_last });
         }
-        let number =
-            calls.push(Kind::Command { session, command: command?, version }, serials_before);
+        let number = calls
+            .push(RequestKind::Command { session, command: command?, version }, serials_before);
         drop(calls);
         Ok(self.start(number))
     }
 
-    /// Sends a request that is no command.
-    pub(super) fn request(self: &Arc<Self>, kind: Kind) -> Ticket<P> {
+    /// Sends a request to open the session, to keep it alive or to close it.
+    pub(super) fn request(self: &Arc<Self>, kind: RequestKind) -> Ticket<P> {
         let mut calls = lock(&self.calls);
         let serials_before = calls.serial_last;
         let number = calls.push(kind, serials_before);
@@ -136,13 +155,19 @@ impl<P: Proposer> Pipeline<P> {
         self.start(number)
     }
 
+    /// Runs the sender for the request that was just queued, and returns the request's future.
     fn start(self: &Arc<Self>, number: u64) -> Ticket<P> {
         self.run();
         Ticket { pipeline: self.clone(), number }
     }
 
-    /// Runs the sender. If it is running already, it runs once more instead, so no thread waits for
-    /// another, and a proposal that is answered within its call does not lock the sender twice.
+    /// Runs the sender, or asks the thread that is already running it for another round.
+    ///
+    /// For example, Alice's thread raises `wakeups` to 1 and runs the sender. Meanwhile a member's
+    /// thread delivers a reply, raises `wakeups` to 2, and returns at once. Alice's thread then
+    /// subtracts the 1 that it has served, finds 1 left, and runs the sender again. So no thread
+    /// waits for another. Nor does a thread deadlock if the sender's own call to propose wakes the
+    /// sender.
     fn run(&self) {
         if self.wakeups.fetch_add(1, Ordering::AcqRel) > 0 {
             return;
@@ -156,12 +181,15 @@ impl<P: Proposer> Pipeline<P> {
 }
 
 impl<P: Proposer> Calls<P> {
+    /// Whether a further command of this size stays within the limits. A single command always
+    /// fits, whatever its size.
     fn has_room_for(&self, bytes: usize) -> bool {
         let fits = self.unanswered_bytes + bytes <= UNANSWERED_BYTES_MAX;
         self.unanswered == 0 || self.unanswered < UNANSWERED_MAX && fits
     }
 
-    fn push(&mut self, kind: Kind, serials_before: u64) -> u64 {
+    /// Queues a request for the sender, creates its waiter, and returns the request's number.
+    fn push(&mut self, kind: RequestKind, serials_before: u64) -> u64 {
         self.number_last += 1;
         let request = Request::new(self.number_last, serials_before, kind);
         self.unanswered += 1;
@@ -182,12 +210,15 @@ impl<P: Proposer> Queue<P> for Pipeline<P> {
 
     fn received_up_to(&self) -> u64 {
         let calls = lock(&self.calls);
-        calls.waiters.first_key_value().map_or(calls.serial_last, |(_, it)| it.serials_before)
+        calls
+            .waiters
+            .first_key_value()
+            .map_or(calls.serial_last, |(_, waiter)| waiter.serials_before)
     }
 
-    fn end(&self, ending: Ending, requests: &mut impl Extend<Request>) {
+    fn end(&self, end_reason: EndReason, requests: &mut impl Extend<Request>) {
         let mut calls = lock(&self.calls);
-        calls.ending = Some(ending);
+        calls.end_reason = Some(end_reason);
         requests.extend(calls.requests.drain(..));
     }
 
@@ -205,7 +236,8 @@ impl<P: Proposer> Queue<P> for Pipeline<P> {
     }
 }
 
-/// The reference is weak, so the retries end once the session and all its futures are dropped.
+/// A waker that runs the sender on the waking thread. The reference is weak, so the retries end
+/// once the session and all its futures are dropped.
 struct RunOnWake<P: Proposer>(Weak<Pipeline<P>>);
 
 impl<P: Proposer> Wake for RunOnWake<P> {
@@ -216,7 +248,7 @@ impl<P: Proposer> Wake for RunOnWake<P> {
     }
 }
 
-/// Waits for the outcome of one request.
+/// The future for the outcome of one request. Dropping the ticket does not cancel the request.
 pub(super) struct Ticket<P: Proposer> {
     pipeline: Arc<Pipeline<P>>,
     number: u64,
@@ -241,7 +273,8 @@ impl<P: Proposer> Future for Ticket<P> {
 
 impl<P: Proposer> Drop for Ticket<P> {
     fn drop(&mut self) {
-        // The reply is dropped after the lock, since its `Drop` is the application's code.
+        // Drop the reply only after the lock is released, because the reply's `Drop` is the
+        // application's code.
         let waiter = self.pipeline.calls.lock().map(|mut calls| calls.waiters.remove(&self.number));
         drop(waiter);
     }

@@ -1,4 +1,5 @@
-//! The client against the real table, with the fate of each attempt chosen by the test.
+//! Tests the client against the real table. Each test decides whether each attempt commits or
+//! fails.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -10,23 +11,23 @@ use jangada_raft::{Index, LogId, Term};
 use super::*;
 use crate::handle::ReadError;
 use crate::member::ProposeError;
-use crate::typed::sessions::sender::Attempted;
+use crate::typed::sessions::sender::AttemptResult;
 use crate::typed::sessions::{SessionCommand, SessionLimits, SessionReply, SessionTable};
 
 const WINDOW: usize = 8;
 
-/// The result of an attempt, and who waits for it.
+/// The result of an attempt, and the waker of the sender that waits for the result.
 #[derive(Clone, Default)]
 struct Attempt(Arc<Mutex<Slot>>);
 
 #[derive(Default)]
 struct Slot {
-    result: Option<Attempted<u64>>,
+    result: Option<AttemptResult<u64>>,
     waker: Option<Waker>,
 }
 
 impl Attempt {
-    fn answer(&self, result: Attempted<u64>) {
+    fn answer(&self, result: AttemptResult<u64>) {
         let slot = Slot { result: Some(result), waker: None };
         let before = std::mem::replace(&mut *lock(&self.0), slot);
         before.waker.into_iter().for_each(Waker::wake);
@@ -34,16 +35,16 @@ impl Attempt {
 }
 
 impl Future for Attempt {
-    type Output = Attempted<u64>;
+    type Output = AttemptResult<u64>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Attempted<u64>> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<AttemptResult<u64>> {
         let mut slot = lock(&self.0);
         slot.waker = Some(context.waker().clone());
         slot.result.take().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
-/// The attempts that have no fate yet.
+/// A scripted member, which holds each attempt until the test decides its result.
 #[derive(Clone, Default)]
 struct InFlight(Arc<Mutex<VecDeque<(BytesMut, Attempt)>>>);
 
@@ -67,19 +68,24 @@ impl Proposer for InFlight {
     }
 }
 
+/// What the test does with an attempt.
 #[derive(Clone, Copy)]
 enum Fate {
     Committed,
+    /// The table applies the entry, but the client only learns that the attempt is in doubt.
     CommittedInDoubt,
+    /// The attempt never reaches the table.
     Failed(ProposeError),
 }
 
-/// An open session of a list of numbers. A command's reply is its number.
+/// An open session on a state machine that appends each command, a number, to `list`. The reply is
+/// the same number.
 struct Script {
     pipeline: Arc<Pipeline<InFlight>>,
     in_flight: InFlight,
     table: SessionTable,
     list: Vec<u64>,
+    /// The number of finished attempts, which also serves as the index of the last entry.
     attempts: u64,
 }
 
@@ -92,7 +98,7 @@ impl Script {
         let limits = SessionLimits { in_flight_max: WINDOW, ..SessionLimits::DEFAULT };
         let table = SessionTable::new(limits).unwrap();
         let mut script = Script { pipeline, in_flight, table, list: Vec::new(), attempts: 0 };
-        let opened = script.pipeline.request(Kind::Open);
+        let opened = script.pipeline.request(RequestKind::Open);
         script.commit_all();
         assert_eq!(outcome(opened), Ok(SessionReply::Opened(SESSION)));
         script
@@ -110,9 +116,9 @@ impl Script {
         lock(&self.in_flight.0).len()
     }
 
-    /// Ends the attempt at this place among those in flight.
-    fn decide(&mut self, place: usize, fate: Fate) {
-        let (buffer, attempt) = lock(&self.in_flight.0).remove(place).unwrap();
+    /// Finishes the attempt at this position among those in flight.
+    fn decide(&mut self, position: usize, fate: Fate) {
+        let (buffer, attempt) = lock(&self.in_flight.0).remove(position).unwrap();
         self.attempts += 1;
         if let Fate::Failed(error) = fate {
             return attempt.answer(Err(error));
@@ -194,7 +200,8 @@ fn order_survives_lost_reordered_and_doubtful_attempts_and_dropped_futures() {
     for seed in 0..100 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut script = Script::new();
-        let (mut kept, mut proposed) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut proposed = 0;
         while proposed < 60 || script.in_flight() > 0 {
             if proposed < 60 && (script.in_flight() == 0 || random.bool()) {
                 proposed += 1;
@@ -202,14 +209,15 @@ fn order_survives_lost_reordered_and_doubtful_attempts_and_dropped_futures() {
                 kept.extend(random.bool().then_some((proposed, ticket)));
                 continue;
             }
-            let place = if random.u8(0..4) == 0 { random.usize(..script.in_flight()) } else { 0 };
+            let position =
+                if random.u8(0..4) == 0 { random.usize(..script.in_flight()) } else { 0 };
             let fate = match random.u8(0..16) {
                 0 => Fate::Failed(ProposeError::Busy),
                 1 => Fate::Failed(ProposeError::InDoubt),
                 2 => Fate::CommittedInDoubt,
                 _ => Fate::Committed,
             };
-            script.decide(place, fate);
+            script.decide(position, fate);
         }
         assert_eq!(script.list, Vec::from_iter(1..=60), "seed {seed}");
         for (number, ticket) in kept {
@@ -251,7 +259,7 @@ fn commands_that_were_sent_behind_a_doubtful_one_fail_in_doubt() {
 fn closing_waits_for_the_earlier_commands() {
     let mut script = Script::new();
     drop(script.propose_all(1..=2));
-    let closed = script.pipeline.request(Kind::Close(SESSION));
+    let closed = script.pipeline.request(RequestKind::Close(SESSION));
     script.decide(1, Fate::Failed(ProposeError::Busy));
     script.commit_all();
     assert_eq!(outcome(closed), Ok(SessionReply::Closed));

@@ -5,7 +5,7 @@
 
 use std::future::Future;
 
-use super::client::{SessionFuture, closed, encode};
+use super::client::{SessionFuture, close_result, encode};
 use super::command::{SessionCommand, SessionId};
 use super::error::SessionError;
 use super::sender::{Outcome, Proposer};
@@ -17,7 +17,8 @@ impl<S: Replicated> Handle<S> {
     /// Opens a session for a remote client, which passes the ID to [`Handle::propose_in_session`].
     /// Within this process, [`Handle::session`] is easier.
     ///
-    /// After [`SessionError::Unavailable`], call it again. A session whose ID was lost expires.
+    /// After [`SessionError::Unavailable`], call this method again. A session whose ID was lost
+    /// expires.
     pub fn open_session(&self) -> SessionFuture<SessionId> {
         let outcome = self.attempt_once(&SessionCommand::Open, 1);
         SessionFuture::new(async move { Ok(outcome.await?.into_opened()) })
@@ -42,8 +43,8 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// As [`Handle::propose_in_session`], for a client with several commands in flight, at most
-    /// [`in_flight_max`](crate::SessionLimits::in_flight_max). It has the replies up to the serial
-    /// number `answered_up_to`, which the cluster may therefore forget.
+    /// [`in_flight_max`](crate::SessionLimits::in_flight_max). `answered_up_to` says that the
+    /// client has all replies up to that serial number, so the cluster may forget them.
     ///
     /// A command that arrives before an earlier one fails with [`SessionError::SkippedSerial`]. The
     /// client then repeats all commands without a reply, in order.
@@ -72,12 +73,14 @@ impl<S: Replicated> Handle<S> {
         SessionFuture::new(async move { outcome.await.map(drop) })
     }
 
-    /// Closes a session. Succeeds if it has ended already.
+    /// Closes a session. Also succeeds if the session has already ended.
     pub fn close_session(&self, session: SessionId) -> SessionFuture<()> {
         let outcome = self.attempt_once(&SessionCommand::Close(session), 1);
-        SessionFuture::new(async move { closed(outcome.await) })
+        SessionFuture::new(async move { close_result(outcome.await) })
     }
 
+    /// Proposes a request once, without retrying. Errors count as in doubt, because the remote
+    /// client may have sent the same request before, through any member.
     fn attempt_once(
         &self,
         command: &SessionCommand<'_>,

@@ -17,10 +17,11 @@ use std::collections::VecDeque;
 use bytes::BufMut;
 use jangada_raft::Index;
 
-use super::command::word;
+use super::command::take_u64;
 use super::error::SessionTableError;
 use super::limits::{REPLY_BYTES, SESSION_BYTES, SessionLimits};
 
+/// The version of the row's format above.
 const VERSION: u16 = 1;
 
 /// The encoded size of a row without replies.
@@ -29,14 +30,15 @@ const FIXED_BYTES: usize = 2 + 4 * 8 + 4;
 /// The length that marks a reply that was not kept.
 const NOT_KEPT: u32 = u32::MAX;
 
-/// The capacity that a session's queue of replies may keep however few it holds, so that a client
-/// with a few commands in flight causes no reallocation.
+/// The spare capacity that a session's queue of replies may always keep, so that a client with a
+/// few commands in flight causes no reallocation.
 const SPARE_REPLIES: usize = 8;
 
 /// The encoded reply to an applied command; `None` if it was too large to keep.
-pub(super) type Stored = Option<Box<[u8]>>;
+pub(super) type StoredReply = Option<Box<[u8]>>;
 
-/// The last entry that used a session. Cluster time never decreases, so this sorts as the log does.
+/// The time and the index of the last entry that used a session. Cluster time never decreases, so
+/// these values sort in the order of the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct LastUse {
     pub(super) time_ms: u64,
@@ -44,6 +46,9 @@ pub(super) struct LastUse {
 }
 
 /// An open session.
+///
+/// The row needs no field for the next serial number. For example, if `dropped_up_to` is 4 and
+/// `replies` has two elements, those are the replies to commands 5 and 6, and command 7 is next.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) last_use: LastUse,
@@ -51,9 +56,9 @@ pub(super) struct Row {
     pub(super) is_stored: bool,
     /// The replies up to this serial number were dropped.
     dropped_up_to: u64,
-    /// The replies to all later commands that were applied, in order.
-    replies: VecDeque<Stored>,
-    /// The bytes of the replies alone.
+    /// The replies to the applied commands after `dropped_up_to`, in order.
+    replies: VecDeque<StoredReply>,
+    /// The total length of the encoded replies, without any overhead.
     reply_bytes: usize,
 }
 
@@ -63,7 +68,7 @@ impl Row {
         Row { last_use, is_stored: false, dropped_up_to: 0, replies, reply_bytes: 0 }
     }
 
-    /// What the session counts towards [`SessionLimits::table_bytes_max`].
+    /// The bytes that the session counts towards [`SessionLimits::table_bytes_max`].
     pub(super) fn bytes(&self) -> usize {
         SESSION_BYTES + self.replies.len() * REPLY_BYTES + self.reply_bytes
     }
@@ -73,12 +78,13 @@ impl Row {
         self.dropped_up_to + self.replies.len() as u64 + 1
     }
 
-    /// The reply to an applied command, unless it was dropped.
-    pub(super) fn reply(&self, serial: u64) -> Option<&Stored> {
+    /// The reply to the command `serial`. `None` if the command was not applied, or if its reply
+    /// was dropped.
+    pub(super) fn reply(&self, serial: u64) -> Option<&StoredReply> {
         self.replies.get(usize::try_from(serial.checked_sub(self.dropped_up_to + 1)?).ok()?)
     }
 
-    /// Drops the replies up to `serial`.
+    /// Drops the replies up to and including `serial`.
     pub(super) fn drop_replies(&mut self, serial: u64) {
         while self.dropped_up_to < serial
             && let Some(reply) = self.replies.pop_front()
@@ -86,15 +92,17 @@ impl Row {
             self.dropped_up_to += 1;
             self.reply_bytes -= reply.map_or(0, |bytes| bytes.len());
         }
-        // The limits count replies, so a session must not keep the memory of an earlier burst.
+        // The limits count only the stored replies and not the queue's capacity, so free the
+        // capacity that an earlier burst has left.
         if self.replies.capacity() > 4 * self.replies.len() + SPARE_REPLIES {
             self.replies.shrink_to(2 * self.replies.len());
         }
     }
 
     /// Records that the next command was applied, and keeps its reply if there is room.
-    pub(super) fn push(&mut self, reply: Stored, limits: &SessionLimits) {
-        // A client sends a command only once it has the reply that is this far behind.
+    pub(super) fn push(&mut self, reply: StoredReply, limits: &SessionLimits) {
+        // A client has at most `in_flight_max` commands in flight. If that limit is 4, a client
+        // that sends command 5 must have the reply to command 1, so that reply can go.
         self.drop_replies(self.next_serial().saturating_sub(limits.in_flight_max as u64));
         let room = limits.session_bytes_max - self.reply_bytes;
         let reply = reply.filter(|bytes| bytes.len() <= room);
@@ -117,6 +125,8 @@ impl Row {
         bytes
     }
 
+    /// Decodes a stored row. Fails if the row has another version, was written under other limits,
+    /// or is damaged.
     pub(super) fn decode(bytes: &[u8], limits: &SessionLimits) -> Result<Row, SessionTableError> {
         let corrupted = SessionTableError::Corrupted;
         let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(corrupted)?;
@@ -124,7 +134,7 @@ impl Row {
         if version != VERSION {
             return Err(SessionTableError::Version(version));
         }
-        if word(&mut rest).ok_or(corrupted)? != limits.fingerprint() {
+        if take_u64(&mut rest).ok_or(corrupted)? != limits.fingerprint() {
             return Err(SessionTableError::ChangedLimits);
         }
         let is_within_limits = |row: &Row| {
@@ -133,13 +143,16 @@ impl Row {
         Row::decode_fields(rest).filter(is_within_limits).ok_or(corrupted)
     }
 
+    /// Decodes the fields after the version and the fingerprint. Returns `None` if they are
+    /// invalid, or if bytes are left over.
     fn decode_fields(mut rest: &[u8]) -> Option<Row> {
-        let last_use = LastUse { time_ms: word(&mut rest)?, index: Index(word(&mut rest)?) };
-        // No session gets that far, and the serial numbers after it could overflow.
-        let dropped_up_to = word(&mut rest).filter(|serial| *serial < u64::MAX / 2)?;
+        let last_use =
+            LastUse { time_ms: take_u64(&mut rest)?, index: Index(take_u64(&mut rest)?) };
+        // No real session reaches 2^63 commands, and counting on from such a number could overflow.
+        let dropped_up_to = take_u64(&mut rest).filter(|serial| *serial < u64::MAX / 2)?;
         let mut row = Row { is_stored: true, dropped_up_to, ..Row::new(last_use) };
-        for _ in 0..half_word(&mut rest)? {
-            let reply = match half_word(&mut rest)? {
+        for _ in 0..take_u32(&mut rest)? {
+            let reply = match take_u32(&mut rest)? {
                 NOT_KEPT => None,
                 length => Some(rest.split_off(..length as usize)?),
             };
@@ -150,8 +163,9 @@ impl Row {
     }
 }
 
-fn half_word(rest: &mut &[u8]) -> Option<u32> {
-    let (half, after) = rest.split_first_chunk::<4>()?;
+/// Takes a little-endian `u32` from the front of `rest`.
+fn take_u32(rest: &mut &[u8]) -> Option<u32> {
+    let (bytes, after) = rest.split_first_chunk::<4>()?;
     *rest = after;
-    Some(u32::from_le_bytes(*half))
+    Some(u32::from_le_bytes(*bytes))
 }

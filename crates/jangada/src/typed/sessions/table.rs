@@ -1,4 +1,25 @@
-//! The replicated side of sessions: which command is next, and the stored replies.
+//! The replicated side of sessions: each session's next serial number, and its stored replies.
+//!
+//! The table stores the reply to each command, in case the client repeats the command. With each
+//! command, the client also says up to which serial number it has the replies (`answered_up_to`),
+//! so that the table can drop those. For example, Alice opens a session with entry 7, which gives
+//! the session the ID 7. Her first attempt at command 2 is lost:
+//!
+//! ```text
+//! entry  serial  answered_up_to  result                             stored replies
+//! 8      1       0               applied                            1
+//! 9      3       0               refused as Ahead: 2 is missing     1
+//! 10     2       0               applied, but the reply is lost     1, 2
+//! 11     2       1               answered with the stored reply     2
+//! 12     3       2               applied                            3
+//! 13     1       0               a late copy: refused as Answered   3
+//! ```
+//!
+//! A client may vanish without closing its session, so idle sessions expire. All members must end a
+//! session at the same entry, so the table uses the cluster time in the entries, and no clock.
+//! Suppose that the timeout is an hour, and that entry 13 has the time 10:00. The first command
+//! with a time of 11:00 or later ends session 7, even if Bob has proposed that command. Alice's
+//! command 4 is then refused as `Unknown`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +30,7 @@ use serde::de::DeserializeOwned;
 use super::command::{SessionCommand, SessionId};
 use super::error::SessionTableError;
 use super::limits::SessionLimits;
-use super::row::{LastUse, Row, Stored};
+use super::row::{LastUse, Row, StoredReply};
 use crate::machine::ApplyResult;
 use crate::machine::applied_state::mix;
 use crate::typed::digest::digest;
@@ -21,7 +42,7 @@ use crate::typed::encoding;
 pub enum SessionReply<R> {
     /// The session with this ID is open.
     Opened(SessionId),
-    /// The state machine's reply, which may be a stored one.
+    /// The state machine's reply, or the stored reply if the command was applied before.
     Applied(R),
     /// The session remains open.
     KeptAlive,
@@ -32,11 +53,13 @@ pub enum SessionReply<R> {
 }
 
 impl<R> SessionReply<R> {
+    /// The ID in the reply to [`SessionCommand::Open`]. Panics for any other reply.
     pub(super) fn into_opened(self) -> SessionId {
         let SessionReply::Opened(session) = self else { unreachable!("no session is refused") };
         session
     }
 
+    /// The state machine's reply to a command. Panics for any other reply.
     pub(super) fn into_applied(self) -> R {
         let SessionReply::Applied(reply) = self else { unreachable!("a command has its reply") };
         reply
@@ -58,42 +81,48 @@ pub enum SessionRefusal {
     Unreadable,
 }
 
-/// The open sessions of a state machine. It never exceeds its [`SessionLimits`].
+/// The open sessions of a state machine. The table never exceeds its [`SessionLimits`].
 #[derive(Debug)]
 pub struct SessionTable {
     limits: SessionLimits,
     rows: BTreeMap<SessionId, Row>,
     /// The sessions in the order of their last use, the least recently used one first.
-    by_use: BTreeSet<(LastUse, SessionId)>,
-    /// The sessions whose rows differ from those in storage. A session that ends before it was ever
-    /// stored leaves the set, so the set stays bounded even if nobody takes it.
+    by_last_use: BTreeSet<(LastUse, SessionId)>,
+    /// The sessions whose rows differ from those in storage. A state in memory never calls
+    /// `take_changed`, but the set stays bounded, because a session that ends before it was ever
+    /// stored leaves the set.
     changed: BTreeSet<SessionId>,
     /// The sum of [`Row::bytes`].
     bytes: usize,
-    /// A digest of the sessions that the present entry has ended; 0 if there are none.
-    ended: u64,
+    /// A digest of the sessions that have ended while the current entry is applied, or 0 if none
+    /// has. `apply` mixes this value into the entry's digest, and resets it.
+    ended_digest: u64,
 }
 
 /// What to do with a command of a session.
 enum Verdict {
-    /// The command is the next one.
+    /// The command has the session's next serial number, and must be applied.
     Apply,
     /// The command was applied before, with this reply.
-    Repeated(Stored),
+    Repeated(StoredReply),
+    /// The command must not be applied, and has no stored reply.
     Refuse(SessionRefusal),
 }
 
 impl SessionTable {
-    /// A table without sessions. Fails if the limits leave no room for one.
+    /// A table without sessions. Fails if the limits leave no room for a single session.
     pub(crate) fn new(limits: SessionLimits) -> Result<SessionTable, SessionTableError> {
         if !limits.has_room_for_one_session() {
             return Err(SessionTableError::InvalidLimits);
         }
-        let (rows, by_use, changed) = Default::default();
-        Ok(SessionTable { limits, rows, by_use, changed, bytes: 0, ended: 0 })
+        let rows = BTreeMap::new();
+        let by_last_use = BTreeSet::new();
+        let changed = BTreeSet::new();
+        Ok(SessionTable { limits, rows, by_last_use, changed, bytes: 0, ended_digest: 0 })
     }
 
-    /// Rebuilds a table from its [rows](SessionTable::rows), in any order. None counts as changed.
+    /// Rebuilds a table from its [rows](SessionTable::rows), in any order. No row counts as
+    /// changed. Fails if a row is damaged or repeated, or if the rows do not fit `limits`.
     pub(crate) fn from_rows(
         limits: SessionLimits,
         rows: impl IntoIterator<Item = (u64, impl AsRef<[u8]>)>,
@@ -119,7 +148,7 @@ impl SessionTable {
         self.rows.len()
     }
 
-    /// What the sessions count towards [`SessionLimits::table_bytes_max`].
+    /// The bytes that the sessions count towards [`SessionLimits::table_bytes_max`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -148,11 +177,12 @@ impl SessionTable {
         changed.collect()
     }
 
-    /// Ends idle sessions, and carries out the entry's [`SessionCommand`]. `apply` receives the
-    /// application's encoded command, if that is to be applied.
+    /// Applies one entry: ends the sessions that have expired by the entry's time, and then carries
+    /// out the entry's [`SessionCommand`]. If the application's command must be applied, `apply`
+    /// receives its encoded bytes.
     ///
-    /// The digest covers the reply and every change of the table, so members whose tables differ
-    /// are detected. After an error of `apply`, the member must stop.
+    /// The result's digest covers the reply and every change of the table, so members whose tables
+    /// differ are detected. After an error of `apply`, the member must stop.
     #[inline]
     pub(crate) fn apply<R: Serialize + DeserializeOwned, E>(
         &mut self,
@@ -167,7 +197,7 @@ impl SessionTable {
         let mut result = match SessionCommand::decode(entry.payload()) {
             Some(SessionCommand::Plain(command)) => applied(apply(command)?),
             Some(SessionCommand::Propose { session, serial, answered_up_to, command }) => {
-                let result = match self.judge(session, serial, answered_up_to, now) {
+                let result = match self.check_serial(session, serial, answered_up_to, now) {
                     Verdict::Apply => {
                         let reply = apply(command)?;
                         self.store(session, encode_reply(&reply));
@@ -193,15 +223,15 @@ impl SessionTable {
             Some(SessionCommand::Close(_)) => refused(SessionRefusal::Unknown),
             None => refused(SessionRefusal::Unreadable),
         };
-        if self.ended != 0 {
-            result.digest = mix(result.digest, std::mem::take(&mut self.ended));
+        if self.ended_digest != 0 {
+            result.digest = mix(result.digest, std::mem::take(&mut self.ended_digest));
         }
         Ok(result)
     }
 
-    /// Drops the replies that the client has acknowledged, and decides on the command `serial`
-    /// (invariant 1).
-    fn judge(
+    /// Decides whether the command `serial` is applied, answered from a stored reply, or refused
+    /// (invariant 1). Also records the use of the session, and drops the acknowledged replies.
+    fn check_serial(
         &mut self,
         session: SessionId,
         serial: u64,
@@ -211,7 +241,8 @@ impl SessionTable {
         let Some(row) = self.touch(session, now) else {
             return Verdict::Refuse(SessionRefusal::Unknown);
         };
-        // A client with the wrong numbers may still need the replies that it acknowledges here.
+        // Refuse before dropping any reply. A client that is ahead may have the wrong numbers, and
+        // may still need the replies that this command acknowledges.
         if serial > row.next_serial() {
             return Verdict::Refuse(SessionRefusal::Ahead);
         }
@@ -227,8 +258,9 @@ impl SessionTable {
         verdict
     }
 
-    /// Stores the reply to a session's next command.
-    fn store(&mut self, session: SessionId, reply: Stored) {
+    /// Stores the reply to the command that was just applied, which advances the session's serial
+    /// number. Evicts other sessions if the table is then too large.
+    fn store(&mut self, session: SessionId, reply: StoredReply) {
         let row = self.rows.get_mut(&session).expect("the session of an applied command is open");
         self.bytes -= row.bytes();
         row.push(reply, &self.limits);
@@ -236,6 +268,8 @@ impl SessionTable {
         self.evict_to_fit();
     }
 
+    /// Opens a session whose ID is the index of the current entry. Evicts other sessions if the
+    /// table is then too large.
     fn open(&mut self, now: LastUse) -> SessionId {
         let session = SessionId(now.index.0);
         self.insert(session, Row::new(now));
@@ -246,16 +280,17 @@ impl SessionTable {
 
     fn insert(&mut self, session: SessionId, row: Row) {
         self.bytes += row.bytes();
-        self.by_use.insert((row.last_use, session));
+        self.by_last_use.insert((row.last_use, session));
         let before = self.rows.insert(session, row);
         assert!(before.is_none(), "an entry opens one session");
     }
 
-    /// Records a use of a session, if it is open.
+    /// Records a use of a session, which postpones its expiry and eviction. Returns the session's
+    /// row, or `None` if the session is not open.
     fn touch(&mut self, session: SessionId, now: LastUse) -> Option<&mut Row> {
         let row = self.rows.get_mut(&session)?;
-        self.by_use.remove(&(row.last_use, session));
-        self.by_use.insert((now, session));
+        self.by_last_use.remove(&(row.last_use, session));
+        self.by_last_use.insert((now, session));
         self.changed.insert(session);
         row.last_use = now;
         Some(row)
@@ -263,7 +298,7 @@ impl SessionTable {
 
     /// Ends the sessions that have been idle for too long at this cluster time.
     fn expire(&mut self, now_ms: u64) {
-        while let Some(&(last_use, session)) = self.by_use.first()
+        while let Some(&(last_use, session)) = self.by_last_use.first()
             && now_ms.saturating_sub(last_use.time_ms) >= self.limits.timeout_ms()
         {
             self.end(session);
@@ -275,20 +310,23 @@ impl SessionTable {
     }
 
     /// Ends the least recently used sessions until the table is within its limits. The most
-    /// recently used one always remains, since it fits alone.
+    /// recently used session always remains, because the limits have room for one session of any
+    /// size.
     fn evict_to_fit(&mut self) {
         while self.is_over_limits() {
-            let (_, session) = *self.by_use.first().expect("a full table has a session");
+            let (_, session) = *self.by_last_use.first().expect("a full table has a session");
             self.end(session);
         }
     }
 
+    /// Removes an open session that was closed, has expired or is evicted. If the storage holds the
+    /// session's row, the session counts as changed, so that the row is deleted.
     fn end(&mut self, session: SessionId) {
         let row = self.rows.remove(&session).expect("only an open session ends");
-        let was_listed = self.by_use.remove(&(row.last_use, session));
+        let was_listed = self.by_last_use.remove(&(row.last_use, session));
         assert!(was_listed, "every session is listed by its last use");
         self.bytes -= row.bytes();
-        self.ended = mix(self.ended, session.0);
+        self.ended_digest = mix(self.ended_digest, session.0);
         if row.is_stored {
             self.changed.insert(session);
         } else {
@@ -297,24 +335,27 @@ impl SessionTable {
     }
 }
 
-/// A reply that cannot be encoded is treated like one that is too large: it is not kept.
-fn encode_reply(reply: &impl Serialize) -> Stored {
+/// Encodes a reply for storing. A reply that cannot be encoded is not kept, like a reply that is
+/// too large.
+fn encode_reply(reply: &impl Serialize) -> StoredReply {
     let mut bytes = Vec::new();
     encoding::write(reply, &mut bytes).ok()?;
     Some(bytes.into())
 }
 
-/// The digest comes from the reply and not from its encoding, in which the order of a hash map
-/// differs between members.
+/// The result of a command that was just applied. The digest is computed from the reply and not
+/// from its encoding, because members encode a hash map in different orders.
 #[inline]
 fn applied<R: Serialize>(reply: R) -> ApplyResult<SessionReply<R>> {
     ApplyResult { digest: digest(&reply), reply: SessionReply::Applied(reply) }
 }
 
-/// The reply's digest went into the running hash when the command was applied. It is left out here,
-/// because a member with another build may decode the stored reply differently or not at all, or
-/// may have found it too large to keep.
-fn repeated<R: DeserializeOwned>(stored: Stored) -> ApplyResult<SessionReply<R>> {
+/// The result of a command that was applied before: its stored reply, if that was kept.
+///
+/// The digest is a constant, because a member with another build may decode the stored reply
+/// differently or not at all, or may have found the reply too large to keep. The reply's own digest
+/// went into the running hash when the command was first applied.
+fn repeated<R: DeserializeOwned>(stored: StoredReply) -> ApplyResult<SessionReply<R>> {
     let reply = match stored.and_then(|bytes| encoding::decode(&bytes).ok()) {
         Some(reply) => SessionReply::Applied(reply),
         None => SessionReply::Refused(SessionRefusal::NotKept),

@@ -16,7 +16,7 @@ const LIMITS: SessionLimits = SessionLimits {
     timeout: Duration::from_secs(1),
 };
 
-/// A table around a counter, to which entries are applied one after the other.
+/// A state machine that counts the applied commands, with its table of sessions.
 struct Counter {
     table: SessionTable,
     count: u64,
@@ -35,7 +35,8 @@ impl Counter {
         builder.stamp(LogId { index: Index(self.index), term: Term(1) }, self.now_ms)
     }
 
-    /// `reply` turns the new count into the reply.
+    /// Applies an entry. If the table lets the command through, `reply` turns the new count into
+    /// the reply.
     fn apply_entry<R: Serialize + DeserializeOwned>(
         &mut self,
         entry: &Entry,
@@ -61,6 +62,7 @@ impl Counter {
         self.apply(add(session, serial, answered_up_to))
     }
 
+    /// Takes the changed sessions, each with whether it is still open.
     fn changed(&mut self) -> Vec<(SessionId, bool)> {
         let changed = self.table.take_changed().into_iter();
         changed.map(|(key, row)| (SessionId(key), row.is_some())).collect()
@@ -100,7 +102,8 @@ fn a_command_that_is_ahead_is_not_applied_and_acknowledges_nothing() {
 #[test]
 fn a_command_of_an_expired_session_is_refused_and_never_applied() {
     let mut counter = Counter::new();
-    let (idle, used) = (counter.open(), counter.open());
+    let idle = counter.open();
+    let used = counter.open();
     assert_eq!(counter.add(idle, 1, 0), Applied(1));
     counter.now_ms += LIMITS.timeout_ms() - 1;
     assert_eq!(counter.apply(SessionCommand::KeepAlive(used)), KeptAlive);
@@ -183,7 +186,8 @@ fn bytes_that_are_no_command_are_refused() {
 #[test]
 fn only_the_sessions_that_were_used_or_ended_count_as_changed() {
     let mut counter = Counter::new();
-    let (first, second) = (counter.open(), counter.open());
+    let first = counter.open();
+    let second = counter.open();
     assert_eq!(counter.changed(), [(first, true), (second, true)]);
     assert_eq!(counter.apply(SessionCommand::Plain(b"add")), Applied(1));
     assert_eq!(counter.changed(), []);
@@ -198,9 +202,11 @@ fn only_the_sessions_that_were_used_or_ended_count_as_changed() {
 /// Invariants 2 and 3: one table stays in memory, and the other is stored and loaded at random.
 #[test]
 fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
-    let (mut steady, mut restarted) = (Counter::new(), Counter::new());
+    let mut steady = Counter::new();
+    let mut restarted = Counter::new();
     let mut random = fastrand::Rng::with_seed(7);
-    let (mut opened, mut stored) = (vec![SessionId(77)], BTreeMap::new());
+    let mut opened = vec![SessionId(77)];
+    let mut stored = BTreeMap::new();
     for _ in 0..2000 {
         steady.now_ms += random.u64(0..120);
         let session = opened[random.usize(opened.len().saturating_sub(4)..opened.len())];
@@ -216,7 +222,10 @@ fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
             _ => add(session, serial, random.u64(0..serial)),
         };
         let entry = steady.entry(command.encode());
-        assert_eq!(steady.apply_entry(&entry, |n| n), restarted.apply_entry(&entry, |n| n));
+        assert_eq!(
+            steady.apply_entry(&entry, |count| count),
+            restarted.apply_entry(&entry, |count| count)
+        );
         if random.u8(0..4) == 0 {
             for (key, row) in restarted.table.take_changed() {
                 match row {
@@ -240,7 +249,8 @@ fn rows_that_are_damaged_or_have_other_limits_are_refused() {
     assert_eq!(counter.add(session, 1, 0), Applied(1));
     let (key, row) = counter.table.rows().remove(0);
     let load = |rows: &[(u64, &[u8])]| SessionTable::from_rows(LIMITS, rows.to_vec()).err();
-    let (row, corrupted) = (&row[..], Some(SessionTableError::Corrupted));
+    let row = &row[..];
+    let corrupted = Some(SessionTableError::Corrupted);
     assert_eq!(load(&[(key, row)]), None);
     assert!((0..row.len()).all(|end| load(&[(key, &row[..end])]) == corrupted));
     assert_eq!(load(&[(key, &[row, b"x"].concat())]), corrupted);
