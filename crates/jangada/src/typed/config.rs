@@ -16,14 +16,13 @@ use crate::log::store::LogStore;
 /// The shortest interval or timeout, which is the resolution of the timers.
 const TIME_MIN: Duration = Duration::from_millis(1);
 
-/// How many heartbeats fit into an election timeout unless the interval is set, as in etcd.
+/// The default number of heartbeats in one election timeout, as in etcd.
 const HEARTBEATS_PER_TIMEOUT: u32 = 10;
 
-/// What a request may take in addition to two election timeouts unless its timeout is set, as in
-/// etcd.
+/// The default request timeout is this time plus two election timeouts, as in etcd.
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
-/// The smallest segment of the log that frequent snapshots choose: one page.
+/// The smallest size to which a low `snapshot_after_bytes` shrinks the log's segments: one page.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 
 /// The checked configuration of a [`Node`](crate::Node).
@@ -54,7 +53,7 @@ pub struct Config {
 pub(super) enum Start {
     /// From the configuration.
     Listed,
-    /// From a running member, which must have the ID `cluster` if that is set.
+    /// From a running member. If `cluster` is set, that member's cluster must have this ID.
     Join { cluster: Option<u64> },
 }
 
@@ -109,7 +108,7 @@ pub enum ConfigError {
     Address {
         /// The address.
         address: String,
-        /// What is wrong with it, and what to do.
+        /// What is wrong with the address, and what to do.
         reason: &'static str,
     },
     /// A setting is out of range, or contradicts another.
@@ -122,8 +121,10 @@ pub enum ConfigError {
 #[derive(Debug)]
 #[must_use = "call `build`"]
 pub struct ConfigBuilder {
+    /// The lower layer's configuration. `build` merges the other fields into it.
     raw: raw::Config,
     address: Option<String>,
+    /// The addresses of the running members through which this member joins.
     join: Vec<String>,
     listeners: Vec<TcpListener>,
     cluster: Option<u64>,
@@ -145,19 +146,22 @@ impl ConfigBuilder {
         members: impl IntoIterator<Item = (NodeId, impl Into<String>)>,
     ) -> Self {
         let members = members.into_iter();
-        self.raw.members =
-            members.map(|(id, at)| MemberAddress { id, addresses: vec![at.into()] }).collect();
+        self.raw.members = members
+            .map(|(id, address)| MemberAddress { id, addresses: vec![address.into()] })
+            .collect();
         self
     }
 
-    /// The `host:port` at which the other members reach this one, exactly as it is given to
-    /// [`add_member`](crate::Handle::add_member). A founder's is in [`members`](Self::members).
+    /// The `host:port` at which the other members reach this member, exactly as given to
+    /// [`add_member`](crate::Handle::add_member). A founder does not need this call, because
+    /// [`members`](Self::members) lists its address.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.address = Some(address.into());
         self
     }
 
-    /// Joins the running cluster of the member at this address. Call it again to name more members.
+    /// Joins the running cluster of the member at this address. Call this method again to name more
+    /// members.
     ///
     /// The first start waits until the cluster has [added](crate::Handle::add_member) this member,
     /// and fetches the cluster ID and the members. Later starts need no peer, so the address may
@@ -167,9 +171,10 @@ impl ConfigBuilder {
         self
     }
 
-    /// Joins a running cluster over a [transport](Self::transport) of your own, which cannot fetch
-    /// what [`join`](Self::join) does. List the current members and this one, and set the
-    /// [cluster ID](Self::cluster_id) if the cluster has one.
+    /// Joins a running cluster over a [transport](Self::transport) of your own. Unlike
+    /// [`join`](Self::join), such a transport cannot fetch the cluster ID and the members. List the
+    /// current members and this one, and set the [cluster ID](Self::cluster_id) if the cluster has
+    /// one.
     pub fn join_members(
         mut self,
         members: impl IntoIterator<Item = (NodeId, impl Into<String>)>,
@@ -179,22 +184,22 @@ impl ConfigBuilder {
     }
 
     /// Accepts peers on this socket, such as one on `0.0.0.0`. By default the member binds its own
-    /// address. Call it again to listen on several sockets.
+    /// address. Call this method again to listen on several sockets.
     pub fn listener(mut self, listener: TcpListener) -> Self {
         self.listeners.push(listener);
         self
     }
 
-    /// The cluster ID. Members with different ones reject one another, which protects a cluster
-    /// from a wrong address. It never changes. By default a founder has 0, and a member that joins
-    /// takes that of its cluster.
+    /// The cluster ID. Members with different cluster IDs reject one another, which protects a
+    /// cluster from a wrong address. The ID never changes. By default a founder uses 0, and a
+    /// member that joins adopts the ID of its cluster.
     pub fn cluster_id(mut self, cluster: u64) -> Self {
         self.cluster = Some(cluster);
         self
     }
 
-    /// How long a follower waits at least for a silent leader before it campaigns. It should cover
-    /// ten round trips between the members. By default one second.
+    /// The shortest time that a follower waits for a silent leader before it campaigns. The timeout
+    /// should cover ten round trips between the members. By default one second.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = Some(timeout);
         self
@@ -207,22 +212,22 @@ impl ConfigBuilder {
         self
     }
 
-    /// How long a request waits for a leader, and then a proposal for its result. By default five
-    /// seconds and two election timeouts.
+    /// How long a request waits for a leader, and how long a proposal then waits for its result. By
+    /// default five seconds plus two election timeouts.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = Some(timeout);
         self
     }
 
-    /// Leadership moves to the voter with the highest priority that is healthy and up to date. By
-    /// default 0.
+    /// This member's priority as a leader. Leadership moves to the voter with the highest priority
+    /// that is healthy and up to date. By default 0.
     pub fn priority(mut self, priority: u32) -> Self {
         self.raw.options.priority = priority;
         self
     }
 
-    /// How many bytes of entries are applied between two snapshots of a state in memory, unless the
-    /// state itself is larger. By default 64 MiB.
+    /// How many bytes of entries are applied between two snapshots of a state in memory. A state
+    /// that is larger than this value is saved less often. By default 64 MiB.
     ///
     /// A lower value also shrinks the log's files and, by default, what the log
     /// [retains](Self::retained_log_bytes). So a few thousand bytes make a test take, send and load
@@ -233,8 +238,9 @@ impl ConfigBuilder {
         self
     }
 
-    /// How many bytes of older entries the log retains at most for a lagging member, to spare it a
-    /// snapshot. By default as many as [`snapshot_after_bytes`](Self::snapshot_after_bytes).
+    /// The most bytes of older entries that the log retains, so that a lagging member can catch up
+    /// without a snapshot. By default as many as
+    /// [`snapshot_after_bytes`](Self::snapshot_after_bytes).
     pub fn retained_log_bytes(mut self, bytes: u64) -> Self {
         self.retained_log_bytes = Some(bytes);
         self
@@ -255,15 +261,17 @@ impl ConfigBuilder {
     }
 
     /// Carries the messages between members over your own connections. All members must use the
-    /// same kind. The member opens no socket, and addresses are any text that it understands.
+    /// same kind. The member opens no socket, and addresses are any text that your transport
+    /// understands.
     pub fn transport(mut self, transport: impl PeerTransport + 'static) -> Self {
         self.raw.transport = Some(Box::new(transport));
         self
     }
 
-    /// Makes this member the only voter, with what its log holds, after a majority is lost for
-    /// good. Writes that only the others had are lost, and the others must never run again with
-    /// their data. Use it for one start only, and then add new members.
+    /// Recovers from the permanent loss of a majority, by making this member the only voter. The
+    /// cluster continues with the entries in this member's log, so writes that only the other
+    /// members had are lost. Those members must never run again with their data. Use this setting
+    /// for one start only, and then add new members.
     ///
     /// On a host with groups, this forces only the root group. The other groups keep their members
     /// and their data, but can no longer reach the hosts that were given up. Each group that has
@@ -274,24 +282,25 @@ impl ConfigBuilder {
     }
 
     /// For [`Node::restore`](crate::Node::restore): how often any backup was restored since this
-    /// one was made. It keeps indexes and terms rising, so that no session ID or fencing token is
-    /// used twice. All members need the same number, and overestimating is safe. By default 0.
+    /// one was made. The count keeps indexes and terms rising, so that no session ID or fencing
+    /// token is used twice. All members need the same number, and overestimating is safe. By
+    /// default 0.
     pub fn earlier_restores(mut self, count: u16) -> Self {
         self.raw.earlier_restores = count;
         self
     }
 
-    /// Where a [host with groups](crate::Node::start_with_groups) keeps their states, such as on
-    /// another disk than the log. The directory belongs to the library, and must not be the log's,
-    /// contain it or lie within it. By default `<directory>/groups`.
+    /// Where a [host with groups](crate::Node::start_with_groups) keeps the states of its groups,
+    /// for example on another disk than the log. The directory belongs to the library, and must not
+    /// be the log's, contain it or lie within it. By default `<directory>/groups`.
     pub fn groups_directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.raw.groups_directory = Some(directory.into());
         self
     }
 
     /// How many threads step the members of a host with groups, from 1 to 64. Each group stays on
-    /// one of them. The first one also runs the root group and the connections, so more help only
-    /// once that thread is busy all the time. By default 1.
+    /// one of them. The first thread also runs the root group and the connections. More threads
+    /// help only once the first is busy all the time. By default 1.
     pub fn event_threads(mut self, count: usize) -> Self {
         self.raw.event_threads = count;
         self
@@ -304,28 +313,30 @@ impl ConfigBuilder {
         self
     }
 
-    /// The size in bytes above which a host with groups reclaims the oldest part of its log. It has
-    /// the groups there persist their states, and writes what they still need anew. A smaller log
-    /// thus costs more writes. By default 1 GiB.
+    /// The size in bytes above which a host with groups reclaims the oldest part of its log. The
+    /// host asks the groups with entries in that part to persist their states, and rewrites the
+    /// entries that they still need. A smaller log thus costs more writes. By default 1 GiB.
     pub fn log_bytes_max(mut self, bytes: u64) -> Self {
         self.raw.log_options.log_bytes_max = bytes;
         self
     }
 
-    /// Changes any setting of the lower layer. For one that has a method here, use that method.
+    /// Changes any setting of the lower layer. If this builder has a method for the setting, use
+    /// that method instead.
     pub fn advanced(mut self, change: impl FnOnce(&mut crate::raw::Config)) -> Self {
         change(&mut self.raw);
         self
     }
 
-    /// Checks the settings. It touches neither the disk nor the network.
+    /// Checks the settings and returns the configuration, touching neither the disk nor the
+    /// network.
     ///
     /// # Errors
     /// If a setting is missing or out of range, or contradicts another.
     pub fn build(mut self) -> Result<Config, ConfigError> {
         self.set_times()?;
         self.set_sizes();
-        let start = if self.join.is_empty() { self.listed()? } else { self.joining()? };
+        let start = if self.join.is_empty() { self.check_members()? } else { self.prepare_join()? };
         self.check_addresses()?;
         let ConfigBuilder { mut raw, listeners, cluster, .. } = self;
         raw.cluster = cluster.unwrap_or(raw.cluster);
@@ -335,13 +346,16 @@ impl ConfigBuilder {
         Ok(Config { raw, start })
     }
 
+    /// Copies the timeouts and the heartbeat interval into the lower layer's options, and checks
+    /// them. If only the election timeout is set, the other two are derived from it.
     fn set_times(&mut self) -> Result<(), ConfigError> {
         let options = &mut self.raw.options;
         let election = self.election_timeout;
         let heartbeat = election.map(|timeout| (timeout / HEARTBEATS_PER_TIMEOUT).max(TIME_MIN));
-        let request = election.map(|it| it.saturating_mul(2).saturating_add(REQUEST_TIME));
-        let (heartbeat, request) =
-            (self.heartbeat_interval.or(heartbeat), self.request_timeout.or(request));
+        let request =
+            election.map(|timeout| timeout.saturating_mul(2).saturating_add(REQUEST_TIME));
+        let heartbeat = self.heartbeat_interval.or(heartbeat);
+        let request = self.request_timeout.or(request);
         for (name, time, option) in [
             ("election_timeout", election, &mut options.election_timeout_us),
             ("heartbeat_interval", heartbeat, &mut options.heartbeat_interval_us),
@@ -367,6 +381,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
+    /// Copies the sizes for snapshots and for the retained log into the lower layer's options.
     fn set_sizes(&mut self) {
         let raw::Config { options, log_options, .. } = &mut self.raw;
         if let Some(bytes) = self.retained_log_bytes.or(self.snapshot_after_bytes) {
@@ -374,21 +389,23 @@ impl ConfigBuilder {
         }
         if let Some(bytes) = self.snapshot_after_bytes {
             options.save_after_bytes = bytes;
-            // The log is purged in whole segments, and large ones would outlast many snapshots.
+            // The log is purged in whole segments, so a large segment would keep its entries
+            // through many snapshots.
             let segment_bytes = bytes.max(SEGMENT_BYTES_MIN);
             log_options.segment_bytes_min = log_options.segment_bytes_min.min(segment_bytes);
             log_options.segment_bytes_max = log_options.segment_bytes_max.min(segment_bytes);
         }
     }
 
-    /// Checks a member whose configuration lists its peers.
-    fn listed(&self) -> Result<Start, ConfigError> {
+    /// Checks the list that `members` or `join_members` has given: IDs and addresses must be
+    /// unique, and this member must be listed.
+    fn check_members(&self) -> Result<Start, ConfigError> {
         let raw::Config { id, members, initial_cluster_state, .. } = &self.raw;
         if members.is_empty() {
             return Err(ConfigError::NoCluster);
         }
-        for (at, member) in members.iter().enumerate() {
-            let earlier = &members[..at];
+        for (position, member) in members.iter().enumerate() {
+            let earlier = &members[..position];
             if earlier.iter().any(|other| other.id == member.id) {
                 return Err(ConfigError::DuplicateId(member.id));
             }
@@ -400,7 +417,9 @@ impl ConfigBuilder {
         }
         let own = members.iter().find(|member| member.id == *id);
         let own = own.ok_or(ConfigError::NotAMember(*id))?;
-        if let Some(address) = self.address.as_ref().filter(|it| !own.addresses.contains(it)) {
+        if let Some(address) =
+            self.address.as_ref().filter(|address| !own.addresses.contains(address))
+        {
             let reason = "`members` lists this member at another address; make the two agree";
             return Err(ConfigError::Address { address: address.clone(), reason });
         }
@@ -411,8 +430,9 @@ impl ConfigBuilder {
         Ok(Start::Listed)
     }
 
-    /// Checks a member that joins by an address, and lists it as the only known member.
-    fn joining(&mut self) -> Result<Start, ConfigError> {
+    /// Checks the settings of a member that calls `join`. Lists this member as the only known one,
+    /// and makes the addresses given to `join` its seeds.
+    fn prepare_join(&mut self) -> Result<Start, ConfigError> {
         if !self.raw.members.is_empty() {
             return Err(invalid(
                 "both `members` and `join` are set; a founder needs only `members`, and a later \
@@ -436,7 +456,8 @@ impl ConfigBuilder {
         Ok(Start::Join { cluster: self.cluster })
     }
 
-    /// Checks that the built-in transport can dial every address, and secures all or none.
+    /// Checks that the built-in transport can dial every address, and that the addresses begin with
+    /// `https://` exactly if TLS is configured.
     fn check_addresses(&self) -> Result<(), ConfigError> {
         let raw::Config { members, seeds, security, transport, .. } = &self.raw;
         if transport.is_some() {
@@ -456,6 +477,6 @@ impl ConfigBuilder {
     }
 }
 
-fn invalid(sentence: impl Into<String>) -> ConfigError {
-    ConfigError::Invalid(sentence.into())
+fn invalid(description: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid(description.into())
 }

@@ -1,29 +1,39 @@
 //! A digest of any value that is `Serialize`, by which members compare their replies and states.
 //!
 //! Two equal `HashMap`s serialise their entries in different orders, so a hash of the encoded bytes
-//! would quarantine healthy members. Here each entry is hashed alone and the hashes are added,
-//! which gives the same sum in any order, without sorting or allocating.
+//! would quarantine healthy members. This module hashes each entry by itself and adds the hashes,
+//! which gives the same sum in any order, without sorting or allocating. For example, member A may
+//! list a reply's map as `tea: 3, rice: 5` and member B as `rice: 5, tea: 3`. With `d` for the
+//! digest, both compute:
 //!
-//! The digests are chained into the running hash, which is stored and compared between builds. They
-//! must therefore never change.
+//! ```text
+//! mix(MAP, mix(d("tea"), d(3)) + mix(d("rice"), d(5)))
+//! ```
+//!
+//! A member with `tea: 5, rice: 3` gets another digest, because each key is hashed together with
+//! its value before the addition.
+//!
+//! The digests are chained into the running hash, which is stored and compared between builds. The
+//! digest of a given value must therefore never change.
 
 use std::fmt::{self, Write};
 
 use serde::ser::{self, Serialize, Serializer};
 
-/// A 64-bit digest of a value, equal on every platform and in every build. It reveals accidental
-/// differences, and is no defence against an attacker.
+/// A 64-bit digest of a value, equal on every platform and in every build. The digest reveals
+/// accidental differences, but is no defence against an attacker.
 ///
-/// So that equal values agree, and compatible changes of a type keep its digests, it ignores:
+/// Equal values must have equal digests, even after a compatible change of their type. The digest
+/// therefore ignores:
 ///
 /// - The order of a map's entries, and the order within a sequence. Serde presents a `HashSet` like
 ///   a `Vec`, so `vec![1, 2]` and `vec![2, 1]` have the same digest. The order within tuples,
 ///   arrays, strings and `serde_bytes` does count.
 /// - The names of types, the order in which fields and variants are declared, and the widths of
 ///   numbers. The names of fields and variants do count.
-/// - Fields that are `None`. A new build may thus add an optional field to a reply, as long as it
-///   leaves the field empty for the commands that old builds apply, too, and
-///   [skips it](crate::StateMachine#encoding) while it is empty.
+/// - Fields that are `None`. A new build may thus add an optional field to a reply, on two
+///   conditions: the field stays `None` for the commands that old builds can also apply, and serde
+///   [skips the field](crate::StateMachine#encoding) while it is `None`.
 ///
 /// All values whose `Serialize` fails have the same digest.
 ///
@@ -39,7 +49,8 @@ pub fn digest(value: &(impl Serialize + ?Sized)) -> u64 {
     value.serialize(Digester).unwrap_or(FAILED)
 }
 
-// Each kind of value starts from its own number, so that `0`, `false` and `""` differ.
+// The hash of each kind of value starts from one of these seeds, so that `0`, `false` and `""`
+// differ.
 const FAILED: u64 = 1;
 const UNIT: u64 = 2;
 const NONE: u64 = 3;
@@ -65,10 +76,12 @@ fn mix(state: u64, word: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Hashes a number by its value, whatever its type.
+/// Hashes an integer by its value, so that `3_u8` and `3_i64` have the same digest. `kind` gives
+/// the sign: `NATURAL` or `NEGATIVE`.
 #[inline]
 fn integer(kind: u64, magnitude: u128) -> u64 {
-    let (low, high) = (mix(kind, magnitude as u64), (magnitude >> 64) as u64);
+    let low = mix(kind, magnitude as u64);
+    let high = (magnitude >> 64) as u64;
     if high == 0 { low } else { mix(low, high) }
 }
 
@@ -77,11 +90,14 @@ fn text(text: &str) -> u64 {
     ByteHasher::new(TEXT).write(text.as_bytes()).finish()
 }
 
-/// Hashes bytes as little-endian words, however they are split between the calls of `write`.
+/// Hashes a stream of bytes as little-endian words of eight bytes. The result does not depend on
+/// how the stream is split between the calls of `write`.
 struct ByteHasher {
+    /// The hash of all complete words.
     state: u64,
     /// The bytes that do not fill a word yet.
     partial: u64,
+    /// The number of bytes written so far.
     length: u64,
 }
 
@@ -91,6 +107,8 @@ impl ByteHasher {
         ByteHasher { state: kind, partial: 0, length: 0 }
     }
 
+    /// Adds bytes to the stream: first those that complete the partial word, then whole words, and
+    /// then the rest, which begins the next partial word.
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> &mut ByteHasher {
         let missing = (self.length.wrapping_neg() % 8) as usize;
@@ -105,6 +123,7 @@ impl ByteHasher {
         self
     }
 
+    /// Adds one byte to the partial word, and hashes that word once it is complete.
     #[inline]
     fn push(&mut self, byte: u8) {
         self.partial |= u64::from(byte) << (8 * (self.length % 8));
@@ -114,7 +133,8 @@ impl ByteHasher {
         }
     }
 
-    /// The partial word has at most seven bytes, so its eighth can tell how many.
+    /// Returns the hash of the stream. The partial word has at most seven bytes, so its eighth byte
+    /// holds the low byte of the length. Otherwise a trailing zero byte would not count.
     #[inline]
     fn finish(&self) -> u64 {
         mix(self.state, self.partial | (self.length << 56))
@@ -128,11 +148,13 @@ impl Write for ByteHasher {
     }
 }
 
-/// A serialiser whose output is the digest. It borrows `fmt::Error` as an error without content.
+/// A serialiser whose output is the digest. Its error type is `fmt::Error`, because `digest` does
+/// not need to know why a value has failed.
 struct Digester;
 
 type Digest = Result<u64, fmt::Error>;
 
+// Implements the methods for narrow numbers by calling the method for the widest type.
 macro_rules! widen {
     ($($method:ident($narrow:ty) => $wide:ident,)*) => { $(
         #[inline]
@@ -185,7 +207,8 @@ impl Serializer for Digester {
         Ok(integer(NATURAL, value))
     }
 
-    /// Processors differ in the bits of the NaN that a computation gives, so all NaNs count as one.
+    /// Gives all NaNs the same digest, because the same computation yields NaNs with different bits
+    /// on different processors.
     #[inline]
     fn serialize_f64(self, value: f64) -> Digest {
         Ok(mix(FLOAT, if value.is_nan() { u64::MAX } else { value.to_bits() }))
@@ -298,7 +321,8 @@ impl Serializer for Digester {
     }
 }
 
-/// Chains the elements of a tuple, so that their order counts.
+/// The digest of a tuple in progress. Each element is hashed into the result of the earlier ones,
+/// so that their order counts.
 struct Ordered(u64);
 
 macro_rules! chain_elements {
@@ -326,12 +350,15 @@ chain_elements! {
     SerializeTupleVariant::serialize_field,
 }
 
-/// Adds up elements, entries or fields, so that their order does not count. Unlike an exclusive or,
-/// a sum does not let two equal elements cancel out.
+/// The digest of a sequence, a map or a struct in progress. The hashes of the elements, entries or
+/// fields are added up, so that their order does not count. An exclusive or would also ignore the
+/// order, but would let two equal elements cancel out.
 struct Unordered {
+    /// The seed that tells sequences, maps, structs and struct variants apart.
     kind: u64,
+    /// The wrapping sum of the hashes of the entries so far.
     sum: u64,
-    /// The digest of the key whose value comes next.
+    /// In a map: the digest of the last key, whose value serde passes in the next call.
     key: u64,
 }
 
@@ -341,7 +368,8 @@ impl Unordered {
         Unordered { kind, sum: 0, key: 0 }
     }
 
-    /// Hashes a key and its value together, so that it counts which key has which value.
+    /// Adds an entry to the sum. The key and the value are hashed together first, so that swapping
+    /// the values of two keys changes the digest.
     #[inline]
     fn add(&mut self, key: u64, value: u64) {
         self.sum = self.sum.wrapping_add(mix(key, value));
@@ -399,6 +427,7 @@ macro_rules! add_fields {
                 T: Serialize + ?Sized,
             {
                 let value = value.serialize(Digester)?;
+                // A field that is `None` counts as absent, so that a later build can add one.
                 if value != NONE {
                     self.add(text(name), value);
                 }

@@ -13,7 +13,7 @@ enum Reply {
     Stock { item: &'static str, count: u32 },
 }
 
-/// Serialises as `Display` writes it, in two pieces that are split at this position.
+/// A text that is serialised through `Display`, in two pieces that are split at the given position.
 struct Split(&'static str, usize);
 
 impl Serialize for Split {
@@ -29,7 +29,8 @@ fn the_order_of_a_hash_map_or_a_hash_set_does_not_count() {
     let build = || -> HashMap<u32, HashSet<u32>> {
         (0..50).map(|key| (key, (key..key + 50).collect())).collect()
     };
-    let (one, other) = (build(), build());
+    let one = build();
+    let other = build();
     assert!(one.keys().ne(other.keys()) && one[&0].iter().ne(other[&0].iter()));
     assert_eq!(digest(&one), digest(&other));
     let sorted: BTreeMap<u32, BTreeSet<u32>> =
@@ -117,7 +118,7 @@ fn a_later_build_may_reorder_variants_widen_numbers_and_add_an_empty_field() {
 #[test]
 fn a_text_has_one_digest_however_it_is_written() {
     let text = "a text of more than three words";
-    assert!((0..=text.len()).all(|at| digest(&Split(text, at)) == digest(text)));
+    assert!((0..=text.len()).all(|position| digest(&Split(text, position)) == digest(text)));
 }
 
 /// Members with different builds compare these numbers, so they must never change.

@@ -3,7 +3,15 @@
 //!
 //! Logs and snapshots outlive the build that wrote them. A format without names would silently read
 //! one variant as another once a programmer reorders them, so we pay a few bytes for the names
-//! (`docs/adr/026-typed-api.md`).
+//! (`docs/adr/026-typed-api.md`). For example, `Add { item: "tea", count: 300 }` takes 24 bytes,
+//! which encode this map:
+//!
+//! ```text
+//! {"Add": {"item": "tea", "count": 300}}
+//! ```
+//!
+//! A later build can still read those bytes after it has moved `Add` within its enum, or added a
+//! field with `#[serde(default)]`. It cannot read them after it has renamed `Add` or `item`.
 
 use std::io::{self, Read, Write};
 
@@ -16,15 +24,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::ProposeError;
 
-/// Room for a typical command behind its header, so that encoding it allocates once.
+/// The initial capacity for an encoded command, not counting the entry's header. A typical command
+/// fits, so encoding it allocates only once.
 pub(crate) const COMMAND_BYTES_TYPICAL: usize = 128;
 
-/// The deepest nesting of a command. Decoding is recursive, and a command that fits the stack of
-/// the proposing thread could overflow that of every member, again after each restart. This is
-/// twice what `serde_json` accepts, and fits the 2 MiB of a thread even without optimisation.
+/// The most levels of nesting in a command.
+///
+/// Decoding is recursive. A deeper command might fit the stack of the proposing thread, but
+/// overflow the stack of every member that applies it, and do so again after each restart. The
+/// limit is twice what `serde_json` accepts, and fits a stack of 2 MiB even without optimisation.
 const COMMAND_DEPTH_MAX: usize = 256;
 
-/// Appends the encoded value to `buffer`. It fails only if the value's `Serialize` does.
+/// Appends the encoded value to `buffer`. Fails only if the value's `Serialize` fails.
 #[inline]
 pub(crate) fn encode(value: &impl Serialize, buffer: &mut BytesMut) -> Result<(), WriteError> {
     rmp_serde::encode::write_named(&mut buffer.writer(), value)
@@ -39,7 +50,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ReadError> 
 /// Appends a command to an entry's buffer, and checks that it can be decoded again.
 ///
 /// A committed command that cannot be decoded would stop every member, again after each restart.
-/// Serde's attributes make such a type easy to write, so each proposal pays for one more decoding.
+/// With serde's attributes it is easy to write a type that encodes but does not decode, so each
+/// proposal pays for one extra decoding.
 #[inline]
 pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
     command: &C,
@@ -55,14 +67,16 @@ pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
     decode::<C>(bytes).map(drop).map_err(|error| unencodable::<C>(&error))
 }
 
-/// Walks the bytes without their type, because the decoder does not count the levels of an enum.
+/// Fails if the encoded command has more than [`COMMAND_DEPTH_MAX`] levels. The bytes are decoded
+/// as `IgnoredAny`, because with the command's own type the decoder would not count nested enums.
 fn check_depth(bytes: &[u8]) -> Result<(), ReadError> {
     let mut decoder = Deserializer::from_read_ref(bytes);
-    decoder.set_max_depth(COMMAND_DEPTH_MAX + 1); // the first depth that it refuses
+    decoder.set_max_depth(COMMAND_DEPTH_MAX + 1); // the first depth that the decoder refuses
     IgnoredAny::deserialize(&mut decoder).map(|IgnoredAny| ())
 }
 
-/// Serde's reason may quote a part of the command, so it is logged only on request.
+/// Logs why a command of type `C` was refused, and returns the error for the caller. Serde's
+/// message may quote a part of the command, so it is logged only at the debug level.
 #[cold]
 fn unencodable<C>(error: &dyn std::error::Error) -> ProposeError {
     let command = std::any::type_name::<C>();
@@ -70,8 +84,8 @@ fn unencodable<C>(error: &dyn std::error::Error) -> ProposeError {
     ProposeError::Unencodable
 }
 
-/// Writes a value to a stream, which should be buffered. An error of the stream keeps its kind, by
-/// which the member recognises a full disk.
+/// Writes a value to a stream, which should be buffered. An I/O error keeps its `ErrorKind`,
+/// because the member recognises a full disk by that kind.
 pub(crate) fn write(value: &impl Serialize, output: &mut impl Write) -> io::Result<()> {
     rmp_serde::encode::write_named(output, value).map_err(|error| match error {
         WriteError::InvalidValueWrite(error) => error.into(),
@@ -81,8 +95,8 @@ pub(crate) fn write(value: &impl Serialize, output: &mut impl Write) -> io::Resu
 
 /// Reads the one value that a stream holds. The stream should be buffered.
 ///
-/// The encoder writes any depth, and the log is purged once a state is written. So the decoder must
-/// not refuse that state at its default limit of 1,024 levels.
+/// The decoder's default limit of 1,024 levels is lifted. The encoder writes a state of any depth,
+/// and the log is purged afterwards, so a member that refused the state could not restart.
 pub(crate) fn read_to_end<T: DeserializeOwned>(mut input: impl Read) -> io::Result<T> {
     let mut decoder = Deserializer::new(&mut input);
     decoder.set_max_depth(usize::MAX);
@@ -160,7 +174,8 @@ mod tests {
             Not(Box<Condition>),
         }
         let propose = |depth: usize| {
-            let command = (0..depth).fold(Condition::True, |it, _| Condition::Not(Box::new(it)));
+            let command =
+                (0..depth).fold(Condition::True, |inner, _| Condition::Not(Box::new(inner)));
             encode_command(&command, &mut BytesMut::new())
         };
         assert_eq!(propose(COMMAND_DEPTH_MAX), Ok(()));

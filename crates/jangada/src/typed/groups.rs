@@ -17,14 +17,14 @@ use crate::member::GroupId;
 /// Creates, moves, splits and deletes the hosted groups of a node, and finds their handles. It is
 /// cheap to clone, and works from any thread.
 ///
-/// [`Node::start_with_groups`](crate::Node::start_with_groups) returns it. A *host* is a node, and
-/// its ID is its member ID in the root group. All methods but [`create`](Groups::create) and
-/// [`restore`](Groups::restore) need a member of the group on this host, which need not lead. None
-/// needs a quorum of the root group.
+/// [`Node::start_with_groups`](crate::Node::start_with_groups) returns this type. A *host* is a
+/// node, and its ID is its member ID in the root group. All methods but [`create`](Groups::create)
+/// and [`restore`](Groups::restore) need a member of the group on this host, but that member need
+/// not be the leader. No method needs a quorum of the root group.
 ///
-/// An operation is under way from the call on, and dropping its future does not cancel it. It
-/// outlasts a change of leader, and fails if the group has no leader for the
-/// [request timeout](crate::ConfigBuilder::request_timeout).
+/// An operation begins at the call, and dropping its future does not cancel it. The operation
+/// survives a change of leader, but fails if the group has no leader for the [request
+/// timeout](crate::ConfigBuilder::request_timeout).
 pub struct Groups<S: Replicated> {
     raw: raw::Groups<Replica<S>>,
 }
@@ -35,7 +35,7 @@ impl<S: Replicated> Clone for Groups<S> {
     }
 }
 
-/// For a host that was started through the lower layer, such as one in a simulator.
+/// Wraps the groups of a host that was started through the lower layer, such as one in a simulator.
 impl<S: Replicated> From<raw::Groups<Replica<S>>> for Groups<S> {
     fn from(raw: raw::Groups<Replica<S>>) -> Groups<S> {
         Groups { raw }
@@ -44,23 +44,23 @@ impl<S: Replicated> From<raw::Groups<Replica<S>>> for Groups<S> {
 
 impl<S: Replicated> Groups<S> {
     /// Creates a group with an empty state on `hosts`, which need not include this host. Resolves
-    /// with its ID once all of them vote.
+    /// with the group's ID once all those hosts vote.
     ///
     /// The group is founded on this host, and then moved. If this host crashes meanwhile, the group
     /// remains, empty, and [`Groups::list`] shows it.
     ///
     /// # Errors
     /// If a host is unknown, down or full: see [`GroupError`]. The group is then deleted again,
-    /// except after [`GroupError::InDoubt`], which names it, and [`GroupError::Stopped`].
+    /// except after [`GroupError::InDoubt`], which names the group, and [`GroupError::Stopped`].
     pub fn create(&self, hosts: &[NodeId]) -> ResponseFuture<Result<GroupId, GroupError>> {
         self.raw.create(hosts)
     }
 
-    /// The handle of this host's member of a group. It proposes, reads, opens sessions and writes
-    /// backups, and names members by the IDs of their hosts.
+    /// The handle of this host's member of a group. The handle proposes, reads, opens sessions and
+    /// writes backups, and names members by the IDs of their hosts.
     ///
     /// The handle stops when the member leaves this host, fails or is
-    /// [forced](Groups::force_single_member). Call this again then.
+    /// [forced](Groups::force_single_member). Call this method again to get a new handle.
     ///
     /// # Errors
     /// [`GroupError::NotHere`], [`Deleted`](GroupError::Deleted),
@@ -102,17 +102,19 @@ impl<S: Replicated> Groups<S> {
         self.raw.host_id()
     }
 
-    /// Moves a group to `hosts` while it serves. Resolves once exactly these hosts vote in a
-    /// committed configuration. The member on this host may be among those that leave.
+    /// Moves a group to `hosts` while the group keeps serving. Resolves once exactly these hosts
+    /// vote in a committed configuration. The member on this host may be among those that leave.
     ///
-    /// New members catch up first, and no old one leaves before that. Hosts that stay or leave may
-    /// be down, so this also replaces a failed host. Repeating the call is safe. A call with other
-    /// hosts, here or elsewhere, replaces one whose new members are still catching up. If both
-    /// calls remove this host, the earlier one may resolve as if it had finished just before.
+    /// No old member leaves before the new members have caught up. Hosts that stay or leave may be
+    /// down, so this call also replaces a failed host. Repeating the call is safe.
+    ///
+    /// A later call with other hosts, on any host, replaces a move whose new members are still
+    /// catching up. If both calls remove this host, the earlier call may resolve as if its move had
+    /// finished just before the later call.
     ///
     /// # Errors
     /// [`GroupError::Host`] if a new host is unknown, down or full, and [`GroupError::Withdrawn`]
-    /// if it becomes so during the move. See [`GroupError`] for the others.
+    /// if that happens during the move. See [`GroupError`] for the others.
     pub fn set_hosts(
         &self,
         id: GroupId,
@@ -155,7 +157,7 @@ impl<S: Replicated> Groups<S> {
     /// # Errors
     /// [`GroupError::ChangingHosts`] or [`GroupError::Splitting`] if the group is being moved or
     /// split. After [`GroupError::InDoubt`], which names the new group, a repeated call may split
-    /// the group a second time, so read its state first.
+    /// the group a second time, so read the group's state first.
     pub fn split(
         &self,
         id: GroupId,
@@ -169,9 +171,9 @@ impl<S: Replicated> Groups<S> {
         }
     }
 
-    /// Creates a new group on `hosts` from a [backup](Handle::backup), and resolves with its ID
-    /// once all of them vote. The group of the backup is not affected, if it still exists. Indexes
-    /// and terms continue far above those of the backup.
+    /// Creates a new group on `hosts` from a [backup](Handle::backup), and resolves with the
+    /// group's ID once all those hosts vote. The group from which the backup was taken is not
+    /// affected, if it still exists. Indexes and terms continue far above those of the backup.
     ///
     /// # Errors
     /// [`GroupError::Restore`] if the backup is damaged, is from another kind of state machine, or
@@ -190,7 +192,8 @@ impl<S: Replicated> Groups<S> {
     /// **Acknowledged writes that this host lacks are lost.** So call this on one host only: the
     /// one with the highest [`last_term`](crate::Status::last_term), and among those the highest
     /// [`last`](crate::Status::last). Other surviving members are removed, with their data. The
-    /// lost hosts must never run again with theirs, since they are a majority of the old group.
+    /// lost hosts must never run again with their data, because they are a majority of the old
+    /// group.
     ///
     /// # Errors
     /// [`GroupError::HasQuorum`] if the group has a leader, or a majority of its hosts is up.
@@ -202,8 +205,8 @@ impl<S: Replicated> Groups<S> {
     /// without asking the group. This is the way out if all members have failed, so that the group
     /// can neither move nor be deleted.
     ///
-    /// Other members still count this one, as if its host were down, until
-    /// [`Groups::set_hosts`] drops it. If the group has a quorum, use only that.
+    /// The other members still count the discarded member, as if its host were down, until
+    /// [`Groups::set_hosts`] removes it. If the group has a quorum, call only `set_hosts`.
     ///
     /// # Errors
     /// [`GroupError::NotFailed`] or [`GroupError::NotHere`].

@@ -23,7 +23,7 @@ use crate::typed::sessions::{PLAIN, SessionReply};
 use crate::typed::status::Status;
 
 /// A query in flight, which resolves with its result or a [`ReadError`](crate::ReadError). Dropping
-/// it cancels the query unless that has begun.
+/// the future cancels the query, unless the query has begun to run.
 pub type Read<S, T> = raw::queries::Read<Replica<S>, T>;
 
 /// A [`Handle::read_barrier`] in flight.
@@ -37,8 +37,9 @@ pub type LeadershipWatch<S> = raw::leadership::LeadershipWatch<Replica<S>>;
 
 /// A handle to a running member. It is cheap to clone, and works from any thread.
 ///
-/// Any member accepts any request, and forwards it to the leader if it must. A request is in flight
-/// from the call on. Await its future on any async runtime, or call `wait` on it to block.
+/// Any member accepts any request, and forwards it to the leader if necessary. A request begins at
+/// the call, even if its future is not polled. Await the future on any async runtime, or call its
+/// method `wait` to block.
 pub struct Handle<S: Replicated> {
     raw: raw::Handle<Replica<S>>,
 }
@@ -49,7 +50,8 @@ impl<S: Replicated> Clone for Handle<S> {
     }
 }
 
-/// For a member that was started through the lower layer, such as one on your own event loop.
+/// Wraps the handle of a member that was started through the lower layer, such as one on your own
+/// event loop.
 impl<S: Replicated> From<raw::Handle<Replica<S>>> for Handle<S> {
     fn from(raw: raw::Handle<Replica<S>>) -> Handle<S> {
         Handle { raw }
@@ -61,15 +63,16 @@ impl<S: Replicated> Handle<S> {
     /// majority and *this* member has applied it.
     ///
     /// The command is applied at most once. After [`ProposeError::InDoubt`] or
-    /// [`ProposeError::Stopped`] you cannot know whether it was, so proposing it again may apply it
-    /// twice. A [`Session`](crate::Session) retries safely, and keeps commands in order.
+    /// [`ProposeError::Stopped`] you cannot know whether the command was applied, so proposing it
+    /// again may apply it twice. A [`Session`](crate::Session) retries safely, and keeps commands
+    /// in order.
     pub fn propose(&self, command: S::Command) -> Proposed<S> {
         let version = S::command_version(&command);
         Proposed(plain_entry::<S>(&command).map(|entry| self.raw.propose_buffer(entry, version)))
     }
 
     /// As [`Handle::propose`], but fails with [`ProposeError::NoLeader`] unless this member leads
-    /// in `term`. Use it for a decision that only the leader of that term may take
+    /// in `term`. Use this method for a decision that only the leader of that term may take
     /// ([`Leadership::fencing_token`](crate::Leadership::fencing_token)).
     pub fn propose_in_term(&self, command: S::Command, term: Term) -> Proposed<S> {
         let version = S::command_version(&command);
@@ -88,10 +91,10 @@ impl<S: Replicated> Handle<S> {
 
     /// Runs a query on the state machine, once this member has reached `level`.
     ///
-    /// The query runs on the state machine's thread, and nothing is applied on this member until it
-    /// returns. It must therefore not wait for a proposal or another query. Give long queries a
-    /// reader ([`Handle::readers`]). A panic of the query resumes in the caller that waits for the
-    /// result.
+    /// The query runs on the state machine's thread, and nothing is applied on this member until
+    /// the query returns. A query must therefore not wait for a proposal or another query. Give
+    /// long queries a reader ([`Handle::readers`]). A panic of the query resumes in the caller that
+    /// waits for the result.
     pub fn read_at<T: Send + 'static>(
         &self,
         level: ReadLevel,
@@ -107,8 +110,8 @@ impl<S: Replicated> Handle<S> {
         self.raw.read_barrier()
     }
 
-    /// Starts threads for queries that must not delay writes. Each runs one query at a time on its
-    /// own *reader*, such as a clone of a copy-on-write map or a database connection.
+    /// Starts threads for queries that must not delay writes. Each thread runs one query at a time
+    /// on its own *reader*, such as a clone of a copy-on-write map or a database connection.
     ///
     /// `open` creates a reader. It runs like a query of [`Handle::read_at`], so keep it short.
     ///
@@ -123,16 +126,16 @@ impl<S: Replicated> Handle<S> {
         self.raw.readers(kind, threads, move |replica| open(replica.machine()))
     }
 
-    /// The last applied entry. It covers every proposal that has succeeded here, so a client can
-    /// read its own writes on another member with [`ReadLevel::AtLeast`].
+    /// The index of the last applied entry. The index covers every proposal that has succeeded
+    /// here, so a client can read its own writes on another member with [`ReadLevel::AtLeast`].
     #[must_use]
     pub fn applied_index(&self) -> Index {
         self.raw.applied_index()
     }
 
     /// Writes a backup for [`Node::restore`](crate::Node::restore) or
-    /// [`Groups::restore`](crate::Groups::restore), sessions included. It needs a quorum, and holds
-    /// every command acknowledged before this call.
+    /// [`Groups::restore`](crate::Groups::restore), sessions included. The call needs a quorum, and
+    /// the backup holds every command acknowledged before this call.
     ///
     /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
     /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
@@ -162,7 +165,7 @@ impl<S: Replicated> Handle<S> {
 
     /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
     /// leader. Proposals wait for at most an election timeout meanwhile. In a hosted group, both
-    /// are named by their hosts.
+    /// `to` and the result are IDs of hosts.
     pub fn transfer_leadership(
         &self,
         to: Option<NodeId>,
@@ -178,7 +181,7 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that every member
-    /// supports, as of the last applied entry. It begins at 1 and only rises.
+    /// supports, as of the last applied entry. The version begins at 1 and only rises.
     #[must_use]
     pub fn command_version(&self) -> u16 {
         self.raw.command_version()
@@ -197,7 +200,8 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// The same member in the lower layer, for its full status and for changing several members at
-    /// once. Do not propose through it: a command that cannot be decoded stops every member.
+    /// once. Do not propose through the raw handle: a command that cannot be decoded stops every
+    /// member.
     #[must_use]
     pub fn raw(&self) -> &raw::Handle<Replica<S>> {
         &self.raw
@@ -212,12 +216,14 @@ fn plain_entry<S: Replicated>(command: &S::Command) -> Result<BytesMut, ProposeE
     Ok(entry)
 }
 
-/// A proposal in flight. Await it or drop it: a future that is kept without being polled holds the
-/// slots of all later proposals, and after a million of them the member is
+/// A proposal in flight, which resolves with the command's reply.
+///
+/// Await the future or drop it. While a future is kept without being polled, the member cannot
+/// reuse the slots of any later proposal, and after a million later proposals the member is
 /// [busy](ProposeError::Busy).
 ///
 /// # Cancel safety
-/// Dropping this leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
+/// Dropping the future leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
 /// timeout, await `&mut proposed`.
 pub struct Proposed<S: Replicated>(Result<raw::Proposed<Replica<S>>, ProposeError>);
 
@@ -225,7 +231,7 @@ impl<S: Replicated> Proposed<S> {
     /// Blocks until the proposal has its result.
     ///
     /// # Errors
-    /// As the future.
+    /// The same errors as when the future is awaited.
     pub fn wait(self) -> Result<S::Reply, ProposeError> {
         block_on(self)
     }

@@ -9,19 +9,20 @@ use crate::typed::handle::Handle;
 use crate::typed::machine::Replicated;
 use crate::typed::replica::{IntoReplica, Replica};
 
-/// A cluster within this process, with its logs in memory, for tests and first steps. Dropping it,
-/// or stopping one member ([`Handle::stop`]), stops all members.
+/// A cluster within this process, with its logs in memory, for tests and first steps. Dropping the
+/// cluster, or stopping one member ([`Handle::stop`]), stops all members.
 ///
-/// If the state machine runs [inline](crate::StateMachine::PLACEMENT), a lone client runs the
-/// members itself, within its call to propose or read. Hold no lock there that the state machine, a
-/// query or a waker takes.
+/// If the state machine runs [inline](crate::StateMachine::PLACEMENT) and there is only one client,
+/// the members run on that client's thread, within its call to propose or read. During such a call,
+/// do not hold a lock that the state machine, a query or a waker takes, or the call may deadlock.
 pub struct LocalCluster<S: Replicated> {
     handles: Vec<Handle<S>>,
+    /// Keeps the members running until the cluster is dropped.
     _members: local::LocalCluster<Replica<S>>,
 }
 
 impl<S: Replicated> LocalCluster<S> {
-    /// Starts `size` members, numbered from 1. `machine` creates the state machine of each.
+    /// Starts `size` members, numbered from 1. `machine` creates each member's state machine.
     ///
     /// # Errors
     /// If `size` is not from 1 to 256, or a durable state machine cannot be opened or is not empty.
@@ -35,13 +36,14 @@ impl<S: Replicated> LocalCluster<S> {
     /// As [`LocalCluster::start`], with other timeouts or limits.
     ///
     /// # Errors
-    /// Also if the options are invalid.
+    /// As [`LocalCluster::start`], and if the options are invalid.
     pub fn start_with<R: IntoReplica<Machine = S>>(
         size: u64,
         options: Options,
         mut machine: impl FnMut(NodeId) -> R,
     ) -> Result<LocalCluster<S>, StartError> {
-        // The lower layer rejects a size above the limit before it asks for a state machine.
+        // Create no more state machines than the limit allows. The lower layer rejects a larger
+        // size before it asks for the first one.
         let mut replicas = (1..=size.min(CONFIGURATION_MEMBERS_MAX as u64))
             .map(|id| machine(NodeId(id)).into_replica())
             .collect::<Result<Vec<_>, _>>()

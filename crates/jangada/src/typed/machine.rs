@@ -14,8 +14,8 @@ use crate::typed::digest::digest;
 use crate::typed::encoding;
 use crate::typed::sessions::SessionLimits;
 
-/// The buffer through which a state is written or read. Serde moves a few bytes at a time, and at
-/// this size the calls behind the buffer cost next to nothing.
+/// The size of the buffer through which a state is written or read. Serde moves a few bytes at a
+/// time, and 64 KiB makes the cost of the underlying reads and writes negligible.
 pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 
 /// A deterministic state machine (§2) that keeps its state in memory. For a state on disk,
@@ -23,12 +23,12 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 ///
 /// Every member applies the same commands in the same order, and must reach the same state and the
 /// same replies. So [`StateMachine::apply`] must not depend on a clock, on randomness, or on the
-/// order in which a `HashMap` iterates. The time is in its [`Context`]. Members compare the
-/// [`digest`] of each reply, and one that differs from the majority is quarantined until a snapshot
-/// has replaced its state.
+/// order in which a `HashMap` iterates. Take the time from the command's [`Context`] instead.
+/// Members compare the [`digest`] of each reply, and a member that differs from the majority is
+/// quarantined until a snapshot has replaced its state.
 ///
-/// The library writes the state to snapshots, so that it can purge the log. Derive `Clone`,
-/// `Serialize` and `Deserialize` for that, or implement [`Snapshot`].
+/// The library writes the state to snapshots, so that it can purge the log. To support snapshots,
+/// derive `Clone`, `Serialize` and `Deserialize`, or implement [`Snapshot`].
 ///
 /// # Encoding
 ///
@@ -41,39 +41,47 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 /// - Serde encodes a `Vec<u8>` number by number. For large values, `serde_bytes` or `bytes::Bytes`
 ///   is smaller and faster.
 /// - Serde is recursive. A command with more than 256 levels of collections, structs and variants
-///   is refused as [`Unencodable`](crate::ProposeError::Unencodable). A state must fit the stack
-///   of the thread that loads it, so if clients decide how deep a tree grows, limit that in `apply`
-///   or keep the nodes in a flat map.
-/// - The size of a stored reply decides when sessions are evicted, so it must be the same in every
-///   build. Give a new field of a reply the type `Option` and
+///   is refused as [`Unencodable`](crate::ProposeError::Unencodable). A state must fit the stack of
+///   the thread that loads it, so if clients decide how deep a tree grows, limit the depth in
+///   `apply` or keep the nodes in a flat map.
+/// - The size of a stored reply decides when sessions are evicted, so a reply must have the same
+///   size in every build. Give a new field of a reply the type `Option` and
 ///   `#[serde(skip_serializing_if = "Option::is_none")]`, and fill it only for commands of a new
 ///   [version](StateMachine::COMMAND_VERSION).
 pub trait StateMachine: Snapshot + Send + 'static {
-    /// What clients propose. Each member applies its own decoded copy, even the proposing one.
+    /// The type of the commands that clients propose. Every member applies a copy that it has
+    /// decoded from the log, even the member that proposed the command.
     type Command: Serialize + DeserializeOwned + Send + 'static;
 
-    /// What the proposing client gets back. A session stores it, in case the client asks again.
+    /// The type of the replies that proposing clients receive. A session stores each reply, in case
+    /// the client repeats the command.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
-    /// The newest version of commands that this build can apply, from 1 to 256. It must still apply
-    /// all earlier versions.
+    /// The newest version of commands that this build can apply, from 1 to 256. The build must
+    /// still apply all earlier versions.
     ///
     /// During a rolling upgrade, an old member would stop at a command that it cannot decode, and
     /// would ignore a field that it does not know. So when you add a command or change its effect,
     /// raise this number, and return it from [`StateMachine::command_version`] for that command.
     /// The command is then refused until every member supports it. From then on, members can no
     /// longer be downgraded.
+    ///
+    /// For example, a new build adds the command `Remove` beside `Add`. It sets this constant to 2,
+    /// and `command_version` returns 1 for `Add` and 2 for `Remove`. While members A and B run the
+    /// new build and C runs the old one, `Add` works, and `Remove` fails with
+    /// [`UnsupportedVersion`](crate::ProposeError::UnsupportedVersion). Once C is upgraded too, the
+    /// cluster moves to version 2 and accepts `Remove`.
     const COMMAND_VERSION: u16 = 1;
 
     /// The limits on sessions and their stored replies. They must never change in a cluster.
     const SESSION_LIMITS: SessionLimits = SessionLimits::DEFAULT;
 
-    /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
-    /// cluster.
+    /// The number of entries between calls of [`StateMachine::checksum`]. The interval must never
+    /// change in a cluster, because all members must compute their checksums at the same entries.
     const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
 
-    /// The thread on which commands are applied and queries run. By default the state machine has
-    /// its own, so a slow call does not hold up Raft.
+    /// The thread on which commands are applied and queries run. By default the state machine runs
+    /// on a worker thread, so a slow call does not hold up Raft.
     const PLACEMENT: Placement = Placement::Worker;
 
     /// Applies a committed command.
@@ -94,11 +102,13 @@ pub trait StateMachine: Snapshot + Send + 'static {
     }
 
     /// A checksum of the whole state, such as `Some(jangada::digest(self))`, which members compare
-    /// every [`StateMachine::CHECKSUM_INTERVAL`] entries. It reveals differences that have not
-    /// shown in a reply. Nothing is applied meanwhile, so there is none by default.
+    /// every [`StateMachine::CHECKSUM_INTERVAL`] entries. A checksum reveals differences that have
+    /// not shown in any reply. The default is `None`, because the member applies nothing while it
+    /// computes a checksum.
     ///
-    /// Equal states must give equal checksums in every build. To add or change one later, raise
-    /// [`StateMachine::COMMAND_VERSION`], and keep the old result while `command_version` is lower.
+    /// Equal states must give equal checksums in every build. To add or change a checksum later,
+    /// raise [`StateMachine::COMMAND_VERSION`], and keep the old result while `command_version` is
+    /// below the new version.
     fn checksum(&self, _command_version: u16) -> Option<u64> {
         None
     }
@@ -106,8 +116,8 @@ pub trait StateMachine: Snapshot + Send + 'static {
 
 /// The commands and replies of a state machine, wherever it keeps its state.
 ///
-/// Every [`StateMachine`] has this trait already, and its items mean the same there. Implement it
-/// only for a [`DurableStateMachine`](crate::DurableStateMachine).
+/// Every [`StateMachine`] implements this trait automatically, with its items of the same names.
+/// Implement the trait yourself only for a [`DurableStateMachine`](crate::DurableStateMachine).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a state machine",
     note = "for a state in memory, implement `jangada::StateMachine`",
@@ -158,12 +168,13 @@ impl<S: StateMachine> Replicated for S {
     }
 }
 
-/// What the log knows about a command. It is the same on every member.
+/// The position, time and version of a command in the log. The context is the same on every member,
+/// so `apply` may depend on it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Context {
-    /// The index of the command's entry. It rises with every command, so it can serve as an ID or a
-    /// fencing token.
+    /// The index of the command's entry. The index rises with every command, so it can serve as an
+    /// ID or a fencing token.
     pub index: Index,
     /// The term of the leader that appended the entry.
     pub term: Term,
@@ -181,6 +192,7 @@ impl Context {
         Context { index, term: Term(1), time, version: 1 }
     }
 
+    /// The context of the command whose entry has this header.
     #[inline]
     pub(crate) fn of(header: &Header) -> Context {
         Context {
@@ -194,8 +206,9 @@ impl Context {
 
 /// How the state of a [`StateMachine`] gets into a snapshot (§7) and back.
 ///
-/// Every type that is `Clone`, `Serialize` and `Deserialize` has this trait. Its view is a clone,
-/// which another thread serialises while commands are applied to the original. Note:
+/// Every type that is `Clone`, `Serialize` and `Deserialize` implements this trait automatically.
+/// The view of such a state is a clone, which another thread serialises while commands are applied
+/// to the original. Note:
 ///
 /// - Nothing is applied during the clone, and the clone stays in memory until it is written. A
 ///   large state should therefore be copy-on-write: a persistent collection, or shards in `Arc`s
@@ -211,8 +224,8 @@ impl Context {
             implement `jangada::Snapshot` for it"
 )]
 pub trait Snapshot {
-    /// A view of the present state, which another thread writes later. Nothing is applied until
-    /// this returns, so keep it cheap.
+    /// Captures the present state in a view, which another thread writes later. Nothing is applied
+    /// until this method returns, so keep it cheap.
     fn view(&self) -> View;
 
     /// Replaces the state with what a view has written, on any member and in any earlier build.

@@ -1,6 +1,6 @@
 //! The storage of a [`StateMachine`], whose state lies in memory.
 //!
-//! Its snapshot is the sessions, followed by the application's stream. Numbers are little-endian:
+//! A snapshot holds the sessions, followed by the application's stream. Numbers are little-endian:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -19,8 +19,10 @@ use crate::typed::machine::StateMachine;
 use crate::typed::replica::{Commands, IntoReplica, Replica, Results, Storage};
 use crate::typed::sessions::SessionTable;
 
+/// The version of the snapshot format above.
 const VERSION: u16 = 1;
 
+/// Runs a [`StateMachine`] as the [`Storage`] of a replica.
 struct Memory<S>(S);
 
 #[diagnostic::do_not_recommend]
@@ -59,7 +61,8 @@ impl<S: StateMachine> Storage<S> for Memory<S> {
     }
 
     fn view(&self, sessions: &SessionTable) -> View {
-        let (rows, state) = (sessions.rows(), self.0.view());
+        let rows = sessions.rows();
+        let state = self.0.view();
         View::new(move |output| {
             output.write_all(&VERSION.to_le_bytes())?;
             output.write_all(&(rows.len() as u64).to_le_bytes())?;
@@ -72,7 +75,8 @@ impl<S: StateMachine> Storage<S> for Memory<S> {
         })
     }
 
-    /// The application's state is replaced last, so that any error leaves both as they were.
+    /// Loads a snapshot. The application's state is replaced last, so that any error leaves both
+    /// the state and the sessions as they were.
     fn load(&mut self, input: &mut dyn Read) -> Result<SessionTable, SnapshotError> {
         let version = u16::from_le_bytes(read_array(input)?);
         if version != VERSION {
@@ -94,8 +98,8 @@ impl<S: StateMachine> Storage<S> for Memory<S> {
     }
 }
 
-/// Reads the rows of the sessions. Memory grows only with the bytes that arrive, whatever the
-/// lengths claim.
+/// Reads the rows of the sessions. A damaged snapshot may claim huge lengths, so the buffers grow
+/// with the bytes that arrive instead of being allocated in advance.
 fn read_rows(input: &mut dyn Read) -> io::Result<Vec<(u64, Vec<u8>)>> {
     let mut rows = Vec::new();
     for _ in 0..u64::from_le_bytes(read_array(input)?) {

@@ -1,8 +1,8 @@
 //! The typed layer, which the crate's root exports: an application's own commands, replies and
 //! state, on top of the bytes and batches of [`raw`](crate::raw).
 //!
-//! It adds encoding, digests and sessions, and knows nothing of consensus. Nothing below it imports
-//! it (`docs/adr/026-typed-api.md`).
+//! The typed layer adds encoding, digests and sessions, and knows nothing of consensus. The layers
+//! below never import this module (`docs/adr/026-typed-api.md`).
 
 pub(crate) mod config;
 pub(crate) mod digest;

@@ -28,7 +28,7 @@ pub struct Node<S: Replicated> {
     handle: Handle<S>,
 }
 
-/// A host, and its groups.
+/// The result of starting a host: the node of the root group, and the access to the hosted groups.
 type WithGroups<S, G> = (Node<S>, Groups<G>);
 
 impl<S: Replicated> Node<S> {
@@ -36,24 +36,27 @@ impl<S: Replicated> Node<S> {
     /// or a [`Durable`](crate::Durable). The same call serves the first start and all later ones.
     ///
     /// Resolves once the log is recovered, without waiting for a leader. At the first start of a
-    /// member that [joins](crate::ConfigBuilder::join), it first waits until the cluster has
-    /// [added](Handle::add_member) the member, for as long as that takes, and logs why it waits.
+    /// member that [joins](crate::ConfigBuilder::join), the future first waits until the cluster
+    /// has [added](Handle::add_member) the member, for as long as that takes, and logs why it
+    /// waits.
     ///
     /// # Errors
     /// If the directory, the address or the state machine cannot be opened, or they do not belong
     /// to this member: see [`NodeError`]. A directory that holds further groups needs
     /// [`Node::start_with_groups`].
     ///
-    /// All members must always use the same kind of state machine. A durable one is refused where
-    /// one in memory has saved a snapshot. Any other mix-up looks like a lost state, so the start
-    /// may succeed, and the member then rejects the snapshots that it is sent.
+    /// All members must always use the same kind of state machine. The start fails if a durable
+    /// state machine is given a directory in which a state machine in memory has saved a snapshot.
+    /// The library cannot tell any other change of kind from a lost state, so the start may
+    /// succeed, and the member then rejects the snapshots that it receives.
     ///
     /// # Cancel safety
-    /// Dropping the future ends the start. One that waits to be added holds neither the directory
-    /// nor the address. One that is opening its state machine or recovering its log finishes that
-    /// in the background first, and keeps the directory locked for so long. Another start then
-    /// fails with [`NodeError::Log`], which names this process as the owner. To start again at
-    /// once, await the first start and [stop](Node::stop) its node, instead of dropping it.
+    /// Dropping the future cancels the start. A start that waits to be added holds neither the
+    /// directory nor the address. A start that is opening its state machine or recovering its log
+    /// finishes that step in the background, and keeps the directory locked until then. Another
+    /// start then fails with [`NodeError::Log`], which names this process as the owner. To start
+    /// again at once, await the first start and [stop](Node::stop) its node, instead of dropping
+    /// it.
     pub fn start(
         config: Config,
         machine: impl IntoReplica<Machine = S>,
@@ -73,13 +76,14 @@ impl<S: Replicated> Node<S> {
     /// also for a host that [joins](crate::ConfigBuilder::join).
     ///
     /// `root` is the state machine of the *root group*, as for [`Node::start`]. Every host is a
-    /// member of it, and [`Node::handle`] leads to it. All other groups run the state machine that
-    /// `open` returns. A worker thread calls it whenever a member of a group starts on this host,
-    /// and passes a directory of that member's own, for a [`Durable`](crate::Durable). The library
-    /// removes that directory with the member. A state machine in memory ignores it.
+    /// member of the root group, and [`Node::handle`] returns that member's handle. All other
+    /// groups run the state machine that `open` returns. A worker thread calls `open` whenever a
+    /// member of a group starts on this host, and passes a directory that belongs to that member
+    /// alone. A [`Durable`](crate::Durable) keeps its files there, and a state machine in memory
+    /// ignores the directory. The library removes the directory together with the member.
     ///
-    /// Resolves once the log is recovered. The groups that it holds then open in the background. If
-    /// the state machine of one fails or panics, only that member fails.
+    /// Resolves once the log is recovered. The groups in the log then open in the background. If
+    /// the state machine of a hosted group fails or panics, only that group's member fails.
     ///
     /// ```no_run
     /// # use jangada::{Config, Context, Node, NodeId, StateMachine};
@@ -117,7 +121,8 @@ impl<S: Replicated> Node<S> {
         let Config { mut raw, start } = config;
         let machines = GroupMachines::new(move |group, path| open(group, path).into_replica());
         let starting = Node::wrap(runtime::Node::launch(move |is_cancelled| {
-            // Before a host waits to be added, and before its directory is created.
+            // Check the configuration first, so that an invalid host neither waits to be added nor
+            // creates its directory.
             raw.check_for_groups().map_err(NodeError::Config)?;
             if let Start::Join { cluster } = start {
                 runtime::join(&mut raw, cluster, is_cancelled)?;
@@ -132,12 +137,14 @@ impl<S: Replicated> Node<S> {
         })
     }
 
-    /// Restores a [backup](Handle::backup) for one founder of a new cluster, and starts it. Its
-    /// directory and `machine` must be empty. Later starts use [`Node::start`].
+    /// Restores a [backup](Handle::backup) for one founder of a new cluster, and starts that
+    /// member. The member's directory and `machine` must be empty. Later starts use
+    /// [`Node::start`].
     ///
-    /// Restore the same backup on every member. Give the new cluster another
-    /// [cluster ID](crate::ConfigBuilder::cluster_id) than the old one, so that it rejects old
-    /// members that have survived. Indexes and terms continue far above those of the old cluster.
+    /// Restore the same backup on every member. Give the new cluster another [cluster
+    /// ID](crate::ConfigBuilder::cluster_id) than the old one, so that the new members reject any
+    /// old members that have survived. Indexes and terms continue far above those of the old
+    /// cluster.
     ///
     /// A backup holds one group, so this restores only the root group of a cluster with groups.
     /// Stop the node afterwards, start it with [`Node::start_with_groups`], and restore each
@@ -186,7 +193,7 @@ impl<S: Replicated> Node<S> {
     /// it can be started again. A running batch or query finishes first, and other requests fail.
     ///
     /// # Errors
-    /// If the node has stopped by itself, unless that was because of its removal.
+    /// If the node has stopped by itself, for another reason than its removal from the cluster.
     ///
     /// # Cancel safety
     /// The node stops even if the future is dropped.
@@ -194,6 +201,7 @@ impl<S: Replicated> Node<S> {
         self.raw.stop()
     }
 
+    /// Turns the start of a node of the lower layer into the start of a typed node.
     fn wrap(
         starting: Operation<Result<runtime::Node<Replica<S>>, NodeError>>,
     ) -> Operation<Result<Node<S>, NodeError>> {
@@ -214,9 +222,10 @@ fn open_machine<I: IntoReplica>(machine: I) -> Result<Replica<I::Machine>, NodeE
     machine.into_replica().map_err(NodeError::Storage)
 }
 
-/// Membership. Any member accepts a change, and it is under way from the call on. Each call may be
-/// repeated safely, outlasts a change of leader, and waits for other changes that are in progress.
-/// In a hosted group each fails: use [`Groups::set_hosts`](crate::Groups::set_hosts) there.
+/// Membership changes. Any member accepts a change, which begins at the call, even if the future is
+/// not polled. Each call is safe to repeat, survives a change of leader, and waits for other
+/// changes that are in progress. In a hosted group all these changes fail: use
+/// [`Groups::set_hosts`](crate::Groups::set_hosts) instead.
 impl<S: Replicated> Handle<S> {
     /// The members, ordered by ID, as far as this member has applied the log. Await
     /// [`Handle::read_barrier`] first if you need every completed change.
@@ -225,12 +234,14 @@ impl<S: Replicated> Handle<S> {
         self.raw().members()
     }
 
-    /// Adds a voter, or promotes a learner. Resolves once it votes in a committed configuration.
+    /// Adds a voter, or promotes a learner. Resolves once the member is a voter in a committed
+    /// configuration.
     ///
     /// The new member votes only when it has caught up, so start it, with
-    /// [`join`](crate::ConfigBuilder::join), before you await this. If it never starts, this never
-    /// resolves. The member then stays [joining](crate::MemberRole::Joining) and counts for no
-    /// quorum, until it starts or you [remove](Handle::remove_member) it.
+    /// [`join`](crate::ConfigBuilder::join), before you await the future. If the member never
+    /// starts, the future never resolves. The member then stays
+    /// [joining](crate::MemberRole::Joining) and counts for no quorum, until it starts or you
+    /// [remove](Handle::remove_member) it.
     ///
     /// # Errors
     /// If the ID or the address is in use, the ID was removed before, or the built-in transport
@@ -247,7 +258,8 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// Adds a learner: a member that has the whole state and serves clients, but does not vote.
-    /// Resolves once it is listed in a committed configuration, even if it has not started.
+    /// Resolves once a committed configuration lists the learner, even if the learner has not
+    /// started.
     ///
     /// # Errors
     /// As [`Handle::add_member`], and if the member is a voter.
@@ -263,24 +275,25 @@ impl<S: Replicated> Handle<S> {
     }
 
     /// Removes a member, which may be this one or the leader. Resolves once a committed
-    /// configuration no longer lists it. Its node then [stops](Node::stopped), and its ID cannot be
-    /// used again.
+    /// configuration no longer lists the member. The member's node then [stops](Node::stopped), and
+    /// its ID cannot be used again.
     ///
-    /// The removal of a voter waits while another member is joining, since that may be meant to
-    /// replace it.
+    /// The removal of a voter waits while another member is joining, because the joining member may
+    /// be meant to replace that voter.
     ///
     /// # Errors
     /// If the member is unknown or the last voter, or if too few of the other voters run to form a
     /// majority: see [`MemberError`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the removal only while that waits for a joining member.
+    /// Dropping the future cancels the removal only while the removal waits for a joining member.
     pub fn remove_member(&self, id: NodeId) -> ResponseFuture<Result<(), MemberError>> {
         self.raw().remove_member(id)
     }
 
-    /// Lists a member at a new address. Only a [transport](crate::ConfigBuilder::transport) of your
-    /// own needs this: with the built-in one, a member that restarts elsewhere tells its peers.
+    /// Changes a member's address in the configuration. You need this call only with a
+    /// [transport](crate::ConfigBuilder::transport) of your own. With the built-in transport, a
+    /// member that restarts at another address tells its peers.
     ///
     /// # Errors
     /// If the member is unknown, or the address is in use: see [`MemberError`].

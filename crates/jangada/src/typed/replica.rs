@@ -1,12 +1,13 @@
 //! The one adapter between an application's state machine and the lower layer.
 //!
-//! A [`Replica`] takes each entry out of its session's envelope, decodes the command, has it
-//! applied and computes the digest of the reply. Where the state lies is the business of a
-//! [`Storage`].
+//! The payload of each entry is a [`SessionCommand`], an envelope that names the command's session,
+//! if it has one. A [`Replica`] passes the envelope to the table of sessions, which filters out
+//! repeated commands. The replica then decodes the command, applies it, and computes the digest of
+//! the reply. A [`Storage`] hides whether the state is in memory or on disk.
 //!
 //! Invariants:
 //! 1. The sessions are stored with the state, in the same snapshot or transaction.
-//! 2. No committed command is skipped. One that this build cannot decode stops the member.
+//! 2. No committed command is skipped. A command that this build cannot decode stops the member.
 
 use std::io;
 
@@ -27,7 +28,7 @@ use crate::typed::sessions::{SessionCommand, SessionReply, SessionTable};
 /// The results of the entries of a batch.
 pub(crate) type Results<S> = Vec<ApplyResult<SessionReply<<S as Replicated>::Reply>>>;
 
-/// What a member can run: any [`StateMachine`](crate::StateMachine), or a
+/// A state machine in a form that a member can run: any [`StateMachine`](crate::StateMachine), or a
 /// [`Durable`](crate::Durable).
 #[diagnostic::on_unimplemented(
     message = "a member cannot run `{Self}`",
@@ -41,7 +42,7 @@ pub trait IntoReplica: Send + 'static {
     /// Opens the state. The library calls this when it starts a member.
     ///
     /// # Errors
-    /// If the storage fails, or the limits on sessions leave no room for one.
+    /// If the storage fails, or the limits on sessions leave no room for a single session.
     fn into_replica(self) -> Result<Replica<Self::Machine>, StorageError>;
 }
 
@@ -49,19 +50,20 @@ pub trait IntoReplica: Send + 'static {
 pub struct Replica<S: Replicated> {
     storage: Box<dyn Storage<S>>,
     sessions: SessionTable,
-    /// Overrides where the state machine asks to run.
+    /// If set, overrides the placement that the storage asks for. See [`Replica::with_placement`].
     placement: Option<Placement>,
 }
 
-/// Where a replica keeps its state: in memory, or in the application's own storage. The methods
-/// mean what they mean in [`raw::StateMachine`], except that the sessions go with the state
-/// (invariant 1).
+/// Where a replica keeps its state: in memory, or in the application's own storage. Each method has
+/// the meaning of its namesake in [`raw::StateMachine`], except that a storage saves and loads the
+/// sessions together with the state (invariant 1).
 pub(crate) trait Storage<S: Replicated>: Send {
     fn machine(&self) -> &S;
 
     fn apply(&mut self, commands: Commands<'_, S>, results: &mut Results<S>);
 
-    /// `finish` must be called once.
+    /// Applies a batch, and calls `finish` exactly once, when all results are known. `finish`
+    /// returns the applied state that a durable storage commits with the batch.
     fn apply_batch(
         &mut self,
         commands: Commands<'_, S>,
@@ -84,18 +86,18 @@ pub(crate) trait Storage<S: Replicated>: Send {
         None
     }
 
-    // For a state in memory.
+    // Only the storage for a state in memory implements the next two methods.
 
     fn view(&self, _sessions: &SessionTable) -> View {
         unreachable!("only a state in memory has whole snapshots")
     }
 
-    /// Replaces the state, and returns the sessions that belong to the new one.
+    /// Replaces the state, and returns the sessions that belong to the new state.
     fn load(&mut self, _input: &mut dyn io::Read) -> Result<SessionTable, SnapshotError> {
         unreachable!("only a state in memory has whole snapshots")
     }
 
-    // For a durable state.
+    // Only the storage for a durable state implements the remaining methods.
 
     fn commits_each_batch(&self) -> bool {
         false
@@ -119,16 +121,17 @@ pub(crate) trait Storage<S: Replicated>: Send {
         Err(SnapshotError::Unavailable)
     }
 
-    /// Switches to the staged state, and returns the sessions that belong to it.
+    /// Switches to the state of the received snapshot, and returns that state's sessions.
     fn installed(&mut self) -> SessionTable {
         unreachable!("only a durable state has a stage")
     }
 }
 
-/// The commands of one batch, still in their envelopes.
+/// The commands of one batch, each still encoded in its [`SessionCommand`].
 pub(crate) struct Commands<'a, S> {
     entries: &'a [Entry],
-    /// After [`Commands::apply`], the storage takes the changed rows from here.
+    /// The replica's sessions. After [`Commands::apply`], a durable storage takes the changed rows
+    /// from this table.
     pub(crate) sessions: &'a mut SessionTable,
     machine: std::marker::PhantomData<fn(S)>,
 }
@@ -142,8 +145,9 @@ impl<'a, S: Replicated> Commands<'a, S> {
         self.entries
     }
 
-    /// Pushes one result for each entry. `apply` receives the commands that the sessions let
-    /// through, one at a time, and its first error ends the batch.
+    /// Applies the batch, and pushes one result for each entry. `apply` receives each decoded
+    /// command, except those that the table of sessions refuses or has applied before. The first
+    /// error of `apply` ends the batch.
     pub(crate) fn apply<E>(
         &mut self,
         results: &mut Results<S>,
@@ -161,7 +165,8 @@ impl<'a, S: Replicated> Commands<'a, S> {
     }
 }
 
-/// Stops the member, because skipping the command would make its state differ (invariant 2).
+/// Stops the member at a committed command that this build cannot decode. Skipping the command
+/// would make the member's state differ from the others' (invariant 2).
 #[cold]
 fn undecodable<S: Replicated>(context: &Context, error: &dyn std::error::Error) -> ! {
     panic!(
@@ -179,8 +184,8 @@ impl<S: Replicated> Replica<S> {
         Replica { storage: Box::new(storage), sessions, placement: None }
     }
 
-    /// Lets a state machine in memory run elsewhere than it asks to. The simulator tests both
-    /// placements with one type that way, and so compiles the member only once.
+    /// Overrides the placement of a state machine in memory. The simulator can thus test both
+    /// placements with one type, so that the generic member is compiled only once.
     #[doc(hidden)]
     #[must_use]
     pub fn with_placement(self, placement: Placement) -> Replica<S> {
@@ -199,7 +204,8 @@ impl<S: Replicated> Replica<S> {
         &self.sessions
     }
 
-    /// The [`digest`](crate::digest) of the whole state, if it lies in memory and is `Serialize`.
+    /// The [`digest`](crate::digest) of the whole state, if the state is in memory and is
+    /// `Serialize`.
     #[must_use]
     pub fn state_digest(&self) -> Option<u64> {
         self.storage.state_digest()
@@ -253,7 +259,8 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
         self.storage.commits_each_batch()
     }
 
-    /// The digests of the entries already cover the sessions.
+    /// Returns the application's checksum. The sessions are left out, because the digests of the
+    /// entries already cover them.
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.storage.checksum(command_version)
     }
@@ -263,8 +270,9 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
     }
 
     fn is_essential(&self, _version: u16, command: &[u8]) -> bool {
-        let is_essential =
-            |command: &[u8]| encoding::decode(command).is_ok_and(|it| S::is_essential(&it));
+        let is_essential = |command: &[u8]| {
+            encoding::decode(command).is_ok_and(|decoded| S::is_essential(&decoded))
+        };
         SessionCommand::decode(command).is_some_and(|command| command.is_essential(is_essential))
     }
 
@@ -289,7 +297,8 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
         Ok(())
     }
 
-    /// Never resumes, because two views of an application's storage need have no bytes in common.
+    /// Starts a snapshot from the beginning. An interrupted transfer is never resumed, because two
+    /// views of an application's storage may have no bytes in common.
     fn snapshot(&mut self, _: Option<&[u8]>) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
         self.storage.snapshot()
     }

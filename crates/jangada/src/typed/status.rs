@@ -8,44 +8,48 @@ use crate::handle::naming::Naming;
 use crate::handle::queries::ReadContext;
 use crate::member;
 
-/// The state of one member, after its last step. [`Handle::raw`](crate::Handle::raw) has more.
+/// The state of one member, after its last step. The handle of the lower layer
+/// ([`Handle::raw`](crate::Handle::raw)) has a more detailed status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Status {
     /// The member's current term.
     pub term: Term,
-    /// That term's leader, if this member knows it. In a hosted group: its host.
+    /// The leader of the current term, if this member knows it. In a hosted group, this is the ID
+    /// of the leader's host.
     pub leader: Option<NodeId>,
-    /// Whether that is this member. It may have been deposed without knowing it.
+    /// Whether this member is the leader. A leader may have been deposed without knowing it.
     pub is_leader: bool,
     /// The time since this member last heard from a leader. On a leader: since a quorum last
     /// responded. `None` before any leader is known.
     pub leader_contact_age: Option<Duration>,
-    /// The last entry of its log, which may not be committed.
+    /// The index of the last entry in the member's log, which may not be committed.
     pub last: Index,
-    /// The term of that entry. Of two logs, the one with the higher `last_term` is more up to date,
-    /// and `last` decides between equal terms (Raft paper §5.4.1).
+    /// The term of the last entry. Of two logs, the one with the higher `last_term` is more up to
+    /// date, and `last` decides between equal terms (Raft paper §5.4.1).
     pub last_term: Term,
-    /// The highest index that it knows to be committed.
+    /// The highest index that the member knows to be committed.
     pub commit: Index,
-    /// The last entry that it has applied.
+    /// The index of the last entry that the member has applied.
     pub applied: Index,
-    /// The last entry that it has purged from its log.
+    /// The index of the last entry that the member has purged from its log.
     pub purged: Index,
     /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that all members
     /// support.
     pub command_version: u16,
-    /// How many snapshots it has sent since it started.
+    /// How many snapshots the member has sent since it started.
     pub snapshots_sent: u64,
-    /// How many snapshots it has installed since it started.
+    /// How many snapshots the member has installed since it started.
     pub snapshots_installed: u64,
-    /// Whether it serves nothing, because its state differs from the majority's.
+    /// Whether the member refuses requests, because its state differs from the majority's.
     pub is_quarantined: bool,
-    /// Whether the disk of its log is short of space.
+    /// Whether the disk of the member's log is short of space.
     pub is_disk_full: bool,
 }
 
 impl Status {
+    /// Summarises the lower layer's status. `naming` turns the member IDs of a hosted group into
+    /// the IDs of their hosts.
     pub(crate) fn of(status: &member::Status, naming: Naming) -> Status {
         Status {
             term: status.soft_state.term,

@@ -11,18 +11,20 @@ use crate::typed::machine::{Context, Replicated};
 /// The application's function that applies one command.
 type Execute<'a, C, R> = dyn FnMut(C, &Context) -> Result<R, StorageError> + 'a;
 
-/// Runs the commands of a batch through that function.
+/// The library's part of a batch: runs each command through the application's [`Execute`], and
+/// returns the records that have changed.
 pub(super) type Run<'a, C, R> =
     Box<dyn FnOnce(&mut Execute<'_, C, R>) -> Result<Changes, StorageError> + 'a>;
 
-/// What the commands of a batch have changed in the library's rows.
+/// The records that a batch has changed: the new mark, and the rows of the sessions.
 pub(super) struct Changes {
     pub(super) mark: Mark,
     pub(super) sessions: Vec<ChangedRow>,
 }
 
 /// Committed commands that a [`DurableStateMachine`](super::DurableStateMachine) applies in one
-/// transaction. There may be none, because entries without a command also advance the mark.
+/// transaction. A batch may have no commands, because entries without a command also advance the
+/// mark.
 #[must_use = "call `apply` on the batch"]
 pub struct Batch<'a, D: Replicated> {
     run: Run<'a, D::Command, D::Reply>,
@@ -39,8 +41,8 @@ impl<'a, D: Replicated> Batch<'a, D> {
     /// session has applied before is skipped.
     ///
     /// # Errors
-    /// The first error of `apply`, which must mean that the storage has failed. Return it, and the
-    /// member stops. Report an invalid command in its reply instead.
+    /// The first error of `apply`, which must mean that the storage has failed. Return that error
+    /// from your own `apply`, and the member stops. Report an invalid command in its reply instead.
     pub fn apply(
         self,
         mut apply: impl FnMut(D::Command, &Context) -> Result<D::Reply, StorageError>,
@@ -57,8 +59,8 @@ impl<'a, D: Replicated> Batch<'a, D> {
     }
 }
 
-/// The library's rows that a batch has changed: the sessions that it has used or ended, and the
-/// mark. Store all of them in the batch's transaction.
+/// The library's rows that a batch has changed: the sessions that the batch has used or ended, and
+/// the mark. Store all of them in the batch's transaction.
 #[must_use = "store every record in the transaction of the batch"]
 pub struct Records<'a> {
     rows: std::slice::Iter<'a, ChangedRow>,
@@ -94,12 +96,13 @@ impl Drop for Records<'_> {
 #[must_use = "store the record in the transaction of the batch"]
 pub struct Record<'a> {
     row: &'a ChangedRow,
+    /// Whether `value` was called, so that a second call does not count as another record.
     is_read: Cell<bool>,
     progress: &'a Progress,
 }
 
 impl<'a> Record<'a> {
-    /// The row's key. It is at most `i64::MAX`, so it fits an integer column of SQL.
+    /// The row's key. The key is at most `i64::MAX`, so it fits an integer column of SQL.
     #[must_use]
     pub fn key(&self) -> u64 {
         self.progress.observer.notify(Step::RecordKey);
@@ -117,12 +120,13 @@ impl<'a> Record<'a> {
     }
 }
 
-/// How far the state machine has come with a batch. The types cannot force it to use the batch and
-/// every record, so this is checked once its `apply` has returned.
+/// Tracks whether the state machine has applied a batch and read its records. The types cannot
+/// force the state machine to do either, so the library checks both once `apply` has returned.
 pub(super) struct Progress {
     observer: Observer,
     /// The mark and all records, once the commands are applied.
     outcome: OnceCell<(Mark, Vec<ChangedRow>)>,
+    /// The number of records whose value the state machine has read.
     records_read: Cell<usize>,
 }
 
@@ -131,13 +135,15 @@ impl Progress {
         Progress { observer, outcome: OnceCell::new(), records_read: Cell::new(0) }
     }
 
-    /// The batch's mark, if the state machine has applied the batch and read all records.
+    /// Returns the batch's mark. Fails unless the state machine has applied the batch and read the
+    /// value of every record.
     pub(super) fn into_mark(self) -> Result<Mark, StorageError> {
         let (mark, rows) = self.outcome.into_inner().ok_or(
             "it has returned `Ok` without applying its batch; call `batch.apply`, and return that \
              call's error if it has one",
         )?;
-        let (read, count) = (self.records_read.get(), rows.len());
+        let read = self.records_read.get();
+        let count = rows.len();
         if read < count {
             return Err(format!(
                 "it has read only {read} of the {count} records that `batch.apply` has returned; \

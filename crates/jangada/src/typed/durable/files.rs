@@ -1,7 +1,18 @@
-//! The files of a checkpoint as the chunks of a snapshot.
+//! Turns a *checkpoint*, a directory with a copy of the state, into the chunks of a snapshot, and
+//! the chunks back into files.
 //!
 //! A chunk holds a relative path's length (2 bytes, little-endian), the path, and the file's next
 //! bytes. A directory's path ends with a slash, and precedes its contents. The last chunk is empty.
+//! For example, with 10 bytes of a file in each chunk, a checkpoint whose only file `files/db` has
+//! 25 bytes becomes:
+//!
+//! ```text
+//! "files/"
+//! "files/db"  bytes 0 to 9
+//! "files/db"  bytes 10 to 19
+//! "files/db"  bytes 20 to 24
+//! (empty)
+//! ```
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -11,8 +22,8 @@ use bytes::Bytes;
 
 use crate::machine::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError};
 
-/// A directory that is removed on drop. Another thread removes it, because large files take long,
-/// and the member's thread drops it when a transfer fails.
+/// A temporary directory that is removed on drop. A new thread does the removal, because deleting
+/// large files is slow, and the member's own thread drops this value when a transfer fails.
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -30,7 +41,7 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.0);
         if path.exists() {
-            // Without a thread, the next start removes it.
+            // If no thread can be spawned, the member's next start removes the directory.
             let thread = std::thread::Builder::new().name("jangada-remove".into());
             let _ = thread.spawn(move || remove(&path));
         }
@@ -51,21 +62,24 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// Classifies a failed write: a full disk can be retried, and anything else stops the process.
-pub(super) fn not_written(error: io::Error) -> SnapshotError {
-    if is_disk_full(&error) { SnapshotError::Full } else { broken(error) }
+pub(super) fn write_error(error: io::Error) -> SnapshotError {
+    if is_disk_full(&error) { SnapshotError::Full } else { fatal_write_error(error) }
 }
 
 pub(super) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-fn broken(error: io::Error) -> SnapshotError {
+/// The error for a failed write that must stop the process.
+fn fatal_write_error(error: io::Error) -> SnapshotError {
     SnapshotError::Broken(format!("cannot write a snapshot; check the disk: {error}"))
 }
 
-/// The relative paths of everything below `root`, sorted.
+/// The relative paths of all files and directories below `root`. A directory's path ends with a
+/// slash. The paths are sorted, so each directory precedes its contents.
 fn list(root: &Path) -> io::Result<Vec<String>> {
-    let (mut paths, mut directories) = (Vec::new(), vec![String::new()]);
+    let mut paths = Vec::new();
+    let mut directories = vec![String::new()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
@@ -85,7 +99,7 @@ fn list(root: &Path) -> io::Result<Vec<String>> {
 
 /// Reads a checkpoint's files as chunks.
 pub(super) struct CheckpointReader {
-    /// What is still to be read, the next path last.
+    /// The paths that are not completely read, in reverse order, so that the next path is the last.
     paths: Vec<String>,
     /// The partly read file, if there is one.
     file: Option<File>,
@@ -99,6 +113,8 @@ impl CheckpointReader {
         Ok(CheckpointReader { paths, file: None, scratch })
     }
 
+    /// Encodes the next chunk, with at most `bytes_max` bytes of a file. Returns an empty chunk
+    /// once all paths are read.
     fn read(&mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
         let Some(path) = self.paths.last() else { return Ok(Vec::new()) };
         let length = u16::try_from(path.len()).map_err(io::Error::other)?;
@@ -119,7 +135,7 @@ impl CheckpointReader {
         Ok(chunk)
     }
 
-    /// The next chunk, of about `bytes_max` bytes. The last one removes the checkpoint.
+    /// The next chunk, of about `bytes_max` bytes. Reading the last chunk removes the checkpoint.
     pub(super) fn next(&mut self, bytes_max: usize) -> Result<Chunk, SnapshotError> {
         let bytes = self.read(bytes_max).map_err(|error| {
             tracing::warn!(%error, "cannot read a checkpoint");
@@ -135,7 +151,7 @@ impl CheckpointReader {
 
 /// Writes received chunks as the files of a checkpoint.
 pub(super) struct CheckpointWriter {
-    /// The path and the file of the last chunk.
+    /// The file to which the previous chunk was written, with its relative path.
     file: Option<(String, File)>,
     scratch: Scratch,
 }
@@ -149,13 +165,15 @@ impl CheckpointWriter {
         self.scratch.path()
     }
 
+    /// Writes one chunk. A chunk that cannot be decoded, or whose path cannot be created in the
+    /// checkpoint, makes the snapshot invalid.
     pub(super) fn write(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         if chunk.is_empty() {
             return Ok(());
         }
-        let sentence = "it is no checkpoint; it probably comes from a state machine in memory, \
-                        whereas this member was started with a durable one";
-        let invalid = || SnapshotError::Invalid(sentence.to_owned());
+        let description = "it is no checkpoint; it probably comes from a state machine in memory, \
+                           whereas this member was started with a durable one";
+        let invalid = || SnapshotError::Invalid(description.to_owned());
         let (path, bytes) = decode(chunk).ok_or_else(invalid)?;
         self.append(path, bytes).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists
@@ -163,7 +181,7 @@ impl CheckpointWriter {
             | io::ErrorKind::NotADirectory
             | io::ErrorKind::InvalidFilename
             | io::ErrorKind::InvalidInput => invalid(),
-            _ => not_written(error),
+            _ => write_error(error),
         })
     }
 
@@ -172,12 +190,14 @@ impl CheckpointWriter {
         self.file = None;
     }
 
+    /// Creates the directory `path`, or appends `bytes` to the file `path`. The chunks of one file
+    /// are consecutive, so any path other than that of the open file must be a new file.
     fn append(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
         if path.ends_with('/') {
             return fs::create_dir(self.path().join(path));
         }
         let mut file = match self.file.take() {
-            Some((open, file)) if open == path => file,
+            Some((open_path, file)) if open_path == path => file,
             _ => File::create_new(self.path().join(path))?,
         };
         file.write_all(bytes)?;
@@ -186,15 +206,15 @@ impl CheckpointWriter {
     }
 }
 
-/// Makes everything in `directory` durable, and renames it durably. After a failure, a restart may
-/// find it under either name.
+/// Makes everything in `directory` durable, and renames the directory durably to `target`. After a
+/// failure, a restart may find the directory under either name.
 pub(super) fn move_durably(directory: &Path, target: &Path) -> Result<(), SnapshotError> {
-    for path in list(directory).map_err(not_written)? {
-        File::open(directory.join(path)).and_then(|file| file.sync_all()).map_err(not_written)?;
+    for path in list(directory).map_err(write_error)? {
+        File::open(directory.join(path)).and_then(|file| file.sync_all()).map_err(write_error)?;
     }
-    sync_directory(directory).map_err(not_written)?;
-    fs::rename(directory, target).map_err(not_written)?;
-    sync_directory(target.parent().expect("a state is in a directory")).map_err(broken)
+    sync_directory(directory).map_err(write_error)?;
+    fs::rename(directory, target).map_err(write_error)?;
+    sync_directory(target.parent().expect("a state is in a directory")).map_err(fatal_write_error)
 }
 
 /// Splits a chunk into its path and its bytes. `None` unless the path stays within the checkpoint's

@@ -1,8 +1,8 @@
 //! Tells the simulator what a durable state machine is doing.
 //!
-//! A crash between two calls of the state machine cannot reveal a batch that takes two
-//! transactions. The simulator must also crash *within* `apply`, and the library regains control
-//! there only when the state machine uses its batch or its records.
+//! A faulty state machine may split a batch into two transactions. To find that bug, the simulator
+//! must crash the member between the two, which is *within* `apply`. The library has control there
+//! only when the state machine uses its batch or its records, so each such use is a [`Step`].
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub enum Step {
     Checksum,
 }
 
-/// Receives each [`Step`]. By default nobody does.
+/// The optional callback that receives each [`Step`]. By default there is none.
 #[derive(Clone, Default)]
 pub(super) struct Observer(Option<Arc<dyn Fn(Step) + Send + Sync>>);
 

@@ -1,5 +1,5 @@
-//! Opens the application's state machine, and makes the calls that the running state and a received
-//! snapshot have in common.
+//! Opens the application's state machine, and wraps the calls to it with checks and with notices to
+//! the observer. The running state and a received snapshot both use these wrappers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::{DurableStateMachine, StorageError};
 
 type Open<D> = dyn Fn(&Path) -> Result<D, StorageError> + Send + Sync;
 
-/// The application's function that opens its state machine, and who observes the calls.
+/// The application's function that opens its state machine, and the observer of all calls.
 pub(super) struct Opener<D> {
     open: Arc<Open<D>>,
     pub(super) observer: Observer,
@@ -35,7 +35,8 @@ impl<D: DurableStateMachine> Opener<D> {
         (self.open)(directory)
     }
 
-    /// Has the state machine apply a batch, and returns the mark that it has received.
+    /// Calls the state machine's `apply` with a batch, and returns the mark that the state machine
+    /// was given to store.
     pub(super) fn apply(
         &self,
         machine: &mut D,
@@ -48,6 +49,7 @@ impl<D: DurableStateMachine> Opener<D> {
         progress.into_mark()
     }
 
+    /// Reads all records from the state machine, and checks that the sessions match the mark.
     pub(super) fn records(&self, machine: &D) -> Result<StoredRows, StorageError> {
         self.observer.notify(Step::Records);
         StoredRows::check(machine.records()?)

@@ -5,9 +5,13 @@
 //! | 0 | the mark |
 //! | a session's ID | that session |
 //!
-//! The application stores the rows, so a mistake of its own can lose some, and a lost session would
-//! let a command be applied twice. The mark therefore holds a checksum of all other rows, which is
-//! compared whenever the rows are read.
+//! The application stores the rows, so a bug in the application can lose some, and a lost update of
+//! a session would let a command be applied twice. The mark therefore holds a checksum of all other
+//! rows, which is compared whenever the rows are read.
+//!
+//! For example, a batch closes Bob's session 9 and leaves only Alice's session 7, so the new mark
+//! holds the checksum of row 7 alone. If the application ignores the deletion, `records` later
+//! returns rows 7 and 9. The sum of their checksums differs from the mark's, and the member stops.
 //!
 //! | bytes of the mark | field, little-endian |
 //! |---|---|
@@ -27,29 +31,35 @@ use crate::machine::applied_state::mix;
 use crate::typed::machine::Replicated;
 use crate::typed::sessions::SessionTable;
 
-/// The key of the mark. No session has it, because a session's ID is the index of an entry.
+/// The key of the mark. No session has this key, because a session's ID is the index of an entry,
+/// and indexes start at 1.
 pub(super) const MARK_KEY: u64 = 0;
 
+/// The version of the mark's format.
 const MARK_VERSION: u16 = 1;
 
-/// A row that a batch writes, or deletes if it has no value.
+/// The key of a row that a batch has changed, with the new value, or `None` to delete the row.
 pub(super) type ChangedRow = (u64, Option<Vec<u8>>);
 
-/// What each transaction stores to say which state the storage holds.
+/// The record that names the last entry whose effects the storage holds. Every transaction replaces
+/// the mark.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Mark {
+    /// The last applied entry, and the member's applied state at that entry.
     pub(super) end: BatchEnd,
-    /// [`RowChecksums::sum`] of the sessions as of that batch.
+    /// [`RowChecksums::sum`] of the sessions after that entry.
     pub(super) sessions_checksum: u64,
 }
 
 impl Mark {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let (version, applied) = (MARK_VERSION.to_le_bytes(), self.end.applied.0.to_le_bytes());
+        let version = MARK_VERSION.to_le_bytes();
+        let applied = self.end.applied.0.to_le_bytes();
         let checksum = self.sessions_checksum.to_le_bytes();
         [&version[..], &applied, &checksum, &self.end.applied_state].concat()
     }
 
+    /// Decodes a mark. Returns `None` if the bytes are too short or have another version.
     fn decode(bytes: &[u8]) -> Option<Mark> {
         let rest = bytes.strip_prefix(&MARK_VERSION.to_le_bytes())?;
         let (applied, rest) = rest.split_first_chunk::<8>()?;
@@ -60,7 +70,8 @@ impl Mark {
     }
 }
 
-/// The checksum of each session's row, so that a batch can update their sum from its changes alone.
+/// The checksum of each session's row, and the sum of these checksums. A batch updates the sum from
+/// the rows that it has changed, without reading the other rows.
 #[derive(Default)]
 pub(super) struct RowChecksums {
     rows: BTreeMap<u64, u64>,
@@ -68,7 +79,7 @@ pub(super) struct RowChecksums {
 }
 
 impl RowChecksums {
-    /// Records that the row has this value, or none.
+    /// Updates the sum for a row that now has `value`, or that was deleted if `value` is `None`.
     pub(super) fn set(&mut self, key: u64, value: Option<&[u8]>) {
         let checksum = value.map(|value| mix(key, crc32c::crc32c(value).into()));
         let before = match checksum {
@@ -87,7 +98,7 @@ impl RowChecksums {
     }
 }
 
-/// The rows that a state machine has returned, once they are known to belong together.
+/// The records that a state machine has returned, after the check that the sessions match the mark.
 pub(super) struct StoredRows {
     /// `None` if the state machine has applied nothing.
     pub(super) mark: Option<Mark>,
@@ -96,7 +107,8 @@ pub(super) struct StoredRows {
 }
 
 impl StoredRows {
-    /// Separates the mark from the sessions, and compares them.
+    /// Separates the mark from the sessions. Fails if a key occurs twice, if the mark is
+    /// unreadable, or if the checksum of the sessions is not the one in the mark.
     pub(super) fn check(mut rows: Vec<(u64, Vec<u8>)>) -> Result<StoredRows, StorageError> {
         rows.sort_unstable_by_key(|(key, _)| *key);
         if rows.windows(2).any(|pair| pair[0].0 == pair[1].0) {
@@ -145,7 +157,8 @@ mod tests {
         let end = BatchEnd { applied: Index(9), applied_state: Bytes::from_static(b"state") };
         let mark = Mark { end, sessions_checksum: checksums.sum() };
         let row = |key, value: &[u8]| (key, value.to_vec());
-        let (marked, session) = (row(MARK_KEY, &mark.encode()), row(5, b"a"));
+        let marked = row(MARK_KEY, &mark.encode());
+        let session = row(5, b"a");
 
         let stored = StoredRows::check(vec![session.clone(), marked.clone()]).expect("they match");
         assert_eq!((stored.mark, stored.sessions), (Some(mark), vec![session.clone()]));

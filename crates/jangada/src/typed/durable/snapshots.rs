@@ -8,7 +8,19 @@
 //! | `stream` | what a [`DurableView::Stream`] has written |
 //!
 //! A stream could be sent while it is written. But a slow receiver would then keep a read
-//! transaction open for the whole transfer, and most engines cannot reuse space meanwhile.
+//! transaction open for the whole transfer, and most engines cannot reuse space meanwhile. So the
+//! sender first writes the whole stream to a local file.
+//!
+//! For example, member A has applied entry 900, and sends a stream to B, which runs on `state-1`:
+//!
+//! 1. A writes its view to `stream` in a scratch directory, announces entry 900, and sends the
+//!    file.
+//! 2. B writes the chunks to a scratch directory of its own, opens a second state machine in the
+//!    empty directory `files`, and loads `stream` into that state machine.
+//! 3. B checks that the loaded mark names entry 900. With a mark of entry 880, B would silently
+//!    miss 20 entries, so B would reject the snapshot.
+//! 4. B syncs `files`, and renames it to `state-2`. Until that rename, a crash leaves B with
+//!    `state-1`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -29,18 +41,23 @@ use crate::machine::snapshot::{
     Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View,
 };
 
+/// The directory in a checkpoint that holds the state machine's files.
 const FILES: &str = "files";
+/// The file in a checkpoint that holds the output of a stream.
 const STREAM: &str = "stream";
 
-/// The buffer between a stream and its file, so that small rows need no system call each.
+/// The size of the buffer between a stream and its file, so that small rows need no system call
+/// each.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Reads a view as chunks. A stream is written at the first read, which runs outside the state
-/// machine's thread.
+/// The sender's side of a snapshot, which reads a view as chunks. A stream is written to its file
+/// at the first read, which runs outside the state machine's thread.
 pub(super) struct Reader {
+    /// The applied state at the moment of the view, which the sender announces.
     applied_state: Bytes,
-    /// The view, until the first read.
+    /// The view and its scratch directory, until the first read turns them into `checkpoint`.
     unwritten: Option<(DurableView, Scratch)>,
+    /// `None` before the first read, and if the view could not be written.
     checkpoint: Option<CheckpointReader>,
 }
 
@@ -63,7 +80,7 @@ impl SnapshotReader for Reader {
         self.applied_state.clone()
     }
 
-    /// Two checkpoints need not have any bytes in common.
+    /// A transfer never resumes, because two checkpoints may have no bytes in common.
     fn resumes(&self) -> bool {
         false
     }
@@ -84,31 +101,34 @@ impl SnapshotReader for Reader {
     }
 }
 
+/// Writes a view to the file `stream` in the scratch directory, and removes the directory `files`.
 fn write_stream(view: View, scratch: &Path) -> io::Result<()> {
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, File::create_new(scratch.join(STREAM))?);
     view.write_to(&mut file)?;
     file.flush()?;
-    // The view may have kept files of its own there.
+    // The view may have kept temporary files in this directory, which must not be sent.
     fs::remove_dir_all(scratch.join(FILES))
 }
 
-/// Receives a checkpoint. All work is left to `step`, which runs outside the member's thread.
+/// The receiver's side of a snapshot. `push` and `finish` only note what to do, and leave the work
+/// to `step`, which runs outside the member's thread.
 pub(super) struct Stage<D> {
     files: CheckpointWriter,
     opener: Opener<D>,
-    /// Where the state goes once it is complete.
+    /// The directory `state-N` that the received state becomes once it is complete and checked.
     target: PathBuf,
+    /// The work for the next call of `step`.
     command: Option<StageCommand>,
 }
 
+/// The work that a [`Stage`] has been asked to do.
 enum StageCommand {
+    /// Write this chunk.
     Push(Bytes),
-    /// `announced` is the applied state that the sender has claimed for the checkpoint. A backup
-    /// then gets the one of its new cluster, `restored`.
-    Finish {
-        announced: BatchEnd,
-        restored: Option<BatchEnd>,
-    },
+    /// Check the checkpoint, and move it into place. `announced` is the applied state that the
+    /// sender has claimed for the checkpoint. If the checkpoint is a backup, `restored` is the
+    /// applied state in the new cluster, which replaces `announced` in the mark.
+    Finish { announced: BatchEnd, restored: Option<BatchEnd> },
 }
 
 impl<D: DurableStateMachine> Stage<D> {
@@ -116,17 +136,18 @@ impl<D: DurableStateMachine> Stage<D> {
         Stage { files: CheckpointWriter::new(scratch), opener, target, command: None }
     }
 
-    /// Opens and checks the received state before it replaces the present one, so that an unusable
-    /// snapshot does no harm.
-    fn prepare(&self, claim: &BatchEnd, restored: Option<BatchEnd>) -> Result<(), StorageError> {
+    /// Opens, checks and syncs the received state before it replaces the current state, so that an
+    /// unusable snapshot does no harm. For a backup, also stores the new cluster's mark.
+    fn prepare(&self, expected: &BatchEnd, restored: Option<BatchEnd>) -> Result<(), StorageError> {
         let mut machine = self.open_received()?;
         let rows = self.opener.records(&machine)?;
         let mark = rows.mark.ok_or(
             "it has no mark; `view` must include the records, `load` must store them, and a copy \
              must have the file names that the state machine opens",
         )?;
-        if mark.end.applied_state != claim.applied_state {
-            let (own, announced) = (mark.end.applied, claim.applied);
+        if mark.end.applied_state != expected.applied_state {
+            let own = mark.end.applied;
+            let announced = expected.applied;
             let cause = if own > announced { "a view that is too new" } else { "a stale copy" };
             return Err(format!(
                 "its own mark, of entry {own}, is not the one that its sender has announced, of \
@@ -137,6 +158,7 @@ impl<D: DurableStateMachine> Stage<D> {
         }
         decode_sessions::<D>(rows.sessions)?;
         if let Some(end) = restored {
+            // A batch without commands makes the state machine store the new mark.
             let changes = Changes { mark: Mark { end, ..mark }, sessions: Vec::new() };
             let mark = self.opener.apply(&mut machine, Box::new(|_| Ok(changes)))?;
             self.opener.verify(&machine, &mark)?;
@@ -146,13 +168,15 @@ impl<D: DurableStateMachine> Stage<D> {
 
     /// Opens the received copy, or loads the received stream into a new state machine.
     fn open_received(&self) -> Result<D, StorageError> {
-        let (directory, stream) = (self.files.path().join(FILES), self.files.path().join(STREAM));
+        let directory = self.files.path().join(FILES);
+        let stream = self.files.path().join(STREAM);
         if !stream.try_exists()? {
             return self.opener.open(&directory);
         }
         fs::create_dir(&directory)?;
         let mut machine = self.opener.open(&directory)?;
-        // Loading would otherwise overwrite the running state.
+        // A state machine with records has ignored its directory, and may have opened the files of
+        // the running state. Loading would overwrite those files.
         if self.opener.records(&machine)?.mark.is_some() {
             return Err("the state machine has records although it was opened in an empty \
                         directory; keep all its files in the directory that it is given"
@@ -177,7 +201,7 @@ impl<D: DurableStateMachine> SnapshotStage for Stage<D> {
 
     fn finish_restore(&mut self, backed_up: Bytes, applied: Index, applied_state: Bytes) {
         let restored = Some(BatchEnd { applied, applied_state });
-        let applied = AppliedState::decode(&backed_up).map_or(applied, |it| it.applied.index);
+        let applied = AppliedState::decode(&backed_up).map_or(applied, |state| state.applied.index);
         let announced = BatchEnd { applied, applied_state: backed_up };
         self.command = Some(StageCommand::Finish { announced, restored });
     }
@@ -187,7 +211,7 @@ impl<D: DurableStateMachine> SnapshotStage for Stage<D> {
             Some(StageCommand::Push(chunk)) => self.files.write(&chunk)?,
             Some(StageCommand::Finish { announced, restored }) => {
                 self.files.close();
-                self.prepare(&announced, restored).map_err(|error| rejected(&*error))?;
+                self.prepare(&announced, restored).map_err(|error| classify_failure(&*error))?;
                 files::move_durably(&self.files.path().join(FILES), &self.target)?;
                 files::remove(self.files.path());
             }
@@ -198,7 +222,7 @@ impl<D: DurableStateMachine> SnapshotStage for Stage<D> {
 }
 
 /// Classifies the failure of a received state: a full disk does not make the snapshot invalid.
-fn rejected(error: &(dyn std::error::Error + 'static)) -> SnapshotError {
+fn classify_failure(error: &(dyn std::error::Error + 'static)) -> SnapshotError {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     match causes.any(|cause| cause.downcast_ref().is_some_and(files::is_disk_full)) {
         true => SnapshotError::Full,

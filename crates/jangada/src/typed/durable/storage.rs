@@ -21,7 +21,9 @@ use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, Sna
 use crate::typed::replica::{Commands, IntoReplica, Replica, Results, Storage};
 use crate::typed::sessions::SessionTable;
 
+/// The prefix of the directories that hold a state. The state's generation follows.
 const STATE: &str = "state-";
+/// The prefix of the directories that hold a snapshot in transit. A random number follows.
 const SCRATCH: &str = "scratch-";
 
 impl<D: DurableStateMachine> IntoReplica for Durable<D> {
@@ -43,16 +45,22 @@ impl<D: DurableStateMachine> IntoReplica for Durable<D> {
 struct OnDisk<D> {
     state: State<D>,
     opener: Opener<D>,
-    /// Holds the directory's lock, so it is dropped after the state machine.
+    /// Holds the directory's lock. This field follows `state`, so that the lock is released only
+    /// after the state machine is dropped.
     directory: FileDisk,
+    /// The bytes of entries that are applied between two syncs.
     sync_after_bytes: u64,
-    /// The kinds of records that the state machine has been seen to store since the start.
+    /// The kinds of records that were read back and verified since the member started.
     verified: BTreeSet<RecordKind>,
 }
 
-/// What a record asks of the state machine. Reading the records back costs as much as the sessions
-/// are large, so it is done only at each sync and after the first record of each kind. A state
-/// machine that ignores one kind is thus stopped before any reply depends on it.
+/// The operation that a record requires of the state machine's storage.
+///
+/// A faulty state machine may handle one operation wrongly, for example by ignoring deletions.
+/// Reading the records back reveals that, but reads all sessions, which is too slow for every
+/// batch. So the records are read back only at each sync, and after the first record of each kind.
+/// A state machine that ignores deletions is thus stopped in the first batch that deletes a
+/// session, before any reply of that batch is sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecordKind {
     InsertMark,
@@ -65,20 +73,22 @@ enum RecordKind {
 /// The state machine in one directory `state-N`, and what is known of its records.
 struct State<D> {
     machine: D,
-    /// The `N` of that directory.
+    /// The `N` in the directory's name. Each installed snapshot raises the generation by one.
     generation: u64,
-    /// The mark of the last transaction.
+    /// The mark of the last transaction; `None` if the state machine has applied nothing.
     mark: Option<Mark>,
+    /// The checksums of the sessions' rows, as of `mark`.
     checksums: RowChecksums,
     /// The last entry that a sync has made durable.
     synced: Index,
-    /// The bytes of entries applied since then.
+    /// The bytes of entries applied since the last sync, headers included.
     unsynced_bytes: u64,
 }
 
 impl<D: DurableStateMachine> State<D> {
-    /// Opens the state machine, and returns it with its sessions. It is synced before its mark
-    /// counts, because the commits of a killed process may be only in the page cache (invariant 2).
+    /// Opens the state machine, and returns it with its sessions. The commits of a killed process
+    /// may be only in the page cache, so the state machine is synced before its mark counts as
+    /// durable (invariant 2).
     fn open(
         opener: &Opener<D>,
         directory: &Path,
@@ -96,8 +106,8 @@ impl<D: DurableStateMachine> State<D> {
 }
 
 impl<D: DurableStateMachine> OnDisk<D> {
-    /// Creates a directory for a checkpoint. Its name is random, since an earlier member in this
-    /// process may still be removing its own.
+    /// Creates a scratch directory for a snapshot. The name is random, because an earlier member in
+    /// this process may still be removing its scratch directories.
     fn scratch(&self) -> io::Result<Scratch> {
         let number = getrandom::u64().map_err(io::Error::other)?;
         Scratch::create(self.directory.path().join(format!("{SCRATCH}{number}")))
@@ -113,6 +123,8 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
         panic!("a durable state machine takes only whole batches; pass the call `apply_batch` on");
     }
 
+    /// Applies a batch in one transaction of the state machine. Then syncs if that is due, and
+    /// verifies the stored records after a sync or a new [`RecordKind`].
     fn apply_batch(
         &mut self,
         mut commands: Commands<'_, D>,
@@ -122,10 +134,11 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
         let OnDisk { state, opener, verified, .. } = self;
         let payloads = commands.entries().iter().map(|entry| entry.payload().len() as u64);
         state.unsynced_bytes += payloads.sum::<u64>();
-        let before = state.mark.as_ref().map(|mark| mark.end.applied);
-        let kind = before.map_or(RecordKind::InsertMark, |_| RecordKind::ReplaceMark);
+        let applied_before = state.mark.as_ref().map(|mark| mark.end.applied);
+        let kind = applied_before.map_or(RecordKind::InsertMark, |_| RecordKind::ReplaceMark);
         let mut has_new_kind = verified.insert(kind);
 
+        // The state machine runs this closure through `Batch::apply`, inside its transaction.
         let checksums = &mut state.checksums;
         let run: Run<'_, D::Command, D::Reply> = Box::new(|execute| {
             commands.apply(results, execute)?;
@@ -146,12 +159,14 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
         });
         let mark = or_stop("apply", opener.apply(&mut state.machine, run));
 
-        let entries = mark.end.applied.0 - before.unwrap_or_default().0;
+        // Count a header for every entry, so that entries without a command also lead to a sync.
+        let entries = mark.end.applied.0 - applied_before.unwrap_or_default().0;
         state.unsynced_bytes += entries * HEADER_BYTES as u64;
-        let is_sync_due = before.is_none() || state.unsynced_bytes >= self.sync_after_bytes;
+        let is_sync_due = applied_before.is_none() || state.unsynced_bytes >= self.sync_after_bytes;
         if is_sync_due {
             or_stop("sync", opener.sync(&mut state.machine));
-            (state.synced, state.unsynced_bytes) = (mark.end.applied, 0);
+            state.synced = mark.end.applied;
+            state.unsynced_bytes = 0;
         }
         if is_sync_due || has_new_kind {
             or_stop("records", opener.verify(&state.machine, &mark));
@@ -186,9 +201,11 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
             && state.synced < mark.end.applied
         {
             or_stop("sync", opener.sync(&mut state.machine));
-            // The log is purged next, and could then no longer restore a lost record.
+            // Verify now, because the log is purged next, and a lost record could then no longer be
+            // rebuilt from the entries.
             or_stop("records", opener.verify(&state.machine, mark));
-            (state.synced, state.unsynced_bytes) = (mark.end.applied, 0);
+            state.synced = mark.end.applied;
+            state.unsynced_bytes = 0;
         }
     }
 
@@ -208,13 +225,15 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
     }
 
     fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
-        let scratch = self.scratch().map_err(files::not_written)?;
+        let scratch = self.scratch().map_err(files::write_error)?;
         let target = state_path(self.directory.path(), self.state.generation + 1);
         Ok(Box::new(Stage::new(scratch, self.opener.clone(), target)))
     }
 
+    /// Opens the generation that the stage has renamed into place, and removes the old generation.
     fn installed(&mut self) -> SessionTable {
-        let (directory, old) = (self.directory.path(), self.state.generation);
+        let directory = self.directory.path();
+        let old = self.state.generation;
         let (state, sessions) = or_stop("open", State::open(&self.opener, directory, old + 1));
         assert!(
             state.mark.is_some(),
@@ -236,7 +255,8 @@ fn state_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(format!("{STATE}{generation}"))
 }
 
-/// Removes what a crash has left over, and returns the newest generation of the state.
+/// Removes the scratch directories and the old states that a crash has left behind. Returns the
+/// newest generation of the state, or 1 if there is no state yet.
 fn remove_leftovers(directory: &Path) -> io::Result<u64> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -245,7 +265,9 @@ fn remove_leftovers(directory: &Path) -> io::Result<u64> {
     let number = |name: &str, prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
     let newest = names.iter().filter_map(|name| number(name, STATE)).max().unwrap_or(1);
     for name in &names {
-        if number(name, SCRATCH).is_some() || number(name, STATE).is_some_and(|n| n < newest) {
+        if number(name, SCRATCH).is_some()
+            || number(name, STATE).is_some_and(|generation| generation < newest)
+        {
             files::remove(&directory.join(name));
         }
     }
