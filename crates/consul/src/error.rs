@@ -1,4 +1,5 @@
-//! Why a request fails. The texts are Consul's wherever a client is known to match them.
+//! The reasons why a request fails. The texts are Consul's wherever a client is known to match
+//! them.
 
 use http::StatusCode;
 use jangada_kv::KvError;
@@ -6,9 +7,11 @@ use jangada_ops::RequestError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// A failed request. Its text becomes the body of the HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The request is wrong, or the state does not allow it.
+    /// The request is invalid, or the state does not allow it. Holds the response's status and
+    /// text.
     #[error("{1}")]
     Refused(StatusCode, String),
     #[error("Permission denied")]
@@ -19,19 +22,20 @@ pub(crate) enum Error {
     Request(#[from] RequestError),
     #[error(transparent)]
     Store(#[from] KvError),
-    /// Never reaches a client: the member runs the transaction again.
+    /// The transaction has exceeded its budget. The member raises the budget and runs the
+    /// transaction again, so a client sees this error only if the member runs out of attempts.
     #[error("the transaction needs {0:?}")]
     Needs(Need),
 }
 
-/// What a transaction cannot go on without.
+/// A resource that a transaction needs in order to continue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Need {
-    /// A thread that may wait for the disk, or work for long.
+    /// A thread on which the transaction may wait for the disk, or compute for a long time.
     Thread,
-    /// This many bytes of the memory for responses.
+    /// This many bytes of the limiter's memory for responses.
     Memory(usize),
-    /// The cluster's time.
+    /// The cluster time, which a member may have to wait for after a restart.
     Time,
 }
 
@@ -44,12 +48,13 @@ impl Error {
         Error::Refused(StatusCode::NOT_FOUND, text.into())
     }
 
-    /// A refusal that Consul reports as an error of the server, and so its clients expect that.
+    /// Returns an error with the status 500. Consul reports some mistakes of a client in this way,
+    /// such as an invalid session, so its clients expect that status.
     pub(crate) fn failed(text: impl Into<String>) -> Error {
         Error::Refused(StatusCode::INTERNAL_SERVER_ERROR, text.into())
     }
 
-    /// A part of Consul that is left out.
+    /// Returns the error for a feature of Consul that Jangada does not have, with the status 501.
     pub(crate) fn left_out(what: &str) -> Error {
         let text = format!("Jangada does not support {what}; see docs/consul/differences.md");
         Error::Refused(StatusCode::NOT_IMPLEMENTED, text)
@@ -68,6 +73,7 @@ impl Error {
     }
 }
 
+/// Returns the text of a member's error, in Consul's words if the cluster has no leader.
 fn request_text(error: RequestError) -> String {
     match error {
         RequestError::NoLeader | RequestError::NotProposed => "No cluster leader".to_owned(),

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use jangada_ops::prometheus::{Counter, Expose, Exposition, Kind};
 
-/// What the front has done since the member started.
+/// Counts the front's work since the member started.
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub(crate) requests: Counter,
@@ -13,10 +13,11 @@ pub struct Metrics {
     pub(crate) renders: Counter,
     pub(crate) conflicts: Counter,
     pub(crate) probes: Counter,
+    /// The number of blocking queries that are waiting now.
     waiting: AtomicU64,
 }
 
-/// Counts a blocking query as waiting until it is dropped.
+/// A guard that counts one blocking query as waiting, until the guard is dropped.
 pub(crate) struct Waiting<'a>(&'a AtomicU64);
 
 impl Drop for Waiting<'_> {

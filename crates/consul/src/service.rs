@@ -1,4 +1,4 @@
-//! The front of one member, as a server starts it.
+//! The interface through which a server starts Consul's API on one member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use crate::member::{Caller, Member};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 
-/// What the front gets from the server that it runs in.
+/// The facilities that the server lends to the front.
 pub struct Resources {
-    /// Runs a task beside the requests. Each waits for the changes of one blocking query.
+    /// Runs a background task. The front spawns one for each distinct blocking query, and short
+    /// ones that revoke unused leases.
     pub spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
-    /// Where changes and refusals are recorded; `None` for nowhere.
+    /// The log that records changes and refusals, or `None` if they are not recorded.
     pub audit_log: Option<AuditLog>,
-    /// Where the front counts its work.
+    /// The counters of the front's work.
     pub metrics: Arc<Metrics>,
 }
 
@@ -45,13 +46,13 @@ impl<B: MemberApi> Consul<B> {
         Consul(Arc::new(Member::new(api, settings, spawn, audit_log, metrics)))
     }
 
-    /// Serves HTTP connections within `limiter`.
+    /// Returns the front that serves HTTP connections, within the limits of `limiter`.
     #[must_use]
     pub fn http(&self, limiter: Limiter) -> HttpFront<B> {
         HttpFront { member: Arc::clone(&self.0), limiter }
     }
 
-    /// Serves DNS over TCP within `limiter`.
+    /// Returns the front that serves DNS over TCP, within the limits of `limiter`.
     #[must_use]
     pub fn dns_over_tcp(&self, limiter: Limiter) -> DnsFront<B> {
         DnsFront { member: Arc::clone(&self.0), limiter }
@@ -72,15 +73,16 @@ impl<B: MemberApi> Consul<B> {
         Box::pin(http::answer(self.0, Caller::new(remote, Share::UNLIMITED), head, body))
     }
 
-    /// While this member leads, ends the sessions and fails the checks whose TTL has run out. It
-    /// runs until the future is dropped.
+    /// While this member leads, ends the sessions and fails the checks whose TTL has run out. On
+    /// every member, the future also notices a lasting loss of the leader. The future runs until it
+    /// is dropped.
     pub fn expire(self) -> BoxFuture<'static, ()> {
         Box::pin(async move { leader::expire(&self.0).await })
     }
 
     /// While this member leads, runs the HTTP, TCP and gRPC checks, and deregisters the instances
-    /// that stay critical. It runs until the future is dropped, and spawns a task for each check,
-    /// so it should have a runtime of its own.
+    /// that stay critical. The future runs until it is dropped. It spawns a task for each probed
+    /// check, so it should have a runtime of its own.
     pub fn probe(self) -> BoxFuture<'static, ()> {
         Box::pin(leader::probe(self.0))
     }

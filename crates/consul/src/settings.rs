@@ -1,11 +1,11 @@
-//! What an operator decides about the front.
+//! The operator's settings for Consul's API, and the rules for addresses that follow from them.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
 
-/// The front's settings. All members should have the same, except for `own_address`.
+/// The front's settings. All members should have the same values, except for `own_address`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
     /// The name of the only datacenter, as one DNS label in lower case.
@@ -14,14 +14,16 @@ pub struct Settings {
     pub domain: String,
     /// The networks that health checks may connect to.
     pub check_networks: Vec<IpNet>,
-    /// The address at which the other members reach this one. A client on this member's host
-    /// counts as calling from there, or the clients of all members' hosts would be one node.
+    /// The address at which the other members reach this one. A client that connects over loopback
+    /// counts as calling from this address. Otherwise the local clients of all members would share
+    /// the node of 127.0.0.1.
     pub own_address: IpAddr,
     /// The allowed `Host` headers; empty or `*` for all.
     pub host_whitelist: Vec<String>,
-    /// The shortest TTL of a session. Clients know Consul's, so only simulations lower it.
+    /// The shortest TTL of a session. Clients rely on Consul's minimum of 10 seconds, so only
+    /// simulations lower it.
     pub session_ttl_min: Duration,
-    /// The most memory for answers that are kept for the next equal query, in bytes.
+    /// The most memory, in bytes, for cached answers, which equal queries share.
     pub cache_bytes: u64,
     /// How long a graceful shutdown waits for requests in flight.
     pub stop_timeout: Duration,
@@ -36,7 +38,7 @@ impl Default for Settings {
             own_address: Ipv4Addr::LOCALHOST.into(),
             host_whitelist: Vec::new(),
             session_ttl_min: Duration::from_secs(10),
-            // The answers about some 25,000 instances with a check each.
+            // Enough for the answers about some 25,000 instances with one check each.
             cache_bytes: 32 << 20,
             stop_timeout: Duration::from_secs(7),
         }
@@ -44,7 +46,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The address of the node of a client at `remote`.
+    /// Returns the address that names the node of a client which connects from `remote`.
     pub(crate) fn node_address(&self, remote: IpAddr) -> IpAddr {
         match remote.to_canonical() {
             IpAddr::V4(Ipv4Addr::LOCALHOST) => self.own_address,
@@ -53,10 +55,13 @@ impl Settings {
         }
     }
 
-    /// The allowed addresses for a check of `target` that a client at `origin` has registered.
+    /// Returns the addresses that a probe may dial for a check of `target`, which a client at
+    /// `origin` has registered. The list is empty if `check_networks` allows none.
     ///
-    /// Such a client expects an agent on its own host to run the check, so by a loopback address it
-    /// means itself, and never the member that happens to lead.
+    /// The client expects an agent on its own host to run the check, so a loopback target means the
+    /// client's host, and not the member that happens to lead. For example, if 10.0.0.9 registers a
+    /// check of 127.0.0.1, the leader dials 10.0.0.9. Only a leader on the client's own host also
+    /// tries the loopback address.
     pub(crate) fn check_addresses(&self, target: IpAddr, origin: IpAddr) -> Vec<IpAddr> {
         let target = match target.to_canonical() {
             address if address.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

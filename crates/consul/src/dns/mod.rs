@@ -1,7 +1,14 @@
 //! Answers DNS queries for services and nodes, over UDP and TCP.
 //!
-//! A member answers from its own state, so names still resolve while there is no quorum. It is
-//! authoritative for its domain, and resolves nothing else.
+//! A member answers from its own state, so names still resolve while there is no quorum. The member
+//! is authoritative for its domain, and resolves no other names.
+//!
+//! For example, a query for the A records of `web.service.consul` takes three steps:
+//!
+//! 1. `names` turns the name into a [`Query`] for the instances of `web`.
+//! 2. The member returns the [`Endpoints`] of the instances that are not critical, usually from a
+//!    cached view.
+//! 3. `responses` picks as many of their addresses as fit into the response, at random.
 
 mod names;
 mod responses;
@@ -25,16 +32,18 @@ use crate::settings::Settings;
 use names::Meaning;
 use responses::{Carrier, Reply};
 
-/// The longest query. One with a name of 255 bytes and the usual options has less than a third.
+/// The longest query that is read. A query with the longest name, of 255 bytes, and the usual
+/// options takes less than a third of this.
 const QUERY_BYTES_MAX: usize = 2048;
 
-/// The most UDP queries in progress. Only those whose answer is being computed stay for a moment.
-/// Further ones wait in the socket's buffer.
+/// The most UDP queries in progress. A query with a cached answer finishes at once, so mostly those
+/// whose answer is being computed count. Further queries wait in the socket's buffer.
 const UDP_QUERIES_MAX: usize = 256;
 
 /// How long a TCP connection may take for its next query and that query's response (RFC 7766).
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Answers the queries that arrive on `socket`, several at a time. Never returns.
 pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: UdpSocket) {
     let (mut buffer, mut pending) = (vec![0; QUERY_BYTES_MAX], FuturesUnordered::new());
     let socket = &socket;
@@ -45,7 +54,7 @@ pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: Udp
             Some(()) = pending.next() => continue,
             received = socket.recv_from(&mut buffer), if has_room => received,
         };
-        // An error concerns one earlier datagram, and UDP promises no delivery.
+        // An error concerns only one earlier datagram. UDP promises no delivery, so it is ignored.
         let Ok((length, remote)) = received else { continue };
         let packet = buffer[..length].to_vec();
         pending.push(async move {
@@ -57,7 +66,7 @@ pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: Udp
     }
 }
 
-/// DNS over TCP, for a listener.
+/// Serves DNS on the TCP connections that a listener accepts.
 #[derive(Clone, Debug)]
 pub struct DnsFront<B> {
     pub(crate) member: Arc<Member<B>>,
@@ -77,7 +86,8 @@ impl<B: MemberApi> Front for DnsFront<B> {
         self.member.api.shutdown()
     }
 
-    /// Each message follows its length in two bytes (RFC 1035 §4.2.2).
+    /// Answers the queries of one connection in turn. Each message is preceded by its length in two
+    /// bytes (RFC 1035 §4.2.2).
     async fn serve(self, connection: Connection) -> io::Result<()> {
         let Connection { mut stream, client, slot, stopping } = connection;
         let remote = client.remote.ok_or_else(|| io::Error::other("the client has no address"))?;
@@ -94,7 +104,8 @@ impl<B: MemberApi> Front for DnsFront<B> {
                     let prefix =
                         u16::try_from(response.len()).expect("a response fits its carrier");
                     stream.write_all(&[&prefix.to_be_bytes()[..], &response].concat()).await?;
-                    // The rest of an overlong query would pass for the next one.
+                    // The unread rest of an overlong query would be taken for the next query, so
+                    // the connection must end.
                     if length > QUERY_BYTES_MAX {
                         Err(io::ErrorKind::InvalidData.into())
                     } else {
@@ -111,7 +122,8 @@ impl<B: MemberApi> Front for DnsFront<B> {
     }
 }
 
-/// The response to a packet; `None` if it is no query at all.
+/// Returns the encoded response to a packet, or `None` if the packet is no query and gets no
+/// response.
 async fn respond<B: MemberApi>(
     member: &Arc<Member<B>>,
     caller: &Caller,
@@ -134,11 +146,12 @@ async fn respond<B: MemberApi>(
     }
 }
 
-/// What a request needs from the catalog; or its response at once, if it needs nothing.
+/// Validates a request, and returns the query of the catalog that answers it. If the request needs
+/// no such query, `Err` holds the finished response, or `None` if there is to be no response.
 fn query_of(reply: Reply<'_>, settings: &Settings) -> Result<Query, Option<Vec<u8>>> {
     let request = reply.request;
     let question = match &request.queries[..] {
-        // Two servers would answer each other for ever.
+        // A response gets no response, or two servers could answer each other for ever.
         _ if request.message_type == MessageType::Response => Err(None),
         _ if request.op_code != OpCode::Query => Err(reply.error(ResponseCode::NotImp)),
         _ if request.version() > 0 => Err(reply.error(ResponseCode::BADVERS)),

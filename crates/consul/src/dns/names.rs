@@ -1,4 +1,15 @@
-//! What a name in a DNS query stands for.
+//! Classifies the name in a DNS query.
+//!
+//! With the domain `consul` and the datacenter `dc1`, whose label is optional in each name:
+//!
+//! ```text
+//! web.service.consul        the instances of web
+//! v2.web.service.consul     the instances of web with the tag v2
+//! _web._v2.service.consul   the same, in the form of RFC 2782; _tcp stands for no tag
+//! n1.node.dc1.consul        the node n1
+//! 0a000009.addr.consul      the address 10.0.0.9
+//! service.consul            exists, but has no records
+//! ```
 
 use std::net::IpAddr;
 
@@ -7,24 +18,31 @@ use hickory_proto::rr::Name;
 use crate::queries::{Query, Selection, address_of_label};
 use crate::settings::Settings;
 
-/// The labels that say what is looked up. Only the first three are supported.
+/// The labels with which Consul's names say what kind of thing is looked up. Only the first three
+/// are supported.
 const KINDS: [&str; 7] = ["service", "node", "addr", "query", "connect", "ingress", "virtual"];
 
+/// The meaning of a name, which decides how a query for it is answered.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Meaning {
+    /// A service or a node, which must be looked up in the catalog.
     Query(Query),
+    /// A name that spells an address in hexadecimal, as the targets of SRV records do.
     Address(IpAddr),
     /// The domain itself.
     Apex,
-    /// A name without records that others end with. Resolvers that ask label by label (RFC 9156)
-    /// would give up if it did not exist.
+    /// A name that has no records but has names below it, such as `service.consul`. Resolvers that
+    /// ask label by label (RFC 9156) would give up if they were told that it does not exist.
     Branch,
+    /// A name in the domain that has none of the known forms.
     Unknown,
+    /// A lookup that Consul has and Jangada does not, such as a prepared query.
     LeftOut,
     /// A name outside the domain.
     Foreign,
 }
 
+/// Classifies `name`, ignoring case.
 pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
     let labels: Vec<String> =
         name.iter().map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
@@ -48,7 +66,7 @@ pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
         [] => Meaning::Branch,
         [kind] if KINDS.contains(kind) => Meaning::Branch,
         ["_tcp", "service"] => Meaning::Branch,
-        // RFC 2782, where the protocol stands for a tag.
+        // The form `_service._protocol` of RFC 2782. Any protocol but `_tcp` stands for a tag.
         [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
             service(&name[1..], if *tag == "_tcp" { "" } else { &tag[1..] })
         }

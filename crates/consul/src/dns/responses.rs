@@ -8,37 +8,42 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::queries::Endpoints;
 
-/// The most records for a client without EDNS, as in Consul. They fit into its 512 bytes.
+/// The most answers in a UDP response to a client without EDNS, as in Consul. Such a client accepts
+/// only 512 bytes.
 const PLAIN_UDP_RECORDS_MAX: usize = 3;
 
-/// The largest datagram, whatever a client offers. HAProxy can take this much, to learn all
-/// instances of a large service.
+/// The largest UDP response, even if a client offers more. HAProxy accepts this much, so that it
+/// can learn all instances of a large service.
 const UDP_BYTES_MAX: u16 = 8192;
 
-/// The size of the smallest record: an IPv4 address with a compressed name.
+/// The size of the smallest record, an IPv4 address with a compressed name. It gives an upper bound
+/// for the number of records in a response.
 const RECORD_BYTES_MIN: usize = 16;
 
+/// The size of a message's header (RFC 1035 §4.1.1).
 const HEADER_BYTES: usize = 12;
 
-/// The bits in the header's third byte that mark a response, and one that is cut off (RFC 1035
-/// §4.1.1).
+/// The QR bit in the header's third byte, which marks a response.
 const RESPONSE_BIT: u8 = 0x80;
+/// The TC bit in the header's third byte, which marks a truncated message.
 const TRUNCATED_BIT: u8 = 0x02;
 
+/// The protocol over which a query has arrived, which limits the size of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Carrier {
     Udp,
     Tcp,
 }
 
-/// The response to a packet that cannot be parsed, if it begins like a query.
+/// Returns a `FORMERR` response to a packet that cannot be parsed, or `None` if the packet does not
+/// even begin with the header of a query.
 pub(super) fn malformed(packet: &[u8]) -> Option<Vec<u8>> {
     let header = packet.get(..HEADER_BYTES).filter(|header| header[2] & RESPONSE_BIT == 0)?;
     let id = u16::from_be_bytes([header[0], header[1]]);
     Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().ok()
 }
 
-/// Makes the encoded response to one request.
+/// Builds the encoded response to one request. Its methods return `None` if encoding fails.
 #[derive(Clone, Copy)]
 pub(super) struct Reply<'a> {
     pub(super) request: &'a Message,
@@ -47,19 +52,22 @@ pub(super) struct Reply<'a> {
 }
 
 impl Reply<'_> {
+    /// Returns a response without records that reports the error `code`.
     pub(super) fn error(self, code: ResponseCode) -> Option<Vec<u8>> {
         let mut response = self.begin(code);
         response.metadata.authoritative = false;
         response.to_vec().ok()
     }
 
-    /// A response without an answer, with the SOA record that says how long that holds (RFC 2308).
+    /// Returns a negative response, which has no answers. Its SOA record tells resolvers not to
+    /// cache the result (RFC 2308).
     pub(super) fn nothing(self, code: ResponseCode) -> Option<Vec<u8>> {
         let mut response = self.begin(code);
         response.authorities.extend(self.soa());
         response.to_vec().ok()
     }
 
+    /// Answers a query for the domain itself, whose only record is the SOA record.
     pub(super) fn apex(self) -> Option<Vec<u8>> {
         if self.request.queries[0].query_type != RecordType::SOA {
             return self.nothing(ResponseCode::NoError);
@@ -69,8 +77,15 @@ impl Reply<'_> {
         response.to_vec().ok()
     }
 
-    /// Answers with as many of the endpoints as fit, in random order. Any of them will do for a
-    /// client, so the response is not marked as truncated, which would send the client to TCP.
+    /// Answers with as many of the endpoints as fit, in random order.
+    ///
+    /// Any endpoint will do for a client, so a partial answer is not marked as truncated, which
+    /// would make the client ask again over TCP. The mark is set only if not even one answer fits.
+    ///
+    /// For example, `web` has 200 instances with IPv4 addresses. A UDP client without EDNS gets
+    /// three A records. For a client that offers 1,232 bytes, the first attempt has 1,232 / 16 = 77
+    /// records. The header and the question make that too long, so the next attempt reduces the
+    /// count in proportion to the excess.
     pub(super) fn endpoints(self, endpoints: &Endpoints) -> Option<Vec<u8>> {
         let bytes_max = usize::from(match self.carrier {
             Carrier::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
@@ -92,7 +107,8 @@ impl Reply<'_> {
             }
             let (encoded, answers) = (response.to_vec().ok()?, response.answers.len());
             count = match encoded.len() {
-                // The encoder has left out what goes beyond 64 KiB, perhaps all addresses.
+                // The encoder has dropped the records beyond 64 KiB, which may include all the
+                // addresses of the SRV targets. The full length is unknown, so try half.
                 _ if encoded[2] & TRUNCATED_BIT != 0 => answers / 2,
                 length if length <= bytes_max => return Some(encoded),
                 _ if answers == 1 => return response.truncate().to_vec().ok(),
@@ -101,7 +117,8 @@ impl Reply<'_> {
         }
     }
 
-    /// A response with at most `count` records of the type that was asked for.
+    /// Returns a response with at most `count` answers of the type that was asked for. The address
+    /// of each SRV target goes into the additional section.
     fn with_some(self, endpoints: &Endpoints, count: usize) -> Message {
         let (mut response, question) =
             (self.begin(ResponseCode::NoError), &self.request.queries[0]);
@@ -122,12 +139,15 @@ impl Reply<'_> {
                 response.additionals.extend(glue);
             }
         } else if v4.is_empty() && v6.is_empty() {
-            // A name with a CNAME record has no other.
+            // Only host names are left, if anything. A name with a CNAME record may have no other
+            // record (RFC 1034 §3.6.2), so the response has just one.
             answers.extend(sample(hosts, 1).map(|host| record(RData::CNAME(CNAME(host.clone())))));
         }
         response
     }
 
+    /// Returns an authoritative response without records. It repeats the question, and has EDNS if
+    /// the request has.
     fn begin(self, code: ResponseCode) -> Message {
         let mut response = Message::response(self.request.id, self.request.op_code);
         response.metadata = Metadata::response_from_request(&self.request.metadata);
@@ -139,7 +159,8 @@ impl Reply<'_> {
         response
     }
 
-    /// No secondary server copies this zone, so only the last number matters: no negative caching.
+    /// Returns the domain's SOA record. No secondary server copies this zone, so only the last
+    /// number matters: a minimum TTL of 0 turns off negative caching.
     fn soa(self) -> Option<Record> {
         let name = |label: &str| Name::from_ascii(format!("{label}{}.", self.domain)).ok();
         let soa = SOA::new(name("ns.")?, name("hostmaster.")?, 1, 3600, 600, 86400, 0);
@@ -154,8 +175,10 @@ fn address(address: IpAddr) -> RData {
     }
 }
 
-/// At most `count` of the items, in random order. It takes no longer for more items: they follow
-/// each other from a random one on, so each is equally likely to come first.
+/// Returns at most `count` of the items, in random order.
+///
+/// The cost depends only on `count`, because the function takes consecutive items from a random
+/// start, and wraps around at the end. Each item is still equally likely to come first.
 fn sample<T>(items: &[T], count: usize) -> impl Iterator<Item = &T> {
     let (before, from) = items.split_at(fastrand::usize(..items.len().max(1)));
     let mut chosen: Vec<&T> = from.iter().chain(before).take(count).collect();

@@ -1,4 +1,5 @@
-//! Reads and checks the definitions of services, checks, sessions and transactions in a body.
+//! Parses and validates the definitions of services, checks, sessions and transactions in a
+//! request's body.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,30 +25,37 @@ use crate::state::sessions::{Behavior, SERF_HEALTH, Session};
 /// The most operations of a transaction, as in Consul since 1.14.
 const OPERATIONS_MAX: usize = 128;
 
-/// The most checks of a registration or a session. Each TTL costs a proposal of its own.
+/// The most checks in a registration or a session. Each TTL check needs a lease, and so costs a
+/// proposal of its own.
 const CHECKS_MAX: usize = 128;
 
-/// The longest name or ID, in bytes. It is part of several keys, and keys stay in memory.
+/// The longest name or ID, in bytes. A name is part of several keys, and the store keeps all keys
+/// in memory.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// Where the output of a check is cut off, as in Consul.
+/// The length at which the output of a check is cut off, as in Consul.
 const OUTPUT_BYTES_MAX: usize = 4096;
 
+/// The longest TTL of a session, as in Consul.
 const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// The lock-delay of a session that names none, as in Consul.
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
 
-/// Consul takes a smaller number for a lock-delay in seconds, and a larger one for nanoseconds.
+/// A numeric lock-delay below this value counts as seconds, and any other as nanoseconds, as in
+/// Consul.
 const LOCK_DELAY_SECONDS_BELOW: u64 = 1000;
 
-/// Consul's default and least times for checks.
+/// The timeout of a probe whose check names none, as in Consul.
 const PROBE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The shortest interval between probes, as in Consul. A shorter one is raised to this.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The shortest `DeregisterCriticalServiceAfter`, as in Consul. A shorter one is raised to this.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
-/// The longest TTL of a check: far beyond any use, and within that of a lease.
+/// The longest TTL of a check. Ten years are far beyond any use, and within the limit for a lease.
 const CHECK_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
-/// The fields that ask for a kind of check that is left out.
+/// The fields that ask for an unsupported kind of check.
 const OTHER_CHECKS: [&str; 9] = [
     "Args",
     "ScriptArgs",
@@ -60,7 +68,7 @@ const OTHER_CHECKS: [&str; 9] = [
     "OSService",
 ];
 
-/// Who sends a definition, and to which member.
+/// Parses the bodies whose meaning depends on the caller's address or on the member's settings.
 #[derive(Clone, Copy)]
 pub(super) struct Sender<'a> {
     /// The address of the caller's node.
@@ -69,11 +77,12 @@ pub(super) struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// The body of `/v1/agent/service/register`.
+    /// Parses the body of `/v1/agent/service/register`. A check without an ID gets `service:ID`, or
+    /// `service:ID:1` and so on if there are several.
     pub(super) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
         let node = Node::of_agent(self.origin);
         let mut instance = instance(fields, &node.node, "Name")?;
-        // As an agent does, for clients that choose an address by its family.
+        // Consul's agent adds these tagged addresses, for clients that choose one by its family.
         if let Ok(address) = instance.address.parse::<IpAddr>() {
             let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
             for network in ["lan", "wan"] {
@@ -100,7 +109,7 @@ impl Sender<'_> {
         })
     }
 
-    /// The body of `/v1/agent/check/register`.
+    /// Parses the body of `/v1/agent/check/register`.
     pub(super) fn check(self, fields: Fields<'_>) -> Result<Change> {
         let name = required(fields.text("Name")?, "Missing check name")?;
         let id = or(fields.first_text(&["ID", "CheckID"])?, || name.clone());
@@ -116,7 +125,8 @@ impl Sender<'_> {
         })
     }
 
-    /// A check that an agent would run, still without its names.
+    /// Parses a check that Consul's agent would run. The caller fills in the check's ID, name and
+    /// instance.
     fn agent_check(self, fields: Fields<'_>) -> Result<Check> {
         let after = fields.duration("DeregisterCriticalServiceAfter")?;
         Ok(Check {
@@ -130,6 +140,8 @@ impl Sender<'_> {
         })
     }
 
+    /// Parses how a check gets its status. The definition must have either a TTL, or an interval
+    /// and exactly one of `HTTP`, `TCP` and `GRPC`.
     fn source(self, fields: Fields<'_>) -> Result<Source> {
         if let Some(name) = OTHER_CHECKS.into_iter().find(|name| fields.is_set(name)) {
             return Err(Error::left_out(&format!(
@@ -170,7 +182,8 @@ impl Sender<'_> {
         }))
     }
 
-    /// Refuses a target that no probe would be allowed to reach. A name is checked at each probe.
+    /// Refuses a target that no probe would be allowed to reach. A host name is accepted if any
+    /// network is allowed, because each probe checks the addresses that the name resolves to.
     fn check_target(self, target: &Target) -> Result<()> {
         let address = if target.host == "localhost" {
             Ok(Ipv4Addr::LOCALHOST.into())
@@ -190,7 +203,7 @@ impl Sender<'_> {
         is_allowed.then_some(()).ok_or_else(|| invalid_check(&problem()))
     }
 
-    /// The body of `/v1/catalog/register`.
+    /// Parses the body of `/v1/catalog/register`.
     pub(super) fn catalog_entry(self, fields: Fields<'_>) -> Result<Change> {
         check_datacenter(&fields.text("Datacenter")?, self.settings)?;
         let node = Node {
@@ -216,7 +229,8 @@ impl Sender<'_> {
         register(Registration { node, keeps_node, instance, checks, replaces_checks: false })
     }
 
-    /// The body of `/v1/catalog/deregister`.
+    /// Parses the body of `/v1/catalog/deregister`, which removes an instance, a check or, if it
+    /// names neither, the whole node.
     pub(super) fn removal(self, fields: Fields<'_>) -> Result<Change> {
         check_datacenter(&fields.text("Datacenter")?, self.settings)?;
         let node = fields.text("Node")?;
@@ -228,7 +242,7 @@ impl Sender<'_> {
         })
     }
 
-    /// The body of `/v1/session/create`. The session has no ID yet.
+    /// Parses the body of `/v1/session/create`. The session has no ID yet.
     pub(super) fn session(self, fields: Fields<'_>) -> Result<Session> {
         let behavior = match &*fields.text("Behavior")? {
             "" | "release" => Behavior::Release,
@@ -244,7 +258,8 @@ impl Sender<'_> {
             fields.objects("ServiceChecks")?.into_iter().map(|check| check.text("ID"));
         let service_checks: Vec<String> = service_checks.collect::<Result<_>>()?;
         let (checks, mut node_checks) = (fields.texts("Checks")?, fields.texts("NodeChecks")?);
-        // An empty list in either field asks for no check at all.
+        // A session depends on `serfHealth` by default. A client opts out by giving `NodeChecks`,
+        // or an empty list in `Checks`.
         if fields.get("NodeChecks").is_none()
             && (fields.get("Checks").is_none() || !checks.is_empty())
         {
@@ -265,7 +280,8 @@ impl Sender<'_> {
         })
     }
 
-    /// Patroni matches the first words of the second error.
+    /// Validates a session's TTL, and returns it unchanged. The error for a TTL out of range must
+    /// keep its first words, because Patroni matches them.
     fn session_ttl(self, text: String) -> Result<String> {
         let least = self.settings.session_ttl_min;
         match jangada_ops::parse_duration(&text) {
@@ -280,7 +296,7 @@ impl Sender<'_> {
     }
 }
 
-/// Checks the names in a registration.
+/// Turns a registration into a change, unless a name is too long or two checks have the same ID.
 fn register(registration: Registration) -> Result<Change> {
     let Registration { node, instance, checks, .. } = &registration;
     let of_instance = instance.iter().flat_map(|it| [&it.id, &it.service]);
@@ -296,7 +312,8 @@ fn register(registration: Registration) -> Result<Change> {
     Ok(Change::Register(Box::new(registration)))
 }
 
-/// An instance, whose service is named in the field `name`.
+/// Parses an instance on `node`. `name` is the field that holds the service's name, which is `Name`
+/// for `/v1/agent/`, and `Service` for `/v1/catalog/`.
 fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     let wants_sidecar = fields.object("Connect")?.get("SidecarService").is_some();
     if wants_sidecar || ["Kind", "Proxy", "Connect"].into_iter().any(|name| fields.is_set(name)) {
@@ -334,7 +351,8 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     })
 }
 
-/// The definitions in `Check` and `Checks`. Some clients send an empty one for none.
+/// Returns the definitions in the fields `Check` and `Checks`. Empty definitions are dropped,
+/// because some clients send one to mean no check.
 fn checks_in(fields: Fields<'_>) -> Result<Vec<Fields<'_>>> {
     let mut checks = [vec![fields.object("Check")?], fields.objects("Checks")?].concat();
     checks.retain(|check| !check.is_blank());
@@ -346,7 +364,8 @@ fn check_count(checks: usize) -> Result<()> {
     (checks <= CHECKS_MAX).then_some(()).ok_or_else(refusal)
 }
 
-/// A check whose status its registration gives, and that no member runs.
+/// Parses a check of `/v1/catalog/register`. No member runs such a check, so its status is the one
+/// in the registration.
 fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
     let definition = fields.get("Definition").filter(|_| fields.is_set("Definition"));
     Ok(Check {
@@ -362,6 +381,7 @@ fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
     })
 }
 
+/// Parses the initial status of a check, which is critical by default.
 fn status_in(fields: Fields<'_>) -> Result<Status> {
     match &*fields.text("Status")? {
         "" => Ok(Status::Critical),
@@ -371,7 +391,8 @@ fn status_in(fields: Fields<'_>) -> Result<Status> {
     }
 }
 
-/// The probe in the field `kind`, and where it connects to first.
+/// Parses the probe in the field `kind`, which is `HTTP`, `TCP` or `GRPC`. Also returns the probe's
+/// target before any redirect. A TCP target is `HOST:PORT`, and a gRPC target may add `/SERVICE`.
 fn protocol(fields: Fields<'_>, kind: &str) -> Result<(Protocol, Target)> {
     let text = fields.text(kind)?;
     if kind == "HTTP" {
@@ -396,6 +417,7 @@ fn protocol(fields: Fields<'_>, kind: &str) -> Result<(Protocol, Target)> {
     Ok((protocol, target))
 }
 
+/// Parses the method, headers and body of an HTTP probe of `url`.
 fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
     let method = or(fields.text("Method")?, || "GET".to_owned());
     let (given, mut headers) = (fields.object("Header")?, Vec::new());
@@ -413,7 +435,7 @@ fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
     Ok(HttpProbe { url, method, headers, body, follows_redirects })
 }
 
-/// The body of `/v1/txn`.
+/// Parses the body of `/v1/txn`.
 pub(super) fn operations(body: &Value) -> Result<Vec<Operation>> {
     let items = body
         .as_array()
@@ -428,6 +450,7 @@ pub(super) fn operations(body: &Value) -> Result<Vec<Operation>> {
     items.iter().map(|item| operation(Fields::of(item, "an operation")?)).collect()
 }
 
+/// Parses one item of `/v1/txn`, such as `{"KV": {"Verb": "get", "Key": "a"}}`.
 fn operation(item: Fields<'_>) -> Result<Operation> {
     if item.get("KV").is_none() {
         return Err(Error::left_out("operations other than KV in a transaction"));
@@ -460,7 +483,7 @@ fn operation(item: Fields<'_>) -> Result<Operation> {
     Ok(Operation { verb, key, value: value.into(), flags: fields.number("Flags")? })
 }
 
-/// The output of a check, cut off at its limit.
+/// Cuts the output of a check to at most [`OUTPUT_BYTES_MAX`] bytes, at a character boundary.
 pub(super) fn output(mut text: String) -> String {
     let end = (0..=OUTPUT_BYTES_MAX.min(text.len())).rfind(|at| text.is_char_boundary(*at));
     text.truncate(end.unwrap_or(0));
@@ -471,6 +494,7 @@ fn or(text: String, default: impl FnOnce() -> String) -> String {
     if text.is_empty() { default() } else { text }
 }
 
+/// Returns `text`, or a bad request with the message `refusal` if `text` is empty.
 pub(super) fn required(text: String, refusal: &str) -> Result<String> {
     if text.is_empty() { Err(Error::bad_request(refusal)) } else { Ok(text) }
 }
@@ -479,7 +503,8 @@ fn invalid_check(problem: &str) -> Error {
     Error::bad_request(format!("Invalid check: {problem}"))
 }
 
-/// Rounded up, so that only zero gives zero. A duration has at most 63 bits of nanoseconds.
+/// Converts a duration to milliseconds, rounding up so that only zero gives zero. The cast loses
+/// nothing, because a parsed duration has at most 63 bits of nanoseconds.
 fn milliseconds(duration: Duration) -> u64 {
     duration.as_nanos().div_ceil(1_000_000) as u64
 }

@@ -1,7 +1,8 @@
 //! Reads the JSON of a request as leniently as Consul does.
 //!
-//! Clients rely on that: names ignore case and underscores, `null` stands for a missing field, and
-//! a duration is a text or a number of nanoseconds. A derived parser could express none of these.
+//! Clients rely on this leniency: names ignore case and underscores, `null` stands for a missing
+//! field, and a duration is a string or a number of nanoseconds. A derived parser could express
+//! none of these rules.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::error::{Error, Result};
 use crate::state::records::Labels;
 
-/// Parses a body. An empty one counts as `null`.
+/// Parses a body as JSON. An empty body counts as `null`.
 pub(super) fn parse(body: &[u8]) -> Result<Value> {
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
@@ -19,12 +20,14 @@ pub(super) fn parse(body: &[u8]) -> Result<Value> {
         .map_err(|error| Error::bad_request(format!("Request decode failed: {error}")))
 }
 
-/// A JSON object, or a missing one, which has no fields.
+/// The fields of a JSON object. A missing object has no fields. The typed getters return their
+/// type's empty or zero value for a missing field, and an error for a field of another type.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fields<'a>(Option<&'a Map<String, Value>>);
 
 impl<'a> Fields<'a> {
-    /// `what` names the value in the error.
+    /// Returns the fields of `value`, which must be an object or `null`. `what` names the value in
+    /// the error.
     pub(super) fn of(value: &'a Value, what: &str) -> Result<Fields<'a>> {
         match value {
             Value::Null => Ok(Fields(None)),
@@ -33,18 +36,19 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// All fields, with their names as they are written.
+    /// Returns all fields, with their names as the client has written them.
     pub(super) fn entries(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
         self.0.into_iter().flatten()
     }
 
+    /// Returns the first field called `name` that is not `null`, ignoring case and underscores.
     pub(super) fn get(self, name: &str) -> Option<&'a Value> {
         let mut given = self.entries().filter(|(_, value)| !value.is_null());
         given.find(|(own, _)| letters(own).eq(letters(name))).map(|(_, value)| value)
     }
 
-    /// Whether a field has a value other than its type's zero, which Go's clients send for all
-    /// that they do not use.
+    /// Whether a field has a value other than its type's zero value. Go's clients send zero values
+    /// for all fields that they do not use, so mere presence means nothing.
     pub(super) fn is_set(self, name: &str) -> bool {
         self.get(name).is_some_and(is_set)
     }
@@ -67,7 +71,7 @@ impl<'a> Fields<'a> {
         self.get(name).map_or(Ok(String::new()), |value| text_of(value, name))
     }
 
-    /// The first of these fields that is not empty.
+    /// Returns the first of the fields `names` that is set, or an empty string if none is.
     pub(super) fn first_text(self, names: &[&str]) -> Result<String> {
         names
             .iter()
@@ -79,7 +83,7 @@ impl<'a> Fields<'a> {
         self.get(name).map_or(Ok(Vec::new()), |value| texts_of(value, name))
     }
 
-    /// An object of texts; `None` if it is missing or empty.
+    /// Returns an object whose values are strings, or `None` if it is missing or empty.
     pub(super) fn labels(self, name: &str) -> Result<Option<Labels>> {
         let entry = |(key, value): (&String, &Value)| Ok((key.clone(), text_of(value, name)?));
         let labels: Labels = self.object(name)?.entries().map(entry).collect::<Result<_>>()?;
@@ -100,7 +104,8 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Zero if it is missing.
+    /// Returns a duration that is given as a string such as `10s`, or as nanoseconds. A missing
+    /// field gives zero.
     pub(super) fn duration(self, name: &str) -> Result<Duration> {
         let duration = match self.get(name) {
             None => Some(Duration::ZERO),
@@ -114,7 +119,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// `name` names the value in the error.
+/// Converts an array of strings. `name` names the value in the error.
 pub(super) fn texts_of(value: &Value, name: &str) -> Result<Vec<String>> {
     array_of(value, name)?.iter().map(|value| text_of(value, name)).collect()
 }
@@ -127,10 +132,12 @@ fn array_of<'a>(value: &'a Value, name: &str) -> Result<&'a [Value]> {
     }
 }
 
+/// Returns the bytes by which names are compared: in lower case, and without underscores.
 fn letters(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 
+/// Whether a value differs from its type's zero value. An object is set if any of its fields is.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,

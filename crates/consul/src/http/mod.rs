@@ -1,4 +1,5 @@
-//! Consul's HTTP API: finds out what a request asks for, has the member do it, and responds.
+//! Serves Consul's HTTP API: parses a request into a `Call`, has the member execute the call, and
+//! builds the response.
 
 mod connection;
 mod definitions;
@@ -29,20 +30,22 @@ pub use connection::HttpFront;
 use parameters::Parameters;
 use routes::{Call, Request};
 
-/// A wait is longer than asked for by up to one part in this many, as in Consul, so that clients
-/// that began together do not stay together.
+/// A blocking query waits up to 1/16 longer than asked, as in Consul, so that clients that began
+/// together do not keep timing out together. This is the divisor.
 const JITTER_PARTS: u32 = 16;
 
-/// What a response needs to know of its request.
+/// The parts of a request that are still needed for its response and for the audit log.
 struct Asked {
     /// The method and the path, without the query, which may hold a token.
     line: String,
+    /// Whether the client has asked for indented JSON.
     is_pretty: bool,
 }
 
 /// Answers a request whose body has arrived.
 ///
-/// This is not an `async fn`, so that a query that waits does not keep the request's buffer.
+/// This is not an `async fn`, because the future would then own `head` and `body`, and a blocking
+/// query would keep their buffer for as long as it waits.
 pub(crate) fn answer<B: MemberApi>(
     member: Arc<Member<B>>,
     mut caller: Caller,
@@ -83,7 +86,8 @@ pub(crate) fn answer<B: MemberApi>(
     }
 }
 
-/// Adds the headers that tell how recent a read is. Go's client fails without them.
+/// Adds the headers that tell how recent a read is. Consul's Go client fails without them. A
+/// response without an index gets none, unless it answers `/v1/txn`.
 fn add_read_headers<B: MemberApi>(
     headers: &mut HeaderMap,
     member: &Member<B>,
@@ -107,7 +111,9 @@ fn add_read_headers<B: MemberApi>(
     set("x-consul-lastcontact", silence.map_or(0, |time| time.as_millis() as u64).into());
 }
 
-/// Spring Cloud sends the header even without a token.
+/// Returns the request's token, from the parameter `token`, the header `X-Consul-Token` or a bearer
+/// authorisation, in that order. An empty token counts as none, because Spring Cloud sends the
+/// header even if it has no token.
 fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Option<&'a [u8]> {
     let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
     let bearer = header("authorization").and_then(|value| {
@@ -118,7 +124,8 @@ fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Option<&'a [u8]>
     given.into_iter().flatten().find(|secret| !secret.is_empty())
 }
 
-/// Counts the connection for its user, and the request towards the user's rate.
+/// Charges the connection to `user` in the limiter, and fails if the request exceeds the user's
+/// rate. A request without a user is always admitted.
 fn admit(caller: &Caller, user: Option<&str>) -> Result<()> {
     let Some(user) = user else { return Ok(()) };
     caller.share.identify(&user.into());
@@ -126,7 +133,7 @@ fn admit(caller: &Caller, user: Option<&str>) -> Result<()> {
     caller.share.is_within_rate(user).then_some(()).ok_or_else(refusal)
 }
 
-/// Returns the response, with its index if it has one.
+/// Executes a call. Returns the response, with its index if the call is a query.
 async fn carry_out<B: MemberApi>(
     member: &Arc<Member<B>>,
     caller: &Caller,
@@ -143,6 +150,7 @@ async fn carry_out<B: MemberApi>(
     Ok((page, None))
 }
 
+/// Executes any call but a query or a write of one key, which [`execute`] handles itself.
 async fn carry_out_other<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -178,6 +186,8 @@ async fn carry_out_other<B: MemberApi>(
     }
 }
 
+/// Answers a query, and returns the response with its index. The timeout of a blocking query gets
+/// some jitter.
 async fn read<B: MemberApi>(
     member: &Arc<Member<B>>,
     caller: &Caller,
@@ -186,7 +196,8 @@ async fn read<B: MemberApi>(
     wait: Option<Wait>,
 ) -> Result<(Page, Option<i64>)> {
     let wait = wait.map(|Wait { index, timeout }| {
-        // The clock's last digits are random enough, and repeat in a simulation.
+        // The clock's last digits are random enough for jitter, and a simulation can reproduce
+        // them.
         let thousandths = member.api.now().subsec_micros() % 1000;
         Wait { index, timeout: timeout + timeout / JITTER_PARTS * thousandths / 1000 }
     });
@@ -195,6 +206,7 @@ async fn read<B: MemberApi>(
     Ok((page.clone(), Some(view.index)))
 }
 
+/// Runs a write to `/v1/kv/`, whose response says whether the operation's condition has held.
 async fn write_key<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -206,7 +218,8 @@ async fn write_key<B: MemberApi>(
     }
 }
 
-/// Runs all operations or none, and reports each one that fails.
+/// Answers `/v1/txn`. If any operation fails, none takes effect, and the response lists each one
+/// that has failed.
 async fn transact<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -244,6 +257,8 @@ async fn transact<B: MemberApi>(
     Ok(Page::json(&Value::from_iter([("Results", results), ("Errors", Value::Null)])))
 }
 
+/// Creates a session with a random ID. The ID is drawn before the transaction, so that every run
+/// uses the same one.
 async fn create_session<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -258,6 +273,7 @@ async fn create_session<B: MemberApi>(
     Ok(page)
 }
 
+/// Renews a session's lease, which writes nothing. A session without a TTL only has to exist.
 async fn renew_session<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -278,7 +294,9 @@ async fn renew_session<B: MemberApi>(
     }
 }
 
-/// Records a heartbeat. If it changes nothing, it only renews a lease, and so writes nothing.
+/// Records a heartbeat of a TTL check. If the status is unchanged, this only renews the check's
+/// lease, and so writes nothing. If that lease turns out to have expired, the transaction runs
+/// again and starts a new one.
 async fn beat<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
@@ -294,12 +312,13 @@ async fn beat<B: MemberApi>(
     }
 }
 
-/// Whether the lease still existed.
+/// Renews a lease, and returns whether it still existed.
 async fn renew<B: MemberApi>(member: &Member<B>, lease: i64) -> Result<bool> {
     Ok(member.api.renew_leases(vec![lease]).await?.iter().all(Option::is_some))
 }
 
-/// Indents the JSON that a person might read. A large body stays as it is, and so stays shared.
+/// Indents a JSON body for `?pretty`. A large body stays as it is, because no person will read it,
+/// and an indented copy could not be shared between responses.
 fn indent(page: &mut Page) {
     if page.content_type == Page::JSON
         && page.body.len() < 8 * SMALL_BYTES
@@ -309,7 +328,8 @@ fn indent(page: &mut Page) {
     }
 }
 
-/// Counts a large body in the limiter until it is sent. One that many responses share counts once.
+/// Charges a large body to the limiter until it is sent, and waits if the limiter has no room. A
+/// body that many responses share is charged only once.
 async fn count(caller: &Caller, body: Bytes) -> Bytes {
     if body.len() < SMALL_BYTES {
         return body;
@@ -329,14 +349,14 @@ fn response_of(Page { status, content_type, extra_header, body }: Page) -> Respo
         headers.insert(HeaderName::from_static(name), value);
     }
     if content_type != Page::JSON {
-        // A client chooses a raw value, and a browser must not take it for a page.
+        // Any client can store HTML as a raw value, and a browser must not run it as a web page.
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     }
     response
 }
 
-/// Finds out what any bytes ask for: a method, a blank, a URL, a line feed and a body. Returns
-/// whether they are a valid request. Nothing is carried out.
+/// Parses arbitrary bytes as a request, without executing it, and returns whether the request is
+/// valid. The bytes are read as a method, a space, a URL, a line feed and a body.
 #[cfg(feature = "fuzz")]
 #[must_use]
 pub fn fuzz_http(bytes: &[u8]) -> bool {

@@ -1,4 +1,4 @@
-//! The parameters in the query of a request's URL.
+//! Parses the parameters in the query string of a request's URL.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -10,10 +10,12 @@ use crate::member::{Consistency, Wait};
 use crate::queries::NodeFilter;
 use crate::settings::Settings;
 
-/// How long a blocking query waits unless it says, and at most. Both are Consul's.
+/// How long a blocking query without the parameter `wait` waits, as in Consul.
 const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
+/// The longest wait that a blocking query can ask for, as in Consul.
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 
+/// The decoded names and values, in the order of the URL. A name may occur several times.
 pub(super) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
@@ -34,7 +36,7 @@ impl Parameters {
         self.get(name).is_some()
     }
 
-    /// The value; empty if the parameter is missing.
+    /// Returns the parameter's value, or an empty string if the parameter is missing.
     pub(super) fn text(&self, name: &'static str) -> String {
         self.get(name).unwrap_or_default().to_owned()
     }
@@ -44,7 +46,8 @@ impl Parameters {
         self.get(name).map(|text| text.parse().map_err(invalid)).transpose()
     }
 
-    /// A truth value as Go writes it. The name alone means true.
+    /// Parses a boolean in any spelling that Go accepts. A name without a value, such as
+    /// `?passing`, means true.
     pub(super) fn flag(&self, name: &'static str) -> Result<Option<bool>> {
         self.get(name)
             .map(|text| match text {
@@ -55,7 +58,8 @@ impl Parameters {
             .transpose()
     }
 
-    /// Refuses what would give a wrong answer if it were ignored.
+    /// Refuses the unsupported parameters that select data: another datacenter, a filter, a
+    /// namespace and the like. Ignoring them would give the client a wrong answer.
     pub(super) fn check_scope(&self, settings: &Settings) -> Result<()> {
         check_datacenter(&self.text("dc"), settings)?;
         let names_other = |name| self.all(name).any(|value| !matches!(value, "" | "default" | "*"));
@@ -78,7 +82,9 @@ impl Parameters {
         }
     }
 
-    /// What the query waits for, unless it is to be answered at once.
+    /// Returns the index and the timeout of a blocking query, or `None` if the query is to be
+    /// answered at once. The parameter `hash` stands for `index`, because a `ContentHash` is an
+    /// index here.
     pub(super) fn wait(&self) -> Result<Option<Wait>> {
         let timeout = match self.get("wait").filter(|text| !text.is_empty()) {
             Some(text) => jangada_ops::parse_duration(text)
@@ -93,12 +99,14 @@ impl Parameters {
         Ok((index > 0).then(|| Wait { index: i64::try_from(index).unwrap_or(i64::MAX), timeout }))
     }
 
+    /// Returns the filter that the parameters `node-meta=KEY:VALUE` describe.
     pub(super) fn node_filter(&self) -> NodeFilter {
         let pairs = self.all("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         NodeFilter(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
     }
 }
 
+/// Fails with Consul's error unless `name` is empty or names this datacenter.
 pub(super) fn check_datacenter(name: &str, settings: &Settings) -> Result<()> {
     match name.is_empty() || name.eq_ignore_ascii_case(&settings.datacenter) {
         true => Ok(()),

@@ -21,7 +21,8 @@ use crate::state::paths::Kind;
 use crate::state::records::{Node, Status};
 use crate::state::sessions::Session;
 
-/// The beginnings of the paths of Consul's API that are left out, and what they are for.
+/// The unsupported parts of Consul's API: the prefixes of their paths below `/v1/`, and the
+/// feature's name for the error. The first match counts, so `agent` comes last.
 const LEFT_OUT: [(&[&str], &str); 9] = [
     (
         &[
@@ -46,7 +47,7 @@ const LEFT_OUT: [(&[&str], &str); 9] = [
     (&["agent"], "this endpoint of an agent"),
 ];
 
-/// What a request asks for.
+/// A parsed and validated request.
 #[derive(Debug)]
 pub(super) enum Call {
     Query(Query, Consistency, Option<Wait>),
@@ -58,16 +59,17 @@ pub(super) enum Call {
     },
     RenewSession(String),
     DestroySession(String),
-    /// A change whose response is empty.
+    /// A change through `/v1/agent/`, whose response is empty.
     Agent(Change),
-    /// A change whose response is `true`.
+    /// A change through `/v1/catalog/`, whose response is `true`.
     Catalog(Change),
     Heartbeat(Heartbeat),
     Status(Report),
-    /// The same request, to this URL.
+    /// Tells the client to repeat the request at this URL.
     Redirect(String),
 }
 
+/// An HTTP request, with the context that is needed to parse it.
 pub(super) struct Request<'a> {
     pub(super) head: &'a Parts,
     pub(super) parameters: &'a Parameters,
@@ -78,6 +80,8 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// Routes the request by its path and method. In `/v1/health/service/web`, the *family* is
+    /// `health`, the *endpoint* is `service`, and the *argument* is `web`.
     pub(super) fn call(&self) -> Result<Call> {
         let path = self.head.uri.path();
         if path.contains("//") && path.trim_start_matches('/').starts_with("v1/") {
@@ -105,7 +109,8 @@ impl Request<'_> {
         }
     }
 
-    /// Whether the path leads anywhere with another method.
+    /// Whether the path has a route for GET or PUT. If so, a request with another method gets the
+    /// status 405 instead of 404.
     fn is_known(&self, family: &str, rest: &str) -> bool {
         ![self.get(family, rest), self.put(family, rest)]
             .iter()
@@ -119,14 +124,17 @@ impl Request<'_> {
         )
     }
 
+    /// Wraps a query in a call, with the consistency and the wait that the parameters ask for.
     fn query(&self, query: Query) -> Result<Call> {
         Ok(Call::Query(query, self.parameters.consistency()?, self.parameters.wait()?))
     }
 
+    /// Returns the name of the caller's node.
     fn node(&self) -> String {
         Node::name_of(self.origin)
     }
 
+    /// Routes a request to `/v1/kv/KEY`, where the method and the parameters choose the operation.
     fn kv(&self, key: &str) -> Result<Call> {
         let (parameters, key) = (self.parameters, key.to_owned());
         let named = |key| required(key, "Missing key name");
@@ -136,7 +144,7 @@ impl Request<'_> {
         };
         let verb = match self.head.method {
             Method::GET if parameters.has("keys") => {
-                // Consul has always taken this spelling too.
+                // Consul also accepts this misspelling.
                 let separator = parameters.get("separator").or(parameters.get("seperator"));
                 return self.query(Query::Keys {
                     prefix: key,
@@ -167,7 +175,7 @@ impl Request<'_> {
         Ok(Call::Kv(Operation { verb, key, value: self.body.clone(), flags }))
     }
 
-    /// The reads; `None` if the path is none of theirs.
+    /// Routes a GET request. Returns `None` if the path has no route for GET.
     fn get(&self, family: &str, rest: &str) -> Result<Option<Call>> {
         let (endpoint, argument) = split(rest);
         let named = |what: &str| required(argument.to_owned(), &format!("Missing {what}"));
@@ -221,6 +229,7 @@ impl Request<'_> {
         Selection { service, tags, nodes: self.parameters.node_filter() }
     }
 
+    /// Parses the `path` after `/v1/agent/health/`. Returns `None` if the path has no route.
     fn agent_health(&self, path: &str) -> Result<Option<Query>> {
         let of = match path.strip_prefix("service/").map(split) {
             Some(("id", id)) => Subject::Id(required(id.to_owned(), "Missing serviceID")?),
@@ -238,7 +247,7 @@ impl Request<'_> {
         Ok(Some(Query::AgentHealth { node: self.node(), of, is_text }))
     }
 
-    /// The writes; `None` if the path is none of theirs.
+    /// Routes a PUT request. Returns `None` if the path has no route for PUT.
     fn put(&self, family: &str, rest: &str) -> Result<Option<Call>> {
         let (endpoint, argument) = split(rest);
         let session = || required(argument.to_owned(), "Missing session");
@@ -262,6 +271,8 @@ impl Request<'_> {
         }))
     }
 
+    /// Routes a PUT request below `/v1/agent/service/` or `/v1/agent/check/`. `subject` is
+    /// `service` or `check`, and `rest` is the path after it.
     fn put_to_agent(&self, subject: &str, rest: &str) -> Result<Option<Call>> {
         let (action, id) = split(rest);
         let id = || required(id.to_owned(), &format!("Missing {subject} ID"));
@@ -295,6 +306,8 @@ impl Request<'_> {
         }))
     }
 
+    /// Parses a request to begin or end the maintenance of an instance, or of the caller's node if
+    /// `service_id` is `None`.
     fn maintenance(&self, service_id: Option<String>) -> Result<Call> {
         let begins = self
             .parameters
@@ -304,28 +317,31 @@ impl Request<'_> {
         Ok(Call::Agent(Change::Maintain { node: Node::of_agent(self.origin), service_id, reason }))
     }
 
-    /// Reads the body, which is one object.
+    /// Parses the body as a JSON object, and passes its fields to `read`.
     fn with_body<T>(&self, read: impl FnOnce(Sender<'_>, Fields<'_>) -> Result<T>) -> Result<T> {
         let sender = Sender { origin: self.origin, settings: self.settings };
         read(sender, Fields::of(&fields::parse(self.body)?, "the body")?)
     }
 }
 
-/// The first segment of a path, and the rest, in which an ID may have further slashes.
+/// Splits a path into its first segment and the rest. The rest stays whole, because keys and IDs
+/// may contain slashes.
 fn split(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// Clients that put a slash before a key count on being sent to the key without it.
+/// Returns the path and query of `uri`, with each run of slashes in the path reduced to one.
+/// Clients that put a slash before a key rely on a redirect from `/v1/kv//a` to `/v1/kv/a`.
 fn without_doubled_slashes(uri: &Uri) -> String {
     let mut path: Vec<char> = uri.path().chars().collect();
     path.dedup_by(|later, earlier| (*earlier, *later) == ('/', '/'));
     String::from_iter(path) + &uri.query().map(|query| format!("?{query}")).unwrap_or_default()
 }
 
+/// Returns the error for a path without a route, which names the feature if Consul has that path.
 fn unknown(path: &str) -> Error {
     if split(path).0 == "acl" {
-        // Clients take this status and the first words for "there are no such endpoints".
+        // Clients recognise a Consul without ACLs by this status and the first three words.
         let text = "ACL support disabled: for Jangada's tokens, see docs/consul/reference.md";
         return Error::Refused(StatusCode::UNAUTHORIZED, text.to_owned());
     }

@@ -1,4 +1,4 @@
-//! The responses about the cluster itself, which need no transaction.
+//! Answers the requests about the cluster itself, which need no transaction.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,13 +9,16 @@ use serde_json::{Value, json};
 use crate::settings::Settings;
 use crate::state::records::{Node, uuid};
 
-/// The version of Consul that clients are told. Nomad places no job with a service below 1.8.
+/// The version of Consul that is reported to clients. Nomad places no job with a service if the
+/// version is below 1.8.
 const VERSION: &str = "1.21.0";
 
-/// The states of a member in Serf's numbering.
+/// The status of a reachable member, in the numbering of Serf, Consul's gossip library.
 const ALIVE: u8 = 1;
+/// Serf's status for a member that cannot be reached.
 const FAILED: u8 = 4;
 
+/// A request for information about the cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Report {
     Datacenters,
@@ -23,11 +26,13 @@ pub(super) enum Report {
     Peers,
     Members,
     Version,
-    /// The agent that the client at this address takes itself to be talking to.
+    /// `/v1/agent/self`, which describes the agent that a client at this address expects on its
+    /// host.
     Agent(IpAddr),
 }
 
 impl Report {
+    /// Returns the body of the response.
     pub(super) fn of(self, cluster: &impl Cluster, settings: &Settings) -> Value {
         let datacenter = &settings.datacenter;
         let leader = || {
@@ -58,10 +63,13 @@ fn url_of(member: &Member) -> Option<Url> {
     member.peer_urls.first()?.parse().ok()
 }
 
+/// Returns the host and port of a member's first peer URL, or an empty string if it has no valid
+/// one.
 fn address_of(member: &Member) -> String {
     url_of(member).map(|url| url.authority()).unwrap_or_default()
 }
 
+/// Renders a member of the cluster as a Consul server in `/v1/agent/members`.
 fn server(member: &Member, datacenter: &str) -> Value {
     let url = url_of(member);
     let address = match url.as_ref().map(Url::host) {
@@ -82,6 +90,8 @@ fn server(member: &Member, datacenter: &str) -> Value {
     gossip_member(&member.name, &address, port, &tags, status)
 }
 
+/// Renders a member of Consul's gossip pool. There is no gossip, so the protocol versions are
+/// constants.
 fn gossip_member(name: &str, address: &str, port: u16, tags: &Value, status: u8) -> Value {
     json!({
         "Name": name,
@@ -98,7 +108,8 @@ fn gossip_member(name: &str, address: &str, port: u16, tags: &Value, status: u8)
     })
 }
 
-/// The parts of `/v1/agent/self` that clients read. A negative port says that there is none.
+/// Renders the parts of `/v1/agent/self` that clients read. A port of -1 means that the listener is
+/// disabled.
 fn agent(node: &Node, leader: &str, settings: &Settings) -> Value {
     let Settings { datacenter, domain, .. } = settings;
     let tags =

@@ -1,7 +1,8 @@
-//! Ends the sessions and fails the checks whose lease has ended, and removes what is left over.
+//! Ends the sessions and fails the checks whose lease has expired. Also removes ended lock-delays
+//! and abandoned nodes.
 //!
-//! Until the leader gets to it, a lock is held for longer and a check passes for longer, which is
-//! safe.
+//! The leader notices an expired lease only on its next pass. Until then, the session keeps its
+//! locks and the check keeps its status. That is safe, because a TTL promises only a minimum time.
 
 use std::time::Duration;
 
@@ -17,15 +18,18 @@ use crate::state::sessions::Session;
 use crate::state::{catalog, kv, sessions, timers};
 use crate::storage::{Span, Transaction};
 
-/// How often ended lock-delays and abandoned nodes are removed. They only take space.
+/// How often ended lock-delays and abandoned nodes are removed. They only take space, so there is
+/// no hurry.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many writes are in flight together, so that they share their syncs.
+/// How many writes are in flight together, so that they share the log's syncs.
 const WRITES_AT_ONCE: usize = 64;
 
+/// Runs the expiry loop, which never returns. Every member runs the loop, because it also calls
+/// [`Member::tick`], but only the leader writes.
 pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
     let (api, alive) = (&member.api, Span::below(ALIVE));
-    // The revision up to which all expired timers are dealt with.
+    // The revision up to which all expired timers are handled. 0 forces another pass.
     let (mut done, mut tidied, mut pause) = (0, api.now(), INTERVAL);
     loop {
         api.pause(std::mem::replace(&mut pause, INTERVAL)).await;
@@ -43,7 +47,7 @@ pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
         }
         if tidied + TIDY_INTERVAL <= began {
             tidied = began;
-            // What fails is found again next time.
+            // Errors are ignored, because the next clean-up finds the same records again.
             drop(for_each(member, delayed_keys, kv::forget_delay).await);
             drop(for_each(member, abandoned_nodes, remove_if_abandoned).await);
         }
@@ -51,7 +55,8 @@ pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
     }
 }
 
-/// Runs `change` for each name that `find` returns, in a transaction of its own.
+/// Runs `change` for each name that `find` returns, each in a transaction of its own. Stops if this
+/// member no longer leads. Otherwise it tries all names, and returns the first error.
 async fn for_each<B: MemberApi>(
     member: &Member<B>,
     find: fn(&mut Transaction<'_>) -> Result<Vec<String>>,
@@ -65,7 +70,7 @@ async fn for_each<B: MemberApi>(
     for changes in changes.chunks(WRITES_AT_ONCE) {
         member.leads_in().ok_or(jangada_ops::RequestError::NotLeader)?;
         let writes: Vec<_> = changes.iter().map(|change| member.write(&caller, change)).collect();
-        // One that cannot be written, perhaps for lack of space, must not hold up the others.
+        // A write that fails, perhaps for lack of space, must not hold up the others.
         outcome = join_all(writes)
             .await
             .into_iter()
@@ -75,8 +80,9 @@ async fn for_each<B: MemberApi>(
     outcome
 }
 
+/// Ends the session, or fails the check, at `path` if its TTL has run out, and stops its timer.
 fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
-    // A heartbeat may have come meanwhile.
+    // A heartbeat may have restarted the TTL since the leader found it expired.
     if !timers::has_expired(txn, path)? {
         return Ok(());
     }
@@ -91,7 +97,7 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     timers::stop(txn, path)
 }
 
-/// The keys whose lock-delay is over.
+/// Returns the keys whose lock-delay is over, but still has a record.
 fn delayed_keys(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for until_ms in txn.records::<u64>(DELAYS)? {
@@ -102,7 +108,7 @@ fn delayed_keys(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     Ok(keys)
 }
 
-/// Their paths.
+/// Returns the paths of the callers' implicit nodes that have no instances or checks left.
 fn abandoned_nodes(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     let mut paths = Vec::new();
     for node in txn.records::<Node>(NODES)? {
@@ -113,6 +119,7 @@ fn abandoned_nodes(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     Ok(paths)
 }
 
+/// Deletes the node at `path`, unless a client has registered something on it since it was found.
 fn remove_if_abandoned(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     if let Some(node) = txn.record::<Node>(path)?
         && catalog::is_abandoned(txn, &node)?

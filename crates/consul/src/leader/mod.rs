@@ -1,8 +1,10 @@
-//! What only the leader does: it ends what has expired, and probes services.
+//! The leader's background work: it ends expired sessions, fails expired checks, and probes
+//! services.
 //!
-//! None of this is replicated, and a new leader begins by reading the store. It keeps every status,
-//! and starts all timers again, so a change of leader changes nothing that a client sees. Each
-//! write is conditional like a client's, so two members that both think they lead do no harm.
+//! The state of this work is not replicated, so a new leader begins by reading the store. It keeps
+//! the status of every check and restarts all timers, so a change of leader changes nothing that a
+//! client sees. Each write is conditional, like a client's, so two members that both think they
+//! lead do no harm.
 
 mod expiry;
 mod probes;
@@ -13,16 +15,18 @@ use std::time::Duration;
 pub(crate) use expiry::expire;
 pub(crate) use schedule::probe;
 
-/// How often the leader looks for changes. Without any, a look costs about a microsecond.
+/// How often the leader looks for changes in the store. If there are none, a look costs about a
+/// microsecond.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// A pass over the keys is followed by a pause of this many times its length, so that a large
-/// catalog that changes all the time does not take a whole processor.
+/// After a pass over the keys, the leader pauses for this many times as long as the pass took.
+/// Otherwise a large catalog that changes all the time would take a whole processor.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The longest of those pauses.
+/// The longest pause between two passes, which bounds the delay that the pauses add to an expiry.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
+/// Returns how long to pause after a pass that has taken the time `pass`.
 fn pause_after(pass: Duration) -> Duration {
     (PAUSE_FACTOR * pass).clamp(INTERVAL, PAUSE_MAX)
 }

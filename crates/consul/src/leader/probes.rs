@@ -1,10 +1,13 @@
 //! Probes a service over HTTP, TCP or gRPC.
 //!
 //! A probe is a request that a member sends on a client's behalf, from inside the servers' network.
+//! A client could abuse it to reach hosts, or to read responses, that are closed to the client
+//! itself. The invariants prevent that.
 //!
 //! Invariants:
-//! 1. Each connection, also that of a redirect, goes to an address in the allowed networks. The
-//!    address that was checked is the one that is dialled, so a name cannot change in between.
+//! 1. Each connection, including that of a redirect, goes to an address in the allowed networks. A
+//!    name is resolved only once for each connection, so the address that was checked is the one
+//!    that is dialled.
 //! 2. No output holds anything that the target has sent, except its status.
 
 use std::io;
@@ -28,23 +31,24 @@ use url::{Position, Url};
 use crate::settings::Settings;
 use crate::state::records::{HttpProbe, Probe, Protocol, Status, Target};
 
-/// The most probes in progress. Each takes a socket, and one of a dead host keeps it until its
-/// timeout. Further probes wait their turn, which delays them but fails none.
+/// The most probes in progress. Each takes a socket, and the probe of a dead host keeps its socket
+/// until the timeout. Further probes wait, which delays them but does not count towards their
+/// timeout.
 const PROBES_MAX: usize = 512;
 
-/// The most redirects that a probe follows, as in Go.
+/// The most redirects that a probe follows, as in Go's HTTP client, which Consul uses.
 const REDIRECTS_MAX: usize = 10;
 
-/// The most bytes that are read of a response's head.
+/// The read buffer of an HTTP probe, which limits the status line and headers of a response.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Services leave requests with this agent out of their logs.
+/// The `User-Agent` of probes. It is Consul's, because services filter their request logs by it.
 const USER_AGENT: &str = "Consul Health Check";
 
-/// The errors for too many open files, in the process and in the system.
+/// `EMFILE` and `ENFILE`: the process or the system has too many open files.
 const OUT_OF_FILES: [i32; 2] = [24, 23];
 
-/// A gRPC message follows a byte for its compression, and four for its length.
+/// The size of the prefix of a gRPC message: one byte for its compression, and four for its length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
 /// `grpc.health.v1.HealthCheckRequest`.
@@ -61,23 +65,28 @@ struct HealthResponse {
     status: i32,
 }
 
-/// The `status` of a server that is healthy.
+/// The `status` in the [`HealthResponse`] of a healthy server.
 const SERVING: i32 = 1;
 
+/// The result of one probe, with the text for the check's `Output`.
 pub(super) struct Outcome {
     pub(super) status: Status,
     pub(super) output: String,
 }
 
+/// A connection to a target, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
+/// Runs the probes of all checks, which share its limit and its TLS settings.
 pub(super) struct Prober {
     settings: Arc<Settings>,
+    /// Limits the probes in progress to [`PROBES_MAX`].
     turns: Semaphore,
-    /// By whether they verify, and whether they ask for HTTP/2. Each is made at its first use,
-    /// because reading the system's authorities takes a while.
+    /// The TLS dialers, indexed first by whether they skip verification, and then by whether they
+    /// ask for HTTP/2. Each is created at its first use, because reading the system's certificate
+    /// authorities takes a while.
     dialers: [[OnceLock<Option<Dialer>>; 2]; 2],
 }
 
@@ -109,6 +118,8 @@ impl Prober {
         Some(Outcome { status, output: format!("{}: {result}", describe(&probe.protocol)) })
     }
 
+    /// Runs an HTTP probe, following redirects unless the check disables them. As in Consul, a
+    /// status of 2xx passes, 429 is a warning, and any other is critical.
     async fn http(&self, probe: &Probe, definition: &HttpProbe) -> io::Result<(Status, String)> {
         let first = Url::parse(&definition.url).map_err(io::Error::other)?;
         let (mut url, mut definition) = (first.clone(), definition.clone());
@@ -126,10 +137,11 @@ impl Prober {
                 };
                 return Ok((health, status.to_string()));
             };
+            // Only the statuses 307 and 308 ask for the same method and body again.
             if !matches!(status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
                 (definition.method, definition.body) = ("GET".to_owned(), String::new());
             }
-            // The headers may hold credentials for the first host.
+            // The headers may hold credentials for the first host, which no other host may see.
             if next.host() != first.host() {
                 definition.headers.clear();
             }
@@ -138,7 +150,8 @@ impl Prober {
         Err(io::Error::other("too many redirects"))
     }
 
-    /// Sends one request, and returns the head of its response.
+    /// Sends one request on a new connection, and returns the status and headers of the response.
+    /// The body is not read.
     async fn request(
         &self,
         probe: &Probe,
@@ -168,6 +181,7 @@ impl Prober {
         Ok((head.status, head.headers))
     }
 
+    /// Runs a gRPC probe, which passes only if the call succeeds and the service reports `SERVING`.
     async fn grpc(
         &self,
         probe: &Probe,
@@ -175,6 +189,7 @@ impl Prober {
         service: &str,
     ) -> io::Result<(Status, String)> {
         let message = HealthRequest { service: service.to_owned() }.encode_to_vec();
+        // The message's prefix: 0 for no compression, and then its length.
         let mut body = vec![0];
         body.put_u32(message.len() as u32);
         body.extend(message);
@@ -196,7 +211,8 @@ impl Prober {
         })
     }
 
-    /// Connects to the first allowed address of the target that accepts (invariant 1).
+    /// Resolves the target, and connects to the first of its allowed addresses that accepts
+    /// (invariant 1). Adds TLS if the target uses it.
     async fn connect(&self, probe: &Probe, target: &Target) -> io::Result<Box<dyn Stream>> {
         let resolved = tokio::net::lookup_host((&*target.host, target.port)).await?;
         let allowed = resolved.flat_map(|it| self.settings.check_addresses(it.ip(), probe.origin));
@@ -215,6 +231,7 @@ impl Prober {
         Ok(Box::new(dialer.connect(name, stream).await?))
     }
 
+    /// Returns the TLS dialer for `probe`, or `None` if the dialer could not be set up.
     fn dialer(&self, probe: &Probe) -> Option<&Dialer> {
         let is_grpc = matches!(probe.protocol, Protocol::Grpc { .. });
         let open = || {
@@ -234,7 +251,8 @@ impl Prober {
     }
 }
 
-/// Makes a gRPC call. Returns its status, and the beginning of its response.
+/// Makes a unary gRPC call. Returns its `grpc-status`, if there is a valid one, and the body of the
+/// response.
 async fn call(
     stream: impl Stream,
     request: Request<()>,
@@ -245,7 +263,7 @@ async fn call(
         let (response, mut upload) = sender.ready().await?.send_request(request, false)?;
         upload.send_data(message, true)?;
         let (head, mut body) = response.await?.into_parts();
-        // No flow-control window is returned, which limits what the target can send.
+        // The loop never releases flow-control capacity, so the target can send at most one window.
         let mut bytes = Vec::new();
         while let Some(data) = body.data().await {
             bytes.extend_from_slice(&data?);
@@ -261,7 +279,8 @@ fn success() -> (Status, String) {
     (Status::Passing, "Success".to_owned())
 }
 
-/// What was probed. The query and the user of a URL may hold secrets, and are left out.
+/// Describes a probe for the check's output, such as `HTTP GET http://10.0.0.9/health`. A URL's
+/// query and credentials may hold secrets, so they are left out.
 fn describe(protocol: &Protocol) -> String {
     match protocol {
         Protocol::Http(HttpProbe { method, url, .. }) => {
@@ -273,7 +292,8 @@ fn describe(protocol: &Protocol) -> String {
     }
 }
 
-/// The check's own headers, and the usual ones that it does not name.
+/// Returns the headers of an HTTP probe: those in the check's definition, and defaults for those
+/// that it does not name. Credentials in the URL become basic authentication.
 fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for (name, value) in &definition.headers {
@@ -298,7 +318,8 @@ fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Erro
     Ok(headers)
 }
 
-/// Runs `exchange` while it drives the connection, which closes when the exchange has ended.
+/// Runs `exchange` to its end while polling `connection`, which does the exchange's I/O. The
+/// connection is dropped, and so closed, when the exchange ends.
 async fn beside<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {

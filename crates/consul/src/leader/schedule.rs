@@ -1,4 +1,15 @@
-//! Keeps a task for each check that probes, and deregisters the instances that stay critical.
+//! Schedules the leader's probes, and deregisters the instances that stay critical.
+//!
+//! The leader keeps one task for each HTTP, TCP or gRPC check. The task probes, writes the status
+//! if it has changed, sleeps for the check's interval, and repeats. For example, with an interval
+//! of 10 s:
+//!
+//! - A client registers the check `ping`. Its first probe starts within half a second, because the
+//!   instance usually gets no traffic until the check passes.
+//! - Each further probe starts 10 s after the previous one has ended. While the status stays the
+//!   same, nothing is written.
+//! - A new leader takes over `ping` and a thousand other checks. It starts each at a random time
+//!   within its 10 s, so that the probes do not all run at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +27,30 @@ use crate::state::paths::{CHECKS, Kind};
 use crate::state::records::{Check, Probe, Source, Status};
 use crate::storage::{Span, Stored};
 
-/// Within this time a new check is probed for the first time.
+/// The longest delay before the first probe of a new check. It is short, because a new check is
+/// critical by default, and so keeps its instance out of DNS.
 const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
 
-/// If most probes fail, the fault is more likely the leader's network than theirs. So no probed
-/// instance is deregistered then, since it would not register again by itself. That takes at least
-/// this many failures, or a small cluster would never lose a dead instance.
+/// The fewest critical probed checks that count as an outage (see
+/// [`Schedule::deregister_critical_instances`]). Without a minimum, the only instance of a small
+/// cluster would be an outage when it dies.
 const OUTAGE_FAILURES_MIN: usize = 3;
 
-/// For how much longer such instances stay at most, so that dead ones cannot pile up.
+/// The longest time by which an outage delays a deregistration, so that dead instances cannot pile
+/// up.
 const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// What the leader knows of a check.
+/// A check, with the state that the leader keeps for it in memory.
 struct Known {
     check: Stored<Check>,
-    /// Since when this leader has seen it critical.
+    /// Since when this leader has seen the check critical, or `None` if it is not critical.
     critical_since: Option<Duration>,
-    /// Holds the task that probes, and aborts it when it is dropped.
+    /// The task that probes, which is aborted when this set is dropped. The set is empty for a
+    /// check that is not probed.
     task: JoinSet<()>,
 }
 
+/// Runs a new [`Schedule`] for each term in which this member leads. Never returns.
 pub(crate) async fn probe<B: MemberApi>(member: Arc<Member<B>>) {
     let prober = Arc::new(Prober::new(Arc::clone(&member.settings)));
     loop {
@@ -47,16 +62,18 @@ pub(crate) async fn probe<B: MemberApi>(member: Arc<Member<B>>) {
     }
 }
 
-/// The checks during one term of leadership.
+/// Tracks all checks during one term of leadership. Dropping it stops their probes.
 struct Schedule<B> {
     member: Arc<Member<B>>,
     prober: Arc<Prober>,
     term: u64,
-    /// By their paths.
+    /// The checks by their paths.
     checks: BTreeMap<String, Known>,
 }
 
 impl<B: MemberApi> Schedule<B> {
+    /// Follows the changes of checks and deregisters instances, until this member no longer leads
+    /// in the schedule's term.
     async fn run(mut self) {
         let (api, span, mut seen) = (self.member.api.clone(), Span::below(CHECKS), 0);
         while self.member.leads_in() == Some(self.term) {
@@ -70,12 +87,14 @@ impl<B: MemberApi> Schedule<B> {
         }
     }
 
-    /// Reads the checks that have changed after the revision `seen`, and forgets removed ones.
+    /// Reads the checks that have changed after the revision `seen`, and stops tracking those that
+    /// were removed.
     async fn read_changes(&mut self, seen: i64) -> Result<()> {
         let list = work(move |txn| {
             let mut checks = Vec::new();
             for row in txn.list_keys(CHECKS)? {
                 let path = row.path_after("");
+                // `None` means unchanged, and `Some(None)` means changed but malformed.
                 let changed =
                     if row.modify_index > seen { Some(txn.record::<Check>(&path)?) } else { None };
                 checks.push((path, changed));
@@ -95,6 +114,10 @@ impl<B: MemberApi> Schedule<B> {
         Ok(())
     }
 
+    /// Returns the state for a new or changed check, given its previous state `old`.
+    ///
+    /// The probe task keeps running unless the check's source has changed. A check that was removed
+    /// and registered again has a new create index, and inherits nothing.
     fn update(&self, old: Option<Known>, check: Stored<Check>) -> Known {
         let old = old.filter(|old| old.check.create_index == check.create_index);
         let since = old.as_ref().and_then(|old| old.critical_since);
@@ -112,6 +135,16 @@ impl<B: MemberApi> Schedule<B> {
         Known { check, critical_since, task }
     }
 
+    /// Deregisters each instance that has a check which has been critical for longer than its
+    /// `DeregisterCriticalServiceAfter`.
+    ///
+    /// If most probes fail, the fault is more likely in the leader's network than in the instances,
+    /// and a healthy instance would not register again by itself. So during such an *outage*, a
+    /// probed check gets [`OUTAGE_MAX`] of extra time.
+    ///
+    /// For example, ten instances have one probed check each, and a limit of one minute. If two
+    /// checks turn critical, their instances go after that minute. If six do, their instances stay
+    /// for 61 minutes, or until at most five checks are critical. TTL checks never get extra time.
     async fn deregister_the_dead(&self) {
         let probed = || self.checks.values().filter(|known| !known.task.is_empty());
         let failing = probed().filter(|known| known.critical_since.is_some()).count();
@@ -128,6 +161,7 @@ impl<B: MemberApi> Schedule<B> {
             }
             let (path, revision) = (path.clone(), check.modify_index);
             let remove = work(move |txn| {
+                // The instance stays if its check has changed since the leader read it.
                 let check = txn.record::<Check>(&path)?.filter(|it| it.modify_index == revision);
                 let Some(Check { node, service_id: id, .. }) = check.map(|it| it.value) else {
                     return Ok(false);
@@ -153,7 +187,7 @@ impl<B: MemberApi> Schedule<B> {
     }
 }
 
-/// The task of one check.
+/// The task that probes one check, during one term.
 struct Probing<B> {
     member: Arc<Member<B>>,
     prober: Arc<Prober>,
@@ -163,12 +197,15 @@ struct Probing<B> {
 }
 
 impl<B: MemberApi> Probing<B> {
+    /// Probes at the check's interval until the task is aborted. `is_new` says that the check has
+    /// no output yet, so its first probe should come soon.
     async fn run(self, is_new: bool) {
         let interval = Duration::from_millis(self.probe.interval_ms);
         // A new leader spreads its probes over their intervals.
         let spread = if is_new { FIRST_PROBE_WITHIN } else { interval };
         tokio::time::sleep(spread.mul_f64(fastrand::f64())).await;
-        // Another member has accepted the check, so the fault is not the target's.
+        // This leader may probe no network, although another member has accepted the check. The
+        // fault is in the flags and not in the target, so the check keeps its status.
         while self.member.settings.check_networks.is_empty() {
             self.member
                 .warn_of_frozen_health(&"it has no --consul-check-networks; give it the flag");
@@ -179,7 +216,7 @@ impl<B: MemberApi> Probing<B> {
             self.member.metrics.probes.increment();
             if let Some(Outcome { status, output }) = self.prober.run(&self.probe).await {
                 streak.add(status);
-                // After a failure, the next probe finds the same difference.
+                // A failed write needs no retry, because the next probe finds the same difference.
                 let recorded = self.record(streak, output).await;
                 recorded.unwrap_or_else(|error| self.member.warn_of_frozen_health(&error));
             }
@@ -187,7 +224,8 @@ impl<B: MemberApi> Probing<B> {
         }
     }
 
-    /// Writes a result if it changes the status, or if it is the first and explains a failure.
+    /// Writes a probe's result if it changes the check's status. It also writes the first output of
+    /// a check that is not passing, so that a new check shows why it stays critical.
     async fn record(&self, streak: Streak, output: String) -> Result<()> {
         let (path, source) = (self.path.clone(), Source::Probe(self.probe.clone()));
         let change = work(move |txn| {
@@ -204,10 +242,12 @@ impl<B: MemberApi> Probing<B> {
             Ok(is_news)
         });
         let caller = Caller::MEMBER;
+        // Most probes change nothing. A local dry run finds that out without a read barrier.
         if !self.member.read(&caller, &change).await? {
             return Ok(());
         }
-        // A leader that is cut off sees all its probes fail. It must not tell its successor so.
+        // A leader that is cut off sees all its probes fail, and must not forward those results to
+        // its successor. So it first confirms that it still leads in the same term.
         self.member.catch_up(Consistency::Linearizable).await?;
         if self.member.leads_in() == Some(self.term) {
             self.member.write(&caller, &change).await?;
@@ -216,12 +256,16 @@ impl<B: MemberApi> Probing<B> {
     }
 }
 
-/// A check's results in a row of the same kind, and how many it takes until its status follows. A
-/// warning counts as a success, as in Consul.
+/// Counts a check's successes or failures in a row, so that its status changes only after enough of
+/// them. A warning counts as a success, as in Consul.
+///
+/// For example, with `until_warning` 1 and `until_critical` 3, a passing check becomes a warning at
+/// the first failure, and critical at the third in a row.
 #[derive(Clone, Copy)]
 struct Streak {
     /// The last result.
     result: Status,
+    /// The number of successes, or of failures, in a row up to the last result.
     length: u32,
     until_passing: u32,
     until_warning: u32,
@@ -239,14 +283,18 @@ impl Streak {
         }
     }
 
+    /// Extends the streak by `result`, or starts a new streak if success has turned into failure or
+    /// back.
     fn add(&mut self, result: Status) {
         let goes_on = (result == Status::Critical) == (self.result == Status::Critical);
         self.length = if goes_on { self.length.saturating_add(1) } else { 1 };
         self.result = result;
     }
 
-    /// The status that a check gets that has had `status`. A failure never improves it, or a new
-    /// leader, which counts from zero, would turn a critical check into a warning.
+    /// Returns the new status of a check whose stored status is `status`.
+    ///
+    /// A failure never improves the status. Otherwise a new leader, which counts failures from
+    /// zero, would turn a critical check into a warning.
     fn status_after(self, status: Status) -> Status {
         match self.result {
             Status::Critical if self.length >= self.until_critical => Status::Critical,

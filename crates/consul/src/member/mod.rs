@@ -1,7 +1,9 @@
 //! Runs transactions on a member.
 //!
-//! A transaction first runs on the thread of its connection, with only what is in memory. Nearly
-//! all finish there. One that needs more says so, and runs again once it has it.
+//! A transaction first runs on the thread of its connection, where it may use only data that is in
+//! memory. Nearly all transactions finish there. One that needs another thread, more memory or the
+//! cluster time fails with [`Error::Needs`]. The member then obtains that resource, and runs the
+//! transaction again from its start.
 
 mod audit;
 mod views;
@@ -27,18 +29,20 @@ use crate::storage::{Identity, Means, Plan, Transaction};
 use views::Views;
 pub(crate) use views::Wait;
 
-/// How often a transaction runs before it gives up. It needs three runs to get all its means, and
-/// another for each compaction or change of roles that overtakes it.
+/// The most attempts to run a transaction to its end. Obtaining a thread, memory and the time can
+/// each cost an attempt, and so does each compaction or change of roles that overtakes the
+/// transaction.
 const RUNS_MAX: usize = 16;
 
-/// After how long without a leader a member counts as cut off: several elections at the default
-/// timeout.
+/// How long a member may be without a leader before it counts as cut off from the cluster. This
+/// allows for several elections at the default timeout.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
-/// The least time between two warnings about the leader's work.
+/// The least time between two warnings that the leader cannot update checks or sessions. Every
+/// probe could cause one, which would flood the log.
 const WARNING_INTERVAL_MS: u64 = 30_000;
 
-/// What the requests and the background tasks of a member share.
+/// The state that the requests and the background tasks of a member share.
 pub(crate) struct Member<B> {
     pub(crate) api: B,
     pub(crate) settings: Arc<Settings>,
@@ -48,11 +52,12 @@ pub(crate) struct Member<B> {
     views: Views,
     /// When this member last knew a leader, in milliseconds of its own clock.
     leader_seen_ms: AtomicU64,
-    /// Whether that is more than [`CUT_OFF_AFTER`] ago.
+    /// Whether this member has known no leader for more than [`CUT_OFF_AFTER`].
     is_cut_off: AtomicBool,
-    /// Ends the waiting queries when it becomes so. They would hear of no change any more.
+    /// Wakes the blocking queries when the member becomes cut off, because they would hear of no
+    /// further change.
     cut_off: Notify,
-    /// Before this time of its clock, in milliseconds, the leader logs no further warning.
+    /// The earliest time for the next warning, in milliseconds of this member's clock.
     quiet_until_ms: AtomicU64,
 }
 
@@ -62,38 +67,40 @@ impl<B> std::fmt::Debug for Member<B> {
     }
 }
 
-/// For whom the member works.
+/// The client on whose behalf a transaction runs, or the member itself.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) identity: Identity,
     pub(crate) remote: Option<SocketAddr>,
-    /// Whom the work counts for in the limiter.
+    /// The limiter's share that the caller's memory and work are charged to.
     pub(crate) share: Share,
 }
 
 impl Caller {
+    /// The caller of the leader's background work, which no role or limit restricts.
     pub(crate) const MEMBER: Caller =
         Caller { identity: Identity::Member, remote: None, share: Share::UNLIMITED };
 
-    /// A client that has shown no token so far.
+    /// Returns an anonymous caller. A request with a token replaces the identity later.
     pub(crate) fn new(remote: SocketAddr, share: Share) -> Caller {
         Caller { identity: Identity::Anonymous, remote: Some(remote), share }
     }
 }
 
-/// What a read must reflect.
+/// How recent the state must be that a read sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Consistency {
-    /// All writes that were acknowledged before it began.
+    /// The read sees all writes that were acknowledged before it began.
     Linearizable,
-    /// Whatever this member has applied.
+    /// The read sees whatever this member has applied.
     Stale,
 }
 
-/// The body of a transaction. It may run several times.
+/// The body of a transaction. It may run several times, so it must have no other effects.
 pub(crate) type Work<T> = Arc<dyn Fn(&mut Transaction<'_>) -> Result<T> + Send + Sync>;
 
-/// Makes a [`Work`] of a closure, whose argument's type then follows by itself.
+/// Wraps a closure as a [`Work`]. Unlike `Arc::new`, this lets the compiler infer the type of the
+/// closure's argument.
 pub(crate) fn work<T>(
     body: impl Fn(&mut Transaction<'_>) -> Result<T> + Send + Sync + 'static,
 ) -> Work<T> {
@@ -124,7 +131,8 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// Follows the member's status. It must be called several times a second.
+    /// Tracks whether this member has a leader, and drops the cached views during a quarantine.
+    /// Must be called several times a second.
     pub(crate) fn tick(&self) {
         let status = self.api.status();
         if status.leader.is_some() {
@@ -140,14 +148,15 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// For how long this member has known no leader, if it knows none. A client that allows stale
-    /// reads limits their age by this.
+    /// Returns for how long this member has known no leader, or `None` if it knows one. Clients
+    /// that allow stale reads use this time to limit the age of an answer.
     pub(crate) fn time_without_leader(&self) -> Option<Duration> {
         let seen = || Duration::from_millis(self.leader_seen_ms.load(Ordering::Relaxed));
         self.api.status().leader.is_none().then(|| self.api.now().saturating_sub(seen()))
     }
 
-    /// Logs why checks and sessions do not change as they should, unless it has just done so.
+    /// Logs why the leader cannot update checks or sessions, at most once in
+    /// [`WARNING_INTERVAL_MS`].
     pub(crate) fn warn_of_frozen_health(&self, reason: &dyn std::fmt::Display) {
         let now_ms = self.api.now().as_millis() as u64;
         if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
@@ -156,7 +165,8 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// The term in which this member leads a cluster that takes writes.
+    /// Returns the current term if this member is the leader. A standby cluster takes no writes, so
+    /// its leader gets `None` too.
     pub(crate) fn leads_in(&self) -> Option<u64> {
         let status = self.api.status();
         let leads = status.leader == Some(status.member_id);
@@ -170,7 +180,9 @@ impl<B: MemberApi> Member<B> {
             if status.is_quarantined {
                 return Err(RequestError::Corrupt.into());
             }
-            // Otherwise it may lack what it has shown before, or not know that there are users.
+            // A member that is still catching up after its start needs a barrier even for a stale
+            // read. It may lack writes that it has shown before, or not know yet that
+            // authentication is enabled.
             if matches!(status.startup, Startup::CaughtUp | Startup::Complete) {
                 return Ok(());
             }
@@ -181,7 +193,8 @@ impl<B: MemberApi> Member<B> {
         })
     }
 
-    /// Runs a transaction against this member's state, and leaves its writes unmade.
+    /// Runs a transaction against this member's state, without a read barrier, and discards its
+    /// writes.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         caller: &Caller,
@@ -190,7 +203,9 @@ impl<B: MemberApi> Member<B> {
         self.run(caller, work).await.0
     }
 
-    /// As [`Member::read`], but also returns what the transaction has read and would write.
+    /// As [`Member::read`], but also returns the plan with the transaction's reads and writes.
+    /// Repeats the transaction with a larger budget for as long as it needs one, up to [`RUNS_MAX`]
+    /// attempts.
     async fn run<T: Send + 'static>(&self, caller: &Caller, work: &Work<T>) -> (Result<T>, Plan) {
         let (share, mut runs) = (&caller.share, 1);
         let memory = share.nothing_of(Resource::Responses);
@@ -205,7 +220,8 @@ impl<B: MemberApi> Member<B> {
                 _ if runs == RUNS_MAX => return (result, plan),
                 Err(Error::Needs(Need::Thread)) => means.has_thread = true,
                 Err(Error::Needs(Need::Memory(bytes))) => {
-                    // Nobody may wait for memory while holding some.
+                    // Release the memory before waiting for more. Otherwise two transactions could
+                    // each wait for the memory that the other holds.
                     means.memory.resize(0);
                     means.memory = Box::pin(share.reserve(Resource::Responses, bytes)).await;
                 }
@@ -213,6 +229,7 @@ impl<B: MemberApi> Member<B> {
                     Ok(()) => means.time_ms = Some(self.api.time_ms()),
                     Err(error) => return (Err(error.into()), plan),
                 },
+                // The next attempt begins at the current revision, and with the current roles.
                 Err(Error::Store(KvError::Compacted | KvError::AuthOldRevision)) => {}
                 result => return (result, plan),
             }
@@ -220,6 +237,7 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
+    /// Runs one attempt on a thread that may block, once the limiter has a slot for a disk read.
     async fn run_on_thread<T: Send + 'static>(
         &self,
         caller: &Caller,
@@ -229,12 +247,13 @@ impl<B: MemberApi> Member<B> {
         let thread = caller.share.reserve(Resource::DiskReads, 1).await;
         let (store, identity, work) =
             (self.api.store().clone(), caller.identity.clone(), work.clone());
-        // The work goes on even if its request is cancelled, and so must keep the grant.
+        // The thread continues even if the request is cancelled, so the closure owns the slot.
         let run = move || (run_once(&store, &identity, &work, means), thread).0;
         self.api.compute(run).await
     }
 
-    /// The name of the caller's user, if it has shown a token that this member knows.
+    /// Returns the name of the caller's user, or `None` unless authentication is enabled and the
+    /// caller has a token that this member knows.
     pub(crate) async fn user_of(&self, caller: &Caller) -> Option<String> {
         if !matches!(caller.identity, Identity::Token(_)) || !self.api.store().is_auth_enabled() {
             return None;
@@ -243,6 +262,7 @@ impl<B: MemberApi> Member<B> {
     }
 }
 
+/// Runs one attempt of a transaction as `identity`. Returns the budget too, for the next attempt.
 fn run_once<T>(
     store: &jangada_kv::ReadHandle,
     identity: &Identity,

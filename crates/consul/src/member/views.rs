@@ -1,17 +1,28 @@
 //! Shares answers between equal queries, and makes blocking queries wait.
 //!
-//! A thousand load balancers may watch one service. If each had its answer computed, a change would
-//! cost a thousand times the size of the service. So an answer is kept as a *view*, together with
-//! the spans of keys that it was made from. It is reused for as long as none of them has changed,
-//! which a look at the store's index tells.
+//! A thousand load balancers may watch one service. If the member computed an answer for each, a
+//! change would cost a thousand times the size of the service. So the member caches an answer as a
+//! *view*, together with the spans of keys that it was computed from. The view is reused until the
+//! store's key index shows a change in one of those spans.
 //!
-//! Blocking queries do not watch the store themselves, because a watch may wake without a reason.
-//! One task *follows* each distinct query. It computes the next view, and hands it to all who wait.
+//! A view's *index*, Consul's `X-Consul-Index`, is the newest revision that has changed its spans.
+//! A blocking query names the index that its client has seen, and waits for a higher one. For
+//! example, a client watches `/v1/catalog/service/web`:
+//!
+//! ```text
+//! revision 40   web-1 registers     the client asks, gets index 40, and asks with ?index=40
+//! revision 41   db-1 registers      outside the spans, so the query keeps waiting
+//! revision 42   web-1 deregisters   the query returns an empty list with index 42
+//! ```
+//!
+//! Blocking queries do not watch the store themselves, because a watch may wake without a change.
+//! Each distinct query has one *refresh task* instead, which watches the spans, computes the next
+//! view, and hands it to all requests that wait.
 //!
 //! Invariants:
 //! 1. A change after a view's revision has a revision above the view's index. So a client that has
 //!    seen that index misses nothing, whichever member it asks next.
-//! 2. A follower arms its watches before it looks for changes.
+//! 2. A refresh task arms its watches before it looks for changes, so no change falls in between.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -33,37 +44,45 @@ use crate::error::Result;
 use crate::queries::{Answer, Query};
 use crate::storage::{Identity, Spans};
 
-/// What a view takes besides its answer, its spans and the texts of its query, in bytes.
+/// The estimated memory of a view, in bytes, without its answer, its spans and the strings of its
+/// query.
 const VIEW_BYTES: usize = 512;
 
-/// The size of the largest views that the cache is laid out for. It divides its memory into fewer
-/// parts then, each of which must hold a whole view.
+/// The size of view that the cache is laid out for. The cache divides its memory into shards, and a
+/// view must fit into one shard. Expecting large views makes the cache use few, large shards.
 const LARGE_VIEW_BYTES: u64 = 256 << 10;
 
-/// An answer, and what tells whether it is still right.
+/// An answer, with the information needed to tell whether it is still current.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) answer: Answer,
     /// Consul's `X-Consul-Index`.
     pub(crate) index: i64,
+    /// The revision of the store at which the answer was computed.
     revision: i64,
+    /// The auth revision at which the user's roles were checked.
     auth_version: u64,
+    /// The keys that the answer was computed from.
     spans: Spans,
-    /// Nothing in the spans has changed up to this revision.
+    /// The newest revision up to which the spans are known to be unchanged.
     verified: AtomicI64,
 }
 
 impl View {
-    /// Whether a client that has seen `index` may have missed something.
+    /// Whether the answer may differ from the one that a client has seen with `index`.
     fn is_news(&self, index: i64, store: &ReadHandle) -> bool {
-        // A restore from a backup takes keys back to older revisions, and compacts beyond all that
-        // clients have seen. That raises the index of a range, but not the key's own.
+        // A restore from a backup takes keys back to older revisions, and compacts beyond every
+        // index that clients have seen. The compaction raises the index of a range, but a single
+        // key reports its own mod revision. A client that saw the key at 90 would wait in vain if
+        // the restored key is at 50, so it gets the answer at once.
         let has_own_index = matches!(self.answer, Answer::Http { index: Some(_), .. });
         let is_rolled_back =
             has_own_index && self.index < index && index < store.read().compact_revision();
         self.index > index || is_rolled_back
     }
 
+    /// Whether the roles and the view's keys are unchanged. If so, the next check starts from the
+    /// store's current revision.
     fn is_current(&self, store: &ReadHandle) -> bool {
         let (guard, verified) = (store.read(), self.verified.load(Ordering::Relaxed));
         let is_current = store.auth_version() == self.auth_version
@@ -75,7 +94,7 @@ impl View {
     }
 }
 
-/// What a blocking query waits for.
+/// The parameters of a blocking query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Wait {
     /// The index that the client knows.
@@ -83,17 +102,20 @@ pub(crate) struct Wait {
     pub(crate) timeout: Duration,
 }
 
-/// Equal keys get equal answers.
+/// The key of a view: a query, and who asks it. Users with different roles get different answers.
 type Key = Arc<(Query, Identity)>;
 
-/// A follower's newest view; `None` before the first change.
+/// The newest result of a refresh task, or `None` before the first change.
 type Update = Option<Result<Arc<View>>>;
 
+/// A member's cached views and running refresh tasks.
 pub(super) struct Views {
     recent: Cache<Key, Arc<View>, ByMemory>,
+    /// The channel of each running refresh task.
     followed: Mutex<BTreeMap<Key, watch::Sender<Update>>>,
 }
 
+/// Weighs a cached view by its estimated memory, in bytes.
 #[derive(Clone)]
 struct ByMemory;
 
@@ -110,6 +132,7 @@ impl Views {
         Views { recent, followed: Mutex::default() }
     }
 
+    /// Drops all cached views.
     pub(super) fn forget(&self) {
         self.recent.clear();
     }
@@ -120,8 +143,8 @@ impl Views {
 }
 
 impl<B: MemberApi> Member<B> {
-    /// Answers a query. With `wait`, that is once its index exceeds the client's, or after the
-    /// timeout.
+    /// Answers a query. With `wait`, the answer comes once its index exceeds the client's, or after
+    /// the timeout.
     pub(crate) async fn query(
         self: &Arc<Self>,
         caller: &Caller,
@@ -143,7 +166,8 @@ impl<B: MemberApi> Member<B> {
         self.view(caller, &key).await
     }
 
-    /// The view of this member's present state.
+    /// Returns the view of this member's current state: from the cache if that is still current,
+    /// and otherwise newly computed.
     async fn view(&self, caller: &Caller, key: &Key) -> Result<Arc<View>> {
         let (store, is_cached) = (self.api.store(), key.0.is_cached());
         if is_cached
@@ -158,7 +182,8 @@ impl<B: MemberApi> Member<B> {
         let (answer, spans, revision) = (answer?, plan.spans(), plan.revision);
         let index = match answer {
             Answer::Http { index: Some(index), .. } => index,
-            // The store may have moved on, and the answer does not show that (invariant 1).
+            // The spans may have changed again since the transaction read them. The answer does not
+            // show such a change, so the index must not include it (invariant 1).
             _ => spans.last_change(store).min(revision),
         };
         let (auth_version, verified) = (plan.auth_version, AtomicI64::new(revision));
@@ -169,8 +194,8 @@ impl<B: MemberApi> Member<B> {
         Ok(view)
     }
 
-    /// Waits for a view after `seen` with a higher index than the client's. Returns `None` after
-    /// the timeout, and when the member stops or is cut off.
+    /// Waits for a view that is no older than `seen`, and has a higher index than the client's.
+    /// Returns `None` after the timeout, and when the member stops or is cut off.
     async fn wait(
         self: &Arc<Self>,
         caller: &Caller,
@@ -199,7 +224,8 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// Joins the follower of a query, or starts it at the view `seen`.
+    /// Subscribes to the refresh task of a query. If there is none, starts one from the view
+    /// `seen`.
     fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -218,7 +244,8 @@ impl<B: MemberApi> Member<B> {
         receiver
     }
 
-    /// Sends each new view of a query, until nobody waits for it any more.
+    /// Runs a refresh task: sends a new view of the query after each change, until no request waits
+    /// for it any more, or computing a view fails.
     async fn follow(
         &self,
         caller: &Caller,
@@ -238,7 +265,7 @@ impl<B: MemberApi> Member<B> {
                 () = self.until_unwanted(key, sender) => return,
                 () = changed => {}
             }
-            // Boxed, because most followers only wait.
+            // The future is boxed to keep the task small, because most refresh tasks only wait.
             match Box::pin(self.view(caller, key)).await {
                 Ok(next) => view = next,
                 Err(error) => {
@@ -250,7 +277,8 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// Resolves once the last query has gone, and no other can join.
+    /// Waits until a refresh task has no subscribers, and then unregisters the task. A request may
+    /// subscribe at the last moment, so the final check is made under the lock.
     async fn until_unwanted(&self, key: &Key, sender: &watch::Sender<Update>) {
         loop {
             sender.closed().await;

@@ -1,8 +1,18 @@
-//! Proposes what a transaction has written, and runs it again if another write came first.
+//! Proposes the writes of a transaction, and runs it again if another write came first.
 //!
-//! The first run needs no read barrier, even on a follower that lags: if it writes, the store
-//! checks its reads when it applies the command. Only a run that writes nothing, such as a failed
-//! `cas`, must be repeated on a state that is known to be current.
+//! For example, the sessions `s1` and `s2` try to lock the key `a` at once, on different members:
+//!
+//! ```text
+//! 1. Both transactions read kv/a at mod revision 7, and find it unlocked.
+//! 2. Both members propose "if mod(kv/a) = 7, then write the lock".
+//! 3. The command of s1 is applied first, at revision 8. The comparison of s2 fails.
+//! 4. The transaction of s2 runs again, finds the holder s1, and answers false.
+//! ```
+//!
+//! The first run needs no read barrier, even on a follower that lags, because the store checks the
+//! reads when it applies the command. A run that writes nothing, such as a failed `cas`, proposes
+//! no command that could be checked. Such a run is repeated after a read barrier, unless the
+//! member's state is already known to be current, as in step 4.
 
 use std::time::Duration;
 
@@ -17,23 +27,27 @@ use super::{Caller, Consistency, Member, Work};
 use crate::error::{Error, Result};
 use crate::storage::Plan;
 
-/// For how long a write runs again after conflicts, and how long it waits for room in the leader's
-/// queue. It is the default timeout of the member's requests.
+/// For how long a write is retried after conflicts, and also how long a proposal waits for room in
+/// the leader's queue. It equals the default timeout of the member's requests.
 const PATIENCE: Duration = Duration::from_secs(7);
 
-/// For how many bytes of the leader's queue a comparison or a deletion counts.
+/// The overhead, in bytes, that each comparison and each operation of a command is charged in the
+/// limiter, in addition to the command's cost.
 const OPERATION_BYTES: usize = 256;
 
 impl<B: MemberApi> Member<B> {
-    /// Runs a transaction linearizably. Returns its result, and the revision of its writes.
+    /// Runs a transaction linearizably. Returns its result with the revision of its writes, or with
+    /// the revision that it has read if it writes nothing.
     pub(crate) async fn write<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: &Work<T>,
     ) -> Result<(T, i64)> {
         let deadline = self.api.now() + PATIENCE;
-        // The leases that earlier runs have granted, with their TTLs. Unused ones simply expire.
+        // The ID and TTL of each lease that was granted for an earlier run, so that a retry can
+        // reuse it. Leases that stay unused simply expire.
         let mut leases = Vec::new();
+        // Whether this member has applied all writes that were acknowledged before this request.
         let mut is_current = false;
         loop {
             let (result, plan) = self.run(caller, work).await;
@@ -50,12 +64,15 @@ impl<B: MemberApi> Member<B> {
                 result if is_current => return result.map(|result| (result, plan.revision)),
                 _ => self.catch_up(Consistency::Linearizable).await?,
             }
-            // A refused proposal shows that as well as a barrier does: this member has applied it.
+            // A refused proposal is as good as a read barrier here: this member has applied the
+            // proposal, and so every write before it.
             is_current = true;
         }
     }
 
-    /// Returns the revision of the writes; `None` if the transaction must run again.
+    /// Grants the leases that `plan` needs, and proposes its writes. Returns their revision, or
+    /// `None` if the transaction must run again. `leases` keeps the granted leases from one run to
+    /// the next.
     async fn commit(
         &self,
         caller: &Caller,
@@ -82,6 +99,7 @@ impl<B: MemberApi> Member<B> {
                 Ok(response.succeeded.then_some(revision))
             }
             Ok(Reply { result: Ok(other), .. }) => panic!("a transaction is answered by {other:?}"),
+            // A lease has expired since it was granted, so the next run needs new ones.
             Ok(Reply { result: Err(KvError::LeaseNotFound), .. }) => {
                 leases.clear();
                 Ok(None)
@@ -96,7 +114,8 @@ impl<B: MemberApi> Member<B> {
         revision
     }
 
-    /// Returns the ID of a new lease; `None` if the transaction must run again.
+    /// Grants a lease of at least `ttl` seconds. Returns its ID, or `None` if the transaction must
+    /// run again.
     async fn grant(&self, caller: &Caller, plan: &Plan, ttl: i64) -> Result<Option<i64>> {
         let (id, ttl) = (self.api.new_lease_id(), ttl.max(self.api.lease_ttl_min()));
         let grant = Command::Lease(LeaseCommand::Grant { id, ttl });
@@ -107,8 +126,9 @@ impl<B: MemberApi> Member<B> {
         }
     }
 
-    /// Ends the leases that have lost their keys, or each would stay for its TTL, which can be
-    /// days. Nothing depends on it, so nobody waits.
+    /// Revokes the leases whose keys `plan` has deleted or replaced. Otherwise each lease would
+    /// stay for its TTL, which can be days. The result does not matter to the client, so a
+    /// background task does this.
     fn revoke(&self, plan: Plan) {
         if plan.unused_leases.is_empty() {
             return;
@@ -122,7 +142,8 @@ impl<B: MemberApi> Member<B> {
         }));
     }
 
-    /// Proposes a command of so many operations, within the quota and the limiter.
+    /// Proposes a command, after checking the store's quota and reserving room in the limiter.
+    /// `operations` is the number of comparisons and operations in the command.
     async fn propose(
         &self,
         caller: &Caller,
@@ -150,8 +171,11 @@ impl<B: MemberApi> Member<B> {
     }
 }
 
-/// The transaction has checked its user's roles, and also writes keys that no role covers, such as
-/// the indexes. So the command is root's, but only for as long as those roles have not changed.
+/// Makes `command` run as root, if authentication is enabled.
+///
+/// A transaction also writes keys that no role covers, such as the indexes, so the command cannot
+/// run as the user. The transaction has checked the user's roles itself, and the command carries
+/// the auth revision of that check. The store refuses the command if roles have changed since.
 fn as_root(plan: &Plan, command: Command) -> Command {
     match plan.auth_version {
         0 => command,
@@ -161,7 +185,8 @@ fn as_root(plan: &Plan, command: Command) -> Command {
     }
 }
 
-/// `None` if the command was refused because roles have changed, or authentication was enabled.
+/// Returns `Ok(None)`, which asks for another run, if the store has refused a command because roles
+/// have changed or authentication was enabled meanwhile. Returns any other error as it is.
 fn unless_outdated(error: KvError) -> Result<Option<i64>> {
     match error {
         KvError::AuthOldRevision | KvError::UserEmpty => Ok(None),

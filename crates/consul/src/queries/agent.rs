@@ -1,4 +1,4 @@
-//! The reads of `/v1/agent/`, which show the caller's node as if an agent ran there.
+//! Answers the reads of `/v1/agent/`, which show the caller's node as if an agent ran there.
 
 use http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
@@ -11,13 +11,15 @@ use crate::state::paths::{self, Kind};
 use crate::state::records::{Check, Instance, Source, Status};
 use crate::storage::{Right, Transaction};
 
+/// Returns the node's instances, in an object by their IDs.
 pub(super) fn services(txn: &mut Transaction<'_>, node: &str, datacenter: &str) -> Result<Value> {
     let instances = instances_of_node(txn, node)?;
     let by_id = instances.iter().map(|it| (it.id.clone(), json::agent_instance(it, datacenter)));
     Ok(Map::from_iter(by_id).into())
 }
 
-/// One instance. Clients wait for its changes by `ContentHash`, which is therefore its index.
+/// Returns one instance of the node. Clients wait for its changes by `ContentHash` instead of an
+/// index, so the instance's modify index serves as that hash.
 pub(super) fn service(
     txn: &mut Transaction<'_>,
     node: &str,
@@ -31,6 +33,7 @@ pub(super) fn service(
     Ok(Answer::Http { page: Page::json(&fields), index: Some(instance.modify_index) })
 }
 
+/// Returns the node's checks, including those of its instances, in an object by their IDs.
 pub(super) fn checks(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
     let checks = all_on_node(txn, Kind::Check, node)?;
     let id = |check: &Value| check["CheckID"].as_str().unwrap_or_default().to_owned();
@@ -38,7 +41,7 @@ pub(super) fn checks(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
     Ok(Map::from_iter(shown.into_iter().map(|check| (id(&check), check))).into())
 }
 
-/// The worst result of some checks, where maintenance is worse than any.
+/// The health of an instance, ordered from best to worst. Maintenance is worse than any status.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Checked(Status),
@@ -69,7 +72,10 @@ impl Health {
     }
 }
 
-/// The health of instances on the node. A load balancer needs only the response's status.
+/// Answers `/v1/agent/health/service/` for the instances on `node` that `subject` selects.
+///
+/// An instance is as healthy as the worst of its own checks and its node's checks. The HTTP status
+/// reflects the worst instance, so a load balancer need not read the body.
 pub(super) fn health(
     txn: &mut Transaction<'_>,
     node: &str,

@@ -1,7 +1,8 @@
-//! The reads of `/v1/catalog/` and `/v1/health/`. A list leaves out what its user may not read.
+//! Answers the reads of `/v1/catalog/` and `/v1/health/`. A list leaves out the records that the
+//! user may not read.
 //!
-//! Each reads no more than it needs, because a change of anything that it has read wakes its
-//! blocking queries.
+//! Each query reads no more keys than it needs, because a change of any key that it has read wakes
+//! the clients that block on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +21,16 @@ impl NodeFilter {
         self.0.iter().all(has)
     }
 
-    /// Reads the node only if there is something to match.
+    /// Whether the node with the name `node` matches the filter. An empty filter does not read the
+    /// node, so that the query does not depend on it.
     fn admits(&self, txn: &mut Transaction<'_>, node: &str) -> Result<bool> {
         Ok(self.0.is_empty()
             || txn.record::<Node>(&paths::node(node))?.is_some_and(|node| self.matches(&node)))
     }
 }
 
-/// An instance with its node and, once they are read, the checks of both.
+/// An instance with its node. `checks` is empty unless [`select_checked`] has filled it with the
+/// checks of both.
 pub(super) struct Entry {
     pub(super) instance: Stored<Instance>,
     pub(super) node: Stored<Node>,
@@ -35,11 +38,14 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Returns the worst status of the checks. An instance without checks passes.
     pub(super) fn status(&self) -> Status {
         self.checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
     }
 }
 
+/// Returns the selected instances with their nodes, but without checks. Returns none if the user
+/// may not read the service.
 fn select(txn: &mut Transaction<'_>, selection: &Selection) -> Result<Vec<Entry>> {
     let (prefix, mut entries) = (paths::service(&selection.service), Vec::new());
     if !txn.may_all(Right::Read, &prefix)? {
@@ -56,7 +62,7 @@ fn select(txn: &mut Transaction<'_>, selection: &Selection) -> Result<Vec<Entry>
     Ok(entries)
 }
 
-/// The selected instances with their checks.
+/// Returns the selected instances with their nodes, and with the checks of both.
 pub(super) fn select_checked(
     txn: &mut Transaction<'_>,
     selection: &Selection,
@@ -78,6 +84,7 @@ pub(super) fn select_checked(
     Ok(entries)
 }
 
+/// Answers `/v1/catalog/service/`.
 pub(super) fn instances(
     txn: &mut Transaction<'_>,
     selection: &Selection,
@@ -87,6 +94,7 @@ pub(super) fn instances(
     Ok(select(txn, selection)?.iter().map(show).collect())
 }
 
+/// Answers `/v1/health/service/`.
 pub(super) fn health(
     txn: &mut Transaction<'_>,
     selection: &Selection,
@@ -97,7 +105,7 @@ pub(super) fn health(
         let check = |check: &Stored<Check>| {
             json::check(check, if check.service_id.is_empty() { &[] } else { &instance.tags })
         };
-        // `json!` would copy each part.
+        // The object is built directly, because `json!` would copy each part.
         Value::from_iter([
             ("Node", json::node(node, datacenter)),
             ("Service", json::instance(instance)),
@@ -112,7 +120,7 @@ pub(super) fn health(
         .collect())
 }
 
-/// The name of each service, with the tags of all its instances.
+/// Returns the name of each service, with the tags of all its instances on the matching nodes.
 pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<Value> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
     for instance in txn.records::<Instance>(SERVICES)? {
@@ -137,11 +145,13 @@ pub(super) fn nodes(
     Ok(nodes.into())
 }
 
+/// Returns a node, or `None` if it is missing or the user may not read it.
 pub(super) fn readable_node(txn: &mut Transaction<'_>, name: &str) -> Result<Option<Stored<Node>>> {
     let path = paths::node(name);
     if txn.may(Right::Read, &path)? { txn.record(&path) } else { Ok(None) }
 }
 
+/// Answers `/v1/catalog/node/` if `is_by_id` is set, and otherwise `/v1/catalog/node-services/`.
 pub(super) fn node(
     txn: &mut Transaction<'_>,
     name: &str,
@@ -160,6 +170,7 @@ pub(super) fn node(
     Ok(json!({"Node": json::node(&node, datacenter), "Services": services}))
 }
 
+/// Returns the instances on `node` that the user may read.
 pub(super) fn instances_of_node(
     txn: &mut Transaction<'_>,
     node: &str,
@@ -192,7 +203,7 @@ pub(super) fn checks_of_node(txn: &mut Transaction<'_>, name: &str) -> Result<Ve
     show_checks(txn, checks, &NodeFilter::default())
 }
 
-/// The checks whose status has the name `state`, or all for `any`.
+/// Returns the checks whose status has the name `state`, or all checks if `state` is `any`.
 pub(super) fn checks_in_state(
     txn: &mut Transaction<'_>,
     state: &str,
@@ -204,14 +215,16 @@ pub(super) fn checks_in_state(
     show_checks(txn, checks, nodes).map(Value::from)
 }
 
-/// The checks that the user may read, by node and ID, with the tags of their instances.
+/// Renders checks as JSON, sorted by node and ID, each with the tags of its instance. Leaves out
+/// the checks that the user may not read, and those on nodes that do not match `nodes`.
 pub(super) fn show_checks(
     txn: &mut Transaction<'_>,
     mut checks: Vec<Stored<Check>>,
     nodes: &NodeFilter,
 ) -> Result<Vec<Value>> {
     checks.sort_by(|a, b| (&a.node, &a.id).cmp(&(&b.node, &b.id)));
-    // One list for each service: thousands of single keys would each need a watch.
+    // The tags by service prefix and instance path. Each service is read as one range, because a
+    // blocking query would need a watch for each of thousands of single keys.
     let mut tags = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
     let mut shown = Vec::new();
     for check in &checks {

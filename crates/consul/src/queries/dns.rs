@@ -1,5 +1,5 @@
-//! Prepares what DNS answers are drawn from, so that a query costs the same for any number of
-//! instances.
+//! Collects the addresses and SRV records of a service or a node. The member caches the result, so
+//! a DNS query only has to pick from it, whatever the number of instances.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,7 +14,7 @@ use crate::settings::Settings;
 use crate::state::records::Status;
 use crate::storage::Transaction;
 
-/// Where a service or a node is reached. Each list is without repeats.
+/// The addresses at which a service or a node is reached. No list has duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Endpoints {
     pub(crate) v4: Vec<Ipv4Addr>,
@@ -26,6 +26,8 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
+    /// Sorts addresses into IPv4, IPv6 and host names, and drops those that are none of these. The
+    /// result has no SRV records.
     pub(crate) fn of_addresses<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Endpoints {
         let mut endpoints = Endpoints::default();
         for address in BTreeSet::from_iter(addresses) {
@@ -42,6 +44,7 @@ impl Endpoints {
         self.v4.is_empty() && self.v6.is_empty() && self.hosts.is_empty()
     }
 
+    /// Estimates the memory that the endpoints take, in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of_val(&*self.v4)
             + size_of_val(&*self.v6)
@@ -50,6 +53,8 @@ impl Endpoints {
     }
 }
 
+/// Returns the endpoints of the selected instances that are not critical. Instances with the same
+/// address and port share one SRV record.
 pub(super) fn service(
     txn: &mut Transaction<'_>,
     selection: &Selection,
@@ -63,17 +68,29 @@ pub(super) fn service(
     Ok(Endpoints { targets, ..Endpoints::of_addresses(entries.iter().map(address_of)) })
 }
 
+/// Returns the address of a node, or no endpoints if the node is missing or the user may not read
+/// it.
 pub(super) fn node(txn: &mut Transaction<'_>, name: &str) -> Result<Endpoints> {
     let node = readable_node(txn, name)?;
     Ok(Endpoints::of_addresses(node.as_ref().map(|node| node.address.as_str())))
 }
 
+/// Returns the address of an instance, or that of its node if the instance has none.
 fn address_of(Entry { instance, node, .. }: &Entry) -> &str {
     if instance.address.is_empty() { &node.address } else { &instance.address }
 }
 
-/// An SRV record needs a name as its target. That of an instance with an address of its own spells
-/// the address in hexadecimal.
+/// Returns the SRV record of an instance, with the IP address of its target if that is known.
+///
+/// The target of an SRV record must be a name, which depends on the instance's address:
+///
+/// ```text
+/// a host name           db.example.com
+/// the node's address    n1.node.dc1.consul
+/// its own, 10.0.0.9     0a000009.addr.dc1.consul
+/// ```
+///
+/// The last form is also used if the node's name is not valid in DNS.
 fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)> {
     let (Entry { instance, node, .. }, Settings { datacenter, domain, .. }) = (entry, settings);
     let address = address_of(entry).parse::<IpAddr>().ok();
@@ -89,12 +106,14 @@ fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)
     Some((SRV::new(1, weight, instance.port, target), address))
 }
 
+/// Parses a fully qualified DNS name. Returns `None` if `text` is empty or invalid.
 fn name_of(text: &str) -> Option<Name> {
     let mut name = Name::from_ascii(text).ok().filter(|name| name.num_labels() > 0)?;
     name.set_fqdn(true);
     Some(name)
 }
 
+/// Spells an address in hexadecimal, as one DNS label. [`address_of_label`] is the inverse.
 fn label_of(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
@@ -102,7 +121,7 @@ fn label_of(address: IpAddr) -> String {
     }
 }
 
-/// The address that the first label of `HEX.addr.DATACENTER.DOMAIN` spells.
+/// Parses the first label of `HEX.addr.DATACENTER.DOMAIN`: 8 digits for IPv4, or 32 for IPv6.
 pub(crate) fn address_of_label(label: &str) -> Option<IpAddr> {
     match label.len() {
         8 => u32::from_str_radix(label, 16).ok().map(|bits| Ipv4Addr::from_bits(bits).into()),

@@ -1,4 +1,4 @@
-//! The records in the shapes of Consul's responses.
+//! Renders the stored records as the JSON of Consul's responses.
 
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ pub(super) fn node(node: &Stored<Node>, datacenter: &str) -> Value {
     with_indexes(fields, node)
 }
 
-/// An instance as `/v1/agent/` shows it.
+/// Renders an instance as `/v1/agent/` shows it.
 pub(super) fn agent_instance(instance: &Instance, datacenter: &str) -> Value {
     let mut fields = instance_fields(instance);
     fields["Meta"] = json!(instance.meta.clone().unwrap_or_default());
@@ -42,13 +42,14 @@ pub(super) fn agent_instance(instance: &Instance, datacenter: &str) -> Value {
     fields
 }
 
-/// An instance beside its node.
+/// Renders an instance for the responses that show its node in a separate object.
 pub(super) fn instance(instance: &Stored<Instance>) -> Value {
     let mut fields = instance_fields(instance);
     (fields["Proxy"], fields["Connect"]) = (no_proxy(), json!({}));
     with_indexes(fields, instance)
 }
 
+/// Returns the fields that [`instance`] and [`agent_instance`] have in common.
 fn instance_fields(instance: &Instance) -> Value {
     let mut fields = json!({
         "ID": instance.id,
@@ -66,7 +67,7 @@ fn instance_fields(instance: &Instance) -> Value {
     fields
 }
 
-/// An instance and its node in one object, as `/v1/catalog/service/` shows them.
+/// Renders an instance and its node in one object, as `/v1/catalog/service/` shows them.
 pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter: &str) -> Value {
     let mut fields = json!({
         "ID": node.id,
@@ -93,11 +94,13 @@ pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter
     with_indexes(fields, instance)
 }
 
+/// Returns the proxy settings that Consul shows for an instance outside the service mesh.
 fn no_proxy() -> Value {
     json!({"MeshGateway": {}, "Expose": {}})
 }
 
-/// A check, with the tags of its instance. A probe's definition may hold secrets, and is not shown.
+/// Renders a check, with the `tags` of its instance. A probe's definition may hold secrets, so it
+/// is left out.
 pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
     let (kind, definition) = match &check.source {
         Source::Catalog { definition } => ("", definition.clone()),
@@ -125,7 +128,8 @@ pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
     with_indexes(fields, check)
 }
 
-/// The check of a node's agent, which clients expect of a node that they have not registered.
+/// Returns the `serfHealth` check of an implicit node, or `None` for a node that was registered
+/// through the catalog. The check is not stored, but clients expect it on every node with an agent.
 pub(super) fn serf_health(node: &Stored<Node>) -> Option<Stored<Check>> {
     node.is_agent.then(|| {
         node.with(Check {

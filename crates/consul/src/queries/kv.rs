@@ -1,4 +1,4 @@
-//! The reads of keys and sessions.
+//! Answers the reads of keys and sessions.
 
 use http::StatusCode;
 use serde_json::Value;
@@ -10,9 +10,10 @@ use crate::state::sessions::Session;
 use crate::state::{kv, sessions};
 use crate::storage::{Right, Transaction};
 
+/// Answers a read of one key: with its entry as JSON, or with the bare value if `is_raw` is set.
 pub(super) fn key(txn: &mut Transaction<'_>, key: &str, is_raw: bool) -> Result<Answer> {
     let Some(entry) = kv::get(txn, key)? else { return Ok(missing().into()) };
-    // Clients pass this index to `cas`.
+    // Clients pass the answer's index to `cas`, so it must be the key's own `ModifyIndex`.
     let index = Some(entry.modify_index);
     let page = if is_raw { Page::text(StatusCode::OK, entry.value) } else { Page::json(&[entry]) };
     Ok(Answer::Http { page, index })
@@ -23,7 +24,9 @@ pub(super) fn tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<Page> {
     Ok(if entries.is_empty() { empty_folder(txn, prefix) } else { Page::json(&entries) })
 }
 
-/// The keys below `prefix`, each cut off after the first separator behind the prefix.
+/// Lists the keys below `prefix`, each cut off after the first `separator` that follows the prefix.
+/// With the prefix `a/` and the separator `/`, the keys `a/b/1`, `a/b/2` and `a/c` give `a/b/` and
+/// `a/c`.
 pub(super) fn keys(txn: &mut Transaction<'_>, prefix: &str, separator: &str) -> Result<Page> {
     let mut keys = kv::keys(txn, prefix)?;
     for key in keys.iter_mut().filter(|_| !separator.is_empty()) {
@@ -36,8 +39,11 @@ pub(super) fn keys(txn: &mut Transaction<'_>, prefix: &str, separator: &str) -> 
     Ok(if is_missing { empty_folder(txn, prefix) } else { Page::json(&keys) })
 }
 
-/// Spring Cloud waits for several folders in turn, of which most are empty. It notices a change in
-/// time only if that also ends the wait for the empty ones beside it, as in Consul.
+/// Answers 404 for a prefix without keys, and makes the query depend on the parent folder too.
+///
+/// Spring Cloud waits for several folders in turn, of which most are empty. While it waits for the
+/// empty `config/web,dev/`, it would not notice a change in `config/web/`. In Consul, that change
+/// ends the wait. Watching all of `config/` has the same effect.
 fn empty_folder(txn: &mut Transaction<'_>, prefix: &str) -> Page {
     let name = prefix.strip_suffix('/').unwrap_or(prefix);
     let parent = name.rfind('/').map_or("", |at| &name[..=at]);
@@ -49,7 +55,7 @@ fn missing() -> Page {
     Page::text(StatusCode::NOT_FOUND, "")
 }
 
-/// Those of the sessions that exist.
+/// Returns the sessions among `ids` that exist, or none if the user may not read sessions.
 pub(super) fn sessions(txn: &mut Transaction<'_>, ids: &[String]) -> Result<Value> {
     let mut found = Vec::new();
     if txn.may_all(Right::Read, SESSIONS)? {

@@ -1,7 +1,8 @@
-//! What each read returns.
+//! Computes the answer to each kind of read.
 //!
-//! A query is a value, and its answer depends only on that value, on the user and on the keys that
-//! it reads. So a member can keep an answer, and give it to all clients that ask the same.
+//! A query is a plain value, and its answer depends only on that value, on the user, and on the
+//! keys that it reads. So a member can cache an answer, and give it to all clients that ask the
+//! same.
 
 mod agent;
 mod catalog;
@@ -20,13 +21,14 @@ use crate::storage::Transaction;
 pub(crate) use dns::{Endpoints, address_of_label};
 pub(crate) use json::session as session_json;
 
-/// A read. The variants for `/v1/agent/` name the caller's node.
+/// A read request. In the variants for `/v1/agent/`, the node is the caller's.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Query {
     Key {
         key: String,
         is_raw: bool,
     },
+    /// The entries whose keys begin with this prefix.
     Tree(String),
     Keys {
         prefix: String,
@@ -37,7 +39,8 @@ pub(crate) enum Query {
     SessionsOfNode(String),
     Services(NodeFilter),
     Nodes(NodeFilter),
-    /// A node with its instances, which are listed by ID, or else in an array.
+    /// A node with its instances. They are in an object by their IDs if `is_by_id` is set, and
+    /// otherwise in an array.
     Node {
         node: String,
         is_by_id: bool,
@@ -61,12 +64,12 @@ pub(crate) enum Query {
         of: Subject,
         is_text: bool,
     },
-    /// The instances of a service that DNS offers: those that are not critical.
+    /// The endpoints of a service's instances that are not critical.
     DnsService(Selection),
     DnsNode(String),
 }
 
-/// The instances of a service that have all these tags, on certain nodes.
+/// Selects the instances of `service` that have all of `tags`, on the nodes that match `nodes`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) service: String,
@@ -74,33 +77,35 @@ pub(crate) struct Selection {
     pub(crate) nodes: NodeFilter,
 }
 
-/// The metadata that a node must have.
+/// The metadata that a node must have. An empty filter matches every node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct NodeFilter(pub(crate) Labels);
 
-/// One instance, or those of a service.
+/// Selects the instances whose health is asked for: one by its ID, or all with a service's name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Subject {
     Id(String),
     Name(String),
 }
 
+/// The result of a query, in the form that is cached.
 #[derive(Debug)]
 pub(crate) enum Answer {
     Http {
         page: Page,
-        /// The answer's index, if that is not simply the last change of what was read.
+        /// The answer's own index, such as a key's `ModifyIndex`. With `None`, the index is the
+        /// last change of any key that the query has read.
         index: Option<i64>,
     },
     Dns(Endpoints),
 }
 
-/// An HTTP response.
+/// An HTTP response, without the headers that depend on the member's state.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     pub(crate) status: StatusCode,
     pub(crate) content_type: &'static str,
-    /// A further header, with its name in lower case.
+    /// An additional header, with its name in lower case.
     pub(crate) extra_header: Option<(&'static str, HeaderValue)>,
     pub(crate) body: Bytes,
 }
@@ -110,7 +115,7 @@ impl Page {
 
     pub(crate) fn json(value: &impl Serialize) -> Page {
         let mut body = serde_json::to_vec(value).expect("an answer can be written as JSON");
-        // It may stay in the cache, which counts only its length.
+        // The cache counts only the body's length, so the body must not keep spare capacity.
         body.shrink_to_fit();
         Page { content_type: Page::JSON, ..Page::text(StatusCode::OK, body) }
     }
@@ -142,7 +147,8 @@ impl Answer {
 }
 
 impl Query {
-    /// Whether the answer is worth keeping. That of one key costs no more to read than to find.
+    /// Whether the answer is worth caching. Reading a single key again costs no more than finding
+    /// its answer in the cache.
     pub(crate) fn is_cached(&self) -> bool {
         !matches!(self, Query::Key { .. })
     }
@@ -152,6 +158,7 @@ impl Query {
         format!("{self:?}").len()
     }
 
+    /// Computes the answer from the keys that `txn` sees.
     pub(crate) fn answer(&self, txn: &mut Transaction<'_>, settings: &Settings) -> Result<Answer> {
         let datacenter = &settings.datacenter;
         let json = match self {

@@ -1,4 +1,7 @@
 //! Registers and deregisters nodes, instances and checks, and changes the status of checks.
+//!
+//! The `remove_*` functions check the user's permission. The `erase_*` functions delete records
+//! without that check, for callers that have already made it.
 
 use serde::de::DeserializeOwned;
 
@@ -8,10 +11,13 @@ use super::{sessions, timers};
 use crate::error::{Error, Result};
 use crate::storage::{Right, Row, Stored, Transaction};
 
+/// The ID of the check that marks a node's maintenance, as in Consul.
 const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// The prefix of the ID of the check that marks an instance's maintenance. The instance's ID
+/// follows.
 const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
-/// A change of the catalog. In the variants for `/v1/agent/`, the node is the caller's.
+/// A change of the catalog. If the request came through `/v1/agent/`, the node is the caller's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
     Register(Box<Registration>),
@@ -21,14 +27,15 @@ pub(crate) enum Change {
         node: String,
         id: String,
     },
-    /// The same, if it exists.
+    /// Removes an instance or a check, and succeeds even if it does not exist.
     RemoveIfExists {
         kind: Kind,
         node: String,
         id: String,
     },
     RemoveNode(String),
-    /// Begins the maintenance of an instance, or of the node. Without a reason, it ends it.
+    /// Begins the maintenance of the instance `service_id`, or of the node if there is no ID. A
+    /// `reason` of `None` ends the maintenance instead.
     Maintain {
         node: Node,
         service_id: Option<String>,
@@ -36,16 +43,16 @@ pub(crate) enum Change {
     },
 }
 
-/// A node, with an instance and checks on it.
+/// A request to register a node, and optionally an instance and checks on that node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Registration {
     pub(crate) node: Node,
-    /// Whether a node that exists stays as it is.
+    /// Whether an existing record of the node stays unchanged.
     pub(crate) keeps_node: bool,
     pub(crate) instance: Option<Instance>,
-    /// Their `service_name` is still empty.
+    /// The checks to register. Their `service_name` is empty until the transaction looks it up.
     pub(crate) checks: Vec<Check>,
-    /// Whether the instance loses its other checks.
+    /// Whether the instance's existing checks are removed unless they are in `checks`.
     pub(crate) replaces_checks: bool,
 }
 
@@ -78,6 +85,7 @@ impl Change {
 }
 
 impl Registration {
+    /// Stores the instance, the checks and the node, and then removes the checks that are replaced.
     fn run(&self, txn: &mut Transaction<'_>) -> Result<()> {
         if let Some(instance) = &self.instance {
             put_instance(txn, instance)?;
@@ -91,7 +99,8 @@ impl Registration {
             return Ok(());
         };
         for old in txn.records::<Check>(&instance.checks())? {
-            // An operator has asked for the maintenance, and a restart must not end it.
+            // An operator has asked for the maintenance, so a service that restarts and registers
+            // again must not end it.
             if old.source != Source::Maintenance && self.checks.iter().all(|it| it.id != old.id) {
                 remove_check(txn, &old)?;
             }
@@ -99,7 +108,8 @@ impl Registration {
         Ok(())
     }
 
-    /// The check with the name of its instance's service.
+    /// Returns `check` with its `service_name` filled in from its instance. Fails if the check
+    /// names an instance that is not on its node.
     fn attach(&self, txn: &mut Transaction<'_>, check: &Check) -> Result<Check> {
         let Check { node, service_id: id, .. } = check;
         if id.is_empty() {
@@ -115,7 +125,7 @@ impl Registration {
     }
 }
 
-/// The record with this ID on this node.
+/// Looks up the instance or check with the ID `id` in the index of `node`.
 pub(crate) fn on_node<T: DeserializeOwned>(
     txn: &mut Transaction<'_>,
     kind: Kind,
@@ -125,7 +135,7 @@ pub(crate) fn on_node<T: DeserializeOwned>(
     txn.get(&kind.entry(node, id))?.map_or(Ok(None), |entry| indexed(txn, &entry))
 }
 
-/// All records of a kind on this node, in the order of their IDs.
+/// Returns all instances or all checks of `node`, in the order of its index.
 pub(crate) fn all_on_node<T: DeserializeOwned>(
     txn: &mut Transaction<'_>,
     kind: Kind,
@@ -135,6 +145,7 @@ pub(crate) fn all_on_node<T: DeserializeOwned>(
     entries.iter().filter_map(|entry| indexed(txn, entry).transpose()).collect()
 }
 
+/// Reads the record that an entry of a node's index points to.
 fn indexed<T: DeserializeOwned>(
     txn: &mut Transaction<'_>,
     entry: &Row,
@@ -142,10 +153,11 @@ fn indexed<T: DeserializeOwned>(
     txn.record(&String::from_utf8_lossy(&entry.value))
 }
 
-/// As [`on_node`], for a caller on `node` that expects the record to exist.
+/// As [`on_node`], but a missing record is an error for the caller, whose own node is `node`.
 ///
-/// It never looks on other nodes. Hosts often use the same IDs, and one that deregisters twice, or
-/// before it registers, must not remove the instance of another.
+/// The search never extends to other nodes, because hosts often use the same IDs. If `n1` and `n2`
+/// both have an instance `web`, and `n1` deregisters twice, the second request must not remove the
+/// instance of `n2`.
 pub(crate) fn find<T: DeserializeOwned>(
     txn: &mut Transaction<'_>,
     kind: Kind,
@@ -161,7 +173,8 @@ pub(crate) fn find<T: DeserializeOwned>(
     })
 }
 
-/// Whether the user has this right to a check: that to its service, or else that to its node.
+/// Whether the user has `right` to a check. An instance's check needs the right to the service, and
+/// a node's check needs the right to the node.
 pub(crate) fn may_check(txn: &Transaction<'_>, right: Right, check: &Check) -> Result<bool> {
     match check.service() {
         Some(service) => txn.may_all(right, &service),
@@ -173,6 +186,8 @@ fn require_check(txn: &Transaction<'_>, check: &Check) -> Result<()> {
     may_check(txn, Right::Write, check)?.then_some(()).ok_or(Error::PermissionDenied)
 }
 
+/// Stores a node, unless it is unchanged, or it exists and `keeps_old` is set. An implicit node
+/// needs no permission, because it only comes with an instance or a check that needs one.
 fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<()> {
     let path = paths::node(&node.node);
     if txn.record::<Node>(&path)?.is_some_and(|old| keeps_old || *old == *node) {
@@ -185,6 +200,7 @@ fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<(
     Ok(())
 }
 
+/// Adds an instance to the catalog and to its node's index, or updates the instance.
 fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.require_all(Right::Write, &paths::service(&instance.service))?;
     let (Instance { node, id, .. }, path) = (instance, instance.path());
@@ -192,7 +208,7 @@ fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
         Some(old) if *old == *instance => return Ok(()),
         Some(old) if old.path() == path => {}
         old => {
-            // The ID has belonged to another service.
+            // If an instance of another service has this ID on the node, the new one replaces it.
             old.map_or(Ok(()), |old| remove_instance(txn, &old))?;
             txn.put(&Kind::Service.entry(node, id), path.clone());
         }
@@ -201,8 +217,10 @@ fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     Ok(())
 }
 
-/// Adds a check, or changes its definition. A check that exists keeps its status, unless the
-/// registration is where that comes from.
+/// Adds a check, or changes its definition, and starts or stops its TTL accordingly.
+///
+/// An existing TTL or probed check keeps its status and output, so a service that registers again
+/// does not turn critical. Any other check takes both from the registration.
 fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
     require_check(txn, &check)?;
     let path = check.path();
@@ -228,7 +246,8 @@ fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
     if old.as_ref() == Some(&check) { Ok(()) } else { save_check(txn, &check) }
 }
 
-/// Writes a check. Its sessions end in the same transaction, so that none can miss a short failure.
+/// Writes a check. If the check is critical, the sessions that depend on it end in the same
+/// transaction, so that no session can survive a short failure.
 pub(crate) fn save_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.put_record(&path, check);
@@ -240,6 +259,7 @@ pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) ->
     erase_instance(txn, instance)
 }
 
+/// Deletes an instance with its checks and its index entry.
 fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.records::<Check>(&instance.checks())?.iter().try_for_each(|it| erase_check(txn, it))?;
     txn.delete(&Kind::Service.entry(&instance.node, &instance.id));
@@ -252,6 +272,7 @@ fn remove_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     erase_check(txn, check)
 }
 
+/// Deletes a check with its index entry and its TTL, and ends the sessions that depend on it.
 fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.delete(&Kind::Check.entry(&check.node, &check.id));
@@ -260,7 +281,8 @@ fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     sessions::end_bound_to(txn, &path)
 }
 
-/// Removes a node with all that is on it. As in Consul, the right to the node is enough for that.
+/// Removes a node with its instances and checks, and ends its sessions. As in Consul, the user
+/// needs only the right to the node.
 fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
     let path = paths::node(node);
     txn.require(Right::Write, &path)?;
@@ -272,14 +294,15 @@ fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
     sessions::end_bound_to(txn, &path)
 }
 
-/// Whether a node has come into being for a caller, and has nothing on it any more.
+/// Whether `node` was created implicitly for a caller, and has no instances or checks left.
 pub(crate) fn is_abandoned(txn: &mut Transaction<'_>, node: &Node) -> Result<bool> {
     Ok(node.is_agent
         && txn.list_keys(&Kind::Service.of_node(&node.node))?.is_empty()
         && txn.list_keys(&Kind::Check.of_node(&node.node))?.is_empty())
 }
 
-/// Maintenance is a check that is critical for as long as it exists.
+/// Begins the maintenance of an instance or a node, or ends it if `reason` is `None`. A maintenance
+/// is a check that is critical for as long as it exists.
 fn maintain(
     txn: &mut Transaction<'_>,
     node: &Node,
@@ -317,7 +340,7 @@ fn maintain(
     put_check(txn, Check { notes, ..check })
 }
 
-/// What a client reports about a check with a TTL.
+/// A client's report of the status of a TTL check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Heartbeat {
     /// The caller's node.
@@ -328,8 +351,11 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Records the status if it has changed. Returns the lease that the caller must renew, unless
-    /// the TTL starts anew here. It does if it has run out, or if its lease is `ended`.
+    /// Records the status if it has changed, and returns the lease that the caller must renew.
+    ///
+    /// If the TTL has run out, this restarts it with a new lease, and returns `None`. The same
+    /// happens if the check's lease is `ended`: the caller has failed to renew that lease, although
+    /// this member's store still shows it.
     pub(crate) fn run(&self, txn: &mut Transaction<'_>, ended: Option<i64>) -> Result<Option<i64>> {
         let check = find::<Check>(txn, Kind::Check, &self.node, &self.id)?.value;
         require_check(txn, &check)?;

@@ -1,7 +1,8 @@
 //! Consul's keys, with their flags and locks.
 //!
-//! A key's value is stored as it is, so that etcd's clients can use it. Its flags and its lock are
-//! in a second key. Every change rewrites the first, so that its mod revision is the `ModifyIndex`.
+//! The value of the key `a` is stored unchanged at `kv/a`, so that etcd's clients can use it. The
+//! key's flags and lock are at `meta/a`. Every change also rewrites `kv/a`, so that the mod
+//! revision of `kv/a` can serve as Consul's `ModifyIndex`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +16,14 @@ use super::sessions::{self, Behavior};
 use crate::error::Result;
 use crate::storage::{Right, Row, Transaction, UNCOMMITTED};
 
-/// What a key has besides its value.
+/// The flags and the lock of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Meta {
     flags: u64,
     /// How often the key was acquired.
     lock_index: u64,
-    /// The holder; empty for none.
+    /// The ID of the session that holds the lock, or empty if the key is not locked.
     session: String,
 }
 
@@ -41,6 +42,7 @@ pub(crate) struct Entry {
     pub(crate) modify_index: i64,
 }
 
+/// Serialises a value as Consul does: in base64, or as `null` if the value is empty.
 fn base64_or_null<S: serde::Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     (!value.is_empty()).then(|| BASE64_STANDARD.encode(value)).serialize(serializer)
 }
@@ -59,7 +61,7 @@ impl Entry {
         Entry { value: Bytes::new(), ..self }
     }
 
-    /// Fills in the revision at which the entry's transaction was applied.
+    /// Replaces the [`UNCOMMITTED`] indexes by `revision`, at which the transaction was applied.
     pub(crate) fn commit(&mut self, revision: i64) {
         for index in [&mut self.create_index, &mut self.modify_index] {
             if *index == UNCOMMITTED {
@@ -69,7 +71,7 @@ impl Entry {
     }
 }
 
-/// One operation of a transaction, or a whole request.
+/// An operation on a key or a prefix: either a write to `/v1/kv/`, or one item of `/v1/txn`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Operation {
     pub(crate) verb: Verb,
@@ -78,7 +80,8 @@ pub(crate) struct Operation {
     pub(crate) flags: u64,
 }
 
-/// What an operation does. The numbers are a `ModifyIndex`, and the texts are IDs of sessions.
+/// The kind of an operation. A number is the expected `ModifyIndex`, and a string is the ID of a
+/// session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Verb {
     Set,
@@ -99,13 +102,14 @@ pub(crate) enum Verb {
 /// Why an operation has had no effect, in Consul's words.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Failure {
-    /// Its condition does not hold. A request of its own answers `false`.
+    /// The operation's condition does not hold. `/v1/kv/` then answers `false`.
     Condition(String),
-    /// Its session does not exist.
+    /// The operation names no session, or one that does not exist. `/v1/kv/` then answers with an
+    /// error.
     Session(String),
 }
 
-/// The entries that an operation yields.
+/// The entries that an operation returns, or the reason why it has had no effect.
 pub(crate) type Outcome = Result<Vec<Entry>, Failure>;
 
 impl Operation {
@@ -126,6 +130,7 @@ impl Operation {
             | Verb::CheckNotExists => txn.require(Right::Read, &path)?,
             _ => txn.require(Right::Write, &path)?,
         }
+        // A plain put does not depend on the old value, so concurrent puts need not conflict.
         let row = if *verb == Verb::Set { txn.peek(&path)? } else { txn.get(&path)? };
         let old = with_meta(txn, key, row)?;
         if let Some(failure) = self.failure(txn, old.as_ref())? {
@@ -135,6 +140,7 @@ impl Operation {
         let entry = match verb {
             Verb::Set | Verb::Cas(_) => Some(self.set(txn, old, meta)?),
             Verb::Lock(session) => {
+                // A holder that acquires its own lock again does not raise the lock index.
                 let lock_index = meta.lock_index.saturating_add(meta.session.is_empty().into());
                 Some(self.set(txn, old, Meta { lock_index, session: session.clone(), ..meta })?)
             }
@@ -151,7 +157,8 @@ impl Operation {
         Ok(Ok(entry.into_iter().collect()))
     }
 
-    /// Why the operation cannot run on a key that is `old`, if it cannot.
+    /// Checks the operation's condition against `old`, the key's current entry. Returns the
+    /// failure, or `None` if the operation may proceed.
     fn failure(&self, txn: &mut Transaction<'_>, old: Option<&Entry>) -> Result<Option<Failure>> {
         let key = &self.key;
         let index = old.map_or(0, |old| old.modify_index.cast_unsigned());
@@ -201,17 +208,20 @@ impl Operation {
         Ok(Some(Failure::Condition(text)))
     }
 
-    /// Gives the key the operation's value and `meta`. Returns the entry without its value.
+    /// Gives the key the operation's value and `meta`, and updates the list of keys that each
+    /// session holds. Returns the new entry without its value.
     fn set(&self, txn: &mut Transaction<'_>, old: Option<Entry>, meta: Meta) -> Result<Entry> {
         let (key, path) = (&self.key, format!("{KV}{}", self.key));
         let before = old.as_ref().map(Entry::meta).unwrap_or_default();
         if let Some(old) = old.clone().filter(|old| old.value == self.value && before == meta) {
-            // Leaving the write out is right only as long as the value stays.
+            // Skipping the write is correct only if the value stays the same until the commit. The
+            // caller may only have peeked at the key, so record a full read.
             txn.get(&path)?;
             return Ok(old.without_value());
         }
         txn.put(&path, self.value.clone());
-        // Without a value, a record that a client of etcd has left behind counts for nothing.
+        // A client of etcd may have deleted the value and left the `meta/` record behind. A new key
+        // must not inherit the flags and the lock in that record.
         if before != meta || old.is_none() && txn.get(&format!("{META}{key}"))?.is_some() {
             put_meta(txn, key, &meta);
         }
@@ -229,6 +239,7 @@ impl Operation {
         Ok(self.entry(meta, create_index, UNCOMMITTED))
     }
 
+    /// Returns an entry for the operation's key, with an empty value.
     fn entry(&self, meta: Meta, create_index: i64, modify_index: i64) -> Entry {
         let (Meta { flags, lock_index, session }, key) = (meta, self.key.clone());
         Entry { lock_index, key, flags, value: Bytes::new(), session, create_index, modify_index }
@@ -242,7 +253,7 @@ pub(crate) fn get(txn: &mut Transaction<'_>, key: &str) -> Result<Option<Entry>>
     with_meta(txn, key, row)
 }
 
-/// The entries that begin with `prefix`, as far as the user may read them.
+/// Returns the entries whose keys begin with `prefix`, except those that the user may not read.
 pub(crate) fn list(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<Entry>> {
     let metas = txn.records::<Meta>(&format!("{META}{prefix}"))?;
     let mut metas: BTreeMap<_, _> =
@@ -255,12 +266,13 @@ pub(crate) fn list(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<Entry>
     Ok(readable(txn, rows)?.into_iter().map(entry).collect())
 }
 
-/// The keys that begin with `prefix`, as far as the user may read them.
+/// Returns the keys that begin with `prefix`, except those that the user may not read.
 pub(crate) fn keys(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<String>> {
     let rows = txn.list_keys(&format!("{KV}{prefix}"))?;
     Ok(readable(txn, rows)?.into_iter().map(|(key, _)| key).collect())
 }
 
+/// Keeps the rows that the user may read, and pairs each with its key as Consul's clients name it.
 fn readable(txn: &Transaction<'_>, rows: Vec<Row>) -> Result<Vec<(String, Row)>> {
     let mut readable = Vec::with_capacity(rows.len());
     for row in rows {
@@ -271,18 +283,21 @@ fn readable(txn: &Transaction<'_>, rows: Vec<Row>) -> Result<Vec<(String, Row)>>
     Ok(readable)
 }
 
+/// Reads the flags and the lock of `key`, and combines them with its value in `row`.
 fn with_meta(txn: &mut Transaction<'_>, key: &str, row: Option<Row>) -> Result<Option<Entry>> {
     let Some(row) = row else { return Ok(None) };
     let meta = txn.record::<Meta>(&format!("{META}{key}"))?;
     Ok(Some(Entry::new(key.to_owned(), row, meta.map(|it| it.value).unwrap_or_default())))
 }
 
+/// Stores a key's flags and lock, or deletes their record if all its fields are empty.
 fn put_meta(txn: &mut Transaction<'_>, key: &str, meta: &Meta) {
     let path = format!("{META}{key}");
     if *meta == Meta::default() { txn.delete(&path) } else { txn.put_record(&path, meta) }
 }
 
-/// Deletes a key, which `holder` may hold. Locks are advisory, so that prevents nothing.
+/// Deletes a key. `holder` is the session that has locked the key, or empty. Locks are advisory, so
+/// a lock does not prevent the deletion.
 fn delete(txn: &mut Transaction<'_>, key: &str, holder: &str) {
     txn.delete(&format!("{KV}{key}"));
     txn.delete(&format!("{META}{key}"));
@@ -291,8 +306,11 @@ fn delete(txn: &mut Transaction<'_>, key: &str, holder: &str) {
     }
 }
 
+/// Deletes all keys that begin with `prefix`, with their flags and locks.
 fn delete_tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<()> {
-    // A lock that is acquired meanwhile stays in its session's list, where it does no harm.
+    // The list is only peeked at, so that concurrent writes below the prefix cause no conflict. A
+    // key that is locked meanwhile stays in its session's `held/` list. That is harmless, because
+    // `revoke_lock` checks who holds a key.
     for meta in txn.peek_list(&format!("{META}{prefix}"))?.iter().filter_map(Row::parse::<Meta>) {
         if !meta.session.is_empty() {
             txn.delete(&(paths::held_by(&meta.session) + &meta.path_after(META)));
@@ -303,8 +321,10 @@ fn delete_tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// Takes a key from a session that ends. The holder may not know that yet, so nobody gets the key
-/// for `delay`.
+/// Releases or deletes a key that an ending session holds, and starts the key's lock-delay.
+///
+/// The session's client may not know yet that it has lost the lock, so no session can lock the key
+/// for `delay`. Does nothing if `session` no longer holds the key.
 pub(super) fn take_away(
     txn: &mut Transaction<'_>,
     key: &str,
@@ -328,6 +348,7 @@ pub(super) fn take_away(
     Ok(())
 }
 
+/// Whether a lock-delay still prevents locking `key`.
 fn is_delayed(txn: &mut Transaction<'_>, key: &str) -> Result<bool> {
     match txn.record::<u64>(&format!("{DELAYS}{key}"))? {
         Some(until_ms) => Ok(txn.time_ms()? < *until_ms),
@@ -335,7 +356,7 @@ fn is_delayed(txn: &mut Transaction<'_>, key: &str) -> Result<bool> {
     }
 }
 
-/// Deletes the record of a key's lock-delay, if that is over.
+/// Deletes the record of a key's lock-delay, if the delay is over.
 pub(crate) fn forget_delay(txn: &mut Transaction<'_>, key: &str) -> Result<()> {
     if !is_delayed(txn, key)? {
         txn.delete(&format!("{DELAYS}{key}"));

@@ -1,10 +1,12 @@
-//! The records below `/consul/`, and what each write does to them.
+//! Defines the records below `/consul/`, and how each write changes them.
 //!
 //! Invariants, which hold after each transaction:
-//! 1. A key's holder is a session that exists, and the key is listed among those that it holds.
+//! 1. The holder of a locked key is a session that exists, and `held/` lists the key for that
+//!    session.
 //! 2. A session's checks exist, and none is critical.
-//! 3. An instance has a node, and a check has its instance or its node. Both are in its index.
-//! 4. A write that changes nothing writes nothing, and so wakes no query.
+//! 3. An instance's node exists, and so does a check's instance or node. Each instance and each
+//!    check is in its node's index.
+//! 4. A request that changes nothing writes nothing, and so wakes no query.
 
 pub(crate) mod catalog;
 pub(crate) mod kv;

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::paths;
 
+/// Pairs of names and values, such as the metadata of a node.
 pub(crate) type Labels = BTreeMap<String, String>;
 
-/// A host.
+/// A host on which instances run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Node {
@@ -20,18 +21,20 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) tagged_addresses: Option<Labels>,
     pub(crate) meta: Option<Labels>,
-    /// Whether it stands for the agent that a client has called. Nobody has registered such a node,
-    /// so it goes away by itself once it is empty.
+    /// Whether the node was created implicitly, for a client that called `/v1/agent/`. No client
+    /// will deregister such a node, so the leader removes it once it has no instances or checks.
     pub(crate) is_agent: bool,
 }
 
 impl Node {
-    /// The name of the node of the clients at `address`: one DNS label.
+    /// Returns the name of the node of the clients at `address`. The name is one DNS label, such as
+    /// `ip-10-0-0-9` for 10.0.0.9.
     pub(crate) fn name_of(address: IpAddr) -> String {
         format!("ip-{}", address.to_string().replace(['.', ':'], "-"))
     }
 
-    /// The node of the clients at `address`.
+    /// Returns the implicit node of the clients at `address`. The node's ID is a hash of the
+    /// address, so every member derives the same record.
     pub(crate) fn of_agent(address: IpAddr) -> Node {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let hash = digest(&SHA256, address.to_string().as_bytes());
@@ -49,7 +52,7 @@ impl Node {
     }
 }
 
-/// 128 bits in the form of Consul's IDs.
+/// Formats 128 bits as a UUID, which is the form of Consul's IDs.
 pub(crate) fn uuid(bits: u128) -> String {
     let text = format!("{bits:032x}");
     [&text[..8], &text[8..12], &text[12..16], &text[16..20], &text[20..]].join("-")
@@ -79,7 +82,7 @@ impl Instance {
         paths::instance(&self.service, &self.node, &self.id)
     }
 
-    /// The prefix of its checks.
+    /// Returns the prefix of the paths of the instance's checks.
     pub(crate) fn checks(&self) -> String {
         paths::checks_of(&self.service, &self.node, &self.id)
     }
@@ -141,12 +144,12 @@ pub(crate) struct Check {
     pub(crate) status: Status,
     pub(crate) notes: String,
     pub(crate) output: String,
-    /// Empty for a check of the node, as is `service_name`.
+    /// The ID of the check's instance. This field and `service_name` are empty for a node's check.
     #[serde(rename = "ServiceID")]
     pub(crate) service_id: String,
     pub(crate) service_name: String,
     pub(crate) source: Source,
-    /// After how long in the critical state the instance is deregistered.
+    /// How long the check may stay critical before the leader deregisters its instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deregister_after_ms: Option<u64>,
 }
@@ -156,7 +159,8 @@ impl Check {
         paths::check(&self.service_name, &self.node, &self.service_id, &self.id)
     }
 
-    /// The prefix of the paths that give a right to the check, if it belongs to an instance.
+    /// Returns the prefix of the instances of the check's service, or `None` for a node's check. A
+    /// right to that prefix is also the right to the check.
     pub(crate) fn service(&self) -> Option<String> {
         (!self.service_id.is_empty()).then(|| paths::service(&self.service_name))
     }
@@ -166,14 +170,15 @@ impl Check {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 pub(crate) enum Source {
-    /// Whoever has registered it in the catalog. The definition is only stored for that program.
+    /// The program that has registered the check through `/v1/catalog/` sets the status. The
+    /// definition is only stored for that program, and no member runs it.
     Catalog { definition: serde_json::Value },
-    /// It is critical for as long as it exists.
+    /// The check marks a maintenance, and is critical for as long as it exists.
     #[default]
     Maintenance,
-    /// Heartbeats, of which one must come within this time.
+    /// A client sends heartbeats. The check turns critical if none arrives for `ttl_ms`.
     Ttl { ttl_ms: u64 },
-    /// The leader's probes.
+    /// The leader probes a target.
     Probe(Probe),
 }
 
@@ -182,19 +187,22 @@ pub(crate) enum Source {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Probe {
     pub(crate) protocol: Protocol,
-    /// The address of the client that has registered the check, which a loopback target stands for.
+    /// The address of the client that has registered the check. A loopback target stands for this
+    /// address.
     pub(crate) origin: IpAddr,
     pub(crate) interval_ms: u64,
     pub(crate) timeout_ms: u64,
     pub(crate) tls_skip_verify: bool,
-    /// Empty for the target's host.
+    /// The server name for TLS, or empty to use the target's host.
     pub(crate) tls_server_name: String,
-    /// How many results in a row it takes until the status follows them.
+    /// How many successes in a row make the check pass. The next two fields count failures
+    /// likewise.
     pub(crate) successes_before_passing: u32,
     pub(crate) failures_before_warning: u32,
     pub(crate) failures_before_critical: u32,
 }
 
+/// The kind of a probe, with its target.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 pub(crate) enum Protocol {
@@ -202,7 +210,8 @@ pub(crate) enum Protocol {
     Tcp {
         target: Target,
     },
-    /// `grpc.health.v1.Health/Check`, of `service` or, if that is empty, of the whole server.
+    /// Calls `grpc.health.v1.Health/Check` for `service`, or for the whole server if `service` is
+    /// empty.
     Grpc {
         target: Target,
         service: String,
@@ -219,18 +228,19 @@ pub(crate) struct HttpProbe {
     pub(crate) follows_redirects: bool,
 }
 
-/// Where a probe connects to.
+/// The host and port that a probe connects to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Target {
-    /// A name, or an address without brackets.
+    /// A host name, or an IP address without brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) uses_tls: bool,
 }
 
 impl Target {
-    /// `None` unless the URL has a host, and the scheme `http` or `https`.
+    /// Returns the target of a URL, or `None` unless the URL has a host and the scheme `http` or
+    /// `https`.
     pub(crate) fn of_url(url: &url::Url) -> Option<Target> {
         let host = url.host_str().filter(|_| matches!(url.scheme(), "http" | "https"))?;
         let host = host.trim_matches(['[', ']']).to_owned();

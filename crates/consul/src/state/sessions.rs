@@ -1,4 +1,18 @@
 //! Sessions, which hold locks while their TTL is renewed and their checks are not critical.
+//!
+//! A client that has lost its session may not know that yet, and may still act as the holder of its
+//! locks. So the session's keys cannot be locked again for a while, which is the *lock-delay*. For
+//! example, the session `s1` has a TTL of 10 s and a lock-delay of 15 s, and holds `app/leader`:
+//!
+//! ```text
+//!  0 s   The client renews s1 for the last time.
+//! 20 s   The lease expires, after twice the TTL. The leader ends s1, releases app/leader,
+//!        and writes "35 s" to delay/app/leader.
+//! 25 s   The session s2 tries to lock app/leader, and gets false.
+//! 35 s   s2 can lock app/leader.
+//! ```
+//!
+//! A lock that its holder releases has no delay.
 
 use std::time::Duration;
 
@@ -10,15 +24,18 @@ use super::{kv, timers};
 use crate::error::{Error, Result};
 use crate::storage::{Right, Stored, Transaction};
 
-/// The check that stands for a node's agent. There are no agents, so it always passes.
+/// The ID of the check that Consul has for the liveness of a node's agent. Jangada has no agents,
+/// so this check always passes.
 pub(crate) const SERF_HEALTH: &str = "serfHealth";
 
-/// A session lasts this many times its TTL, as in Consul. Patroni asks for half of what it wants.
+/// A session lasts this many times its TTL, as in Consul. Clients rely on the factor: Patroni asks
+/// for half of the time that it wants.
 const TTL_FACTOR: u64 = 2;
 
 /// The longest lock-delay that takes effect, as in Consul.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
+/// The stored record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Session {
@@ -26,17 +43,18 @@ pub(crate) struct Session {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) node: String,
-    /// For how many nanoseconds after its end nobody can acquire the keys that it held.
+    /// For how many nanoseconds after the session's end its keys cannot be locked.
     pub(crate) lock_delay: u64,
     pub(crate) behavior: Behavior,
-    /// The TTL as the client has written it; empty for none.
+    /// The TTL as the client has written it, such as `15s`. Empty or zero means that there is none.
     #[serde(rename = "TTL")]
     pub(crate) ttl: String,
-    /// The IDs of its checks, in the three fields that a client can name them in.
+    /// The IDs of the checks that the session depends on. A client can name them in this field or
+    /// in the next two, and responses show each ID where the client has put it.
     pub(crate) checks: Vec<String>,
     pub(crate) node_checks: Vec<String>,
     pub(crate) service_checks: Vec<String>,
-    /// The paths of its node and its checks.
+    /// The paths of the session's node and checks. Each has an entry for the session in `bound/`.
     pub(crate) bound_to: Vec<String>,
 }
 
@@ -49,13 +67,17 @@ pub(crate) enum Behavior {
 }
 
 impl Session {
+    /// Returns the TTL that the client has asked for, or `None` if the session has none.
     fn ttl_ms(&self) -> Option<u64> {
         let ttl = jangada_ops::parse_duration(&self.ttl).filter(|ttl| !ttl.is_zero())?;
         u64::try_from(ttl.as_millis()).ok()
     }
 }
 
-/// Creates a session. Its node need not be registered if it is `own_node`, the caller's.
+/// Creates a session, binds it to its node and checks, and starts its TTL.
+///
+/// Fails if a check is missing or critical, or if the node is not registered. The caller's own
+/// node, `own_node`, need not be registered.
 pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &str) -> Result<()> {
     txn.require_all(Right::Write, SESSIONS)?;
     let node = paths::node(&session.node);
@@ -81,7 +103,8 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
     session.ttl_ms().map_or(Ok(()), |ttl_ms| timers::start(txn, &path, TTL_FACTOR * ttl_ms))
 }
 
-/// A session that has neither ended nor outlived its TTL, with its lease if it has a TTL.
+/// Returns the session `id`, with its lease if it has a TTL. Returns `None` if the session does not
+/// exist, or if its TTL has run out and the leader has yet to end it.
 pub(crate) fn live(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -110,13 +133,13 @@ pub(crate) fn end(txn: &mut Transaction<'_>, id: &str) -> Result<()> {
     timers::stop(txn, &path)
 }
 
-/// The IDs of the sessions that end with the node or the check at `path`.
+/// Returns the IDs of the sessions that end with the node or the check at `path`.
 pub(crate) fn bound_to(txn: &mut Transaction<'_>, path: &str) -> Result<Vec<String>> {
     let prefix = paths::bound_to(path);
     Ok(txn.list_keys(&prefix)?.iter().map(|row| row.path_after(&prefix)).collect())
 }
 
-/// Ends the sessions of a check that has failed, or of a node or a check that is gone.
+/// Ends the sessions that depend on the node or the check at `path`, which has failed or is gone.
 pub(crate) fn end_bound_to(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     bound_to(txn, path)?.iter().try_for_each(|id| end(txn, id))
 }

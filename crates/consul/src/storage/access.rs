@@ -1,8 +1,9 @@
 //! Finds a request's user, and checks the user's roles.
 //!
-//! Consul's tokens are secrets that never change, so each is stored as a key whose name is the
-//! secret's hash, and whose value names a user of the store. A transaction reads that key like any
-//! other. Deleting it therefore fails the writes in flight and ends the blocking queries.
+//! Consul's tokens are secrets that never change. Each token is stored as a key whose name contains
+//! the secret's hash, and whose value names a user of the store. A transaction reads the token's
+//! key like any other key. Deleting the token therefore fails the writes in flight and ends the
+//! blocking queries that use it.
 
 use std::fmt::Write;
 
@@ -20,20 +21,23 @@ use crate::error::{Error, Result};
 /// keys does not allow making tokens.
 const TOKENS: &str = "/consul-tokens/";
 
-/// The user, if it exists, whose roles apply to DNS and to requests without a token.
+/// The user whose roles apply to DNS queries and to requests without a token, if that user exists.
 const ANONYMOUS_USER: &str = "consul-anonymous";
 
-/// Who runs a transaction.
+/// The party on whose behalf a transaction runs.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Identity {
     /// The member itself, which may do everything.
     Member,
+    /// A client without a token.
     Anonymous,
-    /// The key of a token.
+    /// A client with a token. Holds the key at which that token is stored, if it is valid.
     Token(Bytes),
 }
 
 impl Identity {
+    /// Returns the identity of a client that presents `secret`. The token's key is [`TOKENS`]
+    /// followed by the secret's SHA-256 hash in hexadecimal.
     pub(crate) fn of_secret(secret: &[u8]) -> Identity {
         let mut key = TOKENS.to_owned();
         for byte in digest(&SHA256, secret).as_ref() {
@@ -70,12 +74,12 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Whether the user has this right to the key at `path`.
+    /// Whether the user has `right` to the key at `path`.
     pub(crate) fn may(&self, right: Right, path: &str) -> Result<bool> {
         self.is_permitted(right, || (key_of(path), Bytes::new()))
     }
 
-    /// Whether the user has this right to all keys whose paths begin with `prefix`.
+    /// Whether the user has `right` to all keys whose paths begin with `prefix`.
     pub(crate) fn may_all(&self, right: Right, prefix: &str) -> Result<bool> {
         self.is_permitted(right, || {
             let Span { start, end } = Span::below(prefix);
@@ -93,9 +97,12 @@ impl Transaction<'_> {
         self.may_all(right, prefix)?.then_some(()).ok_or(Error::PermissionDenied)
     }
 
+    /// Asks the store whether the user's roles give `right` to a range of keys. `range` returns the
+    /// key and the range end, and is called only if the transaction has a user.
     fn is_permitted(&self, right: Right, range: impl FnOnce() -> (Bytes, Bytes)) -> Result<bool> {
         let Some(user) = &self.plan.user else { return Ok(true) };
         let (key, range_end) = range();
+        // A deletion stands for any write, because it can cover a whole range.
         let write = DeleteRangeRequest { key, range_end, prev_kv: false };
         let access = match right {
             Right::Read => Access::Read(&write.key, &write.range_end),

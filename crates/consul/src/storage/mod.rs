@@ -1,13 +1,15 @@
 //! Reads and changes the keys below `/consul/`, and remembers what was read.
 //!
 //! The store has no command for "acquire this lock" or "register this service". So the member that
-//! receives such a request runs it against its own copy, and proposes only the net effect, on the
-//! condition that what it has read is still the same (optimistic concurrency control). The same
-//! record of reads tells a blocking query which changes concern it.
+//! receives such a request runs it against its own copy of the store, and records the keys that the
+//! request reads. The member then proposes only the resulting writes, on the condition that those
+//! keys are unchanged (optimistic concurrency control). The same record of reads tells a blocking
+//! query which changes concern it.
 //!
 //! Invariants:
-//! 1. A transaction sees one revision, and its own writes.
-//! 2. Whatever a result depends on is recorded, unless the caller has asked only to peek.
+//! 1. A transaction sees one revision of the store, plus its own writes.
+//! 2. Every key that a result depends on is recorded, unless the caller reads it with `peek` or
+//!    `peek_list`.
 
 mod access;
 mod plan;
@@ -22,7 +24,8 @@ pub(crate) use plan::Plan;
 pub(crate) use spans::{Span, Spans};
 pub(crate) use transaction::{Means, Row, Stored, Transaction, UNCOMMITTED};
 
-/// The prefix of all keys. The layers above name a key by its *path*, which is the rest.
+/// The prefix of all keys. The layers above name a key by its *path*, which is the part after this
+/// prefix: the key `/consul/node/n1` has the path `node/n1`.
 const ROOT: &str = "/consul/";
 
 fn key_of(path: &str) -> Bytes {

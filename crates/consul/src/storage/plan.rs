@@ -1,4 +1,15 @@
-//! What a transaction has read and written, and the store's transaction that carries it out.
+//! Holds the reads and writes of a transaction, and turns them into one transaction of the store.
+//!
+//! Each read becomes a comparison, so the writes take effect only if the keys that were read are
+//! unchanged. For example, a transaction at revision 20 reads `kv/a`, lists `held/s1/`, and deletes
+//! `kv/a`:
+//!
+//! ```text
+//! read kv/a, last changed at 7   if   mod(kv/a) = 7
+//! list held/s1/, finds held/s1/a and  mod(each key below held/s1/) < 21   none put since
+//!                                and  create(held/s1/a) > 0               none deleted since
+//! delete kv/a                    then delete kv/a
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -14,37 +25,39 @@ use super::spans::{Span, Spans};
 /// The reads and the net effect of a transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The revision that it has seen.
+    /// The revision of the store that the transaction has read.
     pub(crate) revision: i64,
-    /// The auth revision that it has seen, or 0 while authentication is disabled.
+    /// The auth revision that the transaction has seen, or 0 while authentication is disabled.
     pub(crate) auth_version: u64,
-    /// Whose roles limit it; `None` if nothing does.
+    /// The user whose roles limit the transaction, or `None` if it may do everything.
     pub(crate) user: Option<AuthInfo>,
-    /// The leases that no key needs once it is applied.
+    /// The leases that lose their keys when the writes are applied, and can then be revoked.
     pub(crate) unused_leases: Vec<i64>,
     pub(super) reads: Vec<Read>,
-    /// These come after `cleared`.
+    /// The last write of each key. These writes take effect after the deletions in `cleared`.
     pub(super) writes: BTreeMap<Bytes, Write>,
+    /// The ranges that are deleted as a whole.
     pub(super) cleared: Vec<Span>,
 }
 
-/// Something that the result depends on.
+/// A read that the transaction's result depends on.
 #[derive(Debug)]
 pub(super) enum Read {
     /// A key, with its mod revision, or 0 if it is missing.
     Key(Bytes, i64),
-    /// Only since when a key exists: its create revision, or 0.
+    /// A key whose value does not matter, with its create revision, or 0 if it is missing.
     Existence(Bytes, i64),
     /// A range, and the keys that it held.
     Range(Span, Vec<Bytes>),
 }
 
+/// The change of one key.
 #[derive(Debug)]
 pub(super) enum Write {
     Put(Bytes),
-    /// An empty value, with a new lease of this many seconds.
+    /// Puts an empty value, with a new lease of this many seconds.
     Leased(i64),
-    /// A new revision of the same value.
+    /// Gives the key a new revision, and keeps its value.
     Touch,
     Delete,
 }
@@ -54,7 +67,7 @@ impl Plan {
         !self.writes.is_empty() || !self.cleared.is_empty()
     }
 
-    /// The keys that were read.
+    /// Returns the keys and ranges that the transaction has read.
     pub(crate) fn spans(&self) -> Spans {
         let span = |read: &Read| match read {
             Read::Key(key, _) | Read::Existence(key, _) => Span::of_key(key.clone()),
@@ -63,26 +76,27 @@ impl Plan {
         Spans::new(self.reads.iter().map(span).collect())
     }
 
-    /// The written keys below any of `prefixes`, and whether each exists afterwards.
+    /// Returns the written keys whose paths begin with one of `prefixes`, and whether each key
+    /// exists afterwards.
     pub(crate) fn written(&self, prefixes: &[&str]) -> impl Iterator<Item = (&Bytes, bool)> {
         let writes = self.writes.iter().filter(|(key, _)| is_below(key, prefixes));
         writes.map(|(key, write)| (key, !matches!(write, Write::Delete)))
     }
 
-    /// The start and the end of each deleted range below any of `prefixes`.
+    /// Returns the start and the end of each deleted range below one of `prefixes`.
     pub(crate) fn cleared(&self, prefixes: &[&str]) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         let spans = self.cleared.iter().filter(|span| is_below(&span.start, prefixes));
         spans.map(|span| (&span.start, &span.end))
     }
 
-    /// The TTLs in seconds of the leases that [`Plan::request`] needs.
+    /// Returns the TTL in seconds of each lease that must be granted before [`Plan::request`].
     pub(crate) fn new_leases(&self) -> Vec<i64> {
         let ttl = |write: &Write| if let Write::Leased(ttl) = write { Some(*ttl) } else { None };
         self.writes.values().filter_map(ttl).collect()
     }
 
-    /// The transaction that writes, unless something that was read has changed. `leases` are the
-    /// IDs for [`Plan::new_leases`].
+    /// Returns the store's transaction, which makes the writes unless a key that was read has
+    /// changed. `leases` has the ID of a granted lease for each item of [`Plan::new_leases`].
     pub(crate) fn request(&self, leases: &[i64]) -> TxnRequest {
         let mut leases = leases.iter();
         let mut success = self.deletions();
@@ -100,6 +114,7 @@ impl Plan {
         TxnRequest { compare: self.conditions(), success, failure: Vec::new() }
     }
 
+    /// Returns the comparisons that hold only if all reads would still give the same result.
     fn conditions(&self) -> Vec<Compare> {
         use CompareResult::{Equal, Greater, Less};
         use CompareTarget::{Create, Mod};
@@ -114,7 +129,8 @@ impl Plan {
             match read {
                 Read::Key(key, revision) => conditions.push(of_key(key, Equal, Mod(*revision))),
                 Read::Existence(key, since) => conditions.push(of_key(key, Equal, Create(*since))),
-                // The comparison of a range sees no deleted keys, so each needs one of its own.
+                // A comparison over a range does not see deleted keys, so each key that was read
+                // needs a comparison of its own.
                 Read::Range(span, keys) => {
                     let none_is_newer = of_key(&span.start, Less, Mod(self.revision + 1));
                     conditions.push(Compare { range_end: span.end.clone(), ..none_is_newer });
@@ -125,8 +141,11 @@ impl Plan {
         conditions
     }
 
-    /// Deletes the cleared spans, except for the keys that are written afterwards, because a
-    /// revision has at most one change of each key.
+    /// Returns the operations that delete the cleared ranges.
+    ///
+    /// The store changes a key at most once in a revision, so the deletions leave out the keys that
+    /// are written afterwards. If a transaction clears `kv/app/` and then puts `kv/app/b`, one
+    /// deletion ends before that key, and a second starts after it.
     fn deletions(&self) -> Vec<RequestOp> {
         let mut deletions = Vec::new();
         for Span { start, end } in &self.cleared {

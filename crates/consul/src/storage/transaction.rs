@@ -13,31 +13,35 @@ use super::spans::Span;
 use super::{ROOT, key_of};
 use crate::error::{Error, Need, Result};
 
-/// The revision of a transaction's own writes, which is not known before they are applied.
+/// The placeholder for the revision of a transaction's own writes, which is not known until they
+/// are applied.
 pub(crate) const UNCOMMITTED: i64 = i64::MAX;
 
 /// How many bytes a transaction may read on a thread that serves connections. Parsing and rendering
 /// them takes about half a millisecond.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// What a key counts besides its bytes, and what a search for one does.
+/// The overhead, in bytes, that is charged for each key that is read and for each lookup, so that
+/// many small reads also use up the budget.
 const KEY_BYTES: usize = 128;
 
-/// The memory for each byte that is read: the byte itself, its record, and its JSON.
+/// How many bytes of memory are reserved for each byte that is read. They hold the stored value,
+/// the parsed record, and the JSON of the response.
 const MEMORY_FACTOR: usize = 4;
 
-/// What a transaction may use. If it needs more, it fails with [`Error::Needs`].
+/// The resources that a transaction may use. A transaction that needs more fails with
+/// [`Error::Needs`].
 #[derive(Debug)]
 pub(crate) struct Means {
-    /// Whether it has a thread that may wait.
+    /// Whether the transaction runs on a thread that may block, and not on a connection's thread.
     pub(crate) has_thread: bool,
-    /// The memory for what it reads, which grows while there is room.
+    /// The memory reserved for the transaction's reads. The grant grows while the limiter has room.
     pub(crate) memory: Grant,
-    /// The cluster's time in Unix milliseconds.
+    /// The cluster time in Unix milliseconds, or `None` until the transaction has asked for it.
     pub(crate) time_ms: Option<u64>,
 }
 
-/// A key with its value.
+/// A key with its unparsed value.
 pub(crate) type Row = Stored<Bytes>;
 
 /// A value with its key and its revisions.
@@ -45,8 +49,11 @@ pub(crate) type Row = Stored<Bytes>;
 pub(crate) struct Stored<T> {
     key: Bytes,
     pub(crate) value: T,
+    /// The key's create revision, which is Consul's `CreateIndex`.
     pub(crate) create_index: i64,
+    /// The key's mod revision, which is Consul's `ModifyIndex`.
     pub(crate) modify_index: i64,
+    /// The ID of the key's lease, or 0 for none.
     pub(crate) lease: i64,
 }
 
@@ -59,12 +66,13 @@ impl<T> Deref for Stored<T> {
 }
 
 impl<T> Stored<T> {
-    /// The path behind `prefix`.
+    /// Returns the key's path without `prefix`, with which the path must begin. For the key
+    /// `/consul/kv/app/a` and the prefix `kv/`, the result is `app/a`.
     pub(crate) fn path_after(&self, prefix: &str) -> String {
         String::from_utf8_lossy(&self.key[ROOT.len() + prefix.len()..]).into_owned()
     }
 
-    /// Another value in the same place.
+    /// Returns `value` with the key, the revisions and the lease of `self`.
     pub(crate) fn with<U>(&self, value: U) -> Stored<U> {
         let Stored { create_index, modify_index, lease, .. } = *self;
         Stored { key: self.key.clone(), value, create_index, modify_index, lease }
@@ -76,17 +84,20 @@ impl Row {
         Stored { key, value, create_index: create_revision, modify_index: mod_revision, lease }
     }
 
-    /// The record in this row. Any client of the store can write here, so it may be malformed.
+    /// Parses the value as a JSON record. Returns `None` if the value is malformed, which can
+    /// happen because etcd's clients can write these keys too.
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Option<Stored<T>> {
         serde_json::from_slice(&self.value).ok().map(|record| self.with(record))
     }
 }
 
-/// A view of the store at one revision, which collects writes instead of making them.
+/// Reads the store at one revision, records those reads, and collects writes instead of making
+/// them.
 pub(crate) struct Transaction<'a> {
     pub(super) store: &'a ReadHandle,
     pub(super) plan: Plan,
     means: &'a mut Means,
+    /// The bytes read so far, including [`KEY_BYTES`] for each key and each lookup.
     read_bytes: usize,
 }
 
@@ -102,15 +113,18 @@ impl<'a> Transaction<'a> {
         self.plan
     }
 
-    /// The cluster's time in Unix milliseconds.
+    /// Returns the cluster time in Unix milliseconds. If the budget has no time yet, the
+    /// transaction fails, and the member runs it again with the time.
     pub(crate) fn time_ms(&self) -> Result<u64> {
         self.means.time_ms.ok_or(Error::Needs(Need::Time))
     }
 
+    /// Reads the key at `path`. The transaction then conflicts with any change of that key.
     pub(crate) fn get(&mut self, path: &str) -> Result<Option<Row>> {
         self.read_key(key_of(path))
     }
 
+    /// As [`Transaction::get`], for a whole key, which may be outside `/consul/`.
     pub(super) fn read_key(&mut self, key: Bytes) -> Result<Option<Row>> {
         let stored = self.stored(&key)?;
         let revision = stored.as_ref().map_or(0, |row| row.modify_index);
@@ -118,8 +132,9 @@ impl<'a> Transaction<'a> {
         Ok(self.with_own_write(key, stored))
     }
 
-    /// As [`Transaction::get`], for a key that is about to be overwritten. The result counts only
-    /// as far as the key's existence, so that writers of one key do not make each other run again.
+    /// As [`Transaction::get`], for a key that is about to be overwritten. The transaction
+    /// conflicts only with the creation or deletion of the key, so clients that put the same key
+    /// concurrently do not force each other to retry.
     pub(crate) fn peek(&mut self, path: &str) -> Result<Option<Row>> {
         let key = key_of(path);
         let stored = self.stored(&key)?;
@@ -128,17 +143,18 @@ impl<'a> Transaction<'a> {
         Ok(self.with_own_write(key, stored))
     }
 
-    /// The record at `path`; `None` if it is missing or malformed.
+    /// Reads and parses the record at `path`. Returns `None` if it is missing or malformed.
     pub(crate) fn record<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<Stored<T>>> {
         Ok(self.get(path)?.and_then(|row| row.parse()))
     }
 
-    /// The well-formed records whose paths begin with `prefix`, in the order of their paths.
+    /// Returns the well-formed records whose paths begin with `prefix`, in the order of their
+    /// paths.
     pub(crate) fn records<T: DeserializeOwned>(&mut self, prefix: &str) -> Result<Vec<Stored<T>>> {
         Ok(self.list(prefix)?.iter().filter_map(Row::parse).collect())
     }
 
-    /// The rows whose paths begin with `prefix`, in order.
+    /// Returns the rows whose paths begin with `prefix`, in the order of their paths.
     pub(crate) fn list(&mut self, prefix: &str) -> Result<Vec<Row>> {
         self.list_as(prefix, RangeRequest::default())
     }
@@ -148,14 +164,16 @@ impl<'a> Transaction<'a> {
         self.list_as(prefix, RangeRequest { keys_only: true, ..RangeRequest::default() })
     }
 
-    /// As [`Transaction::list`], but the transaction does not depend on the result.
+    /// As [`Transaction::list`], but the read is not recorded, so a later change of these keys
+    /// causes no conflict.
     pub(crate) fn peek_list(&mut self, prefix: &str) -> Result<Vec<Row>> {
         let rows = self.list(prefix);
         self.plan.reads.pop();
         rows
     }
 
-    /// Makes a query depend on the keys below `prefix`, without reading them.
+    /// Makes a query depend on the keys below `prefix` without reading them, so that a change of
+    /// those keys wakes the query.
     pub(crate) fn watch(&mut self, prefix: &str) {
         self.plan.reads.push(Read::Range(Span::below(prefix), Vec::new()));
     }
@@ -188,7 +206,7 @@ impl<'a> Transaction<'a> {
         self.plan.writes.insert(key_of(path), Write::Delete);
     }
 
-    /// Deletes a key if it exists, and gives up its lease.
+    /// Deletes a key if it exists, and marks its lease to be revoked after the commit.
     pub(crate) fn delete_leased(&mut self, path: &str) -> Result<()> {
         if let Some(row) = self.get(path)? {
             self.plan.unused_leases.extend(Some(row.lease).filter(|lease| *lease != 0));
@@ -204,17 +222,20 @@ impl<'a> Transaction<'a> {
         self.plan.cleared.push(span);
     }
 
-    /// Forgets all writes.
+    /// Discards all writes. The reads stay recorded.
     pub(crate) fn roll_back(&mut self) {
         self.plan.writes.clear();
         self.plan.cleared.clear();
         self.plan.unused_leases.clear();
     }
 
+    /// Reads a key from the store. It neither records the read nor sees the transaction's own
+    /// writes.
     fn stored(&mut self, key: &Bytes) -> Result<Option<Row>> {
         Ok(self.range(RangeRequest { key: key.clone(), ..RangeRequest::default() })?.pop())
     }
 
+    /// Lists the keys below `prefix` with the options in `request`, and records the read.
     fn list_as(&mut self, prefix: &str, request: RangeRequest) -> Result<Vec<Row>> {
         let span = Span::below(prefix);
         let (key, range_end) = (span.start.clone(), span.end.clone());
@@ -227,6 +248,7 @@ impl<'a> Transaction<'a> {
         Ok(rows)
     }
 
+    /// Applies the transaction's own writes to `stored`, the store's rows within `span`.
     fn with_own_writes(&self, span: &Span, stored: Vec<Row>) -> Vec<Row> {
         let written = self.plan.writes.range(span.start.clone()..span.end.clone());
         let mut rows: std::collections::BTreeMap<_, _> =
@@ -235,7 +257,8 @@ impl<'a> Transaction<'a> {
         rows.into_iter().filter_map(|(key, row)| self.with_own_write(key, row)).collect()
     }
 
-    /// What the transaction's writes have made of a stored key.
+    /// Returns a key as the transaction sees it after its own writes. `stored` is the key's row in
+    /// the store.
     fn with_own_write(&self, key: Bytes, stored: Option<Row>) -> Option<Row> {
         let value = match self.plan.writes.get(&key) {
             None if self.plan.cleared.iter().any(|span| span.contains(&key)) => return None,
@@ -248,7 +271,8 @@ impl<'a> Transaction<'a> {
         Some(Stored { key, value, create_index, modify_index: UNCOMMITTED, lease: 0 })
     }
 
-    /// Reads a range in slices, for as long as the means allow.
+    /// Reads a range at the transaction's revision, one slice at a time. On a connection's thread,
+    /// the read fails with [`Need::Thread`] unless the range is a single slice that is in memory.
     fn range(&mut self, request: RangeRequest) -> Result<Vec<Row>> {
         let mut slices = RangeSlices::new(RangeRequest { revision: self.plan.revision, ..request });
         let mut rows = Vec::new();
@@ -269,6 +293,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Adds `bytes` to the amount read, and fails if the total exceeds the budget.
     fn count(&mut self, bytes: usize) -> Result<()> {
         self.read_bytes += bytes;
         if self.read_bytes > INLINE_BYTES_MAX && !self.means.has_thread {
@@ -276,7 +301,7 @@ impl<'a> Transaction<'a> {
         }
         let memory = MEMORY_FACTOR * self.read_bytes;
         if self.read_bytes >= SMALL_BYTES && !self.means.memory.try_grow(memory) {
-            // Twice as much, so that a long read starts again only a few times.
+            // Asking for twice the amount means that a long read restarts only a few times.
             return Err(Error::Needs(Need::Memory(2 * memory)));
         }
         Ok(())
