@@ -55,7 +55,7 @@ impl Error {
     }
 
     /// Returns the error for a feature of Consul that Jangada does not have, with the status 501.
-    pub(crate) fn left_out(what: &str) -> Error {
+    pub(crate) fn unsupported(what: &str) -> Error {
         let text = format!("Jangada does not support {what}; see docs/consul/differences.md");
         Error::Refused(StatusCode::NOT_IMPLEMENTED, text)
     }

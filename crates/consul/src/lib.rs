@@ -7,11 +7,11 @@
 //!
 //! | folder | what it holds |
 //! |---|---|
-//! | `http`, `dns` | the two protocols: requests to queries and changes, and their responses |
-//! | `leader` | what only the leader does: it probes services, and ends what has expired |
+//! | `http`, `dns` | the two protocols: parse requests, and build responses |
+//! | `leader` | the leader's background work: probes of services, and the expiry of TTLs |
 //! | `member` | runs queries and changes on a member: read barriers, retries, shared answers |
-//! | `queries` | what each read returns |
-//! | `state` | the records, and what each write does to them |
+//! | `queries` | computes the answer to each read |
+//! | `state` | the records, and how each write changes them |
 //! | `storage` | a transaction over the store, which remembers what it has read |
 //!
 //! The three lowest layers neither wait nor read a clock.

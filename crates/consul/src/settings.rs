@@ -72,7 +72,8 @@ impl Settings {
             true => vec![origin],
             false => vec![target],
         };
-        addresses.retain(|address| self.check_networks.iter().any(|it| it.contains(address)));
+        addresses
+            .retain(|address| self.check_networks.iter().any(|network| network.contains(address)));
         addresses
     }
 }
@@ -84,11 +85,14 @@ mod tests {
     fn check(networks: &[&str], target: &str, origin: &str, expect: &[&str]) {
         let address = |text: &str| text.parse::<IpAddr>().expect("an address");
         let settings = Settings {
-            check_networks: networks.iter().map(|it| it.parse().expect("a network")).collect(),
+            check_networks: networks
+                .iter()
+                .map(|network| network.parse().expect("a network"))
+                .collect(),
             own_address: address("10.0.0.1"),
             ..Settings::default()
         };
-        let expect: Vec<IpAddr> = expect.iter().map(|it| address(it)).collect();
+        let expect: Vec<IpAddr> = expect.iter().map(|text| address(text)).collect();
         assert_eq!(settings.check_addresses(address(target), address(origin)), expect, "{target}");
     }
 

@@ -30,7 +30,7 @@ use crate::member::{Caller, Consistency, Member};
 use crate::queries::{Answer, Endpoints, Query};
 use crate::settings::Settings;
 use names::Meaning;
-use responses::{Carrier, Reply};
+use responses::{Reply, Transport};
 
 /// The longest query that is read. A query with the longest name, of 255 bytes, and the usual
 /// options takes less than a third of this.
@@ -45,7 +45,8 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers the queries that arrive on `socket`, several at a time. Never returns.
 pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: UdpSocket) {
-    let (mut buffer, mut pending) = (vec![0; QUERY_BYTES_MAX], FuturesUnordered::new());
+    let mut buffer = vec![0; QUERY_BYTES_MAX];
+    let mut pending = FuturesUnordered::new();
     let socket = &socket;
     loop {
         let has_room = pending.len() < UDP_QUERIES_MAX;
@@ -59,7 +60,7 @@ pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: Udp
         let packet = buffer[..length].to_vec();
         pending.push(async move {
             let caller = Caller::new(remote, Share::UNLIMITED);
-            if let Some(response) = respond(member, &caller, &packet, Carrier::Udp).await {
+            if let Some(response) = respond(member, &caller, &packet, Transport::Udp).await {
                 drop(socket.send_to(&response, remote).await);
             }
         });
@@ -99,7 +100,7 @@ impl<B: MemberApi> Front for DnsFront<B> {
                     let mut packet = vec![0; length.min(QUERY_BYTES_MAX)];
                     stream.read_exact(&mut packet).await?;
                     caller.share.count_request();
-                    let response = respond(&self.member, &caller, &packet, Carrier::Tcp).await;
+                    let response = respond(&self.member, &caller, &packet, Transport::Tcp).await;
                     let response = response.ok_or(io::ErrorKind::InvalidData)?;
                     let prefix =
                         u16::try_from(response.len()).expect("a response fits its carrier");
@@ -128,11 +129,11 @@ async fn respond<B: MemberApi>(
     member: &Arc<Member<B>>,
     caller: &Caller,
     packet: &[u8],
-    carrier: Carrier,
+    transport: Transport,
 ) -> Option<Vec<u8>> {
     member.metrics.dns_queries.increment();
     let Ok(request) = Message::from_vec(packet) else { return responses::malformed(packet) };
-    let reply = Reply { request: &request, carrier, domain: &member.settings.domain };
+    let reply = Reply { request: &request, transport, domain: &member.settings.domain };
     let query = match query_of(reply, &member.settings) {
         Ok(query) => query,
         Err(response) => return response,
@@ -161,11 +162,11 @@ fn query_of(reply: Reply<'_>, settings: &Settings) -> Result<Query, Option<Vec<u
     }?;
     Err(match names::meaning_of(&question.name, settings) {
         Meaning::Query(query) => return Ok(query),
-        Meaning::Foreign => reply.error(ResponseCode::Refused),
-        Meaning::LeftOut => reply.error(ResponseCode::NotImp),
-        Meaning::Unknown => reply.nothing(ResponseCode::NXDomain),
+        Meaning::OutOfZone => reply.error(ResponseCode::Refused),
+        Meaning::Unsupported => reply.error(ResponseCode::NotImp),
+        Meaning::Unknown => reply.negative(ResponseCode::NXDomain),
         Meaning::Apex => reply.apex(),
-        Meaning::Branch => reply.nothing(ResponseCode::NoError),
+        Meaning::EmptyNonTerminal => reply.negative(ResponseCode::NoError),
         Meaning::Address(address) => {
             reply.endpoints(&Endpoints::of_addresses([&*address.to_string()]))
         }
@@ -180,10 +181,11 @@ fn query_of(reply: Reply<'_>, settings: &Settings) -> Result<Query, Option<Vec<u
 pub fn fuzz_dns(packet: &[u8]) {
     let Ok(request) = Message::from_vec(packet) else { return drop(responses::malformed(packet)) };
     let settings = Settings::default();
-    let reply = Reply { request: &request, carrier: Carrier::Udp, domain: &settings.domain };
+    let reply = Reply { request: &request, transport: Transport::Udp, domain: &settings.domain };
     let addresses: Vec<String> = (0..200).map(|number| format!("10.0.0.{number}")).collect();
     let endpoints = Endpoints::of_addresses(addresses.iter().map(String::as_str));
-    let response = query_of(reply, &settings).map_or_else(|it| it, |_| reply.endpoints(&endpoints));
+    let response = query_of(reply, &settings)
+        .map_or_else(|response| response, |_| reply.endpoints(&endpoints));
     if let Some(response) = response {
         assert!(response.len() <= request.max_payload().into(), "the response is too large");
         assert_eq!(Message::from_vec(&response).expect("the response is valid").id, request.id);

@@ -33,13 +33,13 @@ pub(super) enum Meaning {
     Apex,
     /// A name that has no records but has names below it, such as `service.consul`. Resolvers that
     /// ask label by label (RFC 9156) would give up if they were told that it does not exist.
-    Branch,
+    EmptyNonTerminal,
     /// A name in the domain that has none of the known forms.
     Unknown,
     /// A lookup that Consul has and Jangada does not, such as a prepared query.
-    LeftOut,
+    Unsupported,
     /// A name outside the domain.
-    Foreign,
+    OutOfZone,
 }
 
 /// Classifies `name`, ignoring case.
@@ -49,7 +49,7 @@ pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
     let domain: Vec<&str> = settings.domain.split('.').collect();
     let labels = match labels.strip_suffix(&domain[..]) {
-        None => return Meaning::Foreign,
+        None => return Meaning::OutOfZone,
         Some([]) => return Meaning::Apex,
         Some([rest @ .., datacenter]) if *datacenter == settings.datacenter => rest,
         Some(labels) => labels,
@@ -63,9 +63,9 @@ pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
         }))
     };
     match labels {
-        [] => Meaning::Branch,
-        [kind] if KINDS.contains(kind) => Meaning::Branch,
-        ["_tcp", "service"] => Meaning::Branch,
+        [] => Meaning::EmptyNonTerminal,
+        [kind] if KINDS.contains(kind) => Meaning::EmptyNonTerminal,
+        ["_tcp", "service"] => Meaning::EmptyNonTerminal,
         // The form `_service._protocol` of RFC 2782. Any protocol but `_tcp` stands for a tag.
         [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
             service(&name[1..], if *tag == "_tcp" { "" } else { &tag[1..] })
@@ -73,7 +73,7 @@ pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
         [tag @ .., name, "service"] => service(name, &tag.join(".")),
         [node @ .., "node"] => Meaning::Query(Query::DnsNode(node.join("."))),
         [label, "addr"] => address_of_label(label).map_or(Meaning::Unknown, Meaning::Address),
-        [.., kind] if KINDS[3..].contains(kind) => Meaning::LeftOut,
+        [.., kind] if KINDS[3..].contains(kind) => Meaning::Unsupported,
         _ => Meaning::Unknown,
     }
 }

@@ -1,4 +1,5 @@
-//! Builds DNS responses. All records have a TTL of 0, so that no cache outlasts a change of health.
+//! Builds DNS responses. All records have a TTL of 0, so that no resolver keeps the address of an
+//! instance that has failed.
 
 use std::net::IpAddr;
 
@@ -30,7 +31,7 @@ const TRUNCATED_BIT: u8 = 0x02;
 
 /// The protocol over which a query has arrived, which limits the size of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Carrier {
+pub(super) enum Transport {
     Udp,
     Tcp,
 }
@@ -47,7 +48,7 @@ pub(super) fn malformed(packet: &[u8]) -> Option<Vec<u8>> {
 #[derive(Clone, Copy)]
 pub(super) struct Reply<'a> {
     pub(super) request: &'a Message,
-    pub(super) carrier: Carrier,
+    pub(super) transport: Transport,
     pub(super) domain: &'a str,
 }
 
@@ -61,7 +62,7 @@ impl Reply<'_> {
 
     /// Returns a negative response, which has no answers. Its SOA record tells resolvers not to
     /// cache the result (RFC 2308).
-    pub(super) fn nothing(self, code: ResponseCode) -> Option<Vec<u8>> {
+    pub(super) fn negative(self, code: ResponseCode) -> Option<Vec<u8>> {
         let mut response = self.begin(code);
         response.authorities.extend(self.soa());
         response.to_vec().ok()
@@ -70,7 +71,7 @@ impl Reply<'_> {
     /// Answers a query for the domain itself, whose only record is the SOA record.
     pub(super) fn apex(self) -> Option<Vec<u8>> {
         if self.request.queries[0].query_type != RecordType::SOA {
-            return self.nothing(ResponseCode::NoError);
+            return self.negative(ResponseCode::NoError);
         }
         let mut response = self.begin(ResponseCode::NoError);
         response.answers.extend(self.soa());
@@ -87,25 +88,26 @@ impl Reply<'_> {
     /// records. The header and the question make that too long, so the next attempt reduces the
     /// count in proportion to the excess.
     pub(super) fn endpoints(self, endpoints: &Endpoints) -> Option<Vec<u8>> {
-        let bytes_max = usize::from(match self.carrier {
-            Carrier::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
-            Carrier::Tcp => u16::MAX,
+        let bytes_max = usize::from(match self.transport {
+            Transport::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
+            Transport::Tcp => u16::MAX,
         });
-        let mut count = match (self.carrier, &self.request.edns) {
-            (Carrier::Udp, None) => PLAIN_UDP_RECORDS_MAX,
+        let mut count = match (self.transport, &self.request.edns) {
+            (Transport::Udp, None) => PLAIN_UDP_RECORDS_MAX,
             _ => bytes_max / RECORD_BYTES_MIN,
         };
         loop {
-            let response = self.with_some(endpoints, count);
+            let response = self.with_answers(endpoints, count);
             if response.answers.is_empty() {
                 let code = if endpoints.is_empty() {
                     ResponseCode::NXDomain
                 } else {
                     ResponseCode::NoError
                 };
-                return self.nothing(code);
+                return self.negative(code);
             }
-            let (encoded, answers) = (response.to_vec().ok()?, response.answers.len());
+            let encoded = response.to_vec().ok()?;
+            let answers = response.answers.len();
             count = match encoded.len() {
                 // The encoder has dropped the records beyond 64 KiB, which may include all the
                 // addresses of the SRV targets. The full length is unknown, so try half.
@@ -119,18 +121,19 @@ impl Reply<'_> {
 
     /// Returns a response with at most `count` answers of the type that was asked for. The address
     /// of each SRV target goes into the additional section.
-    fn with_some(self, endpoints: &Endpoints, count: usize) -> Message {
-        let (mut response, question) =
-            (self.begin(ResponseCode::NoError), &self.request.queries[0]);
+    fn with_answers(self, endpoints: &Endpoints, count: usize) -> Message {
+        let mut response = self.begin(ResponseCode::NoError);
+        let question = &self.request.queries[0];
         let Endpoints { v4, v6, hosts, targets } = endpoints;
         let record = |data| Record::from_rdata(question.name.clone(), 0, data);
-        let (answers, kind) = (&mut response.answers, question.query_type);
+        let answers = &mut response.answers;
+        let kind = question.query_type;
         if matches!(kind, RecordType::A | RecordType::ANY) {
-            answers.extend(sample(v4, count).map(|it| record(address((*it).into()))));
+            answers.extend(sample(v4, count).map(|ip| record(address((*ip).into()))));
         }
         if matches!(kind, RecordType::AAAA | RecordType::ANY) {
             answers
-                .extend(sample(v6, count - answers.len()).map(|it| record(address((*it).into()))));
+                .extend(sample(v6, count - answers.len()).map(|ip| record(address((*ip).into()))));
         }
         if kind == RecordType::SRV {
             for (target, ip) in sample(targets, count) {
@@ -151,7 +154,8 @@ impl Reply<'_> {
     fn begin(self, code: ResponseCode) -> Message {
         let mut response = Message::response(self.request.id, self.request.op_code);
         response.metadata = Metadata::response_from_request(&self.request.metadata);
-        (response.metadata.authoritative, response.metadata.response_code) = (true, code);
+        response.metadata.authoritative = true;
+        response.metadata.response_code = code;
         response.queries.extend(self.request.queries.first().cloned());
         if self.request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(super::QUERY_BYTES_MAX as u16);

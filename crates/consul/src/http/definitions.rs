@@ -56,7 +56,7 @@ const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 const CHECK_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The fields that ask for an unsupported kind of check.
-const OTHER_CHECKS: [&str; 9] = [
+const UNSUPPORTED_CHECKS: [&str; 9] = [
     "Args",
     "ScriptArgs",
     "Script",
@@ -70,13 +70,13 @@ const OTHER_CHECKS: [&str; 9] = [
 
 /// Parses the bodies whose meaning depends on the caller's address or on the member's settings.
 #[derive(Clone, Copy)]
-pub(super) struct Sender<'a> {
+pub(super) struct BodyParser<'a> {
     /// The address of the caller's node.
     pub(super) origin: IpAddr,
     pub(super) settings: &'a Settings,
 }
 
-impl Sender<'_> {
+impl BodyParser<'_> {
     /// Parses the body of `/v1/agent/service/register`. A check without an ID gets `service:ID`, or
     /// `service:ID:1` and so on if there are several.
     pub(super) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
@@ -95,8 +95,12 @@ impl Sender<'_> {
         let mut checks = Vec::new();
         for (number, fields) in (1..).zip(&definitions) {
             let suffix = if definitions.len() > 1 { format!(":{number}") } else { String::new() };
-            let id = or(fields.text("CheckID")?, || format!("service:{}{suffix}", instance.id));
-            let name = or(fields.text("Name")?, || format!("Service '{}' check", instance.service));
+            let id = non_empty_or(fields.text("CheckID")?, || {
+                format!("service:{}{suffix}", instance.id)
+            });
+            let name = non_empty_or(fields.text("Name")?, || {
+                format!("Service '{}' check", instance.service)
+            });
             let service_id = instance.id.clone();
             checks.push(Check { id, name, service_id, ..self.agent_check(*fields)? });
         }
@@ -112,7 +116,7 @@ impl Sender<'_> {
     /// Parses the body of `/v1/agent/check/register`.
     pub(super) fn check(self, fields: Fields<'_>) -> Result<Change> {
         let name = required(fields.text("Name")?, "Missing check name")?;
-        let id = or(fields.first_text(&["ID", "CheckID"])?, || name.clone());
+        let id = non_empty_or(fields.first_text(&["ID", "CheckID"])?, || name.clone());
         let check =
             Check { id, name, service_id: fields.text("ServiceID")?, ..self.agent_check(fields)? };
         let node = Node::of_agent(self.origin);
@@ -143,12 +147,13 @@ impl Sender<'_> {
     /// Parses how a check gets its status. The definition must have either a TTL, or an interval
     /// and exactly one of `HTTP`, `TCP` and `GRPC`.
     fn source(self, fields: Fields<'_>) -> Result<Source> {
-        if let Some(name) = OTHER_CHECKS.into_iter().find(|name| fields.is_set(name)) {
-            return Err(Error::left_out(&format!(
+        if let Some(name) = UNSUPPORTED_CHECKS.into_iter().find(|name| fields.is_set(name)) {
+            return Err(Error::unsupported(&format!(
                 "checks with {name}; use TTL, HTTP, TCP or GRPC"
             )));
         }
-        let (ttl, interval) = (fields.duration("TTL")?, fields.duration("Interval")?);
+        let ttl = fields.duration("TTL")?;
+        let interval = fields.duration("Interval")?;
         let kinds: Vec<&str> =
             ["HTTP", "TCP", "GRPC"].into_iter().filter(|name| fields.is_set(name)).collect();
         let (protocol, target) = match kinds[..] {
@@ -257,7 +262,8 @@ impl Sender<'_> {
         let service_checks =
             fields.objects("ServiceChecks")?.into_iter().map(|check| check.text("ID"));
         let service_checks: Vec<String> = service_checks.collect::<Result<_>>()?;
-        let (checks, mut node_checks) = (fields.texts("Checks")?, fields.texts("NodeChecks")?);
+        let checks = fields.texts("Checks")?;
+        let mut node_checks = fields.texts("NodeChecks")?;
         // A session depends on `serfHealth` by default. A client opts out by giving `NodeChecks`,
         // or an empty list in `Checks`.
         if fields.get("NodeChecks").is_none()
@@ -269,7 +275,7 @@ impl Sender<'_> {
         Ok(Session {
             id: String::new(),
             name: fields.text("Name")?,
-            node: or(fields.text("Node")?, || Node::name_of(self.origin)),
+            node: non_empty_or(fields.text("Node")?, || Node::name_of(self.origin)),
             lock_delay: lock_delay.as_nanos() as u64,
             behavior,
             ttl: self.session_ttl(fields.text("TTL")?)?,
@@ -299,7 +305,7 @@ impl Sender<'_> {
 /// Turns a registration into a change, unless a name is too long or two checks have the same ID.
 fn register(registration: Registration) -> Result<Change> {
     let Registration { node, instance, checks, .. } = &registration;
-    let of_instance = instance.iter().flat_map(|it| [&it.id, &it.service]);
+    let of_instance = instance.iter().flat_map(|instance| [&instance.id, &instance.service]);
     let names = checks.iter().map(|check| &check.id).chain(of_instance).chain([&node.node]);
     if names.map(String::len).fold(0, usize::max) > NAME_BYTES_MAX {
         return Err(Error::bad_request(format!(
@@ -317,7 +323,7 @@ fn register(registration: Registration) -> Result<Change> {
 fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     let wants_sidecar = fields.object("Connect")?.get("SidecarService").is_some();
     if wants_sidecar || ["Kind", "Proxy", "Connect"].into_iter().any(|name| fields.is_set(name)) {
-        return Err(Error::left_out("the service mesh: Kind, Proxy and Connect"));
+        return Err(Error::unsupported("the service mesh: Kind, Proxy and Connect"));
     }
     let service = required(fields.text(name)?, "Missing service name")?;
     let address = fields.text("Address")?;
@@ -327,7 +333,8 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     let mut tagged_addresses = BTreeMap::new();
     for (tag, value) in fields.object("TaggedAddresses")?.entries() {
         let tagged = Fields::of(value, "TaggedAddresses")?;
-        let (address, port) = (tagged.text("Address")?, tagged.number("Port")?);
+        let address = tagged.text("Address")?;
+        let port = tagged.number("Port")?;
         tagged_addresses.insert(tag.clone(), TaggedAddress { address, port });
     }
     let weights = match fields.object("Weights")? {
@@ -339,7 +346,7 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     }
     Ok(Instance {
         node: node.to_owned(),
-        id: or(fields.text("ID")?, || service.clone()),
+        id: non_empty_or(fields.text("ID")?, || service.clone()),
         service,
         tags: fields.texts("Tags")?,
         address,
@@ -408,7 +415,7 @@ fn protocol(fields: Fields<'_>, kind: &str) -> Result<(Protocol, Target)> {
     let port = port.parse().map_err(|_| {
         invalid_check(&format!("{kind} must be a host and a port, such as 10.0.0.1:80"))
     })?;
-    let host = or(host.trim_matches(['[', ']']).to_owned(), || "localhost".to_owned());
+    let host = non_empty_or(host.trim_matches(['[', ']']).to_owned(), || "localhost".to_owned());
     let target = Target { host, port, uses_tls: fields.flag(&format!("{kind}UseTLS"))? };
     let protocol = match kind {
         "GRPC" => Protocol::Grpc { target: target.clone(), service: service.to_owned() },
@@ -419,8 +426,9 @@ fn protocol(fields: Fields<'_>, kind: &str) -> Result<(Protocol, Target)> {
 
 /// Parses the method, headers and body of an HTTP probe of `url`.
 fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
-    let method = or(fields.text("Method")?, || "GET".to_owned());
-    let (given, mut headers) = (fields.object("Header")?, Vec::new());
+    let method = non_empty_or(fields.text("Method")?, || "GET".to_owned());
+    let given = fields.object("Header")?;
+    let mut headers = Vec::new();
     for (name, values) in given.entries() {
         let values = texts_of(values, "Header")?;
         headers.extend(values.into_iter().map(|value| (name.clone(), value)));
@@ -431,7 +439,8 @@ fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
     if Method::try_from(&*method).is_err() || !headers.iter().all(is_valid) {
         return Err(invalid_check("Method or Header has characters that HTTP does not allow"));
     }
-    let (body, follows_redirects) = (fields.text("Body")?, !fields.flag("DisableRedirects")?);
+    let body = fields.text("Body")?;
+    let follows_redirects = !fields.flag("DisableRedirects")?;
     Ok(HttpProbe { url, method, headers, body, follows_redirects })
 }
 
@@ -453,10 +462,11 @@ pub(super) fn operations(body: &Value) -> Result<Vec<Operation>> {
 /// Parses one item of `/v1/txn`, such as `{"KV": {"Verb": "get", "Key": "a"}}`.
 fn operation(item: Fields<'_>) -> Result<Operation> {
     if item.get("KV").is_none() {
-        return Err(Error::left_out("operations other than KV in a transaction"));
+        return Err(Error::unsupported("operations other than KV in a transaction"));
     }
     let fields = item.object("KV")?;
-    let (index, session) = (fields.number("Index")?, fields.text("Session")?);
+    let index = fields.number("Index")?;
+    let session = fields.text("Session")?;
     let verb = match &*fields.text("Verb")? {
         "set" => Verb::Set,
         "cas" => Verb::Cas(index),
@@ -490,7 +500,7 @@ pub(super) fn output(mut text: String) -> String {
     text
 }
 
-fn or(text: String, default: impl FnOnce() -> String) -> String {
+fn non_empty_or(text: String, default: impl FnOnce() -> String) -> String {
     if text.is_empty() { default() } else { text }
 }
 

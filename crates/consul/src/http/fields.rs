@@ -44,7 +44,7 @@ impl<'a> Fields<'a> {
     /// Returns the first field called `name` that is not `null`, ignoring case and underscores.
     pub(super) fn get(self, name: &str) -> Option<&'a Value> {
         let mut given = self.entries().filter(|(_, value)| !value.is_null());
-        given.find(|(own, _)| letters(own).eq(letters(name))).map(|(_, value)| value)
+        given.find(|(own, _)| normalised(own).eq(normalised(name))).map(|(_, value)| value)
     }
 
     /// Whether a field has a value other than its type's zero value. Go's clients send zero values
@@ -112,7 +112,7 @@ impl<'a> Fields<'a> {
             Some(Value::String(text)) if text.is_empty() => Some(Duration::ZERO),
             Some(Value::String(text)) => jangada_ops::parse_duration(text),
             Some(value) => {
-                value.as_i64().and_then(|it| it.try_into().ok()).map(Duration::from_nanos)
+                value.as_i64().and_then(|nanos| nanos.try_into().ok()).map(Duration::from_nanos)
             }
         };
         duration.ok_or_else(|| wrong_type(name, "a duration such as \"10s\""))
@@ -133,7 +133,7 @@ fn array_of<'a>(value: &'a Value, name: &str) -> Result<&'a [Value]> {
 }
 
 /// Returns the bytes by which names are compared: in lower case, and without underscores.
-fn letters(name: &str) -> impl Iterator<Item = u8> {
+fn normalised(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 

@@ -30,12 +30,12 @@ pub use connection::HttpFront;
 use parameters::Parameters;
 use routes::{Call, Request};
 
-/// A blocking query waits up to 1/16 longer than asked, as in Consul, so that clients that began
-/// together do not keep timing out together. This is the divisor.
+/// A blocking query's timeout is extended by a random part of up to `timeout / JITTER_PARTS`, as in
+/// Consul, so that clients that began together do not keep timing out together.
 const JITTER_PARTS: u32 = 16;
 
 /// The parts of a request that are still needed for its response and for the audit log.
-struct Asked {
+struct RequestSummary {
     /// The method and the path, without the query, which may hold a token.
     line: String,
     /// Whether the client has asked for indented JSON.
@@ -54,34 +54,36 @@ pub(crate) fn answer<B: MemberApi>(
 ) -> impl Future<Output = Response<Bytes>> + Send {
     member.metrics.requests.increment();
     caller.share.count_request();
-    let (head, parameters, settings) = (&head, &Parameters::of(&head.uri), &*member.settings);
+    let head = &head;
+    let parameters = &Parameters::of(&head.uri);
+    let settings = &*member.settings;
     if let Some(secret) = token_of(head, parameters) {
         caller.identity = Identity::of_secret(secret);
     }
     let origin = settings.node_address(caller.remote.expect("a client has an address").ip());
     let call = Request { head, parameters, body: &body, origin, settings }.call();
     let line = [head.method.as_str(), " ", head.uri.path()].concat();
-    let asked = Asked { line, is_pretty: parameters.has("pretty") };
+    let summary = RequestSummary { line, is_pretty: parameters.has("pretty") };
     async move {
         let user = member.user_of(&caller).await;
         let answered = match admit(&caller, user.as_deref()).and(call) {
-            Ok(call) => carry_out(&member, &caller, call).await,
+            Ok(call) => execute(&member, &caller, call).await,
             Err(error) => Err(error),
         };
         let (mut page, index) = answered.unwrap_or_else(|error| {
             match error.status() {
-                StatusCode::FORBIDDEN => member.audit_refusal(&caller, user, &asked.line, &error),
+                StatusCode::FORBIDDEN => member.audit_refusal(&caller, user, &summary.line, &error),
                 StatusCode::INTERNAL_SERVER_ERROR => member.metrics.failed_requests.increment(),
                 _ => {}
             }
             (Page::text(error.status(), error.to_string()), None)
         });
-        if asked.is_pretty {
+        if summary.is_pretty {
             indent(&mut page);
         }
-        page.body = count(&caller, page.body).await;
+        page.body = charge_body(&caller, page.body).await;
         let mut response = response_of(page);
-        add_read_headers(response.headers_mut(), &member, &asked, index);
+        add_read_headers(response.headers_mut(), &member, &summary, index);
         response
     }
 }
@@ -91,24 +93,27 @@ pub(crate) fn answer<B: MemberApi>(
 fn add_read_headers<B: MemberApi>(
     headers: &mut HeaderMap,
     member: &Member<B>,
-    asked: &Asked,
+    summary: &RequestSummary,
     index: Option<i64>,
 ) {
     let mut set = |name, value| headers.insert(HeaderName::from_static(name), value);
     match index {
-        Some(index) if asked.line.starts_with("GET /v1/agent/service/") => {
+        Some(index) if summary.line.starts_with("GET /v1/agent/service/") => {
             set("x-consul-contenthash", index.into())
         }
         Some(index) => set("x-consul-index", index.into()),
-        None if asked.line == "PUT /v1/txn" => None,
+        None if summary.line == "PUT /v1/txn" => None,
         None => return,
     };
-    let silence = member.time_without_leader();
+    let time_without_leader = member.time_without_leader();
     set(
         "x-consul-knownleader",
-        HeaderValue::from_static(if silence.is_none() { "true" } else { "false" }),
+        HeaderValue::from_static(if time_without_leader.is_none() { "true" } else { "false" }),
     );
-    set("x-consul-lastcontact", silence.map_or(0, |time| time.as_millis() as u64).into());
+    set(
+        "x-consul-lastcontact",
+        time_without_leader.map_or(0, |time| time.as_millis() as u64).into(),
+    );
 }
 
 /// Returns the request's token, from the parameter `token`, the header `X-Consul-Token` or a bearer
@@ -134,7 +139,7 @@ fn admit(caller: &Caller, user: Option<&str>) -> Result<()> {
 }
 
 /// Executes a call. Returns the response, with its index if the call is a query.
-async fn carry_out<B: MemberApi>(
+async fn execute<B: MemberApi>(
     member: &Arc<Member<B>>,
     caller: &Caller,
     call: Call,
@@ -145,18 +150,18 @@ async fn carry_out<B: MemberApi>(
             return read(member, caller, query, consistency, wait).await;
         }
         Call::Kv(operation) => Box::pin(write_key(member, caller, operation)).await?,
-        other => Box::pin(carry_out_other(member, caller, other)).await?,
+        other => Box::pin(execute_other(member, caller, other)).await?,
     };
     Ok((page, None))
 }
 
 /// Executes any call but a query or a write of one key, which [`execute`] handles itself.
-async fn carry_out_other<B: MemberApi>(
+async fn execute_other<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
     call: Call,
 ) -> Result<Page> {
-    let nothing = Page::text(StatusCode::OK, "");
+    let empty = Page::text(StatusCode::OK, "");
     match call {
         Call::Query(..) | Call::Kv(_) => unreachable!("these have a path of their own"),
         Call::Txn(operations) => transact(member, caller, operations).await,
@@ -172,14 +177,17 @@ async fn carry_out_other<B: MemberApi>(
             member.write(caller, &destroy).await.map(|_| Page::json(&true))
         }
         Call::Agent(change) => {
-            member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| nothing)
+            member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| empty)
         }
         Call::Catalog(change) => {
             member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| Page::json(&true))
         }
-        Call::Heartbeat(heartbeat) => beat(member, caller, heartbeat).await.map(|()| nothing),
+        Call::Heartbeat(heartbeat) => {
+            record_heartbeat(member, caller, heartbeat).await.map(|()| empty)
+        }
         Call::Redirect(location) => {
-            let extra_header = HeaderValue::try_from(location).ok().map(|it| ("location", it));
+            let extra_header =
+                HeaderValue::try_from(location).ok().map(|value| ("location", value));
             Ok(Page { extra_header, ..Page::text(StatusCode::MOVED_PERMANENTLY, "") })
         }
         Call::Status(report) => Ok(Page::json(&report.of(&member.api, &member.settings))),
@@ -226,7 +234,8 @@ async fn transact<B: MemberApi>(
     operations: Vec<Operation>,
 ) -> Result<Page> {
     let all = work(move |txn| {
-        let (mut entries, mut errors) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut errors = Vec::new();
         for (at, operation) in operations.iter().enumerate() {
             let what = match operation.run(txn) {
                 Ok(Ok(yielded)) => {
@@ -297,7 +306,7 @@ async fn renew_session<B: MemberApi>(
 /// Records a heartbeat of a TTL check. If the status is unchanged, this only renews the check's
 /// lease, and so writes nothing. If that lease turns out to have expired, the transaction runs
 /// again and starts a new one.
-async fn beat<B: MemberApi>(
+async fn record_heartbeat<B: MemberApi>(
     member: &Member<B>,
     caller: &Caller,
     heartbeat: Heartbeat,
@@ -330,7 +339,7 @@ fn indent(page: &mut Page) {
 
 /// Charges a large body to the limiter until it is sent, and waits if the limiter has no room. A
 /// body that many responses share is charged only once.
-async fn count(caller: &Caller, body: Bytes) -> Bytes {
+async fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
     if body.len() < SMALL_BYTES {
         return body;
     }
@@ -367,6 +376,7 @@ pub fn fuzz_http(bytes: &[u8]) -> bool {
     let (head, body) = &request.into_parts();
     let check_networks = vec![ipnet::IpNet::default()];
     let settings = &crate::Settings { check_networks, ..crate::Settings::default() };
-    let (parameters, origin) = (&Parameters::of(&head.uri), settings.own_address);
+    let parameters = &Parameters::of(&head.uri);
+    let origin = settings.own_address;
     Request { head, parameters, body, origin, settings }.call().is_ok()
 }

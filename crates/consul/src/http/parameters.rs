@@ -64,10 +64,10 @@ impl Parameters {
         check_datacenter(&self.text("dc"), settings)?;
         let names_other = |name| self.all(name).any(|value| !matches!(value, "" | "default" | "*"));
         if self.all("filter").any(|filter| !filter.is_empty()) {
-            return Err(Error::left_out("the parameter filter; use tag, passing or node-meta"));
+            return Err(Error::unsupported("the parameter filter; use tag, passing or node-meta"));
         }
         match ["ns", "partition", "peer", "sameness-group"].into_iter().any(names_other) {
-            true => Err(Error::left_out("namespaces, partitions or peers")),
+            true => Err(Error::unsupported("namespaces, partitions or peers")),
             false => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{Method, StatusCode, Uri, header};
 use percent_encoding::percent_decode_str;
 
-use super::definitions::{self, Sender, required};
+use super::definitions::{self, BodyParser, required};
 use super::fields::{self, Fields};
 use super::parameters::Parameters;
 use super::status::Report;
@@ -23,7 +23,7 @@ use crate::state::sessions::Session;
 
 /// The unsupported parts of Consul's API: the prefixes of their paths below `/v1/`, and the
 /// feature's name for the error. The first match counts, so `agent` comes last.
-const LEFT_OUT: [(&[&str], &str); 9] = [
+const UNSUPPORTED: [(&[&str], &str); 9] = [
     (
         &[
             "connect",
@@ -136,9 +136,11 @@ impl Request<'_> {
 
     /// Routes a request to `/v1/kv/KEY`, where the method and the parameters choose the operation.
     fn kv(&self, key: &str) -> Result<Call> {
-        let (parameters, key) = (self.parameters, key.to_owned());
+        let parameters = self.parameters;
+        let key = key.to_owned();
         let named = |key| required(key, "Missing key name");
-        let (recurses, cas) = (parameters.has("recurse"), parameters.number("cas")?);
+        let recurses = parameters.has("recurse");
+        let cas = parameters.number("cas")?;
         let conflict = || {
             Error::bad_request("Conflicting flags: give one of cas, acquire, release and recurse")
         };
@@ -242,7 +244,7 @@ impl Request<'_> {
             .head
             .headers
             .get(header::ACCEPT)
-            .is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+            .is_some_and(|accept| accept.as_bytes().starts_with(b"text/plain"));
         let is_text = self.parameters.get("format").map_or(accepts_text, |format| format == "text");
         Ok(Some(Query::AgentHealth { node: self.node(), of, is_text }))
     }
@@ -254,16 +256,16 @@ impl Request<'_> {
         Ok(Some(match (family, endpoint) {
             ("txn", "") => Call::Txn(definitions::operations(&fields::parse(self.body)?)?),
             ("session", "create") => Call::CreateSession {
-                session: Box::new(self.with_body(|sender, body| sender.session(body))?),
+                session: Box::new(self.with_body(|parser, body| parser.session(body))?),
                 own_node: self.node(),
             },
             ("session", "renew") => Call::RenewSession(session()?),
             ("session", "destroy") => Call::DestroySession(session()?),
             ("catalog", "register") => {
-                Call::Catalog(self.with_body(|sender, body| sender.catalog_entry(body))?)
+                Call::Catalog(self.with_body(|parser, body| parser.catalog_entry(body))?)
             }
             ("catalog", "deregister") => {
-                Call::Catalog(self.with_body(|sender, body| sender.removal(body))?)
+                Call::Catalog(self.with_body(|parser, body| parser.removal(body))?)
             }
             ("agent", "maintenance") => self.maintenance(None)?,
             ("agent", "service" | "check") => return self.put_to_agent(endpoint, argument),
@@ -278,29 +280,29 @@ impl Request<'_> {
         let id = || required(id.to_owned(), &format!("Missing {subject} ID"));
         let remove =
             |kind| id().map(|id| Call::Agent(Change::Remove { kind, node: self.node(), id }));
-        let beat = |status, output| {
+        let heartbeat = |status, output| {
             let output = definitions::output(output);
             id().map(|id| Call::Heartbeat(Heartbeat { node: self.node(), id, status, output }))
         };
         Ok(Some(match (subject, action) {
             ("service", "register") => {
                 let replaces = self.parameters.flag("replace-existing-checks")? == Some(true);
-                Call::Agent(self.with_body(|sender, body| sender.service(body, replaces))?)
+                Call::Agent(self.with_body(|parser, body| parser.service(body, replaces))?)
             }
             ("service", "deregister") => remove(Kind::Service)?,
             ("service", "maintenance") => self.maintenance(Some(id()?))?,
             ("check", "register") => {
-                Call::Agent(self.with_body(|sender, body| sender.check(body))?)
+                Call::Agent(self.with_body(|parser, body| parser.check(body))?)
             }
             ("check", "deregister") => remove(Kind::Check)?,
-            ("check", "pass") => beat(Status::Passing, self.parameters.text("note"))?,
-            ("check", "warn") => beat(Status::Warning, self.parameters.text("note"))?,
-            ("check", "fail") => beat(Status::Critical, self.parameters.text("note"))?,
+            ("check", "pass") => heartbeat(Status::Passing, self.parameters.text("note"))?,
+            ("check", "warn") => heartbeat(Status::Warning, self.parameters.text("note"))?,
+            ("check", "fail") => heartbeat(Status::Critical, self.parameters.text("note"))?,
             ("check", "update") => {
                 let (name, output) =
                     self.with_body(|_, body| Ok((body.text("Status")?, body.text("Output")?)))?;
                 let invalid = || Error::bad_request(format!("Invalid check status: '{name}'"));
-                beat(Status::parse(&name).ok_or_else(invalid)?, output)?
+                heartbeat(Status::parse(&name).ok_or_else(invalid)?, output)?
             }
             _ => return Ok(None),
         }))
@@ -318,9 +320,12 @@ impl Request<'_> {
     }
 
     /// Parses the body as a JSON object, and passes its fields to `read`.
-    fn with_body<T>(&self, read: impl FnOnce(Sender<'_>, Fields<'_>) -> Result<T>) -> Result<T> {
-        let sender = Sender { origin: self.origin, settings: self.settings };
-        read(sender, Fields::of(&fields::parse(self.body)?, "the body")?)
+    fn with_body<T>(
+        &self,
+        read: impl FnOnce(BodyParser<'_>, Fields<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let parser = BodyParser { origin: self.origin, settings: self.settings };
+        read(parser, Fields::of(&fields::parse(self.body)?, "the body")?)
     }
 }
 
@@ -345,11 +350,11 @@ fn unknown(path: &str) -> Error {
         let text = "ACL support disabled: for Jangada's tokens, see docs/consul/reference.md";
         return Error::Refused(StatusCode::UNAUTHORIZED, text.to_owned());
     }
-    match LEFT_OUT
+    match UNSUPPORTED
         .iter()
         .find(|(prefixes, _)| prefixes.iter().any(|prefix| path.starts_with(prefix)))
     {
-        Some((_, what)) => Error::left_out(what),
+        Some((_, what)) => Error::unsupported(what),
         None => Error::not_found("Invalid URL path: not a recognized HTTP API endpoint"),
     }
 }

@@ -47,10 +47,15 @@ impl Report {
         match self {
             Report::Datacenters => json!([datacenter]),
             Report::Leader => leader().into(),
-            Report::Peers => {
-                cluster.members().iter().filter(|it| !it.is_learner).map(address_of).collect()
+            Report::Peers => cluster
+                .members()
+                .iter()
+                .filter(|member| !member.is_learner)
+                .map(address_of)
+                .collect(),
+            Report::Members => {
+                cluster.members().iter().map(|member| server(member, datacenter)).collect()
             }
-            Report::Members => cluster.members().iter().map(|it| server(it, datacenter)).collect(),
             Report::Version => {
                 json!({"HumanVersion": VERSION, "SHA": "", "BuildDate": "", "FIPS": ""})
             }

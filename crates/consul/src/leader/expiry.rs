@@ -20,7 +20,7 @@ use crate::storage::{Span, Transaction};
 
 /// How often ended lock-delays and abandoned nodes are removed. They only take space, so there is
 /// no hurry.
-const TIDY_INTERVAL: Duration = Duration::from_secs(10);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many writes are in flight together, so that they share the log's syncs.
 const WRITES_AT_ONCE: usize = 64;
@@ -28,27 +28,32 @@ const WRITES_AT_ONCE: usize = 64;
 /// Runs the expiry loop, which never returns. Every member runs the loop, because it also calls
 /// [`Member::tick`], but only the leader writes.
 pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
-    let (api, alive) = (&member.api, Span::below(ALIVE));
+    let api = &member.api;
+    let alive = Span::below(ALIVE);
     // The revision up to which all expired timers are handled. 0 forces another pass.
-    let (mut done, mut tidied, mut pause) = (0, api.now(), INTERVAL);
+    let mut handled_revision = 0;
+    let mut last_cleanup = api.now();
+    let mut pause = INTERVAL;
     loop {
         api.pause(std::mem::replace(&mut pause, INTERVAL)).await;
         member.tick();
         if member.leads_in().is_none() {
-            done = 0;
+            handled_revision = 0;
             continue;
         }
-        let (began, revision) = (api.now(), api.store().read().revision());
-        let has_changed = done == 0 || alive.has_changed(&api.store().read(), done);
-        done = revision;
+        let began = api.now();
+        let revision = api.store().read().revision();
+        let has_changed =
+            handled_revision == 0 || alive.has_changed(&api.store().read(), handled_revision);
+        handled_revision = revision;
         if has_changed && let Err(error) = for_each(member, timers::expired, end_timer).await {
-            member.warn_of_frozen_health(&error);
-            done = 0;
+            member.warn_of_failed_update(&error);
+            handled_revision = 0;
         }
-        if tidied + TIDY_INTERVAL <= began {
-            tidied = began;
+        if last_cleanup + CLEANUP_INTERVAL <= began {
+            last_cleanup = began;
             // Errors are ignored, because the next clean-up finds the same records again.
-            drop(for_each(member, delayed_keys, kv::forget_delay).await);
+            drop(for_each(member, keys_with_ended_delay, kv::forget_delay).await);
             drop(for_each(member, abandoned_nodes, remove_if_abandoned).await);
         }
         pause = pause_after(api.now().saturating_sub(began));
@@ -89,16 +94,17 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     if path.starts_with(SESSIONS) {
         txn.record::<Session>(path)?.map_or(Ok(()), |session| sessions::end(txn, &session.id))?;
     } else if let Some(check) =
-        txn.record::<Check>(path)?.filter(|it| it.status != Status::Critical)
+        txn.record::<Check>(path)?.filter(|check| check.status != Status::Critical)
     {
-        let (status, output) = (Status::Critical, "TTL expired".to_owned());
+        let status = Status::Critical;
+        let output = "TTL expired".to_owned();
         catalog::save_check(txn, &Check { status, output, ..check.value })?;
     }
     timers::stop(txn, path)
 }
 
 /// Returns the keys whose lock-delay is over, but still has a record.
-fn delayed_keys(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
+fn keys_with_ended_delay(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for until_ms in txn.records::<u64>(DELAYS)? {
         if *until_ms <= txn.time_ms()? {

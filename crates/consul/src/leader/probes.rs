@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 pub(super) struct Prober {
     settings: Arc<Settings>,
     /// Limits the probes in progress to [`PROBES_MAX`].
-    turns: Semaphore,
+    permits: Semaphore,
     /// The TLS dialers, indexed first by whether they skip verification, and then by whether they
     /// ask for HTTP/2. Each is created at its first use, because reading the system's certificate
     /// authorities takes a while.
@@ -92,13 +92,13 @@ pub(super) struct Prober {
 
 impl Prober {
     pub(super) fn new(settings: Arc<Settings>) -> Prober {
-        Prober { settings, turns: Semaphore::new(PROBES_MAX), dialers: Default::default() }
+        Prober { settings, permits: Semaphore::new(PROBES_MAX), dialers: Default::default() }
     }
 
     /// Probes once. Returns `None` if this member has no socket to spare, which says nothing about
     /// the target.
     pub(super) async fn run(&self, probe: &Probe) -> Option<Outcome> {
-        let _turn = self.turns.acquire().await.ok()?;
+        let _permit = self.permits.acquire().await.ok()?;
         let exchange = async {
             match &probe.protocol {
                 Protocol::Http(request) => self.http(probe, request).await,
@@ -109,7 +109,9 @@ impl Prober {
         let timeout = Duration::from_millis(probe.timeout_ms);
         let (status, result) = match tokio::time::timeout(timeout, Box::pin(exchange)).await {
             Ok(Ok(result)) => result,
-            Ok(Err(error)) if error.raw_os_error().is_some_and(|it| OUT_OF_FILES.contains(&it)) => {
+            Ok(Err(error))
+                if error.raw_os_error().is_some_and(|code| OUT_OF_FILES.contains(&code)) =>
+            {
                 return None;
             }
             Ok(Err(error)) => (Status::Critical, error.to_string()),
@@ -122,11 +124,12 @@ impl Prober {
     /// status of 2xx passes, 429 is a warning, and any other is critical.
     async fn http(&self, probe: &Probe, definition: &HttpProbe) -> io::Result<(Status, String)> {
         let first = Url::parse(&definition.url).map_err(io::Error::other)?;
-        let (mut url, mut definition) = (first.clone(), definition.clone());
+        let mut url = first.clone();
+        let mut definition = definition.clone();
         for _ in 0..=REDIRECTS_MAX {
             let (status, headers) = self.request(probe, &url, &definition).await?;
             let location =
-                headers.get(header::LOCATION).and_then(|it| url.join(it.to_str().ok()?).ok());
+                headers.get(header::LOCATION).and_then(|value| url.join(value.to_str().ok()?).ok());
             let Some(next) =
                 location.filter(|_| status.is_redirection() && definition.follows_redirects)
             else {
@@ -139,7 +142,8 @@ impl Prober {
             };
             // Only the statuses 307 and 308 ask for the same method and body again.
             if !matches!(status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
-                (definition.method, definition.body) = ("GET".to_owned(), String::new());
+                definition.method = "GET".to_owned();
+                definition.body = String::new();
             }
             // The headers may hold credentials for the first host, which no other host may see.
             if next.host() != first.host() {
@@ -174,7 +178,7 @@ impl Prober {
             .handshake(stream)
             .await
             .map_err(io::Error::other)?;
-        let (head, _) = beside(connection, sender.send_request(request))
+        let (head, _) = drive_connection(connection, sender.send_request(request))
             .await
             .map_err(io::Error::other)?
             .into_parts();
@@ -202,7 +206,8 @@ impl Prober {
             .map_err(io::Error::other)?;
         let stream = self.connect(probe, target).await?;
         let (code, body) = call(stream, request, body.into()).await.map_err(io::Error::other)?;
-        let response = body.get(GRPC_PREFIX_BYTES..).and_then(|it| HealthResponse::decode(it).ok());
+        let response =
+            body.get(GRPC_PREFIX_BYTES..).and_then(|message| HealthResponse::decode(message).ok());
         Ok(match (code, response) {
             (Some(0), Some(HealthResponse { status: SERVING })) => success(),
             (Some(0), Some(_)) => (Status::Critical, "not serving".to_owned()),
@@ -215,7 +220,8 @@ impl Prober {
     /// (invariant 1). Adds TLS if the target uses it.
     async fn connect(&self, probe: &Probe, target: &Target) -> io::Result<Box<dyn Stream>> {
         let resolved = tokio::net::lookup_host((&*target.host, target.port)).await?;
-        let allowed = resolved.flat_map(|it| self.settings.check_addresses(it.ip(), probe.origin));
+        let allowed =
+            resolved.flat_map(|socket| self.settings.check_addresses(socket.ip(), probe.origin));
         let allowed: Vec<std::net::SocketAddr> =
             allowed.map(|ip| (ip, target.port).into()).collect();
         if allowed.is_empty() {
@@ -272,7 +278,7 @@ async fn call(
         let headers = body.trailers().await?.unwrap_or(head.headers);
         Ok((headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok()), bytes))
     };
-    beside(connection, exchange).await
+    drive_connection(connection, exchange).await
 }
 
 fn success() -> (Status, String) {
@@ -284,8 +290,9 @@ fn success() -> (Status, String) {
 fn describe(protocol: &Protocol) -> String {
     match protocol {
         Protocol::Http(HttpProbe { method, url, .. }) => {
-            let shown = Url::parse(url).map(|url| url.origin().ascii_serialization() + url.path());
-            format!("HTTP {method} {}", shown.unwrap_or_default())
+            let redacted =
+                Url::parse(url).map(|url| url.origin().ascii_serialization() + url.path());
+            format!("HTTP {method} {}", redacted.unwrap_or_default())
         }
         Protocol::Tcp { target } => format!("TCP connect {target}"),
         Protocol::Grpc { target, .. } => format!("gRPC check {target}"),
@@ -299,7 +306,7 @@ fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Erro
     for (name, value) in &definition.headers {
         headers.try_append(HeaderName::try_from(name)?, HeaderValue::try_from(value)?)?;
     }
-    let mut usual = vec![
+    let mut defaults = vec![
         (header::HOST, url[Position::BeforeHost..Position::AfterPort].to_owned()),
         (header::USER_AGENT, USER_AGENT.to_owned()),
         (header::ACCEPT, "text/plain, text/*, */*".to_owned()),
@@ -308,9 +315,9 @@ fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Erro
     if !url.username().is_empty() {
         let pair = format!("{}:{}", url.username(), url.password().unwrap_or_default());
         let encoded = BASE64_STANDARD.encode(percent_decode_str(&pair).collect::<Vec<u8>>());
-        usual.push((header::AUTHORIZATION, format!("Basic {encoded}")));
+        defaults.push((header::AUTHORIZATION, format!("Basic {encoded}")));
     }
-    for (name, value) in usual {
+    for (name, value) in defaults {
         if !headers.contains_key(&name) {
             headers.try_insert(name, value.try_into()?)?;
         }
@@ -320,7 +327,7 @@ fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Erro
 
 /// Runs `exchange` to its end while polling `connection`, which does the exchange's I/O. The
 /// connection is dropped, and so closed, when the exchange ends.
-async fn beside<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+async fn drive_connection<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
         biased;

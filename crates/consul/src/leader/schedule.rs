@@ -32,8 +32,8 @@ use crate::storage::{Span, Stored};
 const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
 
 /// The fewest critical probed checks that count as an outage (see
-/// [`Schedule::deregister_critical_instances`]). Without a minimum, the only instance of a small
-/// cluster would be an outage when it dies.
+/// [`Schedule::deregister_critical_instances`]). Without a minimum, one dead instance in a catalog
+/// of one would count as an outage.
 const OUTAGE_FAILURES_MIN: usize = 3;
 
 /// The longest time by which an outage delays a deregistration, so that dead instances cannot pile
@@ -41,7 +41,7 @@ const OUTAGE_FAILURES_MIN: usize = 3;
 const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// A check, with the state that the leader keeps for it in memory.
-struct Known {
+struct TrackedCheck {
     check: Stored<Check>,
     /// Since when this leader has seen the check critical, or `None` if it is not critical.
     critical_since: Option<Duration>,
@@ -55,7 +55,8 @@ pub(crate) async fn probe<B: MemberApi>(member: Arc<Member<B>>) {
     let prober = Arc::new(Prober::new(Arc::clone(&member.settings)));
     loop {
         if let Some(term) = member.leads_in() {
-            let (member, prober) = (Arc::clone(&member), Arc::clone(&prober));
+            let member = Arc::clone(&member);
+            let prober = Arc::clone(&prober);
             Schedule { member, prober, term, checks: BTreeMap::new() }.run().await;
         }
         member.api.pause(INTERVAL).await;
@@ -68,20 +69,23 @@ struct Schedule<B> {
     prober: Arc<Prober>,
     term: u64,
     /// The checks by their paths.
-    checks: BTreeMap<String, Known>,
+    checks: BTreeMap<String, TrackedCheck>,
 }
 
 impl<B: MemberApi> Schedule<B> {
     /// Follows the changes of checks and deregisters instances, until this member no longer leads
     /// in the schedule's term.
     async fn run(mut self) {
-        let (api, span, mut seen) = (self.member.api.clone(), Span::below(CHECKS), 0);
+        let api = self.member.api.clone();
+        let span = Span::below(CHECKS);
+        let mut seen = 0;
         while self.member.leads_in() == Some(self.term) {
-            let (began, revision) = (api.now(), api.store().read().revision());
+            let began = api.now();
+            let revision = api.store().read().revision();
             let has_changed = seen == 0 || span.has_changed(&api.store().read(), seen);
             if !has_changed || self.read_changes(seen).await.is_ok() {
                 seen = revision;
-                self.deregister_the_dead().await;
+                self.deregister_critical_instances().await;
             }
             api.pause(pause_after(api.now().saturating_sub(began))).await;
         }
@@ -105,11 +109,11 @@ impl<B: MemberApi> Schedule<B> {
         let mut before = std::mem::take(&mut self.checks);
         for (path, changed) in listed {
             let old = before.remove(&path);
-            let known = match changed {
+            let tracked = match changed {
                 Some(check) => check.map(|check| self.update(old, check)),
                 None => old,
             };
-            self.checks.extend(known.map(|known| (path, known)));
+            self.checks.extend(tracked.map(|tracked| (path, tracked)));
         }
         Ok(())
     }
@@ -118,21 +122,25 @@ impl<B: MemberApi> Schedule<B> {
     ///
     /// The probe task keeps running unless the check's source has changed. A check that was removed
     /// and registered again has a new create index, and inherits nothing.
-    fn update(&self, old: Option<Known>, check: Stored<Check>) -> Known {
+    fn update(&self, old: Option<TrackedCheck>, check: Stored<Check>) -> TrackedCheck {
         let old = old.filter(|old| old.check.create_index == check.create_index);
         let since = old.as_ref().and_then(|old| old.critical_since);
         let critical_since =
             (check.status == Status::Critical).then(|| since.unwrap_or(self.member.api.now()));
-        if let Some(Known { task, .. }) = old.filter(|old| old.check.source == check.source) {
-            return Known { check, critical_since, task };
+        if let Some(TrackedCheck { task, .. }) = old.filter(|old| old.check.source == check.source)
+        {
+            return TrackedCheck { check, critical_since, task };
         }
         let mut task = JoinSet::new();
         if let Source::Probe(probe) = &check.source {
-            let (member, prober) = (Arc::clone(&self.member), Arc::clone(&self.prober));
-            let (path, probe, is_new) = (check.path(), probe.clone(), check.output.is_empty());
-            task.spawn(Probing { member, prober, term: self.term, path, probe }.run(is_new));
+            let member = Arc::clone(&self.member);
+            let prober = Arc::clone(&self.prober);
+            let path = check.path();
+            let probe = probe.clone();
+            let is_new = check.output.is_empty();
+            task.spawn(ProbeTask { member, prober, term: self.term, path, probe }.run(is_new));
         }
-        Known { check, critical_since, task }
+        TrackedCheck { check, critical_since, task }
     }
 
     /// Deregisters each instance that has a check which has been critical for longer than its
@@ -145,11 +153,11 @@ impl<B: MemberApi> Schedule<B> {
     /// For example, ten instances have one probed check each, and a limit of one minute. If two
     /// checks turn critical, their instances go after that minute. If six do, their instances stay
     /// for 61 minutes, or until at most five checks are critical. TTL checks never get extra time.
-    async fn deregister_the_dead(&self) {
-        let probed = || self.checks.values().filter(|known| !known.task.is_empty());
-        let failing = probed().filter(|known| known.critical_since.is_some()).count();
+    async fn deregister_critical_instances(&self) {
+        let probed = || self.checks.values().filter(|tracked| !tracked.task.is_empty());
+        let failing = probed().filter(|tracked| tracked.critical_since.is_some()).count();
         let is_outage = failing >= OUTAGE_FAILURES_MIN && 2 * failing > probed().count();
-        for (path, Known { check, critical_since, task }) in &self.checks {
+        for (path, TrackedCheck { check, critical_since, task }) in &self.checks {
             let Some((since, after_ms)) = critical_since.zip(check.deregister_after_ms) else {
                 continue;
             };
@@ -159,11 +167,14 @@ impl<B: MemberApi> Schedule<B> {
             {
                 continue;
             }
-            let (path, revision) = (path.clone(), check.modify_index);
+            let path = path.clone();
+            let revision = check.modify_index;
             let remove = work(move |txn| {
                 // The instance stays if its check has changed since the leader read it.
-                let check = txn.record::<Check>(&path)?.filter(|it| it.modify_index == revision);
-                let Some(Check { node, service_id: id, .. }) = check.map(|it| it.value) else {
+                let check =
+                    txn.record::<Check>(&path)?.filter(|check| check.modify_index == revision);
+                let Some(Check { node, service_id: id, .. }) = check.map(|check| check.value)
+                else {
                     return Ok(false);
                 };
                 catalog::Change::RemoveIfExists { kind: Kind::Service, node, id }
@@ -188,7 +199,7 @@ impl<B: MemberApi> Schedule<B> {
 }
 
 /// The task that probes one check, during one term.
-struct Probing<B> {
+struct ProbeTask<B> {
     member: Arc<Member<B>>,
     prober: Arc<Prober>,
     term: u64,
@@ -196,7 +207,7 @@ struct Probing<B> {
     probe: Probe,
 }
 
-impl<B: MemberApi> Probing<B> {
+impl<B: MemberApi> ProbeTask<B> {
     /// Probes at the check's interval until the task is aborted. `is_new` says that the check has
     /// no output yet, so its first probe should come soon.
     async fn run(self, is_new: bool) {
@@ -208,7 +219,7 @@ impl<B: MemberApi> Probing<B> {
         // fault is in the flags and not in the target, so the check keeps its status.
         while self.member.settings.check_networks.is_empty() {
             self.member
-                .warn_of_frozen_health(&"it has no --consul-check-networks; give it the flag");
+                .warn_of_failed_update(&"it has no --consul-check-networks; give it the flag");
             tokio::time::sleep(interval).await;
         }
         let mut streak = Streak::new(&self.probe);
@@ -218,7 +229,7 @@ impl<B: MemberApi> Probing<B> {
                 streak.add(status);
                 // A failed write needs no retry, because the next probe finds the same difference.
                 let recorded = self.record(streak, output).await;
-                recorded.unwrap_or_else(|error| self.member.warn_of_frozen_health(&error));
+                recorded.unwrap_or_else(|error| self.member.warn_of_failed_update(&error));
             }
             tokio::time::sleep(interval).await;
         }
@@ -227,19 +238,20 @@ impl<B: MemberApi> Probing<B> {
     /// Writes a probe's result if it changes the check's status. It also writes the first output of
     /// a check that is not passing, so that a new check shows why it stays critical.
     async fn record(&self, streak: Streak, output: String) -> Result<()> {
-        let (path, source) = (self.path.clone(), Source::Probe(self.probe.clone()));
+        let path = self.path.clone();
+        let source = Source::Probe(self.probe.clone());
         let change = work(move |txn| {
             let Some(old) = txn.record::<Check>(&path)?.filter(|old| old.source == source) else {
                 return Ok(false);
             };
             let status = streak.status_after(old.status);
-            let explains =
+            let is_first_output =
                 old.output.is_empty() && status != Status::Passing && status == streak.result;
-            let is_news = status != old.status || explains;
-            if is_news {
+            let must_write = status != old.status || is_first_output;
+            if must_write {
                 catalog::save_check(txn, &Check { status, output: output.clone(), ..old.value })?;
             }
-            Ok(is_news)
+            Ok(must_write)
         });
         let caller = Caller::MEMBER;
         // Most probes change nothing. A local dry run finds that out without a read barrier.
@@ -286,8 +298,8 @@ impl Streak {
     /// Extends the streak by `result`, or starts a new streak if success has turned into failure or
     /// back.
     fn add(&mut self, result: Status) {
-        let goes_on = (result == Status::Critical) == (self.result == Status::Critical);
-        self.length = if goes_on { self.length.saturating_add(1) } else { 1 };
+        let continues = (result == Status::Critical) == (self.result == Status::Critical);
+        self.length = if continues { self.length.saturating_add(1) } else { 1 };
         self.result = result;
     }
 
@@ -310,9 +322,12 @@ mod tests {
     use super::Status::{Critical, Passing, Warning};
     use super::*;
 
-    /// Each step is a result, and the status after it.
+    /// Feeds results to a check that starts at `status`. Each step has a probe's result, and the
+    /// status that is expected after it.
     fn check(mut status: Status, steps: &[(Status, Status)]) {
-        let (until_passing, until_warning, until_critical) = (2, 1, 3);
+        let until_passing = 2;
+        let until_warning = 1;
+        let until_critical = 3;
         let mut streak =
             Streak { result: Passing, length: 0, until_passing, until_warning, until_critical };
         for (at, (result, expect)) in steps.iter().enumerate() {

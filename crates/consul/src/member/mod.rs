@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use crate::error::{Error, Need, Result};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
-use crate::storage::{Identity, Means, Plan, Transaction};
+use crate::storage::{Budget, Identity, Plan, Transaction};
 use views::Views;
 pub(crate) use views::Wait;
 
@@ -142,9 +142,10 @@ impl<B: MemberApi> Member<B> {
         if !self.is_cut_off.swap(is_cut_off, Ordering::Relaxed) && is_cut_off {
             self.cut_off.notify_waiters();
         }
-        // Its store is wrong, and a repair replaces that without a new revision.
+        // A quarantined member's store is wrong. The repair replaces the store without a new
+        // revision, so a view of the wrong data would still look current.
         if status.is_quarantined {
-            self.views.forget();
+            self.views.clear();
         }
     }
 
@@ -157,7 +158,7 @@ impl<B: MemberApi> Member<B> {
 
     /// Logs why the leader cannot update checks or sessions, at most once in
     /// [`WARNING_INTERVAL_MS`].
-    pub(crate) fn warn_of_frozen_health(&self, reason: &dyn std::fmt::Display) {
+    pub(crate) fn warn_of_failed_update(&self, reason: &dyn std::fmt::Display) {
         let now_ms = self.api.now().as_millis() as u64;
         if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
             self.quiet_until_ms.store(now_ms + WARNING_INTERVAL_MS, Ordering::Relaxed);
@@ -207,26 +208,27 @@ impl<B: MemberApi> Member<B> {
     /// Repeats the transaction with a larger budget for as long as it needs one, up to [`RUNS_MAX`]
     /// attempts.
     async fn run<T: Send + 'static>(&self, caller: &Caller, work: &Work<T>) -> (Result<T>, Plan) {
-        let (share, mut runs) = (&caller.share, 1);
+        let share = &caller.share;
+        let mut runs = 1;
         let memory = share.nothing_of(Resource::Responses);
-        let mut means = Means { has_thread: false, memory, time_ms: None };
+        let mut budget = Budget { has_thread: false, memory, time_ms: None };
         loop {
             let (result, plan);
-            (result, plan, means) = match means.has_thread {
-                true => Box::pin(self.run_on_thread(caller, work, means)).await,
-                false => run_once(self.api.store(), &caller.identity, work, means),
+            (result, plan, budget) = match budget.has_thread {
+                true => Box::pin(self.run_on_thread(caller, work, budget)).await,
+                false => run_once(self.api.store(), &caller.identity, work, budget),
             };
             match result {
                 _ if runs == RUNS_MAX => return (result, plan),
-                Err(Error::Needs(Need::Thread)) => means.has_thread = true,
+                Err(Error::Needs(Need::Thread)) => budget.has_thread = true,
                 Err(Error::Needs(Need::Memory(bytes))) => {
                     // Release the memory before waiting for more. Otherwise two transactions could
                     // each wait for the memory that the other holds.
-                    means.memory.resize(0);
-                    means.memory = Box::pin(share.reserve(Resource::Responses, bytes)).await;
+                    budget.memory.resize(0);
+                    budget.memory = Box::pin(share.reserve(Resource::Responses, bytes)).await;
                 }
                 Err(Error::Needs(Need::Time)) => match Box::pin(self.api.know_time()).await {
-                    Ok(()) => means.time_ms = Some(self.api.time_ms()),
+                    Ok(()) => budget.time_ms = Some(self.api.time_ms()),
                     Err(error) => return (Err(error.into()), plan),
                 },
                 // The next attempt begins at the current revision, and with the current roles.
@@ -242,13 +244,14 @@ impl<B: MemberApi> Member<B> {
         &self,
         caller: &Caller,
         work: &Work<T>,
-        means: Means,
-    ) -> (Result<T>, Plan, Means) {
+        budget: Budget,
+    ) -> (Result<T>, Plan, Budget) {
         let thread = caller.share.reserve(Resource::DiskReads, 1).await;
-        let (store, identity, work) =
-            (self.api.store().clone(), caller.identity.clone(), work.clone());
+        let store = self.api.store().clone();
+        let identity = caller.identity.clone();
+        let work = work.clone();
         // The thread continues even if the request is cancelled, so the closure owns the slot.
-        let run = move || (run_once(&store, &identity, &work, means), thread).0;
+        let run = move || (run_once(&store, &identity, &work, budget), thread).0;
         self.api.compute(run).await
     }
 
@@ -258,7 +261,7 @@ impl<B: MemberApi> Member<B> {
         if !matches!(caller.identity, Identity::Token(_)) || !self.api.store().is_auth_enabled() {
             return None;
         }
-        Box::pin(self.run(caller, &work(|_| Ok(())))).await.1.user.map(|it| it.user)
+        Box::pin(self.run(caller, &work(|_| Ok(())))).await.1.user.map(|auth| auth.user)
     }
 }
 
@@ -267,10 +270,10 @@ fn run_once<T>(
     store: &jangada_kv::ReadHandle,
     identity: &Identity,
     work: &Work<T>,
-    mut means: Means,
-) -> (Result<T>, Plan, Means) {
-    let mut txn = Transaction::begin(store, &mut means);
+    mut budget: Budget,
+) -> (Result<T>, Plan, Budget) {
+    let mut txn = Transaction::begin(store, &mut budget);
     let result = txn.identify(identity).and_then(|()| work(&mut txn));
     let plan = txn.finish();
-    (result, plan, means)
+    (result, plan, budget)
 }

@@ -70,7 +70,7 @@ pub(crate) struct View {
 
 impl View {
     /// Whether the answer may differ from the one that a client has seen with `index`.
-    fn is_news(&self, index: i64, store: &ReadHandle) -> bool {
+    fn has_changed_since(&self, index: i64, store: &ReadHandle) -> bool {
         // A restore from a backup takes keys back to older revisions, and compacts beyond every
         // index that clients have seen. The compaction raises the index of a range, but a single
         // key reports its own mod revision. A client that saw the key at 90 would wait in vain if
@@ -84,7 +84,8 @@ impl View {
     /// Whether the roles and the view's keys are unchanged. If so, the next check starts from the
     /// store's current revision.
     fn is_current(&self, store: &ReadHandle) -> bool {
-        let (guard, verified) = (store.read(), self.verified.load(Ordering::Relaxed));
+        let guard = store.read();
+        let verified = self.verified.load(Ordering::Relaxed);
         let is_current = store.auth_version() == self.auth_version
             && (guard.revision() == verified || !self.spans.have_changed(&guard, verified));
         if is_current {
@@ -97,7 +98,7 @@ impl View {
 /// The parameters of a blocking query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Wait {
-    /// The index that the client knows.
+    /// The index of the last answer that the client has seen.
     pub(crate) index: i64,
     pub(crate) timeout: Duration,
 }
@@ -110,9 +111,9 @@ type Update = Option<Result<Arc<View>>>;
 
 /// A member's cached views and running refresh tasks.
 pub(super) struct Views {
-    recent: Cache<Key, Arc<View>, ByMemory>,
+    cache: Cache<Key, Arc<View>, ByMemory>,
     /// The channel of each running refresh task.
-    followed: Mutex<BTreeMap<Key, watch::Sender<Update>>>,
+    refresh_tasks: Mutex<BTreeMap<Key, watch::Sender<Update>>>,
 }
 
 /// Weighs a cached view by its estimated memory, in bytes.
@@ -128,17 +129,17 @@ impl Weighter<Key, Arc<View>> for ByMemory {
 impl Views {
     pub(super) fn new(cache_bytes: u64) -> Views {
         let views = (cache_bytes / LARGE_VIEW_BYTES).max(1) as usize;
-        let recent = Cache::with_weighter(views, cache_bytes, ByMemory);
-        Views { recent, followed: Mutex::default() }
+        let cache = Cache::with_weighter(views, cache_bytes, ByMemory);
+        Views { cache, refresh_tasks: Mutex::default() }
     }
 
     /// Drops all cached views.
-    pub(super) fn forget(&self) {
-        self.recent.clear();
+    pub(super) fn clear(&self) {
+        self.cache.clear();
     }
 
-    fn followed(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Sender<Update>>> {
-        self.followed.lock().expect("nothing panics under the lock")
+    fn refresh_tasks(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Sender<Update>>> {
+        self.refresh_tasks.lock().expect("nothing panics under the lock")
     }
 }
 
@@ -155,7 +156,8 @@ impl<B: MemberApi> Member<B> {
         self.catch_up(consistency).await?;
         let key = Arc::new((query, caller.identity.clone()));
         let view = self.view(caller, &key).await?;
-        let Some(wait) = wait.filter(|wait| !view.is_news(wait.index, self.api.store())) else {
+        let Some(wait) = wait.filter(|wait| !view.has_changed_since(wait.index, self.api.store()))
+        else {
             return Ok(view);
         };
         if let Some(changed) = Box::pin(self.wait(caller, &key, view, wait)).await {
@@ -169,27 +171,32 @@ impl<B: MemberApi> Member<B> {
     /// Returns the view of this member's current state: from the cache if that is still current,
     /// and otherwise newly computed.
     async fn view(&self, caller: &Caller, key: &Key) -> Result<Arc<View>> {
-        let (store, is_cached) = (self.api.store(), key.0.is_cached());
+        let store = self.api.store();
+        let is_cached = key.0.is_cached();
         if is_cached
-            && let Some(view) = self.views.recent.get(key).filter(|it| it.is_current(store))
+            && let Some(view) = self.views.cache.get(key).filter(|view| view.is_current(store))
         {
             return Ok(view);
         }
         self.metrics.renders.increment();
-        let (asked, settings) = (Arc::clone(key), Arc::clone(&self.settings));
+        let owned_key = Arc::clone(key);
+        let settings = Arc::clone(&self.settings);
         let (answer, plan) =
-            self.run(caller, &work(move |txn| asked.0.answer(txn, &settings))).await;
-        let (answer, spans, revision) = (answer?, plan.spans(), plan.revision);
+            self.run(caller, &work(move |txn| owned_key.0.answer(txn, &settings))).await;
+        let answer = answer?;
+        let spans = plan.spans();
+        let revision = plan.revision;
         let index = match answer {
             Answer::Http { index: Some(index), .. } => index,
             // The spans may have changed again since the transaction read them. The answer does not
             // show such a change, so the index must not include it (invariant 1).
             _ => spans.last_change(store).min(revision),
         };
-        let (auth_version, verified) = (plan.auth_version, AtomicI64::new(revision));
+        let auth_version = plan.auth_version;
+        let verified = AtomicI64::new(revision);
         let view = Arc::new(View { answer, index, revision, auth_version, spans, verified });
         if is_cached {
-            self.views.recent.insert(Arc::clone(key), Arc::clone(&view));
+            self.views.cache.insert(Arc::clone(key), Arc::clone(&view));
         }
         Ok(view)
     }
@@ -206,16 +213,17 @@ impl<B: MemberApi> Member<B> {
         let _waiting = self.metrics.count_waiting();
         let revision = seen.revision;
         let mut updates = self.subscribe(caller, key, seen);
-        let is_news = |update: &Update| match update {
+        let is_newer = |update: &Update| match update {
             Some(Ok(view)) => view.index > wait.index && view.revision >= revision,
             Some(Err(_)) => true,
             None => false,
         };
-        let news = async { updates.wait_for(is_news).await.ok().and_then(|update| update.clone()) };
+        let next_update =
+            async { updates.wait_for(is_newer).await.ok().and_then(|update| update.clone()) };
         let mut ended = self.api.shutdown().watch();
         tokio::select! {
             biased;
-            update = self.api.within(wait.timeout, news) => update.flatten(),
+            update = self.api.within(wait.timeout, next_update) => update.flatten(),
             () = self.cut_off.notified() => None,
             reason = poll_fn(|task| ended.poll(task)) => match reason {
                 NotServing::Stopped => None,
@@ -232,21 +240,23 @@ impl<B: MemberApi> Member<B> {
         key: &Key,
         seen: Arc<View>,
     ) -> watch::Receiver<Update> {
-        let mut followed = self.views.followed();
-        if let Some(sender) = followed.get(key) {
+        let mut refresh_tasks = self.views.refresh_tasks();
+        if let Some(sender) = refresh_tasks.get(key) {
             return sender.subscribe();
         }
         let (sender, receiver) = watch::channel(None);
-        followed.insert(Arc::clone(key), sender.clone());
-        drop(followed);
-        let (member, caller, key) = (Arc::clone(self), caller.clone(), Arc::clone(key));
-        (self.spawn)(Box::pin(async move { member.follow(&caller, &key, seen, &sender).await }));
+        refresh_tasks.insert(Arc::clone(key), sender.clone());
+        drop(refresh_tasks);
+        let member = Arc::clone(self);
+        let caller = caller.clone();
+        let key = Arc::clone(key);
+        (self.spawn)(Box::pin(async move { member.refresh(&caller, &key, seen, &sender).await }));
         receiver
     }
 
     /// Runs a refresh task: sends a new view of the query after each change, until no request waits
     /// for it any more, or computing a view fails.
-    async fn follow(
+    async fn refresh(
         &self,
         caller: &Caller,
         key: &Key,
@@ -262,14 +272,14 @@ impl<B: MemberApi> Member<B> {
             });
             tokio::select! {
                 biased;
-                () = self.until_unwanted(key, sender) => return,
+                () = self.until_no_subscribers(key, sender) => return,
                 () = changed => {}
             }
             // The future is boxed to keep the task small, because most refresh tasks only wait.
             match Box::pin(self.view(caller, key)).await {
                 Ok(next) => view = next,
                 Err(error) => {
-                    self.views.followed().remove(key);
+                    self.views.refresh_tasks().remove(key);
                     return drop(sender.send_replace(Some(Err(error))));
                 }
             }
@@ -279,12 +289,12 @@ impl<B: MemberApi> Member<B> {
 
     /// Waits until a refresh task has no subscribers, and then unregisters the task. A request may
     /// subscribe at the last moment, so the final check is made under the lock.
-    async fn until_unwanted(&self, key: &Key, sender: &watch::Sender<Update>) {
+    async fn until_no_subscribers(&self, key: &Key, sender: &watch::Sender<Update>) {
         loop {
             sender.closed().await;
-            let mut followed = self.views.followed();
+            let mut refresh_tasks = self.views.refresh_tasks();
             if sender.is_closed() {
-                followed.remove(key);
+                refresh_tasks.remove(key);
                 return;
             }
         }

@@ -29,7 +29,7 @@ use crate::storage::Plan;
 
 /// For how long a write is retried after conflicts, and also how long a proposal waits for room in
 /// the leader's queue. It equals the default timeout of the member's requests.
-const PATIENCE: Duration = Duration::from_secs(7);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The overhead, in bytes, that each comparison and each operation of a command is charged in the
 /// limiter, in addition to the command's cost.
@@ -43,7 +43,7 @@ impl<B: MemberApi> Member<B> {
         caller: &Caller,
         work: &Work<T>,
     ) -> Result<(T, i64)> {
-        let deadline = self.api.now() + PATIENCE;
+        let deadline = self.api.now() + WRITE_TIMEOUT;
         // The ID and TTL of each lease that was granted for an earlier run, so that a retry can
         // reuse it. Leases that stay unused simply expire.
         let mut leases = Vec::new();
@@ -104,7 +104,7 @@ impl<B: MemberApi> Member<B> {
                 leases.clear();
                 Ok(None)
             }
-            Ok(Reply { result: Err(error), .. }) => unless_outdated(error),
+            Ok(Reply { result: Err(error), .. }) => retry_if_auth_changed(error),
             Err(error) => Err(error),
         };
         audited.end(&revision);
@@ -117,12 +117,13 @@ impl<B: MemberApi> Member<B> {
     /// Grants a lease of at least `ttl` seconds. Returns its ID, or `None` if the transaction must
     /// run again.
     async fn grant(&self, caller: &Caller, plan: &Plan, ttl: i64) -> Result<Option<i64>> {
-        let (id, ttl) = (self.api.new_lease_id(), ttl.max(self.api.lease_ttl_min()));
+        let id = self.api.new_lease_id();
+        let ttl = ttl.max(self.api.lease_ttl_min());
         let grant = Command::Lease(LeaseCommand::Grant { id, ttl });
         match self.propose(caller, plan, grant, 1).await?.result {
             Ok(_) => Ok(Some(id)),
             Err(KvError::LeaseExists) => Ok(None),
-            Err(error) => unless_outdated(error),
+            Err(error) => retry_if_auth_changed(error),
         }
     }
 
@@ -163,7 +164,7 @@ impl<B: MemberApi> Member<B> {
                 tokio::select! {
                     biased;
                     room = granted => room,
-                    () = self.api.pause(PATIENCE) => return Err(RequestError::Busy.into()),
+                    () = self.api.pause(WRITE_TIMEOUT) => return Err(RequestError::Busy.into()),
                 }
             }
         };
@@ -187,7 +188,7 @@ fn as_root(plan: &Plan, command: Command) -> Command {
 
 /// Returns `Ok(None)`, which asks for another run, if the store has refused a command because roles
 /// have changed or authentication was enabled meanwhile. Returns any other error as it is.
-fn unless_outdated(error: KvError) -> Result<Option<i64>> {
+fn retry_if_auth_changed(error: KvError) -> Result<Option<i64>> {
     match error {
         KvError::AuthOldRevision | KvError::UserEmpty => Ok(None),
         error => Err(Error::Store(error)),

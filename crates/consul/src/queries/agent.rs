@@ -3,7 +3,7 @@
 use http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
 
-use super::catalog::{instances_of_node, show_checks};
+use super::catalog::{instances_of_node, render_checks};
 use super::{Answer, NodeFilter, Page, Subject, json};
 use crate::error::Result;
 use crate::state::catalog::{all_on_node, find};
@@ -14,7 +14,9 @@ use crate::storage::{Right, Transaction};
 /// Returns the node's instances, in an object by their IDs.
 pub(super) fn services(txn: &mut Transaction<'_>, node: &str, datacenter: &str) -> Result<Value> {
     let instances = instances_of_node(txn, node)?;
-    let by_id = instances.iter().map(|it| (it.id.clone(), json::agent_instance(it, datacenter)));
+    let by_id = instances
+        .iter()
+        .map(|instance| (instance.id.clone(), json::agent_instance(instance, datacenter)));
     Ok(Map::from_iter(by_id).into())
 }
 
@@ -37,8 +39,8 @@ pub(super) fn service(
 pub(super) fn checks(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
     let checks = all_on_node(txn, Kind::Check, node)?;
     let id = |check: &Value| check["CheckID"].as_str().unwrap_or_default().to_owned();
-    let shown = show_checks(txn, checks, &NodeFilter::default())?;
-    Ok(Map::from_iter(shown.into_iter().map(|check| (id(&check), check))).into())
+    let rendered = render_checks(txn, checks, &NodeFilter::default())?;
+    Ok(Map::from_iter(rendered.into_iter().map(|check| (id(&check), check))).into())
 }
 
 /// The health of an instance, ordered from best to worst. Maintenance is worse than any status.
@@ -83,21 +85,22 @@ pub(super) fn health(
     is_text: bool,
     datacenter: &str,
 ) -> Result<Page> {
-    let is_meant = |instance: &Instance| match subject {
+    let is_selected = |instance: &Instance| match subject {
         Subject::Id(id) => instance.id == *id,
         Subject::Name(name) => instance.service == *name,
     };
-    let (mut worst, mut shown) = (None, Vec::new());
-    for instance in instances_of_node(txn, node)?.iter().filter(|it| is_meant(it)) {
+    let mut worst = None;
+    let mut rendered = Vec::new();
+    for instance in instances_of_node(txn, node)?.iter().filter(|instance| is_selected(instance)) {
         let mut checks = txn.records::<Check>(&instance.checks())?;
         checks.extend(txn.records(&paths::checks_of("", node, ""))?);
         let health = checks.iter().map(|check| Health::of(check)).max();
         let health = health.unwrap_or(Health::Checked(Status::Passing));
         worst = worst.max(Some(health));
-        shown.push(json!({
+        rendered.push(json!({
             "AggregatedStatus": health.name(),
             "Service": json::agent_instance(instance, datacenter),
-            "Checks": show_checks(txn, checks, &NodeFilter::default())?,
+            "Checks": render_checks(txn, checks, &NodeFilter::default())?,
         }));
     }
     let status = worst.map_or(StatusCode::NOT_FOUND, Health::http_status);
@@ -107,8 +110,8 @@ pub(super) fn health(
         return Ok(Page { extra_header, ..Page::text(status, reason) });
     }
     let body = match subject {
-        Subject::Name(_) => shown.into(),
-        Subject::Id(_) => shown.pop().unwrap_or_else(
+        Subject::Name(_) => rendered.into(),
+        Subject::Id(_) => rendered.pop().unwrap_or_else(
             || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}),
         ),
     };

@@ -47,7 +47,8 @@ impl Entry {
 /// Returns the selected instances with their nodes, but without checks. Returns none if the user
 /// may not read the service.
 fn select(txn: &mut Transaction<'_>, selection: &Selection) -> Result<Vec<Entry>> {
-    let (prefix, mut entries) = (paths::service(&selection.service), Vec::new());
+    let prefix = paths::service(&selection.service);
+    let mut entries = Vec::new();
     if !txn.may_all(Right::Read, &prefix)? {
         return Ok(entries);
     }
@@ -90,8 +91,8 @@ pub(super) fn instances(
     selection: &Selection,
     datacenter: &str,
 ) -> Result<Value> {
-    let show = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.node, datacenter);
-    Ok(select(txn, selection)?.iter().map(show).collect())
+    let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.node, datacenter);
+    Ok(select(txn, selection)?.iter().map(render).collect())
 }
 
 /// Answers `/v1/health/service/`.
@@ -101,7 +102,7 @@ pub(super) fn health(
     only_passing: bool,
     datacenter: &str,
 ) -> Result<Value> {
-    let show = |Entry { instance, node, checks }: &Entry| {
+    let render = |Entry { instance, node, checks }: &Entry| {
         let check = |check: &Stored<Check>| {
             json::check(check, if check.service_id.is_empty() { &[] } else { &instance.tags })
         };
@@ -115,8 +116,8 @@ pub(super) fn health(
     let entries = select_checked(txn, selection)?;
     Ok(entries
         .iter()
-        .filter(|it| !only_passing || it.status() == Status::Passing)
-        .map(show)
+        .filter(|entry| !only_passing || entry.status() == Status::Passing)
+        .map(render)
         .collect())
 }
 
@@ -162,10 +163,10 @@ pub(super) fn node(
         return Ok(if is_by_id { Value::Null } else { json!({"Node": null, "Services": null}) });
     };
     let instances = instances_of_node(txn, name)?;
-    let shown = instances.iter().map(|it| (it.id.clone(), json::instance(it)));
+    let rendered = instances.iter().map(|instance| (instance.id.clone(), json::instance(instance)));
     let services: Value = match is_by_id {
-        true => Map::from_iter(shown).into(),
-        false => shown.map(|(_, instance)| instance).collect(),
+        true => Map::from_iter(rendered).into(),
+        false => rendered.map(|(_, instance)| instance).collect(),
     };
     Ok(json!({"Node": json::node(&node, datacenter), "Services": services}))
 }
@@ -194,13 +195,13 @@ pub(super) fn checks_of_service(
     nodes: &NodeFilter,
 ) -> Result<Value> {
     let checks = txn.records(&paths::checks_of_service(name))?;
-    show_checks(txn, checks, nodes).map(Value::from)
+    render_checks(txn, checks, nodes).map(Value::from)
 }
 
 pub(super) fn checks_of_node(txn: &mut Transaction<'_>, name: &str) -> Result<Vec<Value>> {
     let mut checks = all_on_node(txn, Kind::Check, name)?;
     checks.extend(txn.record(&paths::node(name))?.as_ref().and_then(json::serf_health));
-    show_checks(txn, checks, &NodeFilter::default())
+    render_checks(txn, checks, &NodeFilter::default())
 }
 
 /// Returns the checks whose status has the name `state`, or all checks if `state` is `any`.
@@ -212,12 +213,12 @@ pub(super) fn checks_in_state(
     let mut checks = txn.records::<Check>(CHECKS)?;
     checks.extend(txn.records(NODES)?.iter().filter_map(json::serf_health));
     checks.retain(|check| state == "any" || check.status.name() == state);
-    show_checks(txn, checks, nodes).map(Value::from)
+    render_checks(txn, checks, nodes).map(Value::from)
 }
 
 /// Renders checks as JSON, sorted by node and ID, each with the tags of its instance. Leaves out
 /// the checks that the user may not read, and those on nodes that do not match `nodes`.
-pub(super) fn show_checks(
+pub(super) fn render_checks(
     txn: &mut Transaction<'_>,
     mut checks: Vec<Stored<Check>>,
     nodes: &NodeFilter,
@@ -226,21 +227,24 @@ pub(super) fn show_checks(
     // The tags by service prefix and instance path. Each service is read as one range, because a
     // blocking query would need a watch for each of thousands of single keys.
     let mut tags = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
-    let mut shown = Vec::new();
+    let mut rendered = Vec::new();
     for check in &checks {
         if !may_check(txn, Right::Read, check)? || !nodes.admits(txn, &check.node)? {
             continue;
         }
         let Some(service) = check.service() else {
-            shown.push(json::check(check, &[]));
+            rendered.push(json::check(check, &[]));
             continue;
         };
         if !tags.contains_key(&service) {
             let instances = txn.records::<Instance>(&service)?.into_iter();
-            tags.insert(service.clone(), instances.map(|it| (it.path(), it.value.tags)).collect());
+            tags.insert(
+                service.clone(),
+                instances.map(|instance| (instance.path(), instance.value.tags)).collect(),
+            );
         }
         let instance = paths::instance(&check.service_name, &check.node, &check.service_id);
-        shown.push(json::check(check, tags[&service].get(&instance).map_or(&[], Vec::as_slice)));
+        rendered.push(json::check(check, tags[&service].get(&instance).map_or(&[], Vec::as_slice)));
     }
-    Ok(shown)
+    Ok(rendered)
 }

@@ -63,7 +63,8 @@ pub(super) fn service(
     let mut entries = select_checked(txn, selection)?;
     entries.retain(|entry| entry.status() != Status::Critical);
     let mut seen = BTreeSet::new();
-    let distinct = entries.iter().filter(|it| seen.insert((address_of(it), it.instance.port)));
+    let distinct =
+        entries.iter().filter(|entry| seen.insert((address_of(entry), entry.instance.port)));
     let targets = distinct.filter_map(|entry| target_of(entry, settings)).collect();
     Ok(Endpoints { targets, ..Endpoints::of_addresses(entries.iter().map(address_of)) })
 }
@@ -92,14 +93,15 @@ fn address_of(Entry { instance, node, .. }: &Entry) -> &str {
 ///
 /// The last form is also used if the node's name is not valid in DNS.
 fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)> {
-    let (Entry { instance, node, .. }, Settings { datacenter, domain, .. }) = (entry, settings);
+    let Entry { instance, node, .. } = entry;
+    let Settings { datacenter, domain, .. } = settings;
     let address = address_of(entry).parse::<IpAddr>().ok();
     let of_node = || name_of(&format!("{}.node.{datacenter}.{domain}", node.node));
-    let spelt = |address| name_of(&format!("{}.addr.{datacenter}.{domain}", label_of(address)));
+    let hex_name = |address| name_of(&format!("{}.addr.{datacenter}.{domain}", label_of(address)));
     let target = match address {
         None => name_of(address_of(entry))?,
-        Some(address) if instance.address.is_empty() => of_node().or_else(|| spelt(address))?,
-        Some(address) => spelt(address)?,
+        Some(address) if instance.address.is_empty() => of_node().or_else(|| hex_name(address))?,
+        Some(address) => hex_name(address)?,
     };
     let weights = instance.weights;
     let weight = if entry.status() == Status::Passing { weights.passing } else { weights.warning };

@@ -45,7 +45,8 @@ pub(super) fn agent_instance(instance: &Instance, datacenter: &str) -> Value {
 /// Renders an instance for the responses that show its node in a separate object.
 pub(super) fn instance(instance: &Stored<Instance>) -> Value {
     let mut fields = instance_fields(instance);
-    (fields["Proxy"], fields["Connect"]) = (no_proxy(), json!({}));
+    fields["Proxy"] = no_proxy();
+    fields["Connect"] = json!({});
     with_indexes(fields, instance)
 }
 

@@ -137,7 +137,7 @@ impl From<Page> for Answer {
 }
 
 impl Answer {
-    /// About the memory that it takes, in bytes.
+    /// Estimates the memory that the answer takes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Answer::Http { page, .. } => page.body.len(),
@@ -153,7 +153,8 @@ impl Query {
         !matches!(self, Query::Key { .. })
     }
 
-    /// About the memory that its texts take, in bytes. A client chooses how long they are.
+    /// Estimates the memory that the query's strings take, in bytes. The cache must count them,
+    /// because a client can make them long.
     pub(crate) fn bytes(&self) -> usize {
         format!("{self:?}").len()
     }

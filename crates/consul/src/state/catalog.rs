@@ -71,10 +71,11 @@ impl Change {
             }
             Change::RemoveIfExists { kind: Kind::Service, node, id } => {
                 on_node(txn, Kind::Service, node, id)?
-                    .map_or(Ok(()), |it| remove_instance(txn, &it))
+                    .map_or(Ok(()), |instance| remove_instance(txn, &instance))
             }
             Change::RemoveIfExists { kind: Kind::Check, node, id } => {
-                on_node(txn, Kind::Check, node, id)?.map_or(Ok(()), |it| remove_check(txn, &it))
+                on_node(txn, Kind::Check, node, id)?
+                    .map_or(Ok(()), |check| remove_check(txn, &check))
             }
             Change::RemoveNode(node) => remove_node(txn, node),
             Change::Maintain { node, service_id, reason } => {
@@ -101,7 +102,7 @@ impl Registration {
         for old in txn.records::<Check>(&instance.checks())? {
             // An operator has asked for the maintenance, so a service that restarts and registers
             // again must not end it.
-            if old.source != Source::Maintenance && self.checks.iter().all(|it| it.id != old.id) {
+            if old.source != Source::Maintenance && self.checks.iter().all(|new| new.id != old.id) {
                 remove_check(txn, &old)?;
             }
         }
@@ -203,7 +204,8 @@ fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<(
 /// Adds an instance to the catalog and to its node's index, or updates the instance.
 fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.require_all(Right::Write, &paths::service(&instance.service))?;
-    let (Instance { node, id, .. }, path) = (instance, instance.path());
+    let Instance { node, id, .. } = instance;
+    let path = instance.path();
     match on_node::<Instance>(txn, Kind::Service, node, id)? {
         Some(old) if *old == *instance => return Ok(()),
         Some(old) if old.path() == path => {}
@@ -235,7 +237,8 @@ fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
     if let Some(old) = &old
         && matches!(check.source, Source::Ttl { .. } | Source::Probe(_))
     {
-        (check.status, check.output) = (old.status, old.output.clone());
+        check.status = old.status;
+        check.output = old.output.clone();
     }
     if old.as_ref().is_none_or(|old| old.source != check.source) {
         match check.source {
@@ -261,7 +264,9 @@ pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) ->
 
 /// Deletes an instance with its checks and its index entry.
 fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
-    txn.records::<Check>(&instance.checks())?.iter().try_for_each(|it| erase_check(txn, it))?;
+    txn.records::<Check>(&instance.checks())?
+        .iter()
+        .try_for_each(|check| erase_check(txn, check))?;
     txn.delete(&Kind::Service.entry(&instance.node, &instance.id));
     txn.delete(&instance.path());
     Ok(())
@@ -286,8 +291,10 @@ fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
 fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
     let path = paths::node(node);
     txn.require(Right::Write, &path)?;
-    all_on_node(txn, Kind::Service, node)?.iter().try_for_each(|it| erase_instance(txn, it))?;
-    all_on_node(txn, Kind::Check, node)?.iter().try_for_each(|it| erase_check(txn, it))?;
+    all_on_node(txn, Kind::Service, node)?
+        .iter()
+        .try_for_each(|instance| erase_instance(txn, instance))?;
+    all_on_node(txn, Kind::Check, node)?.iter().try_for_each(|check| erase_check(txn, check))?;
     if txn.get(&path)?.is_some() {
         txn.delete(&path);
     }
@@ -311,7 +318,8 @@ fn maintain(
 ) -> Result<()> {
     let (what, check) = match service_id {
         None => {
-            let (id, name) = (NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode".to_owned());
+            let id = NODE_MAINTENANCE.to_owned();
+            let name = "Node Maintenance Mode".to_owned();
             ("node", Check { node: node.node.clone(), id, name, ..Check::default() })
         }
         Some(id) => {
@@ -359,7 +367,8 @@ impl Heartbeat {
     pub(crate) fn run(&self, txn: &mut Transaction<'_>, ended: Option<i64>) -> Result<Option<i64>> {
         let check = find::<Check>(txn, Kind::Check, &self.node, &self.id)?.value;
         require_check(txn, &check)?;
-        let (Source::Ttl { ttl_ms }, path) = (&check.source, check.path()) else {
+        let path = check.path();
+        let Source::Ttl { ttl_ms } = &check.source else {
             return Err(Error::failed(format!(
                 "CheckID {:?} does not have associated TTL",
                 self.id

@@ -49,7 +49,8 @@ fn base64_or_null<S: serde::Serializer>(value: &Bytes, serializer: S) -> Result<
 
 impl Entry {
     fn new(key: String, row: Row, Meta { flags, lock_index, session }: Meta) -> Entry {
-        let (create_index, modify_index) = (row.create_index, row.modify_index);
+        let create_index = row.create_index;
+        let modify_index = row.modify_index;
         Entry { lock_index, key, flags, value: row.value, session, create_index, modify_index }
     }
 
@@ -211,7 +212,8 @@ impl Operation {
     /// Gives the key the operation's value and `meta`, and updates the list of keys that each
     /// session holds. Returns the new entry without its value.
     fn set(&self, txn: &mut Transaction<'_>, old: Option<Entry>, meta: Meta) -> Result<Entry> {
-        let (key, path) = (&self.key, format!("{KV}{}", self.key));
+        let key = &self.key;
+        let path = format!("{KV}{}", self.key);
         let before = old.as_ref().map(Entry::meta).unwrap_or_default();
         if let Some(old) = old.clone().filter(|old| old.value == self.value && before == meta) {
             // Skipping the write is correct only if the value stays the same until the commit. The
@@ -241,7 +243,8 @@ impl Operation {
 
     /// Returns an entry for the operation's key, with an empty value.
     fn entry(&self, meta: Meta, create_index: i64, modify_index: i64) -> Entry {
-        let (Meta { flags, lock_index, session }, key) = (meta, self.key.clone());
+        let Meta { flags, lock_index, session } = meta;
+        let key = self.key.clone();
         Entry { lock_index, key, flags, value: Bytes::new(), session, create_index, modify_index }
     }
 }
@@ -287,7 +290,7 @@ fn readable(txn: &Transaction<'_>, rows: Vec<Row>) -> Result<Vec<(String, Row)>>
 fn with_meta(txn: &mut Transaction<'_>, key: &str, row: Option<Row>) -> Result<Option<Entry>> {
     let Some(row) = row else { return Ok(None) };
     let meta = txn.record::<Meta>(&format!("{META}{key}"))?;
-    Ok(Some(Entry::new(key.to_owned(), row, meta.map(|it| it.value).unwrap_or_default())))
+    Ok(Some(Entry::new(key.to_owned(), row, meta.map(|meta| meta.value).unwrap_or_default())))
 }
 
 /// Stores a key's flags and lock, or deletes their record if all its fields are empty.
@@ -325,7 +328,7 @@ fn delete_tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<()> {
 ///
 /// The session's client may not know yet that it has lost the lock, so no session can lock the key
 /// for `delay`. Does nothing if `session` no longer holds the key.
-pub(super) fn take_away(
+pub(super) fn revoke_lock(
     txn: &mut Transaction<'_>,
     key: &str,
     session: &str,

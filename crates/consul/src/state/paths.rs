@@ -65,7 +65,7 @@ impl Kind {
 
     /// Returns the prefix of a node's index for this kind. The values there are the records' paths.
     pub(crate) fn of_node(self, node: &str) -> String {
-        format!("index/{}/{}/", self.name(), folded(node))
+        format!("index/{}/{}/", self.name(), lowercase_segment(node))
     }
 
     /// Returns the path of the index entry for the record `id` on `node`.
@@ -89,27 +89,27 @@ pub(crate) fn bound_to(path: &str) -> String {
 }
 
 pub(crate) fn node(node: &str) -> String {
-    format!("{NODES}{}", folded(node))
+    format!("{NODES}{}", lowercase_segment(node))
 }
 
 /// Returns the prefix of a service's instances.
 pub(crate) fn service(name: &str) -> String {
-    format!("{SERVICES}{}/", folded(name))
+    format!("{SERVICES}{}/", lowercase_segment(name))
 }
 
 pub(crate) fn instance(name: &str, node: &str, id: &str) -> String {
-    format!("{}{}/{}", service(name), folded(node), segment(id))
+    format!("{}{}/{}", service(name), lowercase_segment(node), segment(id))
 }
 
 /// Returns the prefix of the checks of all instances of a service.
 pub(crate) fn checks_of_service(name: &str) -> String {
-    format!("{CHECKS}{}/", folded(name))
+    format!("{CHECKS}{}/", lowercase_segment(name))
 }
 
 /// Returns the prefix of an instance's checks. With an empty `name` and `id`, returns the prefix of
 /// the node's own checks.
 pub(crate) fn checks_of(name: &str, node: &str, id: &str) -> String {
-    format!("{}{}/{}/", checks_of_service(name), folded(node), segment(id))
+    format!("{}{}/{}/", checks_of_service(name), lowercase_segment(node), segment(id))
 }
 
 pub(crate) fn check(name: &str, node: &str, id: &str, check: &str) -> String {
@@ -121,6 +121,6 @@ fn segment(text: &str) -> String {
     text.replace('%', "%25").replace('/', "%2F")
 }
 
-fn folded(name: &str) -> String {
+fn lowercase_segment(name: &str) -> String {
     segment(&name.to_lowercase())
 }

@@ -1,4 +1,4 @@
-//! The records of the catalog, as they are stored. Their JSON has the names of Consul's API.
+//! The records of the catalog, as they are stored: as JSON, with Consul's names for the fields.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ pub(crate) struct Instance {
     pub(crate) id: String,
     pub(crate) service: String,
     pub(crate) tags: Vec<String>,
-    /// Empty for the node's.
+    /// The instance's address, or empty if it uses the address of its node.
     pub(crate) address: String,
     pub(crate) port: u16,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -129,7 +129,7 @@ impl Status {
     pub(crate) fn parse(name: &str) -> Option<Status> {
         [Status::Passing, Status::Warning, Status::Critical]
             .into_iter()
-            .find(|it| it.name() == name)
+            .find(|status| status.name() == name)
     }
 }
 

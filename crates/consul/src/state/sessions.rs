@@ -124,7 +124,7 @@ pub(crate) fn end(txn: &mut Transaction<'_>, id: &str) -> Result<()> {
     for row in txn.list_keys(&held)? {
         let key = row.path_after(&held);
         txn.delete(&format!("{held}{key}"));
-        kv::take_away(txn, &key, id, session.behavior, delay)?;
+        kv::revoke_lock(txn, &key, id, session.behavior, delay)?;
     }
     for bound in &session.bound_to {
         txn.delete(&(paths::bound_to(bound) + id));

@@ -5,10 +5,10 @@
 //! `kv/a`:
 //!
 //! ```text
-//! read kv/a, last changed at 7   if   mod(kv/a) = 7
-//! list held/s1/, finds held/s1/a and  mod(each key below held/s1/) < 21   none put since
-//!                                and  create(held/s1/a) > 0               none deleted since
-//! delete kv/a                    then delete kv/a
+//! read kv/a, last changed at 7     if    mod(kv/a) = 7
+//! list held/s1/, find held/s1/a    and   mod(each key in held/s1/) < 21   (nothing put since)
+//!                                  and   create(held/s1/a) > 0            (nothing deleted since)
+//! delete kv/a                      then  delete kv/a
 //! ```
 
 use std::collections::BTreeMap;

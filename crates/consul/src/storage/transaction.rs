@@ -32,7 +32,7 @@ const MEMORY_FACTOR: usize = 4;
 /// The resources that a transaction may use. A transaction that needs more fails with
 /// [`Error::Needs`].
 #[derive(Debug)]
-pub(crate) struct Means {
+pub(crate) struct Budget {
     /// Whether the transaction runs on a thread that may block, and not on a connection's thread.
     pub(crate) has_thread: bool,
     /// The memory reserved for the transaction's reads. The grant grows while the limiter has room.
@@ -96,17 +96,18 @@ impl Row {
 pub(crate) struct Transaction<'a> {
     pub(super) store: &'a ReadHandle,
     pub(super) plan: Plan,
-    means: &'a mut Means,
+    budget: &'a mut Budget,
     /// The bytes read so far, including [`KEY_BYTES`] for each key and each lookup.
     read_bytes: usize,
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) fn begin(store: &'a ReadHandle, means: &'a mut Means) -> Transaction<'a> {
+    pub(crate) fn begin(store: &'a ReadHandle, budget: &'a mut Budget) -> Transaction<'a> {
         let guard = store.read();
-        let (revision, auth_version) = (guard.revision(), store.auth_version());
+        let revision = guard.revision();
+        let auth_version = store.auth_version();
         let plan = Plan { revision, auth_version, ..Plan::default() };
-        Transaction { store, plan, means, read_bytes: 0 }
+        Transaction { store, plan, budget, read_bytes: 0 }
     }
 
     pub(crate) fn finish(self) -> Plan {
@@ -116,7 +117,7 @@ impl<'a> Transaction<'a> {
     /// Returns the cluster time in Unix milliseconds. If the budget has no time yet, the
     /// transaction fails, and the member runs it again with the time.
     pub(crate) fn time_ms(&self) -> Result<u64> {
-        self.means.time_ms.ok_or(Error::Needs(Need::Time))
+        self.budget.time_ms.ok_or(Error::Needs(Need::Time))
     }
 
     /// Reads the key at `path`. The transaction then conflicts with any change of that key.
@@ -238,7 +239,8 @@ impl<'a> Transaction<'a> {
     /// Lists the keys below `prefix` with the options in `request`, and records the read.
     fn list_as(&mut self, prefix: &str, request: RangeRequest) -> Result<Vec<Row>> {
         let span = Span::below(prefix);
-        let (key, range_end) = (span.start.clone(), span.end.clone());
+        let key = span.start.clone();
+        let range_end = span.end.clone();
         let mut rows = self.range(RangeRequest { key, range_end, ..request })?;
         let keys = rows.iter().map(|row| row.key.clone()).collect();
         if self.plan.has_writes() {
@@ -277,30 +279,30 @@ impl<'a> Transaction<'a> {
         let mut slices = RangeSlices::new(RangeRequest { revision: self.plan.revision, ..request });
         let mut rows = Vec::new();
         loop {
-            let slice = match self.means.has_thread {
+            let slice = match self.budget.has_thread {
                 true => slices.next(self.store)?,
                 false => slices.next_in_memory(self.store).ok_or(Error::Needs(Need::Thread))??,
             };
             let bytes = slice.iter().map(|kv| KEY_BYTES + kv.key.len() + kv.value.len());
-            self.count(KEY_BYTES + bytes.sum::<usize>())?;
+            self.charge(KEY_BYTES + bytes.sum::<usize>())?;
             rows.extend(slice.into_iter().map(Row::of));
             if slices.is_done() {
                 return Ok(rows);
             }
-            if !self.means.has_thread {
+            if !self.budget.has_thread {
                 return Err(Error::Needs(Need::Thread));
             }
         }
     }
 
     /// Adds `bytes` to the amount read, and fails if the total exceeds the budget.
-    fn count(&mut self, bytes: usize) -> Result<()> {
+    fn charge(&mut self, bytes: usize) -> Result<()> {
         self.read_bytes += bytes;
-        if self.read_bytes > INLINE_BYTES_MAX && !self.means.has_thread {
+        if self.read_bytes > INLINE_BYTES_MAX && !self.budget.has_thread {
             return Err(Error::Needs(Need::Thread));
         }
         let memory = MEMORY_FACTOR * self.read_bytes;
-        if self.read_bytes >= SMALL_BYTES && !self.means.memory.try_grow(memory) {
+        if self.read_bytes >= SMALL_BYTES && !self.budget.memory.try_grow(memory) {
             // Asking for twice the amount means that a long read restarts only a few times.
             return Err(Error::Needs(Need::Memory(2 * memory)));
         }
