@@ -1,17 +1,31 @@
 //! Spreads leadership evenly over the hosts.
 //!
-//! A leader does more work than a follower, and leaders gather: on the host that starts first, and
-//! on the survivors of a crash. A host that returns gets none back by itself. So a host that leads
-//! more than its share transfers leadership, knowing only the counts that the others report.
+//! A leader does more work than a follower, and leaders accumulate on the host that starts first
+//! and on the survivors of a crash. Raft gives no leadership back to a host that returns. So a host
+//! that leads more than its share of the groups transfers some of them. The host knows only the
+//! counts that the other hosts report.
 //!
-//! If each host simply filled up the emptiest one, they would overfill it together, and the leaders
-//! would travel back. So each host works out the same plan for all of them, and does its own part.
-//! It then waits for two reports, which show the result, before it plans again.
+//! If each host simply gave leaders to the host with the fewest, together they would give it too
+//! many, and leaders would have to move back. So every host computes the same plan for all hosts,
+//! and carries out only its own transfers. The host then waits for at least two reports, which show
+//! the result, before it plans again.
+//!
+//! For example, the hosts 1, 2 and 3 share twelve groups, and host 3 has just restarted, so they
+//! lead 6, 6 and 0. If the hosts 1 and 2 each evened out with host 3, the result would be 3, 3
+//! and 6. The plan instead moves one leader at a time, from the host with the most to the host with
+//! the fewest:
+//!
+//! ```text
+//! 6 6 0  ->  5 6 1  ->  5 5 2  ->  4 5 3  ->  4 4 4
+//! ```
+//!
+//! So the hosts 1 and 2 each transfer two groups to host 3.
 //!
 //! Invariants:
-//! 1. The plan moves a leader only to a host that leads at least two fewer, so it never takes a
-//!    host past the mean, and it is empty once the counts differ by one at most.
-//! 2. A group is left alone for [`REST_TIMEOUTS`] after a transfer, whoever has asked for that.
+//! 1. The plan moves a leader only to a host that leads at least two fewer groups. So the plan
+//!    never takes a host past the mean, and is empty once the counts differ by one at most.
+//! 2. The balancer leaves a group alone for [`COOLDOWN_TIMEOUTS`] after a transfer, no matter who
+//!    asked for that transfer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,26 +37,29 @@ use super::members::Members;
 use super::table::{Key, Running};
 use crate::member::host_of;
 
-/// For how many election timeouts a group keeps its leader after a transfer. A transfer that fails
-/// holds up the group's writes for one timeout, which must stay the exception.
+/// For how many election timeouts the balancer leaves a group alone after a transfer. A failed
+/// transfer blocks the group's writes for one timeout, so attempts must be much rarer than that.
 const REST_TIMEOUTS: u64 = 10;
 
-/// Limits the transfers of one plan on one host. Their votes share a few writes to the log, and a
-/// host that returns to a thousand groups gets its share with the first plan.
+/// Limits the transfers that one host starts for one plan. The elections of this many groups share
+/// a few writes to the log, and a host that returns to a thousand groups still gets its share from
+/// the first plan.
 const TRANSFERS_MAX: u32 = 256;
 
-/// A host as the plan sees it.
+/// The counts of one host, as input to the plan.
 #[derive(Clone, Copy, Debug)]
 struct Load {
     host: NodeId,
     leaders: u32,
-    /// It cannot lead more groups than this.
+    /// The number of the host's members, which is the most groups that the host can lead.
     members: u32,
 }
 
 impl Members {
+    /// Computes the plan and starts this host's transfers, if it is this thread's turn.
     pub(super) fn balance_leaders(&mut self) {
-        // The threads take turns, since they would each do the whole host's part.
+        // The plan covers the whole host, so the threads take turns, two reviews apart. Otherwise
+        // each thread would make all of the host's transfers.
         let threads = self.shared.mailbox.threads() as u64;
         if !self.balances_leaders || self.reviews % (2 * threads) != 2 * self.thread as u64 {
             return;
@@ -58,13 +75,15 @@ impl Members {
             let Some(successor) = successors.max_by_key(quota_of) else { continue };
             quotas.entry(host_of(successor)).and_modify(|quota| *quota -= 1);
             running.transferred_us = Some(self.now.monotonic_us);
-            // The next plan sees whether it has worked.
+            // The response is not needed, because the next plan sees whether the transfer has
+            // worked.
             let handle = running.handle.clone();
             self.with_handle_of(key, |_| drop(handle.transfer_leadership(successor)));
         }
     }
 
-    /// The loads of this host, and of those that can take over any group which it leads.
+    /// Returns the loads of the hosts that vote in any group which this thread leads. Other hosts
+    /// are left out while they are down or full.
     fn loads(&self) -> Vec<Load> {
         let leading = self.table.iter().filter_map(|(_, slot)| slot.running());
         let voters = leading
@@ -83,8 +102,9 @@ impl Members {
         loads
     }
 
-    /// The leaders whose groups are at rest. Those that were never moved come first, so that a
-    /// transfer which an application has asked for is the last to be undone.
+    /// Returns the leaders that the balancer may transfer: those whose groups are not changing, and
+    /// have had no recent transfer. Leaders without any transfer come first and the most recent
+    /// transfers last, so that a transfer which an application has asked for is undone last.
     fn movable_leaders(&self) -> Vec<Key> {
         let rest_us = REST_TIMEOUTS * self.options.election_timeout_us;
         let mut movable = Vec::new();
@@ -107,8 +127,9 @@ impl Members {
     }
 }
 
-/// The voters that answer and hold all that this leader has applied. Under load, even a healthy
-/// follower lacks the newest entries, and the transfer waits for those.
+/// Returns the voters that could take over from this leader: they respond, and have nearly caught
+/// up. Under load even a healthy follower lacks the newest entries, so a voter may trail the
+/// leader's applied index by the number of uncommitted entries. The transfer waits for the rest.
 fn successors(running: &Running) -> impl Iterator<Item = NodeId> + '_ {
     let (member, raft) = (&running.member, running.member.raft());
     let in_flight = raft.last_index().0 - raft.commit_index().0;
@@ -120,13 +141,13 @@ fn successors(running: &Running) -> impl Iterator<Item = NodeId> + '_ {
     })
 }
 
-/// How many leaders the host `own` gives to each other host. The plan repeatedly moves one from the
-/// host that leads most to the one that leads least (invariant 1). IDs break ties, so that all
-/// hosts with the same counts arrive at the same plan.
+/// Returns how many leaders the host `own` gives to each other host. The plan repeatedly moves one
+/// leader from the host with the most to the host with the fewest (invariant 1). Host IDs break
+/// ties, so that all hosts with the same counts arrive at the same plan.
 fn plan(own: NodeId, mut loads: Vec<Load>) -> BTreeMap<NodeId, u32> {
     let mut quotas = BTreeMap::new();
     let Some(own_at) = loads.iter().position(|load| load.host == own) else { return quotas };
-    // A faulty host may report any count, which must not keep this loop running.
+    // Cap the reported counts, because a huge count from a faulty host would keep the loop running.
     let leaders_max = loads[own_at].leaders.saturating_add(TRANSFERS_MAX);
     loads.iter_mut().for_each(|load| load.leaders = load.leaders.min(leaders_max));
     let mut transfers = 0;

@@ -1,4 +1,5 @@
-//! What a runtime gives to a [`Host`](super::Host), and what it must do for one.
+//! The contract between a [`Host`](super::Host) and its runtime: the inputs that the runtime
+//! provides, and the I/O that the runtime carries out for the host.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -19,13 +20,13 @@ use crate::machine::saved::jobs::StateJob;
 use crate::member::metadata::Quarantine;
 use crate::member::{Event, GroupId, Member, Peers, Place, RecoveryReport, SnapshotWork};
 
-/// What a host starts from. `R` is the root group's state machine.
+/// The arguments of [`Host::start`]. `R` is the root group's state machine.
 pub struct HostStart<R: StateMachine> {
-    /// The member of the root group. Its ID is the host's, and its options hold for all members.
+    /// The member of the root group. Its ID is the host ID, and all members use its options.
     pub root: Member<R>,
     /// The root group's number in the log and on the wire. It must be 0 if there are `groups`.
     pub root_group: u64,
-    /// Unique to this run of the process, and the one with which `root` was started.
+    /// The boot ID with which `root` was started. It must be unique to this run of the process.
     pub boot_id: u64,
     /// `None` for a host that has only the root group.
     pub groups: Option<GroupsStart>,
@@ -37,12 +38,12 @@ impl<R: StateMachine> std::fmt::Debug for HostStart<R> {
     }
 }
 
-/// What a host needs for further groups.
+/// The arguments that a host needs in order to run hosted groups.
 #[derive(Debug)]
 pub struct GroupsStart {
-    /// Opens their state machines, and holds their files.
+    /// Opens the state machines of the hosted groups, and manages their files.
     pub factory: Factory,
-    /// The members and tombstones in the log.
+    /// The members and tombstones that were found in the log when it was opened.
     pub found: HostedGroups,
     /// The number of event threads, at least 1.
     pub event_threads: usize,
@@ -55,15 +56,15 @@ pub struct GroupsStart {
 
 /// A host that has started. It does nothing until it is stepped.
 pub struct StartedHost<R: StateMachine> {
-    /// The part for the first event thread, which has the root member and does all sending.
+    /// The host for the first event thread, which runs the root member and sends all messages.
     pub first: Host,
-    /// One part for each further event thread.
+    /// One host for each further event thread.
     pub others: Vec<Host>,
-    /// Takes the events for all of them.
+    /// Delivers events to all of the event threads.
     pub mailbox: Mailbox,
     /// A handle to the root member.
     pub root: Handle<R>,
-    /// What applications see of the hosted groups; `None` for a host without groups.
+    /// The applications' view of the hosted groups; `None` for a host without groups.
     pub shared: Option<Arc<SharedHost>>,
 }
 
@@ -84,7 +85,8 @@ pub trait Machines: Send + Sync + 'static {
     /// Opens a member's state machine, or creates an empty one.
     ///
     /// # Errors
-    /// A sentence for the operator. The member fails, and the other groups go on.
+    /// A description of the failure, for the operator. Only this member fails, and the other groups
+    /// keep running.
     fn open(&self, place: Place) -> Result<Self::Machine, String>;
 
     /// Durably removes whatever the member's state machine has stored, which may be nothing.
@@ -104,28 +106,28 @@ pub trait Machines: Send + Sync + 'static {
     }
 }
 
-/// An input of a host. A [`Mailbox`] takes it to the event thread that it concerns.
+/// An input of a host. A [`Mailbox`] delivers each event to the event thread that handles it.
 #[derive(Debug)]
 pub enum HostEvent {
     /// A message has arrived, for any group.
     Received {
-        /// The host that has sent it.
+        /// The host that has sent the message.
         from: NodeId,
-        /// Its group, and the generations of its sender and receiver.
+        /// The message's group, and the generations of its sender and receiver.
         route: Route,
         /// The message.
         message: PeerMessage,
     },
-    /// An event for the root member. The host also tells the hosted members what such an event says
-    /// about the connections to a peer, so those events must take this way.
+    /// An event for the root member. All events about the connections to a peer must arrive as this
+    /// variant, because the host also passes them on to the hosted members.
     Root(Event),
     /// The log has responded. The responses for one member must keep their order.
     Log(LogResponse),
-    /// What the host's jobs, handles and event threads tell one another.
+    /// A notification from one of the host's own jobs, handles or event threads.
     Internal(Internal),
 }
 
-/// What [`Host::poll`] has found.
+/// The result of [`Host::poll`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readiness {
     /// There is nothing to do before [`Host::next_step_us`], or before the waker wakes.
@@ -143,10 +145,11 @@ pub enum Readiness {
 /// methods for inspection. The methods from [`HostIo::work`] to [`HostIo::hashes_differ`] carry out
 /// effects of the root member, like those of [`Io`](crate::driver::Io) with the same names.
 pub trait HostIo {
-    /// Queues a message for another host. It leaves with the next [`HostIo::flush`] at the latest.
+    /// Queues a message for another host. The message must leave with the next [`HostIo::flush`] at
+    /// the latest.
     ///
     /// # Errors
-    /// If the message was not queued. The host tells the member that has sent it.
+    /// If the message was not queued. The host reports the failure to the sending member.
     fn send(&mut self, to: NodeId, route: Route, message: &PeerMessage) -> Result<(), SendError>;
     /// Passes buffered messages to the operating system. The host calls it before a write to the
     /// log, and before the root member applies entries. The runtime also flushes after the step.
@@ -164,9 +167,10 @@ pub trait HostIo {
     fn state_job(&mut self, job: StateJob);
     /// Sets the hosts to connect to.
     fn peers(&mut self, peers: Peers);
-    /// Shows at least this boot count in handshakes from now on.
+    /// Makes the transport report at least this boot count in all later handshakes.
     fn raise_boot_count(&mut self, boots: u32);
-    /// Reports that a host shows another incarnation ID than it first did.
+    /// Reports that the host `peer` has presented the incarnation ID `actual`, although it first
+    /// presented `expected`.
     fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
     /// Reports a change of role, term or leader.
     fn changed(&mut self, _soft_state: SoftState) {}
@@ -177,11 +181,13 @@ pub trait HostIo {
     /// Reports that the states of the root group differ, and that no majority agrees on one.
     fn hashes_differ(&mut self, _index: Index, _hashes: BTreeMap<NodeId, u64>) {}
 
-    /// After [`Host::inspect_members`]: called after each half of a member's step and before its
-    /// effects, and after each quiet step. `member` is a [`Member`] of the group's state machine.
+    /// Lets a simulator check a member, once [`Host::inspect_members`] has been called. The host
+    /// calls this after each half of a member's step, before the effects of that half, and after
+    /// each step on the fast path. `member` is a [`Member`] of the group's state machine.
     fn inspect_member(&mut self, _place: Place, _member: &dyn Any) {}
-    /// After [`Host::inspect_members`]: called before each effect of a member. `effect` is an
-    /// [`Effect`](crate::driver::Effect) with the state machine's reply. A quiet step has no
-    /// effects, and only sends.
+    /// Lets a simulator check each effect of a member before it is carried out, once
+    /// [`Host::inspect_members`] has been called. `effect` is an [`Effect`](crate::driver::Effect)
+    /// with the state machine's reply. A step on the fast path only sends messages, and has no
+    /// effects to inspect.
     fn inspect_effect(&mut self, _place: Place, _effect: &dyn Any) {}
 }

@@ -1,7 +1,9 @@
-//! Members and handles without the type of their state machine.
+//! Traits that hide the type of the state machine behind a member or a handle.
 //!
-//! A host runs two types of state machine. If it were generic over them, all of its logic would be
-//! compiled again for each application. So it sees only these traits, whose methods are thin.
+//! A host runs two types of state machine: that of the root group, and that of the hosted groups.
+//! If the host were generic over them, all of its logic would be compiled again for each
+//! application. So the host uses only these traits, whose methods do little more than forward the
+//! call.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,20 +26,21 @@ use crate::member::{
     Member, Now, Options, Peers, Status, StopReason, TransferError,
 };
 
-/// What the root member and the hosted ones have in common.
+/// The methods that the root member and the hosted members have in common.
 pub(super) trait AnyMember: Send {
     fn push(&mut self, event: Event);
     fn raft(&self) -> &Raft;
     fn status(&self) -> Status;
     fn peers(&self) -> Peers;
-    /// The [`Member`].
+    /// Returns the underlying [`Member`], for downcasting.
     fn as_any(&self) -> &dyn Any;
 }
 
-/// What the host needs to know after each full step, gathered in one call.
+/// The result of a full step, with all that the host needs to know about the member afterwards.
 pub(super) struct Stepped {
     /// Whether a client has received a response.
     pub(super) has_answered: bool,
+    /// The member's next deadline, in monotonic microseconds.
     pub(super) next_us: u64,
     pub(super) stop_reason: Option<StopReason>,
     pub(super) leads: bool,
@@ -47,16 +50,19 @@ pub(super) struct Stepped {
 /// The member of the root group.
 pub(super) trait RootMember: AnyMember {
     fn options(&self) -> &Options;
-    /// Takes the requests of its handles. [`Inbox::Filled`] if it then has any event.
+    /// Collects the requests of the member's handles. Returns [`Inbox::Filled`] if the member then
+    /// has any event, whether or not the event came from a handle.
     fn collect(&mut self, waker: &Waker) -> Inbox;
     fn step(&mut self, now: Now, io: &mut RootIo<'_>) -> Stepped;
-    /// Lists the hosts whose messages count, with their incarnation IDs, ordered by ID.
+    /// Fills `trusted` with the hosts whose messages are accepted and their incarnation IDs,
+    /// ordered by host ID.
     fn list_trusted(&self, trusted: &mut Vec<(NodeId, u64)>);
     /// Fails all requests. Returns the member if it must still flush its log.
     fn close(self: Box<Self>) -> Option<Box<dyn FlushingMember>>;
 }
 
-/// A closed member whose state machine waits for the log.
+/// A closed root member that still writes to the log, so that its state machine can persist all
+/// that it has applied.
 pub(super) trait FlushingMember: Send {
     fn needs_flush(&self) -> bool;
     fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch>;
@@ -66,7 +72,8 @@ pub(super) trait FlushingMember: Send {
 pub(super) enum QuietStep {
     /// The member needs no full step before this time.
     Done { next_us: u64 },
-    /// A full step must follow. The member has kept the message for it, if it has not used it.
+    /// A full step must follow. If the fast path has not handled the message, the message is queued
+    /// for that step.
     Unfinished,
 }
 
@@ -75,7 +82,8 @@ pub(super) trait HostedMember: AnyMember {
     /// Takes the requests of its handles, and has `waker` woken for the next one.
     fn collect(&mut self, waker: &Waker) -> Inbox;
     fn step(&mut self, now: Now, io: &mut HostedIo<'_>) -> Stepped;
-    /// Call it only while the member has no events.
+    /// Steps the member on the fast path. The member must have no queued events, because the
+    /// heartbeat would overtake them.
     fn step_quietly(
         &mut self,
         now: Now,
@@ -83,10 +91,13 @@ pub(super) trait HostedMember: AnyMember {
         send: &mut dyn FnMut(NodeId, PeerMessage),
     ) -> QuietStep;
     fn applied_state(&self) -> &AppliedState;
-    /// The old group and the index of the split that has created this group, while it is pending.
+    /// If a split that is still pending has created this group, returns the old group and the index
+    /// of the split entry.
     fn pending_origin(&self) -> Option<(GroupId, Index)>;
-    /// Whether the member has lost nothing since before its log held the entry at `index`.
+    /// Whether the member has all that it ever acknowledged, and its log ended before `index` when
+    /// it last finished a recovery. The member has then lost nothing since it received that entry.
     fn is_intact_since(&self, index: Index) -> bool;
+    /// Whether the peer is connected and, if this member leads, has responded recently.
     fn is_answering(&self, peer: NodeId) -> bool;
     fn supports_snapshots(&self) -> bool;
     fn handle(&self) -> Arc<dyn AnyHandle>;
@@ -94,7 +105,8 @@ pub(super) trait HostedMember: AnyMember {
     fn fail_requests(&mut self, reason: Option<StopReason>);
 }
 
-/// What operations and the balancer do with a member's [`Handle`]. All IDs are member IDs.
+/// The methods of a member's [`Handle`] that operations and the balancer use. All IDs are member
+/// IDs, not host IDs.
 pub(crate) trait AnyHandle: Send + Sync {
     fn status(&self) -> Status;
     fn change_members(

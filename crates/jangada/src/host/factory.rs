@@ -1,7 +1,7 @@
-//! Opens the state machines of hosted members, and removes what they have stored.
+//! Opens the state machines of hosted members, and removes their stored data.
 //!
-//! This is where the types of the state machine and of the disk disappear. Everything here may
-//! block, so it runs in jobs, or before the host has started.
+//! The [`Factory`] hides the types of the state machine and of the disk from the rest of the host.
+//! Opening and removing may block, so the host does both only in jobs, or before it has started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,12 +33,13 @@ use crate::member::{
 #[derive(Clone)]
 pub struct Factory(Arc<dyn Storage>);
 
-/// What a member's state machine holds when it is opened.
+/// The state with which a member's state machine is opened.
 pub(super) enum Contents {
-    /// Whatever it has stored.
+    /// The state that the member has stored earlier.
     Stored,
-    /// Nothing, since the member is new.
+    /// An empty state, because the member is new.
     Nothing,
+    /// The state in this backup, for the founder of a restored group.
     Backup(Backup),
 }
 
@@ -55,14 +56,15 @@ pub(super) struct MemberPlan {
 
 /// A state machine whose log is not open yet.
 pub(super) trait OpenedMachine: Send {
-    /// What it holds durably.
+    /// The last entry that the durable state includes, and the configuration at that entry.
     fn last_applied(&self) -> LastApplied;
-    /// The cluster time there, in milliseconds since the Unix epoch.
+    /// The cluster time of that last entry, in milliseconds since the Unix epoch.
     fn time_ms(&self) -> u64;
     /// Loads the saved state, which may take long, and joins the state machine with its log.
     fn start(self: Box<Self>, plan: MemberPlan) -> Result<Box<dyn HostedMember>, StartError>;
 }
 
+/// The operations of [`Typed`], without its type parameters.
 trait Storage: Send + Sync {
     fn level(&self) -> u16;
     fn open(&self, place: Place, backup: Option<Backup>) -> Result<Box<dyn OpenedMachine>, String>;
@@ -73,8 +75,9 @@ trait Storage: Send + Sync {
 }
 
 impl Factory {
-    /// `disk` is one directory for the saved states of all groups. Files and directories with other
-    /// names than [`member_name`](super::member_name), a hyphen and a suffix are left alone.
+    /// Creates a factory that keeps the saved states of all groups in the directory `disk`. The
+    /// factory touches only files whose names consist of a [`member_name`](super::member_name), a
+    /// hyphen and a suffix.
     ///
     /// # Errors
     /// If the disk cannot be listed.
@@ -87,6 +90,8 @@ impl Factory {
         self.0.level()
     }
 
+    /// Opens a member's state machine with the given contents. For a new member, this first removes
+    /// any files that exist for its place.
     pub(super) fn open(
         &self,
         place: Place,
@@ -114,6 +119,7 @@ impl Factory {
         Job::new(place.group, "remove", move || factory.remove(place))
     }
 
+    /// Removes a member's files. A failure is only logged, because the next start tries again.
     fn remove(&self, place: Place) {
         let error = match catch_unwind(AssertUnwindSafe(|| self.0.remove(place))) {
             Ok(Ok(())) => return,
@@ -127,9 +133,9 @@ impl Factory {
         );
     }
 
-    /// Removes the files that a crash has left: those of removed members, and those of members
-    /// whose log was never created. If the log may have lost members, the latter stay, since they
-    /// may be the last copy of a group.
+    /// Removes the files that a crash has left behind: those of removed members, and those of
+    /// members that the log never recorded. If the log may have lost members, the files of
+    /// unrecorded members stay, because they may be the last copy of a group.
     pub(super) fn remove_left_over(&self, host: NodeId, found: &HostedGroups) -> io::Result<()> {
         // For each group, the highest generation that is known to be gone.
         let mut gone = BTreeMap::new();
@@ -158,6 +164,7 @@ impl std::fmt::Debug for Factory {
     }
 }
 
+/// The application's state machines and the directory of saved states, with their concrete types.
 struct Typed<S, D: Disk> {
     machines: S,
     files: Files<D>,
@@ -195,13 +202,15 @@ impl<S: Machines, D: Disk + Clone> Storage for Typed<S, D> {
     }
 }
 
-/// Also returns the cluster time of that entry.
+/// Decodes the record of an applied state into its last entry and the cluster time of that entry.
+/// Without a record, returns the values of an empty state.
 fn last_applied(record: Option<&[u8]>) -> Result<(LastApplied, u64), String> {
     let state = record.map(AppliedState::decode).transpose().map_err(|error| error.to_string())?;
     let AppliedState { applied, membership, time_ms, .. } = state.unwrap_or_default();
     Ok((LastApplied { applied, configuration: membership.configuration().clone() }, time_ms))
 }
 
+/// An [`OpenedMachine`] with its concrete type.
 struct Opened<M> {
     machine: M,
     saved: Option<SavedState>,
@@ -232,6 +241,8 @@ impl<M: StateMachine> OpenedMachine for Opened<M> {
 }
 
 impl MemberPlan {
+    /// Combines the plan, the recovered log and the saved state into the arguments that start a
+    /// member.
     fn into_start(self, level: u16, saved: Option<SavedState>) -> (MemberStart, Hosting) {
         let OpenedLog { recovered, time_ms } = *self.log;
         let hosting = Hosting { budgets: self.budgets, recovered_at: recovered.recovered_at };

@@ -1,12 +1,17 @@
-//! The saved states of all hosted members, in one directory.
+//! Stores the saved states of all hosted members in one directory.
 //!
-//! A directory for each member would cost a lock and a descriptor, and a thousand of each are too
-//! many. So each member sees the files whose names begin with its [`member_name`] as a disk of its
-//! own. The names are kept in memory, because each member lists its files several times when it
-//! opens, and listing the directory that often would take quadratic time.
+//! A directory for each member would cost a lock and a file descriptor, which is too much for a
+//! thousand members. So the members share a directory, and each member sees the files whose names
+//! begin with its [`member_name`] as its own disk. For example, the member of generation 12 in the
+//! group `ab` sees the file `00000000000000ab-12-state` as `state`.
 //!
-//! A member keeps its saved state open in order to send it, but rarely does. So a file holds a
-//! descriptor only while it is written under a temporary name, or if it is removed while in use.
+//! The file names are cached in memory, because each member lists its files several times when it
+//! opens, and listing the whole directory that often would take quadratic time.
+//!
+//! A member keeps its saved state open in case it must send it to a peer, but rarely reads it. So
+//! an open file normally holds no descriptor, and opens one for each access. A file holds a
+//! descriptor only while it is written under a temporary name, or after it was removed or replaced
+//! while in use.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,23 +36,24 @@ pub fn parse_member_name(name: &str) -> Option<(GroupId, u32)> {
     (name == format!("{group}-{generation}")).then_some((group, generation))
 }
 
-/// The member to which a file belongs.
+/// Returns the group and the generation of the member that owns the file with this name.
 fn owner_of(name: &str) -> Option<(GroupId, u32)> {
     let (end, _) = name.match_indices('-').nth(1)?;
     parse_member_name(&name[..end])
 }
 
-/// Each file's name, with its state while anyone has it open.
+/// Maps the full name of each file to the file's state, which exists only while the file is open.
 type Names<F> = Mutex<BTreeMap<String, Weak<Mutex<FileState<F>>>>>;
 
-/// The directory.
+/// The directory that all hosted members share.
 pub(super) struct Files<D: Disk> {
     /// A disk need not be `Sync`, so each job works on a clone.
     disk: Mutex<D>,
     names: Arc<Names<D::File>>,
 }
 
-/// A panic under one of these locks fails its member, and leaves the others' entries as they were.
+/// Locks a mutex, and ignores poisoning. A panic under one of these locks fails only its own
+/// member, and leaves the entries of the other members intact.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -59,18 +65,20 @@ impl<D: Disk + Clone> Files<D> {
         Ok(Files { disk: Mutex::new(disk), names })
     }
 
-    /// The member of each file.
+    /// Returns the group and the generation of each file's owner.
     pub(super) fn owners(&self) -> Vec<(GroupId, u32)> {
         lock(&self.names).keys().filter_map(|name| owner_of(name)).collect()
     }
 
+    /// Returns the view of the directory that the member at `place` has.
     pub(super) fn of(&self, place: Place) -> MemberDisk<D> {
         let (disk, names) = (lock(&self.disk).clone(), self.names.clone());
         MemberDisk { disk, names, prefix: format!("{}-", member_name(place)) }
     }
 }
 
-/// The files of one member. Only one job at a time changes their names.
+/// One member's view of the directory. Only one job at a time creates, renames or removes its
+/// files.
 pub(super) struct MemberDisk<D: Disk> {
     disk: D,
     names: Arc<Names<D::File>>,
@@ -83,10 +91,14 @@ pub(super) struct MemberFile<D: Disk> {
     state: Arc<Mutex<FileState<D::File>>>,
 }
 
+/// The state that all open instances of one file share.
 struct FileState<F> {
+    /// The file's current name, including the member's prefix.
     name: String,
+    /// Set while the file is new and not yet renamed, and after it was removed or replaced.
     descriptor: Option<F>,
-    /// The length, if it is known. The event thread asks for it when it drops a saved state.
+    /// The cached length. The event thread asks for the length when it drops a saved state, and
+    /// should not have to open the file for that.
     length: Option<u64>,
 }
 
@@ -104,10 +116,12 @@ impl<D: Disk + Clone> MemberDisk<D> {
         format!("{}{name}", self.prefix)
     }
 
+    /// Returns the state of the file with this full name, if the file is open.
     fn in_use(&self, name: &str) -> Option<Arc<Mutex<FileState<D::File>>>> {
         lock(&self.names).get(name).and_then(Weak::upgrade)
     }
 
+    /// Records a file as open under its full name, and returns the file.
     fn register(&self, name: String, descriptor: Option<D::File>) -> MemberFile<D> {
         let state = FileState { name: name.clone(), descriptor, length: None };
         let state = Arc::new(Mutex::new(state));
@@ -115,7 +129,8 @@ impl<D: Disk + Clone> MemberDisk<D> {
         MemberFile { disk: self.disk.clone(), state }
     }
 
-    /// Keeps a file readable for those who have it open, although it is about to lose its name.
+    /// Gives an open file a descriptor before the file is removed or replaced. Its readers could
+    /// not open it by name afterwards.
     fn pin(&self, name: &str) -> io::Result<()> {
         if let Some(state) = self.in_use(name) {
             let mut state = lock(&state);
@@ -187,6 +202,7 @@ impl<D: Disk + Clone> Disk for MemberDisk<D> {
 }
 
 impl<D: Disk> MemberFile<D> {
+    /// Runs `act` with the file's descriptor, or with a temporary one if the file holds none.
     fn with<T>(&self, act: impl FnOnce(&D::File) -> io::Result<T>) -> io::Result<T> {
         let state = lock(&self.state);
         match &state.descriptor {

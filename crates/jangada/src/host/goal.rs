@@ -1,8 +1,9 @@
-//! Runs the operations that applications ask for, on the threads of their groups.
+//! Runs the operations that applications request, each on the event thread of its group.
 //!
-//! An operation such as moving a group takes many steps, and waits between them. If it had a thread
-//! or a clock of its own, the simulator could not run it. So it is a goal: the host shows it the
-//! member whenever that may have changed, and the goal does whatever is due next.
+//! An operation such as moving a group takes many steps, and waits between them. If the operation
+//! had its own thread or clock, the simulator could not run it. So each operation is a [`Goal`],
+//! which the host polls whenever the group's member may have changed. The goal inspects the member,
+//! takes the next step if one is due, and returns without blocking.
 
 use super::erased::AnyHandle;
 use super::factory::Contents;
@@ -14,14 +15,15 @@ use super::table::{AfterClosing, Key, Slot};
 use crate::log::requests::Origin;
 use crate::member::{GroupId, Options, Place, member_id};
 
-/// An operation in progress. It is dropped if the host stops first.
+/// An operation in progress. If the host stops before the goal is done, the goal is dropped.
 pub(crate) trait Goal: Send {
     /// The group that the goal is about. If [`Goal::advance`] changes it, the goal moves to the
     /// thread of that group.
     fn group(&self) -> GroupId;
 
-    /// Called on arrival, after each full step of the group's member, when that member's state
-    /// changes, and once in each heartbeat interval.
+    /// Takes the operation's next step, if one is due. The host calls this when the goal arrives,
+    /// after each full step of the group's member, when that member's state changes, and once in
+    /// each heartbeat interval.
     fn advance(&mut self, context: &mut GoalContext<'_>) -> Progress;
 }
 
@@ -32,7 +34,7 @@ pub(crate) enum Progress {
     Done,
 }
 
-/// What a goal sees of its group on this host, and what it may do there.
+/// Gives a goal access to its group's member on this host.
 pub(crate) struct GoalContext<'a> {
     members: &'a mut Members,
     group: GroupId,
@@ -68,7 +70,8 @@ impl GoalContext<'_> {
         self.slot().and_then(Slot::running).is_some_and(|it| !it.member.supports_snapshots())
     }
 
-    /// Opens the group's first member, as its only voter. Returns `false` if the ID is in use.
+    /// Begins to open the founder, which is the first member and only voter of a new group. Returns
+    /// `false` if this host already has a member or a tombstone with the group's ID.
     pub(crate) fn found(&mut self, backup: Option<Backup>) -> bool {
         if self.state().is_some() {
             return false;
@@ -79,8 +82,8 @@ impl GoalContext<'_> {
         true
     }
 
-    /// Opens a running or failed member again, as its group's only voter. Returns `false`, and
-    /// changes nothing, in any other state.
+    /// Closes the member and opens it again as its group's only voter. Returns `false`, and changes
+    /// nothing, unless the member is running or has failed.
     pub(crate) fn force(&mut self) -> bool {
         let may_force = matches!(self.state(), Some(MemberState::Running | MemberState::Failed(_)));
         if let Some(key) = self.key().filter(|_| may_force) {
@@ -89,8 +92,8 @@ impl GoalContext<'_> {
         may_force
     }
 
-    /// Removes the member without asking its group. With `is_deleted`, the host also tells any
-    /// other member that the group is gone.
+    /// Removes the member without asking its group. If `is_deleted` is set, the tombstone marks the
+    /// whole group as deleted, and the host answers the group's other members with `Deleted`.
     pub(crate) fn remove(&mut self, is_deleted: bool) {
         if let Some(key) = self.key() {
             self.members.close_member(key, AfterClosing::Remove { is_deleted });
@@ -113,7 +116,8 @@ impl Members {
         self.due_goals.insert(group);
     }
 
-    /// Has the group's goals advanced in this iteration, or in the next if that is too late.
+    /// Marks the group's goals as due. They advance in this iteration, or in the next one if this
+    /// iteration has already advanced its goals.
     pub(super) fn wake_goals(&mut self, group: GroupId) {
         if self.goals.contains_key(&group) {
             self.due_goals.insert(group);
@@ -124,12 +128,15 @@ impl Members {
         self.due_goals.extend(self.goals.keys());
     }
 
+    /// Advances each due goal once. A goal that is done is dropped, and a goal that has changed its
+    /// group is posted to the thread of that group.
     pub(super) fn advance_goals(&mut self) {
         if self.due_goals.is_empty() {
             return;
         }
         for group in std::mem::take(&mut self.due_goals) {
-            // The entry stays, so that a change which a goal causes wakes the goals again.
+            // The map keeps an empty entry meanwhile, because `wake_goals` ignores a group without
+            // one. A change that a goal causes can then mark the group as due again.
             let Some(goals) = self.goals.get_mut(&group).map(std::mem::take) else { continue };
             let mut waiting = Vec::new();
             for mut goal in goals {

@@ -1,12 +1,18 @@
-//! The blocking work of hosted members.
+//! Runs the blocking work of hosted members on the workers.
 //!
-//! A job may hold a member's state machine or write its files, and nothing can interrupt it. If the
-//! member were removed or opened again meanwhile, two state machines would share one directory. So
-//! each job holds the member's [`Lease`], and the host goes on only once the last holder has
-//! dropped it. The lease also tells the result of a job from that of a predecessor's.
+//! A job may hold a member's state machine or write its files, and nothing can interrupt a job. If
+//! the host removed or reopened the member meanwhile, two state machines could share one directory.
+//! So each job holds a reference to the member's [`Lease`], and the host removes or reopens the
+//! member only after the last reference is dropped. Each opening gets a new lease, so a revoked
+//! lease also marks a job's result as outdated.
+//!
+//! For example, the group G removes its member on this host while a job writes that member's
+//! snapshot. The host revokes the lease, and the job gives up after its current step. Once the
+//! job's result and the member have both been dropped, the lease posts [`Note::Closed`], and the
+//! host asks the log for the tombstone.
 //!
 //! Invariants:
-//! 1. A job drops all else before its lease.
+//! 1. A job drops everything else that it holds before it drops its lease.
 //! 2. No job sleeps or lets a panic escape, and the event thread drops no state machine.
 //! 3. A member's jobs on saved states run one at a time, in order.
 
@@ -27,8 +33,9 @@ use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::snapshot::StepResult;
 use crate::member::{Event, GroupId, SnapshotWork};
 
-/// Limits the jobs that open members of one thread at the same time. A start has thousands of them,
-/// behind which the jobs of the members that run already would wait. This many keep a disk busy.
+/// Limits how many jobs that open members one thread runs at the same time. A starting host may
+/// have thousands of them, which would otherwise delay the jobs of the members that already run.
+/// This many are enough to keep a disk busy.
 const OPENINGS_MAX: usize = 16;
 
 /// The right to work on a member's state machine and files. Dropping the last reference reports
@@ -60,39 +67,45 @@ impl Drop for Lease {
     }
 }
 
-/// The end of a job. The order of the fields keeps invariant 1.
+/// The report that a job has ended. Fields are dropped in order, so `lease` must stay last
+/// (invariant 1).
 pub(super) struct Completion {
     outcome: Outcome,
+    /// Whether the job counts towards [`OPENINGS_MAX`].
     is_opening: bool,
     lease: Arc<Lease>,
 }
 
-/// What a job has achieved.
+/// The result of a job.
 pub(super) enum Outcome {
+    /// The state machine is open, and the log can open the member next.
     Opened(Box<dyn OpenedMachine>),
+    /// The member is ready for its first step.
     Started(Box<dyn HostedMember>),
     /// The state machine has applied the member's removal, or the deletion of its group.
     Gone {
         is_deleted: bool,
     },
+    /// The work on a snapshot is done.
     Worked(SnapshotWork),
-    /// The work continues after this many microseconds.
+    /// The work on a snapshot must continue after this many microseconds.
     Paused(SnapshotWork, u64),
     StateJobDone(StateJobResult),
     Failed(String),
-    /// The member has closed.
+    /// The job has given up, because its member has closed.
     Abandoned,
 }
 
 /// The jobs that have not been given to a worker yet.
 #[derive(Default)]
 pub(super) struct Jobs {
+    /// The jobs that open or start a member, and wait because of [`OPENINGS_MAX`].
     openings: VecDeque<Job>,
-    /// How many of those count as running.
+    /// The number of running jobs that count towards [`OPENINGS_MAX`].
     openings_running: usize,
-    /// Work on snapshots, by the time at which it continues, and by a number that makes that key
-    /// unique.
+    /// The paused work on snapshots, keyed by the time at which it continues and a serial number.
     paused: BTreeMap<(u64, u64), Job>,
+    /// The number of pauses so far, which provides the serial numbers for `paused`.
     pauses: u64,
 }
 
@@ -106,22 +119,27 @@ impl Jobs {
         self.openings.push_back(reporting(lease.clone(), name, true, Box::new(|_| work())));
     }
 
-    /// Stops counting the running openings. Some may hang, which must not keep others from opening.
+    /// Resets the count of running openings, once in each heartbeat interval. Openings that hang
+    /// would otherwise keep all other members from opening.
     pub(super) fn admit_further_openings(&mut self) {
         self.openings_running = 0;
     }
 
+    /// The time at which the next paused job continues; `u64::MAX` if no job is paused.
     pub(super) fn next_us(&self) -> u64 {
         self.paused.first_key_value().map_or(u64::MAX, |((at_us, _), _)| *at_us)
     }
 
-    /// Gives up all jobs, which end at once because their leases are revoked.
+    /// Moves all waiting jobs to `jobs` when the host stops. Their leases are revoked by then, so
+    /// they end at once.
     pub(super) fn abandon(&mut self, jobs: &mut Vec<Job>) {
         jobs.extend(self.openings.drain(..).chain(std::mem::take(&mut self.paused).into_values()));
     }
 }
 
 impl Members {
+    /// Starts as many waiting openings as the limit allows, and the paused jobs whose time has
+    /// come.
     pub(super) fn start_due_jobs(&mut self) {
         while self.jobs.openings_running < OPENINGS_MAX
             && let Some(job) = self.jobs.openings.pop_front()
@@ -134,6 +152,8 @@ impl Members {
         }
     }
 
+    /// Acts on the result of a job. If the member has closed meanwhile, another job drops the
+    /// result, because the result may hold a state machine (invariant 2).
     pub(super) fn job_completed(&mut self, completion: Completion, io: &mut dyn HostIo) {
         let Completion { outcome, is_opening, lease } = completion;
         self.jobs.openings_running = self.jobs.openings_running.saturating_sub(is_opening.into());
@@ -162,11 +182,13 @@ impl Members {
         }
     }
 
-    /// Runs a job with the state machine, which returns through the member's handle.
+    /// Runs a job that uses the state machine. The job returns the state machine through the
+    /// member's handle, so it posts no [`Completion`].
     pub(super) fn run_machine_job(&mut self, key: Key, job: Job) {
         let Some(lease) = self.lease(key) else { return };
         self.out.jobs.push(Job::new(job.group(), job.name(), move || {
-            // A panic gets this far only if the member has closed, and so concerns nobody.
+            // The job lets a panic escape only if its member has closed, so nobody needs to be
+            // told.
             drop(catch_unwind(AssertUnwindSafe(|| job.run())));
             drop(lease);
         }));
@@ -178,6 +200,8 @@ impl Members {
         }
     }
 
+    /// Queues a job on the member's saved states, and starts it unless another one runs (invariant
+    /// 3).
     pub(super) fn queue_state_job(&mut self, key: Key, job: StateJob) {
         let Some(running) = self.table[key].running_mut() else { return };
         let is_first = running.state_jobs.is_none();
@@ -187,6 +211,7 @@ impl Members {
         }
     }
 
+    /// Starts the member's next job on saved states, or records that no such job runs any more.
     fn run_next_state_job(&mut self, key: Key) {
         let place = self.table[key].place;
         let Some(running) = self.table[key].running_mut() else { return };
@@ -212,7 +237,8 @@ impl Members {
 
 type Work = Box<dyn FnOnce(&Lease) -> Outcome + Send>;
 
-/// A job that posts its outcome to the member's thread.
+/// Wraps `work` in a job that posts the outcome to the member's thread. The job skips the work if
+/// the lease is revoked, and reports a panic as a failure.
 fn reporting(lease: Arc<Lease>, name: &'static str, is_opening: bool, work: Work) -> Job {
     Job::new(lease.group, name, move || {
         let work = || if lease.is_revoked() { Outcome::Abandoned } else { work(&lease) };
@@ -220,11 +246,14 @@ fn reporting(lease: Arc<Lease>, name: &'static str, is_opening: bool, work: Work
             .unwrap_or_else(|panic| Outcome::Failed(sentence_of(&*panic)));
         let (group, mailbox) = (lease.group, lease.mailbox.clone());
         let completion = Note::Completed(Box::new(Completion { outcome, is_opening, lease }));
-        // If the host has ended, this drops the outcome, which may hold the state machine.
+        // If the host has ended, posting drops the outcome. The outcome may hold the state machine,
+        // whose destructor may panic.
         drop(catch_unwind(AssertUnwindSafe(|| mailbox.post(group, completion))));
     })
 }
 
+/// Returns a job that works on a snapshot until the work is done, fails or must pause, or until the
+/// member closes.
 fn snapshot_job(lease: Arc<Lease>, mut work: SnapshotWork) -> Job {
     let (_, _, name) = work.name();
     let run = move |lease: &Lease| loop {
@@ -239,7 +268,8 @@ fn snapshot_job(lease: Arc<Lease>, mut work: SnapshotWork) -> Job {
     reporting(lease, name, false, Box::new(run))
 }
 
-/// A job that drops what a closed member has left, since a state machine may sync when it closes.
+/// Returns a job that drops the remains of a closed member. The event thread must not drop them,
+/// because a state machine may sync its files when it is dropped.
 pub(super) fn disposal(group: GroupId, left: impl Send + 'static, lease: Arc<Lease>) -> Job {
     Job::new(group, "close", move || {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(left))) {
@@ -250,7 +280,7 @@ pub(super) fn disposal(group: GroupId, left: impl Send + 'static, lease: Arc<Lea
     })
 }
 
-/// What the status of a member says about its panic.
+/// Turns the payload of a panic into the description that the failed member's status shows.
 pub(super) fn sentence_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());

@@ -1,4 +1,4 @@
-//! The life of a hosted member.
+//! The lifecycle of a hosted member: how the host opens, runs, fails and removes it.
 //!
 //! ```text
 //!   job: open the       the log       job: start                    its jobs      the log writes
@@ -8,16 +8,37 @@
 //!                                                                     +-> Failed, or Opening again
 //! ```
 //!
-//! A member that forgot its votes and came back under the same ID could elect a second leader. So
-//! the files go only after the tombstone is durable, and the tombstone stays. A crash in between
-//! leaves files that the next start removes.
+//! For example, host 3 is asked to create a member of the group G. A job opens an empty state
+//! machine, the log durably records the member, and a second job starts it. When G later removes
+//! the member, the host fails the member's requests and waits for its jobs, such as one that is
+//! writing a snapshot. The log then writes a tombstone, and a last job removes the files.
 //!
-//! A panic, a broken storage or an error at the start fails only that member. It keeps its data and
-//! its place, so that it is not created anew, and the next start of the host tries again.
+//! A panic, a storage error or an error during the start fails only that member. A failed member
+//! keeps its data and its slot, so that no peer can have it created again as an empty member. The
+//! next start of the host tries to open it again.
+//!
+//! # Generations and tombstones
+//!
+//! If a removed member came back empty under the same ID, it would have forgotten its votes, and
+//! could help to elect a second leader in one term. So a member's ID consists of its host and a
+//! *generation*, and a group gives each new member a higher generation than all earlier ones. A
+//! *tombstone* records the generation that a host has removed:
+//!
+//! ```text
+//! event                                host 3 then has
+//! G adds host 3                        the member of generation 2
+//! G moves from host 3 to host 4        a tombstone of generation 2
+//! a delayed `Create` for 2 arrives     the same tombstone; the message is dropped
+//! G moves back to host 3               a new, empty member of generation 4
+//! ```
+//!
+//! The host removes a member's files only after the tombstone is durable. A crash between the two
+//! steps leaves files behind, which the next start removes.
 //!
 //! Invariants:
-//! 1. A member is created only if the host has never had it or a later one of its group, as far as
-//!    the log knows. If the log may have forgotten, the member starts as recovering.
+//! 1. The host creates a member only if, as far as the log knows, it has never had that generation
+//!    of the group or a later one. If the log may have lost members, the new member starts as
+//!    recovering.
 //! 2. A member's place is opened again, or removed, only after all of its jobs have ended.
 //! 3. A member starts only from a log that is durable.
 
@@ -41,11 +62,11 @@ use crate::member::{Event, GroupId, Place, StartError, StopReason};
 /// of a group. Restores and elections together stay far below it.
 const CREATED_TERM_MAX: Term = Term(u64::MAX / 2);
 
-/// What is left of a removed member.
+/// The record of a removed member, which keeps the host from creating that member again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tombstone {
     pub(super) place: Place,
-    /// Whether its whole group was deleted.
+    /// Whether the member's whole group was deleted. No later generation is created either then.
     pub(super) is_deleted: bool,
 }
 
@@ -55,15 +76,17 @@ impl Tombstone {
     }
 }
 
-/// A member that a peer or a split asks for.
+/// A request to create an empty member, which comes from a peer or from a split on this host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Creation {
     pub(super) place: Place,
+    /// The term in which the member starts.
     pub(super) term: Term,
-    /// The peer that asks.
+    /// The peer that has asked for the member; `None` if a split on this host has.
     pub(super) contact: Option<NodeId>,
-    /// Set if the member cannot have existed before: the host's count of rollbacks when that was
-    /// established. See `splits`.
+    /// Set if the old member of a split has shown that this member cannot have existed before. The
+    /// value is the host's count of rollbacks at that time, and the proof holds only while the
+    /// count is unchanged. See `splits`.
     pub(super) is_new_as_of: Option<u32>,
 }
 
@@ -89,15 +112,17 @@ impl Members {
         }
     }
 
-    /// Creates an empty member if invariant 1 allows it. Whoever asks repeats the request, so
-    /// nothing is queued for a full disk, or while an earlier member is being removed.
+    /// Creates an empty member if invariant 1 allows it. If the disk is full, or an earlier member
+    /// of the group must be removed first, the request is dropped, because the requester repeats
+    /// it.
     pub(super) fn create(&mut self, creation: Creation) {
         let Creation { place, term, contact, is_new_as_of } = creation;
         if !self.is_unknown(place) {
             return;
         }
         if let Some(earlier) = self.table.key_of(place.group) {
-            // A group never has two members on one host, so it has removed the earlier one.
+            // A group never has two members on one host, so the request for a later generation
+            // proves that the group has removed the earlier member.
             return self.close_member(earlier, AfterClosing::Remove { is_deleted: false });
         }
         if self.log.is_full {
@@ -108,7 +133,7 @@ impl Members {
         self.table[key].contact = contact;
     }
 
-    /// Begins to open a member of a group that has none here.
+    /// Adds a slot for a member and begins to open it. The group must have no slot on this host.
     pub(super) fn open(&mut self, place: Place, origin: Origin, contents: Contents) -> Key {
         self.tombstones.remove(&place.group);
         let (life, led_us) = (self.begin_opening(place, origin, contents), self.now.monotonic_us);
@@ -118,6 +143,8 @@ impl Members {
         key
     }
 
+    /// The first step of an opening: queues the job that opens the state machine. Returns the stage
+    /// for the member's slot.
     fn begin_opening(&mut self, place: Place, origin: Origin, contents: Contents) -> Life {
         let lease = Lease::new(place.group, self.shared.mailbox.clone());
         let factory = self.factory.clone();
@@ -130,6 +157,8 @@ impl Members {
         Life::Opening(Box::new(opening))
     }
 
+    /// The second step of an opening: asks the log to open the member, and tells the log which
+    /// entry the state machine has applied last.
     pub(super) fn machine_opened(&mut self, key: Key, machine: Box<dyn OpenedMachine>) {
         let Slot { place, life: Life::Opening(opening), .. } = &mut self.table[key] else {
             unreachable!("only an opening member opens its state machine")
@@ -146,6 +175,8 @@ impl Members {
         self.out.request(place, LogRequest::Open { place, last_applied, origin });
     }
 
+    /// The third step of an opening: queues the job that starts the member from its state machine
+    /// and its log.
     pub(super) fn log_opened(&mut self, place: Place, opened: Result<Box<OpenedLog>, String>) {
         let Some(key) = self.table.key_at(place) else { return };
         let Life::Opening(opening) = &mut self.table[key].life else { return };
@@ -159,7 +190,9 @@ impl Members {
             place,
             log,
             now: self.now,
-            // A member that is opened twice in one process numbers its proposals from 1 again.
+            // Each opening gets its own boot ID. A member that is opened twice in one process
+            // numbers its proposals from 1 again, so the process's boot ID would repeat proposal
+            // IDs.
             boot_id: self.shared.draw(),
             seed: self.shared.draw(),
             options: self.options,
@@ -173,7 +206,8 @@ impl Members {
         });
     }
 
-    /// Lets the member run, and gives it what it has missed while it opened.
+    /// The last step of an opening: marks the member as running, and gives it the events and
+    /// messages that arrived while it opened.
     pub(super) fn member_started(
         &mut self,
         key: Key,
@@ -210,7 +244,8 @@ impl Members {
         }
         self.follow_peers(key, &peers);
         for (from, message) in messages {
-            // The host could not tell until now whether the sender is still a member.
+            // The membership was not available when the message arrived, so the check for a removed
+            // sender happens here.
             let running = self.table[key].running().expect("the member was just started");
             if !running.member.applied_state().membership.has_removed(from) {
                 self.deliver(key, from, message, io);
@@ -223,6 +258,7 @@ impl Members {
         self.publish(key);
     }
 
+    /// Logs the error and stops the member, which keeps its data.
     pub(super) fn fail(&mut self, key: Key, sentence: String) {
         tracing::error!(
             group = %self.table[key].place.group,
@@ -233,8 +269,11 @@ impl Members {
         self.close_member(key, AfterClosing::Fail(Arc::from(sentence)));
     }
 
-    /// Stops the member in whatever stage it is, and fails its requests. A removal overrides what
-    /// else was to follow, and nothing overrides a removal.
+    /// Stops the member in any stage, and fails its requests. `after` says what the host does once
+    /// the member's jobs have ended.
+    ///
+    /// If the member is closing already, `after` replaces the earlier action, unless that action is
+    /// a removal. A removal can only become a deletion, and only until the tombstone is requested.
     pub(super) fn close_member(&mut self, key: Key, after: AfterClosing) {
         let slot = &mut self.table[key];
         let place = slot.place;
@@ -256,12 +295,14 @@ impl Members {
         self.schedule.clear_deadline(key);
         self.splitting.remove(&key);
         self.publish(key);
+        // A failed member has no lease left that could report the end of its jobs.
         if has_no_jobs {
             self.closed(place.group);
         }
     }
 
-    /// Has a job drop what the member holds. The end of its last job is reported by its lease.
+    /// Revokes the lease of an opening or running member, and queues a job that drops the member
+    /// with its state machine. The lease posts `Note::Closed` once the member's last job has ended.
     fn release(&mut self, group: GroupId, life: Life, reason: Option<StopReason>) {
         match life {
             Life::Opening(opening) => {
@@ -280,7 +321,7 @@ impl Members {
         }
     }
 
-    /// Goes on once the member's last job has ended (invariant 2).
+    /// Carries out the member's [`AfterClosing`] action, once its last job has ended (invariant 2).
     pub(super) fn closed(&mut self, group: GroupId) {
         let key = self.table.key_of(group).expect("a closing member keeps its slot");
         let place = self.table[key].place;
@@ -299,6 +340,8 @@ impl Members {
         };
     }
 
+    /// Completes a removal once the tombstone is durable: frees the slot, and has a job remove the
+    /// member's files.
     pub(super) fn tombstone_written(&mut self, place: Place) {
         let key = self.table.key_at(place).expect("a member keeps its slot until its tombstone");
         let is_deleted = self.table[key].leaving().expect("only a leaving member gets a tombstone");
@@ -309,13 +352,15 @@ impl Members {
         self.out.jobs.push(self.factory.removal(place));
     }
 
+    /// Remembers a durable tombstone, and publishes it to applications.
     pub(super) fn bury(&mut self, tombstone: Tombstone) {
         let place = tombstone.place;
         self.tombstones.insert(place.group, tombstone);
         self.publish_row(Row { place, state: tombstone.state(), handle: None });
     }
 
-    /// Tells the peers of a deleted group's leader, which stops before they learn of the commit.
+    /// Sends `Deleted` to the member's peers if the member leads. The leader stops as soon as it
+    /// has applied the deletion, so its followers may not have learned that the entry is committed.
     pub(super) fn announce_deletion(&mut self, key: Key) {
         let slot = &self.table[key];
         if slot.running().is_some_and(|running| running.leads) {
@@ -325,6 +370,7 @@ impl Members {
         }
     }
 
+    /// Publishes the member's current state and handle to applications.
     fn publish(&mut self, key: Key) {
         let slot = &self.table[key];
         let handle = slot.running().map(|running| running.handle.clone());
@@ -337,7 +383,8 @@ impl Members {
         self.has_news = true;
     }
 
-    /// Stops all members, because the host stops. Their rows stay, with handles that fail.
+    /// Stops all members, because the host is stopping. Applications still find the members' rows
+    /// in `SharedHost`, but requests through their handles fail.
     pub(super) fn close(&mut self, io: &mut dyn HostIo) {
         for (_, slot) in std::mem::take(&mut self.table).iter_mut() {
             let life = std::mem::replace(&mut slot.life, Life::Removing { is_deleted: false });

@@ -1,8 +1,9 @@
-//! The queues through which everything reaches a host's event threads.
+//! The queues through which all events reach a host's event threads.
 //!
-//! A group belongs to one event thread for good, so its member needs no lock. Whoever has something
-//! for a member therefore posts it to that thread. Messages from the network are the exception:
-//! they all go to the first thread, because only the root member knows whose messages count.
+//! A group always belongs to the same event thread, so its member needs no lock. Other threads
+//! reach the member by posting events to the queue of that thread. Messages from the network are
+//! the exception: they all go to the first thread, because only the root member knows which hosts
+//! are trusted.
 //!
 //! Invariants:
 //! 1. The events that one thread posts to another keep their order.
@@ -22,8 +23,8 @@ use crate::handle::lock;
 use crate::log::requests::LogResponse;
 use crate::member::{Event, GroupId, Place};
 
-/// Takes events to the event threads of a host. Cheap to clone, and usable from any thread. Events
-/// for a thread that has ended are dropped.
+/// Delivers events to the event threads of a host. A mailbox is cheap to clone, and usable from any
+/// thread. Events for a thread that has ended are dropped.
 #[derive(Clone)]
 pub struct Mailbox(Arc<Queues>);
 
@@ -35,20 +36,21 @@ struct Queues {
 #[derive(Default)]
 struct Queue {
     events: Vec<HostEvent>,
-    /// Set while the thread may be asleep.
+    /// Wakes the queue's thread. It is set while that thread may be asleep.
     waker: Option<Waker>,
+    /// Whether the queue's thread has ended, so that new events are dropped.
     is_closed: bool,
 }
 
-/// An event that the host has made for itself. A runtime never sees one.
+/// An event that one part of the host sends to another. A runtime never needs to handle one.
 pub struct Internal {
     thread: usize,
     pub(super) note: Note,
 }
 
-/// What an [`Internal`] event says.
+/// The content of an [`Internal`] event.
 pub(super) enum Note {
-    /// The handles of a member have something for it.
+    /// A handle has a request for the member of this group.
     Woken(GroupId),
     /// A job of a member has ended.
     Completed(Box<Completion>),
@@ -56,15 +58,15 @@ pub(super) enum Note {
     Closed(GroupId),
     /// An application has asked for an operation.
     Goal(Box<dyn Goal>),
-    /// From the first thread: a message from a host whose messages count.
+    /// From the first thread: a message from a trusted host.
     Arrived(Envelope),
-    /// To the first thread: the messages of one iteration.
+    /// To the first thread: the outgoing messages of another thread's iteration.
     Send(Vec<Envelope>),
     /// An event for a member, if it still runs.
     Event(Box<(Place, Event)>),
-    /// From the first thread: news that concerns all members.
+    /// A change of another host or of the disk, which concerns all members.
     Changed(HostChange),
-    /// Between the threads of the two groups of a split.
+    /// A note between the threads of a split's old and new group.
     Split(Box<SplitNote>),
 }
 
@@ -103,6 +105,7 @@ impl Mailbox {
         self.0.threads.len()
     }
 
+    /// The event thread to which a group belongs.
     pub(super) fn thread_of(&self, group: GroupId) -> usize {
         match self.threads() {
             1 => 0,
@@ -120,6 +123,7 @@ impl Mailbox {
         Arc::new(MemberWaker { mailbox: self.clone(), group }).into()
     }
 
+    /// Adds events to the thread's queue, and wakes the thread if it may be asleep.
     pub(super) fn append(&self, thread: usize, events: impl IntoIterator<Item = HostEvent>) {
         let mut queue = lock(&self.0.threads[thread]);
         if queue.is_closed {
@@ -134,8 +138,9 @@ impl Mailbox {
         }
     }
 
-    /// Moves the thread's events to the end of `events`. If that stays empty, `waker` is woken for
-    /// the next one. A thread that has other work passes none, and so spares a wake-up.
+    /// Moves the thread's queued events to the end of `events`. If `events` is still empty
+    /// afterwards, `waker` is woken when the next event arrives. A thread that has other work
+    /// passes `None`, which saves a needless wake-up.
     pub(super) fn take(&self, thread: usize, events: &mut Vec<HostEvent>, waker: Option<&Waker>) {
         let mut queue = lock(&self.0.threads[thread]);
         if events.is_empty() {
@@ -160,13 +165,14 @@ impl Mailbox {
         }
     }
 
-    /// Drops the thread's events, and all later ones.
+    /// Drops the thread's queued events, and makes the queue drop all later ones.
     pub(super) fn close(&self, thread: usize) {
         let closed = Queue { is_closed: true, ..Queue::default() };
         let left = std::mem::replace(&mut *lock(&self.0.threads[thread]), closed);
         drop(left); // mailbox invariant 2
     }
 
+    /// The event thread that must handle an event.
     fn thread_for(&self, event: &HostEvent) -> usize {
         match event {
             HostEvent::Received { .. }

@@ -1,12 +1,20 @@
-//! The hosted members of one event thread, and one iteration over them.
+//! The hosted members of one event thread, and the iteration that steps them.
 //!
-//! An iteration takes the thread's events, steps the members that have any or whose deadline has
-//! come, and emits their output together. Most members are idle most of the time, and see nothing
-//! but heartbeats. Those take the *fast path*: the consensus module gets the heartbeat at once, and
-//! the rest of a step is skipped unless something else has happened.
+//! An iteration takes the thread's events, steps the members that have events or whose deadline has
+//! come, and emits their output together.
 //!
-//! A panic in a step fails that member alone. Its effects so far stand, as they would after a crash
-//! of its process at that point.
+//! Most members are idle most of the time and see only heartbeats, for which a full step would be
+//! wasteful. So heartbeats, their responses and timers take the *fast path*, also called a *quiet
+//! step*: the consensus module handles them at once, and the host skips the rest of the step unless
+//! something else has happened.
+//!
+//! For example, the idle group G is led from host 1. When the leader's deadline comes, a quiet step
+//! sends its heartbeats. On host 2, a quiet step answers the heartbeat and postpones the follower's
+//! deadline, and neither member enters the queue. But if the follower is already queued, say with
+//! an append, the heartbeat waits behind that append for the full step.
+//!
+//! A panic in a step fails only that member. The effects that the member has already produced still
+//! happen, as they would if its process had crashed at that point.
 //!
 //! Invariants:
 //! 1. A running member that has events is in the queue.
@@ -36,62 +44,74 @@ use crate::handle::Inbox;
 use crate::log::requests::{LogResponse, Origin};
 use crate::member::{Budgets, Event, GroupId, Now, Options, Place, StartError, StopReason};
 
-/// Limits the full steps of an iteration. They take a millisecond or two, for which heartbeats and
-/// the root member wait, and are enough to share the cost of a write to the log.
+/// Limits the full steps in one iteration. This many steps take a millisecond or two, during which
+/// heartbeats and the root member wait, and are enough to share the cost of a write to the log.
 const STEPS_MAX: usize = 256;
 
-/// Ends an iteration once its write has this many bytes, which a disk takes in some milliseconds.
+/// Ends an iteration once its write has this many bytes, which a disk writes in a few milliseconds.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// The longest time between two reviews of all members, and between two reports to other hosts.
 const REVIEW_INTERVAL_US_MAX: u64 = 1_000_000;
 
-/// A member gives back its buffers at the second review after its last full step, when it has been
-/// idle for one whole interval.
+/// The number of reviews without a full step after which a member shrinks its buffers. The second
+/// review is the first at which the member has been idle for a whole interval.
 const IDLE_REVIEWS: u8 = 2;
 
 /// The hosted members of one event thread. Times are monotonic microseconds.
 pub(super) struct Members {
+    /// The number of this event thread. The first thread is 0.
     pub(super) thread: usize,
     pub(super) shared: Arc<SharedHost>,
     pub(super) factory: Factory,
+    /// The options of all hosted members, which are taken from the root member.
     pub(super) options: Options,
+    /// The budgets that the hosted members of all threads share.
     pub(super) budgets: Arc<Budgets>,
     pub(super) balances_leaders: bool,
     pub(super) uses_fast_path: bool,
+    /// Whether the host calls the inspection methods of [`HostIo`].
     pub(super) is_inspected: bool,
 
     /// The time of the present iteration.
     pub(super) now: Now,
-    /// When the work of each heartbeat interval is due next, and when the next review is.
+    /// When [`Members::tick`] is due next.
     tick_us: u64,
+    /// When [`Members::review`] is due next.
     review_us: u64,
     /// The number of reviews so far.
     pub(super) reviews: u64,
 
     pub(super) table: Table,
     pub(super) schedule: Schedule,
+    /// The last removed member of each group that has left this host.
     pub(super) tombstones: BTreeMap<GroupId, Tombstone>,
     /// The members that wait for the new group of a split.
     pub(super) splitting: BTreeSet<Key>,
     pub(super) jobs: Jobs,
+    /// The operations in progress, by group.
     pub(super) goals: BTreeMap<GroupId, Vec<Box<dyn Goal>>>,
+    /// The groups whose goals must be advanced.
     pub(super) due_goals: BTreeSet<GroupId>,
 
-    /// On the first thread: the hosts whose messages count, with their incarnation IDs, by ID.
+    /// The hosts whose messages are accepted, with their incarnation IDs, ordered by host ID. Only
+    /// the first thread fills this list.
     pub(super) trusted: Vec<(NodeId, u64)>,
+    /// The last known state of the other hosts, by host ID.
     pub(super) links: BTreeMap<NodeId, Link>,
     pub(super) log: LogHealth,
 
     pub(super) out: Outbox,
-    /// A buffer that is kept to save allocations.
+    /// The effects that wait for the end of the current member's step. The vector is empty between
+    /// steps, and is kept to save allocations.
     deferred: Vec<Deferred>,
     /// Whether the watchers of [`SharedHost`] must be told at the end of the iteration.
     pub(super) has_news: bool,
 }
 
 impl Members {
-    /// Makes the part of each event thread, and begins to open the members that the log holds.
+    /// Creates the `Members` of each event thread, and begins to open the members that the log
+    /// holds.
     pub(super) fn start(
         shared: &Arc<SharedHost>,
         root: &dyn RootMember,
@@ -103,7 +123,8 @@ impl Members {
         })?;
         let mut options = *root.options();
         if balances_leaders {
-            // A preferred host would claim back every leadership that it has given away.
+            // Priorities would work against the balancer, because a preferred host would claim back
+            // every leadership that it has given away.
             options.priority = 0;
         }
         let budgets = Arc::new(Budgets::new(&options));
@@ -163,6 +184,7 @@ impl Members {
         self.now = now;
     }
 
+    /// Handles a note from a job, from a handle, or from an event thread.
     pub(super) fn note(&mut self, note: Note, io: &mut dyn HostIo) {
         match note {
             Note::Woken(group) => {
@@ -183,6 +205,8 @@ impl Members {
         }
     }
 
+    /// Handles a response of the log for a hosted member, and records the log's progress for the
+    /// check for stalls.
     pub(super) fn log_responded(&mut self, response: LogResponse) {
         if let LogResponse::Event(_, Event::LogWritten(_))
         | LogResponse::Opened(..)
@@ -213,13 +237,15 @@ impl Members {
         }
     }
 
+    /// Gives an event to the member at `place`, if a member of exactly that generation runs.
     pub(super) fn push_to(&mut self, place: Place, event: Event) {
         if let Some(key) = self.table.key_at(place) {
             self.push(key, event);
         }
     }
 
-    /// The iteration after its events. Returns whether a client has received a response.
+    /// Runs the rest of an iteration after its events were dispatched: the periodic work, the steps
+    /// of the members, and the goals. Returns whether a client has received a response.
     pub(super) fn step(&mut self, io: &mut dyn HostIo) -> bool {
         let now_us = self.now.monotonic_us;
         if self.tick_us <= now_us {
@@ -249,8 +275,8 @@ impl Members {
         has_answered
     }
 
-    /// The work of each heartbeat interval. It falls on the multiples of that interval, when the
-    /// thread is awake for the members' heartbeats anyway.
+    /// Does the work that is due once in each heartbeat interval. Ticks fall on the multiples of
+    /// that interval, when the thread is awake for the members' heartbeats anyway.
     fn tick(&mut self, io: &mut dyn HostIo) {
         let now_us = self.now.monotonic_us;
         let next_multiple = |interval_us: u64| (now_us / interval_us + 1) * interval_us;
@@ -266,7 +292,8 @@ impl Members {
         }
     }
 
-    /// The work that must look at every member.
+    /// Does the periodic work that scans all members. A review runs once in each election timeout,
+    /// or each [`REVIEW_INTERVAL_US_MAX`] if that is shorter.
     fn review(&mut self) {
         self.reviews += 1;
         if self.thread == 0 {
@@ -282,8 +309,9 @@ impl Members {
         }
     }
 
-    /// Runs `act`, which uses the handle of this member. That panics if the application has once
-    /// panicked under the handle's lock, which must fail only the member.
+    /// Runs `act`, which uses the handle of the member at `key`. If `act` panics, this fails the
+    /// member and returns `None`. A handle panics if the application has earlier panicked while it
+    /// held the handle's lock, and that must not bring down the other groups.
     pub(super) fn with_handle_of<T>(
         &mut self,
         key: Key,
@@ -293,12 +321,14 @@ impl Members {
         result.map_err(|panic| self.fail(key, sentence_of(&*panic))).ok()
     }
 
-    /// Whether the fast path may be tried. It must not overtake events that wait.
+    /// Whether the member may try the fast path. A queued member may not, because a heartbeat would
+    /// overtake the events that are waiting.
     pub(super) fn may_step_quietly(&self, key: Key) -> bool {
         self.uses_fast_path && !self.schedule.is_queued(key)
     }
 
-    /// Gives a heartbeat, its response or the due timers to the member, on the fast path.
+    /// Steps the member on the fast path, with a heartbeat or heartbeat response, or with its due
+    /// timers if `heartbeat` is `None`. Queues the member for a full step if that was not enough.
     pub(super) fn step_quietly(
         &mut self,
         key: Key,
@@ -320,7 +350,7 @@ impl Members {
         }
         self.carry_out_deferred(key);
         match stepped {
-            // A deadline that the fast path has left in the past needs the full step.
+            // If the deadline is still due after the fast path, only a full step can serve it.
             Ok(QuietStep::Done { next_us }) if next_us > self.now.monotonic_us => {
                 self.schedule.set_deadline(key, next_us);
             }
@@ -355,7 +385,8 @@ impl Members {
         false
     }
 
-    /// Acts on what a full step has changed.
+    /// Updates the host's data about a member after a full step, carries out the step's deferred
+    /// effects, and closes the member if it has stopped.
     fn follow_step(&mut self, key: Key, stepped: Stepped) {
         let Stepped { next_us, stop_reason, leads, awaited_split, .. } = stepped;
         let slot = &mut self.table[key];
@@ -373,7 +404,8 @@ impl Members {
             };
         }
         self.schedule.set_deadline(key, next_us);
-        // This precedes the seed, which must find the new group's member.
+        // This must come before the deferred effects. They may include the seed of a split, which
+        // is dropped unless the new group's member has been requested first.
         if has_other_wait {
             self.awaited_split_changed(key);
         }
@@ -395,6 +427,7 @@ impl Members {
         }
     }
 
+    /// Carries out the effects that had to wait because the step was borrowing the member's slot.
     fn carry_out_deferred(&mut self, key: Key) {
         if self.deferred.is_empty() {
             return;

@@ -1,12 +1,13 @@
 //! The host: all members of one process, as a sans-I/O component.
 //!
-//! A thread, a log and a set of connections for each group would limit a process to some dozen
+//! If each group had its own thread, log and connections, a process could afford only a few dozen
 //! groups. So one [`Host`] steps many members, and turns their effects into one write to a shared
-//! log, one write to each connection, and jobs for a shared pool of workers. It reads no clock and
-//! opens no socket, so the simulator runs the same code as a server.
+//! log, one write to each connection, and jobs for a shared pool of workers. The host reads no
+//! clock and opens no socket, so the simulator runs the same code as a server.
 //!
-//! A process has one `Host` for each event thread. The first also has the member of the root group.
-//! A host without further groups has nothing else, and adds only a queue to that member's path.
+//! A process has one `Host` for each event thread, and each hosted group belongs to one of those
+//! threads. The first thread also runs the member of the root group. A process without hosted
+//! groups runs only that member, and the host then adds nothing but a queue to the member's path.
 //!
 //! | module | concern |
 //! |---|---|
@@ -75,19 +76,20 @@ use root::Root;
 /// [`Host::is_closed`], drops the host, and waits for all jobs. Only then have all state machines
 /// been dropped.
 pub struct Host {
+    /// The number of this event thread. The first thread is 0.
     thread: usize,
     mailbox: Mailbox,
     /// The events that were taken from the mailbox for the next step.
     inbox: Vec<HostEvent>,
-    /// `None` on the further event threads.
+    /// The member of the root group. `None` on every event thread but the first.
     root: Option<Root>,
-    /// `None` on a host without groups, and once it has closed.
+    /// This thread's hosted members. `None` on a host without groups, and after [`Host::close`].
     members: Option<Box<Members>>,
     is_closing: bool,
 }
 
 impl Host {
-    /// Starts a host. The hosted members open in the background once it is stepped.
+    /// Starts a host. The hosted members open in the background once the host is stepped.
     ///
     /// This blocks while it removes the files of members that a crash has left behind.
     ///
@@ -105,6 +107,8 @@ impl Host {
         Ok(StartedHost { mailbox: first.mailbox.clone(), first, others, root, shared })
     }
 
+    /// Builds one `Host` for each event thread, and gives the root member to the first. This part
+    /// of the start is not generic, so it is compiled only once.
     fn for_each_thread(
         place: Place,
         root: Box<dyn RootMember>,
@@ -133,21 +137,24 @@ impl Host {
         Ok(hosts)
     }
 
-    /// Takes the inputs for the next step. If there are none, `waker` is woken for the next one.
+    /// Collects the inputs for the next step. If there are none, `waker` is woken when the next
+    /// input arrives.
     pub fn poll(&mut self, waker: &Waker) -> Readiness {
         let found = self.root.as_mut().map_or(Inbox::Empty, |root| root.collect(waker));
         let has_work = found == Inbox::Filled
             || self.members.as_ref().is_some_and(|members| members.has_work());
         self.mailbox.take(self.thread, &mut self.inbox, (!has_work).then_some(waker));
-        // This comes last, so that a stop cannot slip in before the waker is registered.
+        // The stop flag is read after the waker is registered. In the opposite order, a stop
+        // between the two would wake nobody.
         if !self.is_closing && (found == Inbox::Stopping || self.mailbox.is_stopping()) {
             return Readiness::Stopping;
         }
         if has_work || !self.inbox.is_empty() { Readiness::Ready } else { Readiness::Idle }
     }
 
-    /// One iteration: steps the members that have events or whose deadline has come, each at most
-    /// once. Returns whether a client has received a response. The caller then flushes the network.
+    /// Runs one iteration, which steps the members that have events or whose deadline has come,
+    /// each at most once. Returns whether a client has received a response. The caller must flush
+    /// the network afterwards.
     ///
     /// # Panics
     /// If the root group's state machine has panicked. The host must then be dropped.
@@ -162,7 +169,8 @@ impl Host {
         self.inbox = inbox;
         let mut members = self.members.as_deref_mut();
         let mut has_answered = members.as_mut().is_some_and(|members| members.step(io));
-        // The root comes last, so that its write joins those of the others before it applies.
+        // The root member is stepped last. Its write is sent to the log before it applies entries,
+        // and the writes that the hosted members have just made can then share that sync.
         if let Some(root) = &mut self.root {
             has_answered |= root.step(now, io, members.as_deref_mut());
         }
@@ -172,6 +180,7 @@ impl Host {
         has_answered
     }
 
+    /// Gives one event to the root member, to the hosted members, or to both.
     fn dispatch(&mut self, event: HostEvent, io: &mut dyn HostIo) {
         let (root, members) = (self.root.as_mut(), self.members.as_deref_mut());
         match (event, root, members) {
@@ -213,22 +222,23 @@ impl Host {
         }
     }
 
-    /// When the host must be stepped again if no event comes before, in microseconds of the
-    /// monotonic clock. It is 0 while work is left.
+    /// The time at which the host must be stepped again if no event arrives earlier, in
+    /// microseconds of the monotonic clock. Returns 0 while the host has work left.
     #[must_use]
     pub fn next_step_us(&self) -> u64 {
         let root_us = self.root.as_ref().map_or(u64::MAX, Root::next_step_us);
         self.members.as_ref().map_or(root_us, |members| members.next_step_us().min(root_us))
     }
 
-    /// Why the root member has stopped by itself. The host must then be closed.
+    /// Returns the reason if the root member has stopped by itself. The runtime must then close the
+    /// host.
     #[must_use]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.root.as_ref().and_then(Root::stop_reason)
     }
 
-    /// Fails all requests in flight, and asks the other event threads to close. Jobs drop the
-    /// hosted state machines, since that may block.
+    /// Fails all requests in flight, and asks the other event threads to close. Dropping a state
+    /// machine may block, so the hosted state machines are dropped in jobs.
     pub fn close(&mut self, io: &mut dyn HostIo) {
         self.is_closing = true;
         self.mailbox.stop();
@@ -292,22 +302,23 @@ impl Host {
         members
     }
 
-    /// The removed members of this thread's groups, each with whether its group was deleted.
+    /// The members that were removed from this thread, each with a flag that is true if its whole
+    /// group was deleted.
     #[must_use]
     pub fn tombstones(&self) -> Vec<(Place, bool)> {
         let tombstones = self.members.iter().flat_map(|members| members.tombstones.values());
         tombstones.map(|tombstone| (tombstone.place, tombstone.is_deleted)).collect()
     }
 
-    /// Whether idle members take heartbeats without a full step, as they do by default. A simulator
-    /// turns this off to compare the two.
+    /// Turns the fast path on or off. With the fast path, which is the default, idle members handle
+    /// heartbeats without a full step. A simulator turns it off to compare the two ways.
     pub fn set_fast_path(&mut self, is_on: bool) {
         if let Some(members) = &mut self.members {
             members.uses_fast_path = is_on;
         }
     }
 
-    /// Calls [`HostIo::inspect_member`] and [`HostIo::inspect_effect`] from now on.
+    /// Makes the host call [`HostIo::inspect_member`] and [`HostIo::inspect_effect`] from now on.
     pub fn inspect_members(&mut self) {
         if let Some(root) = &mut self.root {
             root.is_inspected = true;
@@ -346,6 +357,7 @@ impl std::fmt::Debug for Host {
     }
 }
 
+/// Checks that the root member's ID and group, and the number of threads, allow hosted groups.
 fn check(root: Place, groups: &GroupsStart) -> Result<(), StartError> {
     let problem = if root.member.0 == 0 || root.member > HOST_ID_MAX {
         format!(

@@ -1,7 +1,8 @@
-//! Collects what the hosted members of one iteration ask for, and emits it together.
+//! Collects the output of all hosted members during one iteration, and emits it together.
 //!
-//! A system call or a sync for each member would cost more than its step. So an iteration ends with
-//! one flush of the network, one write to the log, and one vector for each other event thread.
+//! A system call or a sync for each member would cost more than the member's step. So an iteration
+//! ends with one flush of the network, one write to the log, and one batch of events for each event
+//! thread.
 //!
 //! Invariants:
 //! 1. The log receives the requests of one member in the order in which they were made.
@@ -29,7 +30,8 @@ use crate::member::{
     SnapshotWork, generation_of, host_of, member_id,
 };
 
-/// A message with the host that has sent it, or that is to receive it.
+/// A message with its route. `host` is the sender of an incoming message, or the receiver of an
+/// outgoing one.
 pub(super) struct Envelope {
     pub(super) host: NodeId,
     pub(super) route: Route,
@@ -41,15 +43,19 @@ pub(super) struct Outbox {
     own_host: NodeId,
     thread: usize,
     mailbox: Mailbox,
-    /// The host's own messages, and on a further thread those of its members, too.
+    /// The messages to send: the host's own, and on every thread but the first also those of the
+    /// members.
     messages: Vec<Envelope>,
-    /// The log's requests that precede the write, the write, and those that follow it.
+    /// The requests that go to the log before the write.
     earlier: Vec<LogRequest>,
+    /// The members' batches, which go to the log as one write.
     writes: Vec<(Place, LogBatch)>,
+    /// The requests that go to the log after the write, because their members have a batch in it.
     later: Vec<LogRequest>,
     /// The bytes of the entries in `writes`.
     pub(super) write_bytes: usize,
-    /// The hosted members' writes, openings and removals that the log has not completed.
+    /// The number of the hosted members' writes, openings and removals that the log has not
+    /// completed yet.
     pub(super) syncs_awaited: usize,
     pub(super) jobs: Vec<Job>,
     /// The events for each thread, including this one.
@@ -73,7 +79,8 @@ impl Outbox {
         }
     }
 
-    /// Sends a member's message. Returns the event that tells the member of a failure.
+    /// Sends a member's message. If the send fails, returns the event that reports this to the
+    /// member. Threads other than the first only queue the message, and learn of a failure later.
     pub(super) fn send(
         &mut self,
         io: &mut dyn HostIo,
@@ -90,7 +97,7 @@ impl Outbox {
         not_sent(to, message, &error)
     }
 
-    /// Sends a message of the host on behalf of its member `from`.
+    /// Queues a [`HostMessage`] for the member `to`, on behalf of the local member `from`.
     pub(super) fn tell(&mut self, from: Place, to: NodeId, message: HostMessage) {
         self.tell_host(host_of(to), route(from, to), message);
     }
@@ -99,7 +106,8 @@ impl Outbox {
         self.messages.push(Envelope { host, route, message: PeerMessage::Host(message) });
     }
 
-    /// On the first thread: sends messages, and tells their members of failures.
+    /// Sends queued messages, and posts an event to each member whose message could not be sent.
+    /// Only the first thread calls this.
     pub(super) fn send_all(&mut self, io: &mut dyn HostIo, messages: Vec<Envelope>) {
         for Envelope { host, route, message } in messages {
             let Err(error) = io.send(host, route, &message) else { continue };
@@ -119,12 +127,16 @@ impl Outbox {
         self.writes.push((place, batch));
     }
 
+    /// Adds the root member's batch to this iteration's write. The batch does not count in
+    /// `syncs_awaited`, because its response goes to the root member.
     pub(super) fn join_root_write(&mut self, place: Place, batch: LogBatch) {
         self.writes.push((place, batch));
     }
 
-    /// Queues any request of a member other than a write. A member has one write in flight at most,
-    /// so none of its writes can follow a request in `later` (invariant 1).
+    /// Queues a member's request to the log, other than a write. The request follows this
+    /// iteration's write if the member has a batch in that write, and precedes it otherwise. This
+    /// keeps invariant 1, because a member has at most one write in flight and so cannot add
+    /// another batch after the request.
     pub(super) fn request(&mut self, place: Place, request: LogRequest) {
         if let LogRequest::Open { .. } | LogRequest::Remove { .. } = request {
             self.syncs_awaited += 1;
@@ -136,7 +148,7 @@ impl Outbox {
         }
     }
 
-    /// Has the log record, ahead of the write, that its disk may have forgotten members.
+    /// Asks the log to record, before this iteration's write, that the disk may have lost members.
     pub(super) fn mark_loss(&mut self) {
         self.earlier.push(LogRequest::MarkLoss);
     }
@@ -154,7 +166,7 @@ impl Outbox {
         self.post(place.group, Note::Event(Box::new((place, event))));
     }
 
-    /// Passes on everything that has been collected.
+    /// Passes the collected output to the network, the event threads, the log and the workers.
     pub(super) fn emit(&mut self, io: &mut dyn HostIo) {
         if !self.messages.is_empty() {
             let messages = std::mem::take(&mut self.messages);
@@ -173,7 +185,7 @@ impl Outbox {
             if self.thread == 0 {
                 io.flush(); // output invariant 2
             }
-            // The next iteration probably has as many.
+            // The next iteration probably has about as many batches as this one.
             let next = Vec::with_capacity(self.writes.len());
             io.log(LogRequest::Write(std::mem::replace(&mut self.writes, next)));
             self.write_bytes = 0;
@@ -191,10 +203,12 @@ fn route(from: Place, to: NodeId) -> Route {
     }
 }
 
-/// The event that tells a member that its message to the member `to` was not sent.
+/// Returns the event that tells a member that its message to the member `to` was not sent, or
+/// `None` if the member need not know.
 ///
-/// Commands that could not be forwarded never left, so they are not in doubt: they wait for the
-/// connection, or fail as if the leader had rejected them. Responses wait for the connection too.
+/// Commands that could not be forwarded never left this host, so they are not in doubt. They either
+/// wait for the connection, or fail as if the leader had refused them. Responses to leader calls
+/// and admin requests also wait for the connection.
 pub(super) fn not_sent(to: NodeId, message: PeerMessage, error: &SendError) -> Option<Event> {
     if let PeerMessage::LeaderCallResponse { .. } | PeerMessage::AdminResponse { .. } = message
         && matches!(error, SendError::NotConnected)
@@ -234,13 +248,18 @@ pub(super) struct HostedIo<'a> {
 
 /// An effect that the host carries out after the member's step.
 pub(super) enum Deferred {
-    /// A message was not sent, which this event tells the member.
+    /// A message was not sent, and the member must receive this event.
     NotSent(Event),
-    /// A message for the member's own ID, which is part of a split.
+    /// A snapshot message that the member has addressed to its own ID, for the other group of a
+    /// split.
     Seed(SnapshotMessage),
+    /// A job that uses the member's state machine.
     Machine(Job),
+    /// Work on a snapshot.
     Work(SnapshotWork),
+    /// A job on the files of the member's saved states.
     State(StateJob),
+    /// The member's peers have changed.
     Peers(Peers),
     /// The role, the term or the leader has changed.
     Changed,

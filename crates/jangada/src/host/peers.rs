@@ -1,9 +1,14 @@
-//! Tells the hosted members about other hosts, and about the disk of the log.
+//! Tells the hosted members about changes of other hosts, and of the disk that holds the log.
 //!
-//! Connections, versions and the disk belong to the host, but each member must react to them: it
-//! campaigns early when its leader's host is down, and stops voting when the disk is an older
-//! image. The first event thread learns such news, and announces it to all threads. Each thread
-//! tells the members that it concerns, and remembers it for those that open or gain a peer later.
+//! Connections, versions and the disk belong to the host, but each member must react when they
+//! change. For example, a member campaigns early when its leader's host goes down, and stops voting
+//! when the disk turns out to be an older image. The first event thread learns of most changes, and
+//! announces them to all threads. Each thread tells the affected members, and remembers the current
+//! state for members that open later or gain a peer later.
+//!
+//! For example, when the connection to host 2 breaks, the root member gets `PeerDown` with the ID
+//! of that host. Every running member with a peer on host 2 then gets its own `PeerDown`, with the
+//! member ID of that peer.
 
 use std::sync::atomic::Ordering;
 
@@ -19,33 +24,40 @@ use crate::handle::lock;
 use crate::log::requests::Origin;
 use crate::member::{Event, GroupEvent, GroupId, Peers, RecoveryReport, host_of};
 
-/// Limits how much of the time between two checks counts towards a stall, beyond the heartbeat
-/// interval. A longer gap means that the process was suspended, and the log's thread with it.
+/// Limits the time that one check can add to a stall, beyond the heartbeat interval. A longer gap
+/// between two checks means that the whole process was suspended, so the log is not to blame.
 const CHECK_DELAY_US_MAX: u64 = 1_000_000;
 
-/// News that concerns the members of all event threads.
+/// A change that concerns the members of all event threads.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HostChange {
+    /// Something has changed about the host with this ID.
     Peer(NodeId, LinkChange),
+    /// The log's disk has become full, or has space again.
     Space { is_full: bool },
+    /// The peer `witness` has revealed that the log's disk is an older image.
     RolledBack { witness: NodeId },
 }
 
-/// News about another host.
+/// A change of another host, or of a connection to that host.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LinkChange {
     Up,
     Down,
+    /// The connection that carries entries is up.
     EntriesUp,
+    /// The connection that carries entries has broken.
     EntriesLost,
+    /// The connection that carries snapshots has broken.
     SnapshotsLost,
-    /// The encoded versions of its hosted state machine.
+    /// The host has reported these encoded versions of its hosted state machine.
     Level(u16),
-    /// The root group has removed it.
+    /// The root group has removed the host.
     Forgotten,
 }
 
 impl LinkChange {
+    /// The event that reports this change to a member whose peer on that host is `peer`.
     fn event(self, peer: NodeId) -> Event {
         match self {
             LinkChange::Up => Event::PeerUp(peer),
@@ -58,24 +70,27 @@ impl LinkChange {
     }
 }
 
-/// What a thread remembers about another host.
+/// The last known state of another host. Each event thread keeps its own copy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Link {
     pub(super) is_up: bool,
+    /// The encoded versions of the host's hosted state machine, once the host has reported them.
     level: Option<u16>,
 }
 
-/// What a thread knows about the log.
+/// The last known state of the log and its disk. Each event thread keeps its own copy.
 #[derive(Debug, Default)]
 pub(super) struct LogHealth {
     pub(super) is_full: bool,
-    /// Whether the disk may have forgotten members.
+    /// Whether the log may have lost members, for example because the disk is an older image.
     pub(super) has_lost: bool,
     /// How often this process has learned that its disk is an older image.
     pub(super) rollbacks: u32,
-    /// For how long the log has completed nothing that this thread waits for, in microseconds.
-    /// `None` if it has since the last check.
+    /// For how long this thread has waited without the log completing any of its requests, in
+    /// microseconds. `None` if the thread is not waiting, or the log has progressed since the last
+    /// check.
     stalled_us: Option<u64>,
+    /// The time of the last check for a stall, in monotonic microseconds.
     checked_us: u64,
 }
 
@@ -91,11 +106,13 @@ impl LogHealth {
 
 /// What only the first event thread does.
 impl Members {
-    /// Looks at an event of the root member for news about a host.
+    /// Inspects an event for the root member. If the event reports a change of a connection,
+    /// announces that change to the hosted members.
     pub(super) fn follow_connections(&mut self, event: &Event) {
         let (host, change) = match *event {
             Event::HandshakeCompleted { peer, incarnation, .. } => {
-                // The root member sees this only in its step, after further messages were routed.
+                // Stop trusting a host with another incarnation ID at once. The root member notices
+                // the mismatch only in its next step, and messages are routed before that step.
                 return self.trusted.retain(|known| known.0 != peer || known.1 == incarnation);
             }
             Event::PeerUp(host) => (host, LinkChange::Up),
@@ -112,7 +129,8 @@ impl Members {
                 let state = HostMessage::State(self.own_state());
                 self.out.tell_host(host, Route::root(GroupId::ROOT.0), state);
             }
-            // It may come back as another program, or without groups.
+            // Forget the host's report, because the host may return with another version of the
+            // program, or without groups.
             LinkChange::Down => {
                 self.update_host(host, |row| (row.is_up, row.state) = (false, None))
             }
@@ -144,6 +162,7 @@ impl Members {
         }
     }
 
+    /// Records the state that another host has reported, and announces a change of its versions.
     pub(super) fn host_reported(&mut self, host: NodeId, state: HostState) {
         if host == self.shared.host_id() || !lock(&self.shared.hosts).contains_key(&host) {
             return;
@@ -170,6 +189,8 @@ impl Members {
         HostState { level: self.factory.level(), is_full: self.log.is_full, members, leaders }
     }
 
+    /// Updates the host's row in `SharedHost`, and has the watchers notified if the row has
+    /// changed.
     fn update_host(&mut self, host: NodeId, update: impl FnOnce(&mut HostRow)) {
         if let Some(row) = lock(&self.shared.hosts).get_mut(&host) {
             let before = *row;
@@ -178,7 +199,9 @@ impl Members {
         }
     }
 
-    /// Tells all threads. The others learn it before any message that arrives later.
+    /// Applies a change on this thread, and posts it to all other threads. The mailbox keeps the
+    /// order of posts, so the other threads see the change before any message that this thread
+    /// passes on later.
     pub(super) fn announce(&mut self, change: HostChange) {
         for thread in (0..self.shared.mailbox.threads()).filter(|it| *it != self.thread) {
             self.out.post_to(thread, Note::Changed(change));
@@ -193,6 +216,7 @@ impl Members {
 
 /// What each event thread does.
 impl Members {
+    /// Applies an announced change to this thread's state and to its members.
     pub(super) fn host_changed(&mut self, change: HostChange) {
         match change {
             HostChange::Peer(host, change) => self.link_changed(host, change),
@@ -204,6 +228,8 @@ impl Members {
         }
     }
 
+    /// Records a change of another host, and tells each running member that has a peer on that
+    /// host.
     fn link_changed(&mut self, host: NodeId, change: LinkChange) {
         match change {
             LinkChange::Up => self.links.entry(host).or_default().is_up = true,
@@ -221,18 +247,21 @@ impl Members {
         }
     }
 
-    /// Makes every member recover, including those that are not running yet.
+    /// Makes every member recover because the disk is an older image, including the members that
+    /// are still opening.
     fn rolled_back(&mut self, witness: NodeId) {
         self.log.has_lost = true;
         self.log.rollbacks += 1;
-        // Each thread asks, so that the mark follows the openings which it has requested so far.
+        // Every thread requests the mark itself. The log keeps the order of requests only within
+        // one thread, and the mark must follow the openings that this thread has requested.
         self.out.mark_loss();
         let event = || Event::Group(GroupEvent::DiskRolledBack { witness });
         self.push_to_all(event);
         for (_, slot) in self.table.iter_mut() {
             let Life::Opening(opening) = &mut slot.life else { continue };
             match &mut opening.origin {
-                // Its ID is random, so no earlier state of the disk has held it.
+                // The log has not been asked to open this founder yet, and the group's ID is
+                // random, so the disk cannot have lost anything of the group.
                 Origin::Founder if opening.machine.is_none() && !opening.has_log => continue,
                 Origin::Empty { is_recovering, .. } => *is_recovering = true,
                 Origin::Founder | Origin::Existing | Origin::Forced { .. } => {}
@@ -250,11 +279,13 @@ impl Members {
         }
     }
 
-    /// Records a member's peers, and tells it what is known about the hosts of the new ones.
+    /// Records a member's current peers. For each new peer, tells the member whether the peer's
+    /// host is up and which versions that host supports.
     pub(super) fn follow_peers(&mut self, key: Key, peers: &Peers) {
         self.has_news = true;
         // A predecessor on this host may be a peer for a moment, but it is gone already.
         let own = self.shared.host_id();
+        // The peers may still include an earlier generation on this host, which is gone already.
         let listed = peers.addresses.keys().copied().filter(|peer| host_of(*peer) != own).collect();
         let before = std::mem::replace(&mut self.table[key].peers, listed);
         for &peer in peers.addresses.keys().filter(|peer| !before.contains(peer)) {
@@ -273,7 +304,8 @@ impl Members {
     pub(super) fn recovery_reported(&mut self, key: Key, report: RecoveryReport) {
         let group = self.table[key].place.group;
         match report {
-            // Otherwise another member has reported it, once for all groups.
+            // Only the first report is announced, because that announcement makes all members
+            // recover.
             RecoveryReport::RolledBack { witness } if self.log.rollbacks == 0 => {
                 tracing::warn!(%group, witness = %host_of(witness), "{report}");
                 self.announce(HostChange::RolledBack { witness });
@@ -294,8 +326,9 @@ impl Members {
         }
     }
 
-    /// Ends the process if the log has stalled, since a restart may help. The root member notices
-    /// that only if it has written itself, which an idle one never does.
+    /// Ends the process if the log has stalled, because a restart may help. The root member has the
+    /// same check, but notices a stall only while it waits for a write of its own, and an idle root
+    /// member never writes.
     pub(super) fn check_for_stall(&mut self, io: &mut dyn HostIo) {
         let (log, now_us) = (&mut self.log, self.now.monotonic_us);
         let since_us = now_us - std::mem::replace(&mut log.checked_us, now_us);

@@ -1,12 +1,18 @@
-//! Finds out whether a member without a leader has been removed.
+//! Finds out whether a member without a leader has been removed from its group.
 //!
-//! A member that was down or cut off during its removal never receives the entry, because no leader
-//! sends to it any more. It would stay for ever. A voter at least campaigns, and gets an answer
-//! that way, but a learner, an empty member and a failed one send nothing. So the host asks for all
-//! of them, with [`HostMessage::Probe`].
+//! A member that is down or cut off during its removal never receives the entry that removes it,
+//! because no leader sends to it afterwards. The member would stay on its host for ever. A voter at
+//! least campaigns, and its vote requests are answered with `Removed`, but learners, empty members
+//! and failed members send nothing. So the host sends [`HostMessage::Probe`] on behalf of every
+//! member that has had no leader for an election timeout.
 //!
-//! It asks the member's peers, and one further host in turn: the group may have moved on so far
-//! that none of the peers has a member of it any more.
+//! The probes go to the member's peers, but the group may have left all of their hosts too. So each
+//! round also probes one other host, and successive rounds go through those hosts in turn.
+//!
+//! For example, the group G is on the hosts 1, 2 and 3. While host 3 is down, G moves to the hosts
+//! 4, 5 and 6. When host 3 returns, it probes the hosts 1 and 2, which have only tombstones of G
+//! and do not answer. It also probes host 4, 5 or 6. The applied membership there has removed the
+//! member on host 3, so the answer is `Removed`, and host 3 removes its member.
 
 use jangada_net::{HostMessage, Route};
 use jangada_raft::NodeId;
@@ -16,13 +22,13 @@ use super::table::{Key, Life};
 use crate::member::{generation_of, host_of};
 
 impl Members {
-    /// Probes for each member that has had no leader for an election timeout.
+    /// Sends probes for each member that has had no leader for an election timeout.
     pub(super) fn probe_for_leaderless(&mut self) {
         let (now_us, timeout_us) = (self.now.monotonic_us, self.options.election_timeout_us);
         let leaderless = self.table.iter().filter(|(_, slot)| {
             let follows = match &slot.life {
                 Life::Running(running) => !running.leads,
-                // An opening that hangs must not keep a removed member either.
+                // An opening member is probed for too, because its opening may hang.
                 Life::Opening(_) | Life::Closing(_) | Life::Failed(_) => slot.leaving().is_none(),
                 Life::Removing { .. } => false,
             };
@@ -33,6 +39,8 @@ impl Members {
         }
     }
 
+    /// Sends a probe on behalf of one member to its peers, to its contact, and to one other
+    /// connected host.
     pub(super) fn probe(&mut self, key: Key) {
         let slot = &self.table[key];
         let contact = slot.contact.filter(|contact| !slot.peers.contains(contact));
@@ -43,12 +51,15 @@ impl Members {
         let is_further = |host: &NodeId| known().all(|peer| host_of(peer) != *host);
         let up = self.links.iter().filter(|(_, link)| link.is_up).map(|(host, _)| *host);
         let further: Vec<NodeId> = up.filter(is_further).collect();
-        // The key spreads the probes of many members over the hosts.
+        // Each review picks the next host. Adding the key spreads the probes of many members over
+        // the hosts.
         let Some(turn) = (self.reviews as usize).wrapping_add(key).checked_rem(further.len())
         else {
             return;
         };
         let from_generation = generation_of(slot.place.member);
+        // The generation of that host's member is unknown. A probe is answered whichever generation
+        // it names.
         let route = Route { group: slot.place.group.0, from_generation, to_generation: 0 };
         self.out.tell_host(further[turn], route, HostMessage::Probe);
     }

@@ -1,11 +1,12 @@
-//! The member of the root group.
+//! Runs the member of the root group.
 //!
-//! Many applications have no other group, so this path adds no wake-up and no flush to a step, and
-//! nothing waits for the end of an iteration. The host polls the member's handles directly, and
-//! its write leaves before it applies entries, together with those of the hosted members.
+//! Many applications have no other group, so the host must not slow this member down. The host adds
+//! no wake-up and no flush to its steps, and polls its handles directly. Its effects do not wait
+//! for the end of the iteration: its write goes to the log before it applies entries, together with
+//! the writes of the hosted members.
 //!
-//! The root member also speaks for the whole host: it decides whose messages count, which hosts
-//! exist, and whether the disk is an older image.
+//! The root member also makes the decisions that concern the whole host: which hosts exist, whose
+//! messages are accepted, and whether the disk is an older image.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -36,14 +37,16 @@ pub(super) struct Root {
     pub(super) place: Place,
     life: Life,
     has_events: bool,
-    /// Its next deadline, in monotonic microseconds.
+    /// The member's next deadline, in monotonic microseconds.
     next_us: u64,
     stop_reason: Option<StopReason>,
     pub(super) is_inspected: bool,
 }
 
+/// The stage that the root member has reached.
 enum Life {
     Running(Box<dyn RootMember>),
+    /// The member is closed, but its state machine still waits for writes to the log.
     Flushing(Box<dyn FlushingMember>),
     Closed,
 }
@@ -61,6 +64,8 @@ impl Root {
         }
     }
 
+    /// Collects the requests of the member's handles. Returns `Inbox::Stopping` if the member has
+    /// stopped by itself.
     pub(super) fn collect(&mut self, waker: &Waker) -> Inbox {
         let Life::Running(member) = &mut self.life else { return Inbox::Empty };
         if self.stop_reason.is_some() {
@@ -78,6 +83,8 @@ impl Root {
         }
     }
 
+    /// Passes a response of the log to the member. A closed member that is still flushing uses only
+    /// completed writes, and may answer each with a further write.
     pub(super) fn log_responded(&mut self, event: Event, io: &mut dyn HostIo) {
         let Life::Flushing(member) = &mut self.life else { return self.push(event) };
         let Event::LogWritten(written) = event else { return };
@@ -141,7 +148,7 @@ pub(super) struct RootIo<'a> {
     place: Place,
     io: &'a mut dyn HostIo,
     members: Option<&'a mut Members>,
-    /// Failures to send, which the member learns in its next step.
+    /// The events that report failed sends, which the member receives in its next step.
     failures: Vec<Event>,
     is_inspected: bool,
 }
@@ -214,8 +221,9 @@ impl Io for RootIo<'_> {
     }
 
     fn recovery(&mut self, report: RecoveryReport) {
-        // The root's next write makes the peers accept this host again. By then the log must say
-        // that no hosted member may vote, so the mark is requested here, ahead of that write.
+        // After the root member's next write, the peers accept this host again. By then the log
+        // must record that no hosted member may vote. So the host requests that mark here, ahead of
+        // the write.
         if let (RecoveryReport::RolledBack { witness }, Some(members)) = (report, &mut self.members)
         {
             members.announce(HostChange::RolledBack { witness });

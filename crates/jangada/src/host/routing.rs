@@ -1,18 +1,33 @@
-//! Takes each message to its member, and answers for members that are not here.
+//! Delivers each message to its member, and answers on behalf of members that are not on this host.
 //!
-//! A message names a group and the generations of its sender and its receiver. A member that the
-//! host lacks may be one that its group has just added, or one that was removed long ago. A message
-//! of Raft cannot tell these apart, since it may be old, or come from a leader whose configuration
-//! will never be committed. So the host answers [`HostMessage::Unknown`], and creates the member
-//! only for a peer that finds it in its applied membership.
+//! A message names a group, and the generations of its sender and its receiver. If the host lacks
+//! the receiver, the group may have just added that member, or may have removed it long ago. A Raft
+//! message does not tell which, because the message may be old, or may come from a leader whose
+//! configuration will never be committed. So the host never creates a member for a Raft message. It
+//! answers [`HostMessage::Unknown`], and the sender's host asks for the creation only if the
+//! sender's applied membership lists the missing member.
 //!
-//! | the host has | it does this with a message for the generation `g` |
+//! For example, the group G is led from host 1, and adds a member of generation 3 on host 4:
+//!
+//! ```text
+//! host 1 -> host 4   Heartbeat   Host 4 has neither a member nor a tombstone of G.
+//! host 4 -> host 1   Unknown     Host 1 finds the member in its applied membership.
+//! host 1 -> host 4   Create      Host 4 opens an empty member of generation 3.
+//! host 4 -> host 1   Present     The member runs, and the leader begins to catch it up.
+//! ```
+//!
+//! If host 1 has not applied the new configuration yet, it ignores `Unknown`, and its next
+//! heartbeat starts the exchange again.
+//!
+//! A host handles a message for the generation `g` by the first row that applies:
+//!
+//! | the host has | the host |
 //! |---|---|
-//! | a deleted group | answers `Deleted` |
+//! | the tombstone of a deleted group | answers `Deleted` |
 //! | a member whose membership has removed the sender | answers `Removed` |
-//! | the member `g` | delivers it, keeps a few while the member opens, or drops it |
-//! | a later member, or a tombstone of `g` or later | drops it |
-//! | anything else | answers `Unknown`, or creates the member for `Create` |
+//! | the member `g` | delivers it; keeps a few while `g` opens; drops it if `g` has stopped |
+//! | a later member, or a tombstone of `g` or later | drops the message |
+//! | anything else | answers `Unknown`, or creates the member if the message is `Create` |
 //!
 //! Invariants:
 //! 1. A member receives only messages for its own generation, from hosts whose incarnation ID the
@@ -31,8 +46,8 @@ use super::output::Envelope;
 use super::table::{AfterClosing, Key, Life};
 use crate::member::{Event, GroupId, HOST_ID_MAX, Place, generation_of, member_id};
 
-/// Limits the messages that are kept for a member that opens. The first few spare an election or a
-/// heartbeat interval, and the protocol repeats the others.
+/// Limits the messages that the host keeps for a member while the member opens. Keeping the first
+/// few saves an election or a heartbeat interval, and Raft repeats any that are dropped.
 const KEPT_MESSAGES_MAX: usize = 8;
 
 impl Members {
@@ -49,7 +64,7 @@ impl Members {
         }
     }
 
-    /// Acts on a message for a group of this thread, as the table above says.
+    /// Handles a message for a group of this thread, following the table in the module's comment.
     pub(super) fn route(&mut self, envelope: Envelope, io: &mut dyn HostIo) {
         let Envelope { host, route, message } = envelope;
         let member = member_id(route.to_generation, self.shared.host_id());
@@ -57,13 +72,15 @@ impl Members {
         let from = member_id(route.from_generation, host);
         let key = self.table.key_of(to.group);
         let own_key = key.filter(|key| self.table[*key].place == to);
-        // Answers get no answer, or two hosts could keep each other busy for ever.
+        // `Present`, `Removed` and `Deleted` are answers. The host never replies to them, because
+        // two hosts could then exchange answers for ever.
         if let PeerMessage::Host(
             answer @ (HostMessage::Present { .. } | HostMessage::Removed | HostMessage::Deleted),
         ) = message
         {
             return own_key.into_iter().for_each(|key| self.answer_arrived(key, from, answer));
         }
+        // Generations start at 1, so no hosted member has sent this message.
         if route.from_generation == 0 {
             return;
         }
@@ -91,7 +108,8 @@ impl Members {
         }
     }
 
-    /// The answer for a sender that is no member any more (invariant 2).
+    /// Returns `Deleted` if the group was deleted, or `Removed` if the group has removed the sender
+    /// `from` (invariant 2). Returns `None` if the host knows of neither.
     fn verdict(
         &self,
         group: GroupId,
@@ -105,7 +123,8 @@ impl Members {
         let Some(running) = slot.running() else {
             return slot.leaving()?.then_some(HostMessage::Deleted);
         };
-        // A removed member stays a peer for a moment, in which a former leader hands over.
+        // A removed member stays in `peers` for a moment, so that a removed leader can hand over
+        // its leadership. Its messages are still delivered during that time, except for probes.
         let is_probe = matches!(message, PeerMessage::Host(HostMessage::Probe));
         if !is_probe && slot.peers.contains(&from) {
             return None;
@@ -113,7 +132,8 @@ impl Members {
         running.member.applied_state().membership.has_removed(from).then_some(HostMessage::Removed)
     }
 
-    /// Whether this member has never been here, as far as the host knows, and no later one either.
+    /// Whether the member at `place` would be new to this host: the host has no member or tombstone
+    /// of the same or a later generation, and does not know the group as deleted.
     pub(super) fn is_unknown(&self, place: Place) -> bool {
         let is_earlier = |known: Place| generation_of(known.member) < generation_of(place.member);
         let tombstone = self.tombstones.get(&place.group);
@@ -126,7 +146,8 @@ impl Members {
         self.out.tell_host(host, route.reversed(), answer);
     }
 
-    /// Tells a host to create the member `missing`, if the applied membership lists it.
+    /// Handles [`HostMessage::Unknown`]: asks the peer's host to create the member `missing`,
+    /// provided that the applied membership of the member at `key` lists it.
     fn offer_creation(&mut self, key: Key, missing: NodeId) {
         let slot = &self.table[key];
         let Some(running) = slot.running() else { return };
@@ -137,6 +158,8 @@ impl Members {
         }
     }
 
+    /// Handles an answer to the member at `key`. `Removed` and `Deleted` remove the member, and
+    /// `Present` says how far the peer `from` has applied.
     fn answer_arrived(&mut self, key: Key, from: NodeId, answer: HostMessage) {
         let HostMessage::Present { applied } = answer else {
             let is_deleted = answer == HostMessage::Deleted;
@@ -145,6 +168,8 @@ impl Members {
         self.old_peer_applied(key, applied);
         // A member that has just opened says so. Its leader then need not wait for a heartbeat.
         let slot = &self.table[key];
+        // A newly created member sends `Present` as soon as it runs. `ConnectionUp` makes the
+        // leader contact that member at once, instead of at the next heartbeat.
         if slot.running().is_some_and(|running| running.leads) && slot.peers.contains(&from) {
             self.push(key, Event::ConnectionUp(from));
         }
@@ -169,7 +194,8 @@ impl Members {
             }
             _ => return,
         };
-        // The transport checks this for the root group only, since it knows no other term.
+        // The transport rejects excessive terms only for the root group, because it does not know
+        // the terms of the hosted groups.
         if message.term() > running.member.raft().accepted_term_max() {
             self.shared.dropped_messages.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(group = %slot.place.group, "dropped a message with too high a term");
@@ -189,7 +215,8 @@ impl Members {
     }
 }
 
-/// Whether the sender takes the receiver for a member of its group, and keeps trying to reach it.
+/// Whether the sender of this message regards the receiver as a member of its group, and will keep
+/// trying to reach it. Only such messages are answered with `Unknown`.
 fn expects_member(message: &PeerMessage) -> bool {
     matches!(
         message,

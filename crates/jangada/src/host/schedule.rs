@@ -1,9 +1,24 @@
-//! Decides which members are stepped, without looking at the others.
+//! Finds the members that need a step, without scanning the idle ones.
 //!
-//! Members with events wait in a queue, and deadlines are in a heap. Nearly every step postpones a
-//! member's deadline, and removing its old entry would cost a search. So the entry stays, and is
-//! put back with the later time when it comes up: a follower then costs one operation on the heap
-//! for each election timeout instead of one for each heartbeat.
+//! Members with events wait in a queue, and deadlines are kept in a heap. Nearly every step
+//! postpones a member's deadline, and removing the member's old entry from the heap would need a
+//! search. So the old entry stays. When that entry reaches the top of the heap, the schedule
+//! inserts it again with the current deadline. A follower thus costs one heap operation for each
+//! election timeout, instead of one for each heartbeat.
+//!
+//! For example, a follower with a timeout of 1,000 ms receives a heartbeat every 100 ms:
+//!
+//! ```text
+//! time     event                         deadline   entry in the heap
+//! 0 ms     heartbeat                     1,000      1,000 (inserted)
+//! 100 ms   heartbeat                     1,100      1,000
+//! ...
+//! 900 ms   heartbeat                     1,900      1,000
+//! later    the entry reaches the top     1,900      1,900 (inserted again; no step)
+//! ```
+//!
+//! If a deadline becomes earlier, the schedule inserts a second entry at once, and skips the old
+//! entry when that reaches the top.
 //!
 //! Invariants:
 //! 1. A member is in the queue at most once.
@@ -14,6 +29,7 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use super::table::Key;
 
+/// The deadline of a member that has none.
 const NEVER: u64 = u64::MAX;
 
 /// The queue and the deadlines of a thread's members. Times are monotonic microseconds.
@@ -21,15 +37,18 @@ const NEVER: u64 = u64::MAX;
 pub(super) struct Schedule {
     queue: VecDeque<Key>,
     heap: BinaryHeap<Reverse<(u64, Key)>>,
-    /// By key.
+    /// The state of each member, indexed by its key.
     turns: Vec<Turn>,
 }
 
+/// The scheduling state of one member.
 #[derive(Clone, Copy)]
 struct Turn {
     is_queued: bool,
+    /// The member's current deadline.
     due_us: u64,
-    /// The time of the member's valid entry in the heap. Its other entries are skipped.
+    /// The time of the member's valid entry in the heap, which is at most `due_us`. Any other entry
+    /// of the member is stale, and is skipped.
     armed_us: u64,
 }
 
@@ -61,6 +80,8 @@ impl Schedule {
         Some(key)
     }
 
+    /// Replaces the member's deadline. The heap changes only if the new deadline is earlier than
+    /// the member's valid entry (invariant 2).
     pub(super) fn set_deadline(&mut self, key: Key, due_us: u64) {
         let turn = self.turn(key);
         turn.due_us = due_us;
@@ -74,7 +95,7 @@ impl Schedule {
         self.set_deadline(key, NEVER);
     }
 
-    /// Takes a member whose deadline has come. It has none afterwards.
+    /// Returns a member whose deadline has come, and clears that deadline.
     pub(super) fn pop_due(&mut self, now_us: u64) -> Option<Key> {
         while self.next_us() <= now_us {
             let Reverse((armed_us, key)) = self.heap.pop()?;
@@ -92,8 +113,8 @@ impl Schedule {
         None
     }
 
-    /// Renews the first entries of the heap if they are out of date and come before `until_us`.
-    /// Otherwise each would wake the thread for nothing.
+    /// Replaces or drops the outdated entries at the top of the heap whose time is before
+    /// `until_us`. Each of them would otherwise wake the thread although no member is due.
     pub(super) fn renew_before(&mut self, until_us: u64) {
         while let Some(&Reverse((armed_us, key))) = self.heap.peek() {
             let Turn { due_us, armed_us: valid_us, .. } = self.turns[key];
@@ -108,7 +129,7 @@ impl Schedule {
         }
     }
 
-    /// A time that is not later than any deadline.
+    /// A lower bound of all deadlines.
     pub(super) fn next_us(&self) -> u64 {
         self.heap.peek().map_or(NEVER, |Reverse((armed_us, _))| *armed_us)
     }

@@ -1,8 +1,8 @@
-//! What the event threads of a host share with one another and with applications.
+//! The state that a host's event threads share with one another and with applications.
 //!
-//! Applications look up a group for each request, and must not wait for an event thread. So the
-//! threads publish a row for each member when its life changes, which is rare, and no step takes
-//! these locks.
+//! Applications look up a group for each request, and must not wait for an event thread to answer.
+//! So the event threads publish a [`Row`] for each member. A row changes only when its member
+//! enters another stage, which is rare, so an ordinary step takes none of these locks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -19,20 +19,21 @@ use crate::handle::{Handle, lock};
 use crate::machine::StateMachine;
 use crate::member::{GroupId, Place};
 
-/// The stage of a hosted member's life.
+/// The stage that a hosted member has reached in its lifecycle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MemberState {
-    /// Its state machine and its log are being opened.
+    /// The member's state machine and log are being opened.
     Opening,
-    /// It takes part in its group.
+    /// The member takes part in its group.
     Running,
-    /// It has stopped for this reason, and keeps its data. The next start of the host tries again.
+    /// The member has stopped with this error, and keeps its data. The next start of the host tries
+    /// to open it again.
     Failed(Arc<str>),
-    /// It was removed or its group was deleted, but its tombstone is not durable yet.
+    /// The member was removed or its group was deleted, but the tombstone is not durable yet.
     Closing,
-    /// Its group has removed it.
+    /// The member was removed from its group.
     Removed,
-    /// Its group was deleted.
+    /// The member's group was deleted.
     Deleted,
 }
 
@@ -52,7 +53,7 @@ pub struct HostCounts {
     pub dropped_messages: u64,
 }
 
-/// A member, or its tombstone.
+/// The published state of a member, or of its tombstone.
 #[derive(Clone)]
 pub(crate) struct Row {
     pub(crate) place: Place,
@@ -61,16 +62,16 @@ pub(crate) struct Row {
     pub(crate) handle: Option<Arc<dyn AnyHandle>>,
 }
 
-/// A member of the root group.
+/// The published state of a host, which is a member of the root group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HostRow {
     pub(crate) id: NodeId,
     pub(crate) is_up: bool,
-    /// What it last reported. `None` while it is down, and for a host without groups.
+    /// The host's last report. `None` while the host is down, and for a host without groups.
     pub(crate) state: Option<HostState>,
 }
 
-/// What applications see of a host with groups. It outlives the host.
+/// The applications' view of a host with groups. The view stays valid after the host has stopped.
 pub struct SharedHost {
     host_id: NodeId,
     pub(super) mailbox: Mailbox,
@@ -78,9 +79,11 @@ pub struct SharedHost {
     rows: RwLock<BTreeMap<GroupId, Row>>,
     /// The members of the root group, including this host. The first event thread writes them.
     pub(super) hosts: Mutex<BTreeMap<NodeId, HostRow>>,
+    /// The number of hosted members that lead, on all threads.
     pub(super) leaders: AtomicU32,
     pub(super) dropped_messages: AtomicU64,
     pub(super) is_full: AtomicBool,
+    /// Wakes the receivers that [`SharedHost::subscribe`] has returned.
     changes: watch::Sender<()>,
 }
 
@@ -160,7 +163,8 @@ impl SharedHost {
         self.read_rows().values().cloned().collect()
     }
 
-    /// The handle of a running member. The error is the state of any other, or of its tombstone.
+    /// Returns the handle of a running member. Otherwise the error is the state of the member or
+    /// its tombstone, or `None` if the host has neither.
     pub(crate) fn handle<M: StateMachine>(
         &self,
         group: GroupId,
@@ -178,7 +182,8 @@ impl SharedHost {
         lock(&self.hosts).values().copied().collect()
     }
 
-    /// Reports changes of the rows, of a member's leader or membership, of the hosts, and the stop.
+    /// Returns a receiver that is notified when a row changes, when a member's leader or membership
+    /// changes, when a host changes, and when this host stops.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
@@ -190,7 +195,8 @@ impl SharedHost {
     pub(super) fn publish(&self, row: Row) {
         let mut rows = self.rows.write().unwrap_or_else(PoisonError::into_inner);
         let replaced = rows.insert(row.place.group, row);
-        // This may be the last handle, whose destructor drops the replies of the state machine.
+        // Unlock before dropping the old row. The row may hold the last handle, whose destructor
+        // drops replies of the state machine and so runs the application's code.
         drop(rows);
         drop(replaced);
     }

@@ -1,21 +1,41 @@
-//! Connects the two groups of a split on one host.
+//! Connects the members of a split's old and new group on one host.
 //!
-//! A member of the old group that has applied a split entry waits until the new group is
-//! *established*: that group has committed an entry, so a quorum holds its half of the state. The
-//! host creates the new group's member, carries the snapshot that seeds it, and ends the wait. The
-//! two members may be on different event threads, so all of that is done with notes. The waiting
-//! side repeats its note in each heartbeat interval, and so nothing needs to survive a crash.
+//! The old group must not drop the new group's half of the state until a quorum of the new group
+//! holds that half. So a member of the old group that has applied a split entry waits until the new
+//! group is *established*, which means that the new group has committed an entry. The host creates
+//! the new group's member, passes it the *seed*, which is the old member's snapshot at the split
+//! entry, and ends the wait.
 //!
-//! The wait ends once any of these is known, each of which needs a commit in the new group:
+//! For example, the group A on the hosts 1, 2 and 3 splits off the group B at index 50. On each of
+//! the three hosts:
 //!
-//! - its member here has committed an entry after the split;
-//! - it has removed its member here, or was deleted;
+//! 1. A's member applies entry 50 and waits. The host creates an empty member of B, with the same
+//!    member ID.
+//! 2. A's member sends the seed to its own ID, and the host redirects it to B's member. The
+//!    responses travel back the same way.
+//! 3. B elects a leader, which commits entry 51. To save an election timeout, B's member campaigns
+//!    early on the host that leads A.
+//! 4. The host sees that B's commit index has passed 50, and tells A's member to continue.
+//!
+//! The two members may be on different event threads, so they communicate through notes. The old
+//! member's thread repeats its note in each heartbeat interval, so the host need not store anything
+//! to survive a crash.
+//!
+//! The wait ends once the host knows any of these facts, each of which implies a commit in the new
+//! group:
+//!
+//! - the new group's member on this host has committed an entry after the split;
+//! - the new group has removed its member on this host, or was deleted;
 //! - a peer in the old group has applied an entry after the split.
 //!
+//! # Splits after a loss
+//!
 //! A host whose log may have lost members starts each new member as recovering, because that member
-//! may have voted before. If a majority of a group's hosts had once lost something, no later split
-//! could then elect a leader. But the old member can show that the new one never existed: if it has
-//! recovered since the loss, and its log then ended before the split entry, the split came later.
+//! may have existed and voted before. If a majority of a group's hosts had ever lost something, the
+//! new group of a later split could then never elect a leader. But the old member can prove that
+//! the new member never existed. Suppose that the disk of host 2 was rolled back, and that A's
+//! member there finished its recovery when its log ended at index 40. The split at index 50 then
+//! came after the loss, so B's member starts as an ordinary voter.
 
 use jangada_net::{PeerMessage, SnapshotMessage};
 use jangada_raft::Index;
@@ -26,23 +46,25 @@ use super::members::Members;
 use super::table::{Key, Life};
 use crate::member::{AwaitedSplit, Event, GroupEvent, GroupId, Place};
 
-/// What the new group's member knows about the old group's member on this host.
+/// The link from a member of a split's new group to the old group's member on this host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parent {
+    /// The old group.
     group: GroupId,
     /// The index of the split entry, while the old member waits.
     awaited: Option<Index>,
-    /// Whether the new member was told to campaign soon.
+    /// Whether the new member has received `CampaignSoon`, which is sent only once.
     is_hurried: bool,
 }
 
-/// What the threads of the two groups tell one another.
+/// A note between the event threads of a split's old and new group.
 pub(super) enum SplitNote {
-    /// To the new group: the member of the group `old` waits for it.
+    /// To the new group: the member of the group `old` waits for the new group to be established.
     Awaited { old: GroupId, split: AwaitedSplit, creation: Creation },
-    /// To the old group: a peer asks for the new member. Can it have existed before?
+    /// To the old group: a peer has asked this host to create the new group's member. The old
+    /// member is to check whether that member can have existed before.
     Inquiry { old: GroupId, index: Index, creation: Creation },
-    /// To the new group: the answer.
+    /// To the new group: the answer to an `Inquiry`.
     Create(Creation),
     /// To the new group: an offer or a chunk of the seed.
     Seed { old: GroupId, new: Place, message: SnapshotMessage },
@@ -50,6 +72,7 @@ pub(super) enum SplitNote {
 
 /// The side of the old group.
 impl Members {
+    /// Updates the set of waiting members after a member has begun or ended its wait for a split.
     pub(super) fn awaited_split_changed(&mut self, key: Key) {
         self.splitting.remove(&key);
         if self.announce_wait(key) {
@@ -65,7 +88,8 @@ impl Members {
         }
     }
 
-    /// Tells the new group that this member waits for it. Returns whether it does.
+    /// Tells the new group's thread that the member at `key` waits for that group. Returns `false`,
+    /// and posts nothing, if the member is not waiting.
     fn announce_wait(&mut self, key: Key) -> bool {
         let slot = &self.table[key];
         let Some(split) = slot.running().and_then(|running| running.awaited_split) else {
@@ -82,8 +106,11 @@ impl Members {
         true
     }
 
-    /// If the old member shows that a split at `index` came after all that the disk has lost: the
-    /// rollbacks that it knows of. A later one, which it has not seen yet, voids its word.
+    /// Checks whether the old member at `key` proves that the split at `index` came after every
+    /// loss of the disk, so that the new member cannot have existed before.
+    ///
+    /// If so, returns the number of rollbacks that the old member has seen. The proof does not
+    /// cover a later rollback, so `create` compares this number with the current count.
     fn vouch(&self, key: Key, index: Index) -> Option<u32> {
         let running = self.table[key].running()?;
         running.member.is_intact_since(index).then_some(running.rollbacks_seen)
@@ -97,8 +124,10 @@ impl Members {
         }
     }
 
-    /// Takes a message that a member has addressed to its own ID to the other group. A member can
-    /// be on both sides at once, of two splits, so the kind of the message decides.
+    /// Redirects a snapshot message that a member has addressed to its own ID to the other group of
+    /// the split. A member can be the new member of one split and the old member of the next at the
+    /// same time, so the kind of the message decides: offers and chunks go to the new group, and
+    /// all other messages go to the old group.
     pub(super) fn pass_on_seed(&mut self, key: Key, message: SnapshotMessage) {
         let slot = &self.table[key];
         let (Some(running), Place { group, member }) = (slot.running(), slot.place) else { return };
@@ -112,6 +141,7 @@ impl Members {
         }
     }
 
+    /// Handles a note about a split, on the thread of the group to which the note is addressed.
     pub(super) fn split_note(&mut self, note: SplitNote) {
         match note {
             SplitNote::Awaited { old, split, creation } => self.awaited(old, split, creation),
@@ -143,11 +173,15 @@ impl Members {
         self.post_split(old, SplitNote::Inquiry { old, index, creation });
     }
 
+    /// Handles [`SplitNote::Awaited`]: creates the new member if necessary, links it to the old
+    /// member, and ends the old member's wait if the new group is established.
     fn awaited(&mut self, old: GroupId, split: AwaitedSplit, creation: Creation) {
         let place = creation.place;
         self.create(creation);
         let Some(key) = self.table.key_at(place) else {
-            // The member is not unknown either, so it has a tombstone or a successor.
+            // The member has no slot. If it is still unknown, its creation must wait for the next
+            // note. Otherwise it has a tombstone or a successor, so the new group has committed an
+            // entry.
             if !self.is_unknown(place) {
                 self.report_established(old, place);
             }
@@ -165,12 +199,14 @@ impl Members {
         self.report_if_established(key);
     }
 
+    /// Returns the member's link to the old group, and creates the link if there is none.
     fn parent(&mut self, key: Key, old: GroupId) -> &mut Parent {
         let parent = Parent { group: old, awaited: None, is_hurried: false };
         self.table[key].parent.get_or_insert(parent)
     }
 
-    /// Has the old member repeat its offer at once, which was dropped while this member opened.
+    /// Makes the old member offer the seed again at once, because an offer that arrived while the
+    /// new member was opening has been dropped.
     pub(super) fn new_member_started(&mut self, key: Key) {
         let slot = &self.table[key];
         if let Some(parent) = slot.parent {
@@ -179,6 +215,8 @@ impl Members {
         }
     }
 
+    /// Ends the old member's wait if the new member at `key` has committed an entry after the
+    /// split.
     pub(super) fn report_if_established(&mut self, key: Key) {
         let slot = &mut self.table[key];
         let (Life::Running(running), Some(parent)) = (&slot.life, &mut slot.parent) else { return };

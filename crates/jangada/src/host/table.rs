@@ -1,7 +1,8 @@
-//! The hosted members of one event thread, and what the host keeps about each.
+//! The table of an event thread's hosted members, with the host's own data about each member.
 //!
-//! Every message needs a lookup by group, so the index is a hash table. Nothing iterates over it,
-//! because its order would make a simulation unrepeatable: the slots are in a vector.
+//! The host looks up a group for every message, so the table is indexed by a hash map. Iterating
+//! over a hash map would make a simulation unrepeatable, so the slots themselves are in a vector,
+//! and all iteration uses that vector.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -20,32 +21,37 @@ use crate::log::requests::Origin;
 use crate::machine::saved::jobs::StateJob;
 use crate::member::{AwaitedSplit, Event, GroupId, Place};
 
-/// The position of a slot. It may be reused once the slot is gone.
+/// The position of a slot in the [`Table`]. Another member may get the key once the slot is
+/// removed.
 pub(super) type Key = usize;
 
 /// A hosted member, from its opening until its tombstone is durable.
 pub(super) struct Slot {
     pub(super) place: Place,
     pub(super) life: Life,
-    /// The IDs of its peers, as it last reported them.
+    /// The member IDs of the peers on other hosts, as the member last reported them.
     pub(super) peers: Vec<NodeId>,
-    /// The member that last sent a heartbeat or entries, or that has had this one created. An empty
-    /// member knows no other.
+    /// The peer that last sent a heartbeat or entries, or else the peer that asked for this
+    /// member's creation. An empty member has no configuration yet, so the contact is the only peer
+    /// it knows.
     pub(super) contact: Option<NodeId>,
-    /// When it last led, or heard from a leader, in monotonic microseconds.
+    /// When the member last heard from a leader, gained or lost leadership, or was opened or
+    /// started, in monotonic microseconds. Probes begin one election timeout later.
     pub(super) led_us: u64,
-    /// Set if a member on this host waits for this one's group, or has sent it a seed.
+    /// Set if this member's group comes from a split, and the old group's member on this host has
+    /// waited for the group or has sent this member a seed. See `splits`.
     pub(super) parent: Option<Parent>,
 }
 
-/// The stage of a member's life: see `lifecycle`.
+/// The stage that a member has reached. The module `lifecycle` describes the transitions.
 pub(super) enum Life {
     Opening(Box<Opening>),
     Running(Running),
-    /// Its jobs are ending.
+    /// The member has stopped, and the host waits for its jobs to end.
     Closing(AfterClosing),
+    /// The member has stopped with this error, and keeps its data.
     Failed(Arc<str>),
-    /// The log is writing its tombstone.
+    /// The log is writing the member's tombstone.
     Removing {
         is_deleted: bool,
     },
@@ -54,14 +60,16 @@ pub(super) enum Life {
 /// A member that does not run yet.
 pub(super) struct Opening {
     pub(super) lease: Arc<Lease>,
+    /// Tells the log whether to open an existing member or to create one, and in which state.
     pub(super) origin: Origin,
-    /// The state machine, while the log is being opened.
+    /// Holds the opened state machine while the host waits for the log to open the member.
     pub(super) machine: Option<Box<dyn OpenedMachine>>,
-    /// Whether the log has responded. Its earlier events are for a predecessor in this place.
+    /// Whether the log has opened the member. Any event from the log before that is meant for an
+    /// earlier run of the member, such as the run before it was forced, and is dropped.
     pub(super) has_log: bool,
-    /// The events for the first step.
+    /// The events that the member receives in its first step.
     pub(super) events: Vec<Event>,
-    /// The first messages, with their senders.
+    /// The first few messages that arrived while the member was opening, with their senders.
     pub(super) messages: Vec<(NodeId, PeerMessage)>,
 }
 
@@ -70,26 +78,33 @@ pub(super) struct Running {
     pub(super) member: Box<dyn HostedMember>,
     pub(super) handle: Arc<dyn AnyHandle>,
     pub(super) lease: Arc<Lease>,
-    /// What its handles wake.
+    /// The waker with which the member's handles announce a new request.
     pub(super) waker: Waker,
-    /// Whether its handles have something for it.
+    /// Whether the next full step must collect requests from the member's handles.
     pub(super) is_woken: bool,
+    /// Whether the member was the leader at the end of its last full step.
     pub(super) leads: bool,
+    /// The split whose new group the member was waiting for at the end of its last full step.
     pub(super) awaited_split: Option<AwaitedSplit>,
-    /// The host's count of rollbacks at the member's last full step.
+    /// The value of `LogHealth::rollbacks` at the member's last full step. The member knows nothing
+    /// of later rollbacks. Before the first step, the value differs from the host's count.
     pub(super) rollbacks_seen: u32,
-    /// How many reviews have passed since that step.
+    /// The number of reviews (`Members::review`) since the member's last full step.
     pub(super) idle_reviews: u8,
-    /// When its leadership was last transferred, in monotonic microseconds.
+    /// When the balancer last asked this member to transfer its leadership, or a leader last asked
+    /// this member to take over, in monotonic microseconds.
     pub(super) transferred_us: Option<u64>,
-    /// The jobs on saved states that wait for the running one; `None` if none runs.
+    /// The jobs on saved states that are queued behind the running job; `None` if no such job runs.
     pub(super) state_jobs: Option<VecDeque<StateJob>>,
 }
 
-/// What follows once a member's jobs have ended.
+/// The action that the host takes once all jobs of a closing member have ended.
 pub(super) enum AfterClosing {
+    /// Keep the member as failed, with this error.
     Fail(Arc<str>),
+    /// Write the member's tombstone, and then remove its files.
     Remove { is_deleted: bool },
+    /// Open the member again as its group's only voter.
     Force,
 }
 
@@ -108,7 +123,8 @@ impl Slot {
         }
     }
 
-    /// Whether the member is on its way out, and if so, whether that is because of a deletion.
+    /// Returns `Some` while the member is being removed, with `true` if its whole group was
+    /// deleted.
     pub(super) fn leaving(&self) -> Option<bool> {
         match self.life {
             Life::Closing(AfterClosing::Remove { is_deleted }) | Life::Removing { is_deleted } => {
@@ -118,6 +134,7 @@ impl Slot {
         }
     }
 
+    /// The member's stage as applications see it. A closing member already shows its next stage.
     pub(super) fn state(&self) -> MemberState {
         match &self.life {
             Life::Opening(_) | Life::Closing(AfterClosing::Force) => MemberState::Opening,
@@ -136,6 +153,7 @@ impl Slot {
 #[derive(Default)]
 pub(super) struct Table {
     slots: Vec<Option<Slot>>,
+    /// The keys of the empty positions in `slots`, which are reused first.
     free: Vec<Key>,
     keys: HashMap<GroupId, Key, BuildHasherDefault<GroupHasher>>,
 }
@@ -162,7 +180,8 @@ impl Table {
         self.keys.get(&group).copied()
     }
 
-    /// The key of exactly this member, and not of another generation.
+    /// Returns the key of the member at `place`; `None` if the group's member here has another
+    /// generation.
     pub(super) fn key_at(&self, place: Place) -> Option<Key> {
         self.key_of(place.group).filter(|key| self[*key].place == place)
     }
@@ -198,8 +217,8 @@ impl std::ops::IndexMut<Key> for Table {
     }
 }
 
-/// Group IDs are random already. They are only folded, because those of one thread share their
-/// remainder.
+/// A cheap hasher for group IDs. The IDs are random already, but all IDs of one thread have the
+/// same remainder modulo the number of threads, so their bits are mixed once.
 #[derive(Default)]
 struct GroupHasher(u64);
 

@@ -1,4 +1,5 @@
-//! The life of hosted members, on one host with a real log. The tests play the other host.
+//! Tests the lifecycle of hosted members on one host with a real log. The tests play the other
+//! host.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Mutex;
@@ -64,7 +65,7 @@ impl Machines for Stored {
     }
 }
 
-/// What the host has asked for.
+/// Records the messages, log requests and jobs that the host emits.
 #[derive(Default)]
 struct Requests {
     /// The host's own messages about hosted groups.
@@ -111,7 +112,7 @@ struct Bench {
     stored: Stored,
     io: Requests,
     now: Now,
-    /// Jobs of this name wait.
+    /// Jobs with this name are held back instead of being run.
     held: &'static str,
 }
 
@@ -382,7 +383,7 @@ impl Bench {
         self.settle();
     }
 
-    /// Lets time pass until `find` finds something.
+    /// Advances the host's clock until `find` returns a value.
     fn run_until<T>(&mut self, mut find: impl FnMut() -> Option<T>) -> T {
         for _ in 0..500 {
             self.settle();

@@ -1,8 +1,12 @@
-//! Creates a group, empty or from a backup.
+//! Creates a group, either empty or from a backup.
 //!
-//! There is one way for a group to begin: with a single voter, the *founder*, on the host that is
-//! asked. An ordinary move then takes it to its hosts. So no two hosts must agree on a first
-//! configuration, and a crash at any point leaves a group that works.
+//! If a group began with several voters, their hosts would have to agree on its first configuration
+//! before the group could decide anything. So every group begins with a single voter, the
+//! *founder*, on the host that the application asks. An ordinary move then takes the group to the
+//! requested hosts, and a crash at any point leaves a group that works.
+//!
+//! For example, asked for a group on the hosts 2, 3 and 4, host 1 opens the founder and moves the
+//! group from host 1 to those three hosts. The move ends by removing the founder.
 
 use std::task::{Poll, ready};
 
@@ -26,10 +30,11 @@ pub(super) struct Create {
 }
 
 enum Phase {
-    /// Waits until the hosts are known to be fit.
+    /// Waits until all hosts are known to be able to take a member.
     Checking(Obstacle, Option<Backup>),
-    /// Waits for the founder. That has no limit, because a backup may be of any size.
+    /// Waits for the founder to run. This wait has no limit, because a backup may be of any size.
     Founding,
+    /// Moves the group from the founder to the requested hosts.
     Moving(Box<Move>),
     /// Removes a founder of which no other host has heard, and then reports this error.
     Discarding(GroupError),
@@ -98,8 +103,8 @@ impl GroupOperation for Create {
     }
 }
 
-/// Checks the future hosts and this one, which needs space for the founder even if it is not among
-/// them.
+/// Checks that the requested hosts can take a member, and that this host is not full. This host
+/// needs space for the founder even if it is not one of the requested hosts.
 fn check_hosts(
     obstacle: &mut Obstacle,
     hosts: &[NodeId],
@@ -113,6 +118,7 @@ fn check_hosts(
     Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
 }
 
+/// Removes the founder and marks its group as deleted. Returns the phase that then reports `error`.
 fn discard(context: &mut GoalContext<'_>, error: GroupError) -> Phase {
     context.remove(true);
     Phase::Discarding(error)

@@ -1,4 +1,5 @@
-//! Deletes a group, by proposing the entry that ends it until this host has its tombstone.
+//! Deletes a group. The operation keeps proposing the deletion entry until this host has the
+//! group's tombstone.
 
 use std::task::{Poll, ready};
 

@@ -1,9 +1,9 @@
 //! Removes a failed member from this host, without asking its group.
 //!
-//! Moving a member away and deleting a group both need a running leader. If all members of a group
-//! have failed, they would stay for ever, and one whose entries are corrupted would keep the log
-//! from shrinking. For its group, a discarded member is like one on a lost disk, and its tombstone
-//! keeps it from being created again.
+//! Moving a member away and deleting a group both need a running leader. So if all members of a
+//! group have failed, they would stay on their hosts for ever, and a member with corrupted entries
+//! would keep the log from shrinking. To its group, a discarded member looks like a member on a
+//! lost disk. Its tombstone keeps the host from creating it again.
 
 use std::task::Poll;
 

@@ -161,19 +161,20 @@ pub enum GroupError {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HostProblem {
-    /// The root group has no member with this ID.
+    /// The root group has no member with the host's ID.
     #[error("is no member of the cluster")]
     Unknown,
-    /// This host has no connection to it.
+    /// This host has no connection to that host.
     #[error("is down")]
     Down,
-    /// The disk of its log is short of space.
+    /// The disk of the host's log is short of space.
     #[error("has a full disk")]
     Full,
-    /// It was started without groups.
+    /// The host was started without groups.
     #[error("runs no groups")]
     NoGroups,
-    /// Its member has received nothing for a long time, although the host is running.
+    /// The host is running, but its member has not responded for a long time, or has not caught up
+    /// within an hour.
     #[error("does not catch up")]
     Stuck,
 }

@@ -1,9 +1,10 @@
 //! Makes this host's member the only voter of a group that has lost its quorum.
 //!
-//! Forcing a group that could still elect a leader gives it two histories. A host cannot know that
-//! the others are gone for good, but it can refuse when they evidently are not. One look would not
-//! do: a host that has just started is connected to nobody, and one whose peers have just failed
-//! still believes in its leader. So the operation watches the group for a while before it decides.
+//! Forcing a group that could still elect a leader would give the group two histories. A host
+//! cannot know that the other hosts are gone for good, but it can refuse when they evidently are
+//! not. A single check would mislead: a host that has just started is connected to nobody, and a
+//! member whose peers have just failed still reports its old leader. So the operation watches the
+//! group for a while before it decides.
 
 use std::task::{Poll, ready};
 
@@ -16,16 +17,19 @@ use super::{GroupError, GroupOperation, Outcome};
 use crate::host::goal::GoalContext;
 use crate::member::{GroupId, Status};
 
-/// For how many election timeouts the group is watched, at least. A leader without a quorum steps
-/// down within two, and a follower gives up its leader within two.
+/// The minimum number of election timeouts for which the operation watches the group. A leader
+/// without a quorum steps down within two timeouts, and a follower gives up its leader within two.
 const WATCHED_TIMEOUTS: u64 = 3;
 
 /// The operation `force_single_member`.
 pub(super) struct Force {
     group: GroupId,
-    /// When the operation first saw the member run, and again when it first saw the forced one.
+    /// When the current wait began: when the operation first saw the member run, or, after forcing,
+    /// when it first saw the reopened member run.
     since_us: Option<u64>,
+    /// Measures for how long the group has been without a quorum.
     no_quorum: Obstacle,
+    /// Whether the operation has asked the host to reopen the member as the only voter.
     is_forced: bool,
 }
 

@@ -27,8 +27,8 @@ use crate::host::{MemberState, SharedHost};
 use crate::machine::StateMachine;
 use crate::member::{GroupId, HOST_ID_MAX, ProposeError, SPLIT_COMMAND_BYTES_MAX, host_of};
 
-/// Limits the operations in progress: more than a host has groups, yet they stay within tens of
-/// megabytes.
+/// Limits the operations in progress on one host. The limit exceeds the number of groups that a
+/// host can run, yet keeps the operations' memory within tens of megabytes.
 const OPERATIONS_MAX: usize = 1 << 16;
 
 type Response<T> = ResponseFuture<Result<T, GroupError>>;
@@ -151,7 +151,8 @@ impl<M: StateMachine> Groups<M> {
 #[derive(Clone)]
 struct Operations {
     host: Arc<SharedHost>,
-    /// Each operation in progress holds a reference, and so does each clone of this.
+    /// Counts the operations in progress through its reference count. Each operation holds one
+    /// reference, and so does each clone of this struct.
     permits: Arc<()>,
 }
 
@@ -208,7 +209,8 @@ impl Operations {
     }
 }
 
-/// The hosts in order, if a group can have them. An ID that is too large belongs to no host.
+/// Validates the hosts that a caller has requested for a group, and returns them ordered by ID. An
+/// ID above [`HOST_ID_MAX`] is reported as an unknown host.
 fn sorted(hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
     if let Some(&host) = hosts.iter().find(|host| **host > HOST_ID_MAX) {
         return Err(GroupError::Host { host, problem: HostProblem::Unknown });
@@ -222,7 +224,8 @@ fn list(host: &SharedHost) -> Vec<GroupStatus> {
     host.rows().iter().filter_map(status_of).collect()
 }
 
-/// `None` for a member that has left this host, or is about to.
+/// Builds a group's status from its member's row. Returns `None` if the member has left this host,
+/// or is leaving.
 fn status_of(row: &Row) -> Option<GroupStatus> {
     let state = match &row.state {
         MemberState::Opening => GroupState::Opening,
@@ -262,7 +265,8 @@ impl GroupsWatch {
     /// # Cancel safety
     /// Dropping the future loses no change.
     pub fn changed(&mut self) -> Changed<'_, Vec<GroupStatus>> {
-        // `Changed::wait` may block a task of tokio that has used up its budget.
+        // The future opts out of tokio's cooperative budget. `Changed::wait` may block inside a
+        // task that has used up its budget, and the future could then never progress.
         Changed::new(tokio::task::coop::unconstrained(async move {
             loop {
                 self.changes.mark_unchanged();

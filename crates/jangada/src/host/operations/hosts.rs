@@ -7,8 +7,9 @@ use jangada_raft::NodeId;
 use super::HostProblem;
 use crate::host::shared::HostRow;
 
-/// How long a host must seem unfit before an operation believes it: long enough for a host that
-/// has just started or joined to connect and to report, which it does at least once a second.
+/// How long a host must seem unfit before an operation fails because of it. This is long enough for
+/// a host that has just started or joined to connect and to send its report, which it does at least
+/// once a second.
 pub(super) const PATIENCE_US: u64 = 3_000_000;
 
 /// Why `host` cannot take a new member at present.
@@ -29,21 +30,25 @@ pub(super) fn is_majority_up(rows: &[HostRow], hosts: &[NodeId]) -> bool {
     up.count() > hosts.len() / 2
 }
 
-/// Tells an obstacle that lasts from one that passes.
+/// Measures how long a problem has lasted without a break, so that an operation can ignore a brief
+/// one.
 #[derive(Default)]
 pub(super) struct Obstacle {
+    /// When the problem began, in monotonic microseconds; `None` while there is no problem.
     since_us: Option<u64>,
 }
 
 impl Obstacle {
-    /// Notes whether the obstacle is there, and returns whether it has been for `limit_us`.
+    /// Records whether the problem is present now, and returns whether it has been present for at
+    /// least `limit_us`.
     pub(super) fn lasts(&mut self, is_there: bool, now_us: u64, limit_us: u64) -> bool {
         self.since_us = is_there.then(|| self.since_us.unwrap_or(now_us));
         self.since_us.is_some_and(|since_us| now_us - since_us >= limit_us)
     }
 
-    /// Ready at once if all `hosts` can take a new member, and with the problem once it is certain
-    /// that one cannot. A full host has said so itself, so that needs no patience.
+    /// Checks that all `hosts` can take a new member. Returns `Pending` while some host has been
+    /// unfit for less than [`GRACE_PERIOD_US`], and the host with its problem after that. A full
+    /// host is reported at once, because the host has said so itself.
     pub(super) fn check_hosts(
         &mut self,
         rows: &[HostRow],

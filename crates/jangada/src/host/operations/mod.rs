@@ -1,15 +1,17 @@
 //! The operations on hosted groups: create, move, split, delete, restore, force and discard.
 //!
-//! An operation takes several entries of a group's log, and any request for one may be lost with a
-//! leader. So an operation names a *goal*. Whenever the group's member on this host has taken a
-//! step, the operation compares the goal with what the member has applied, and requests whatever
-//! is missing. It has no clock and no thread of its own, so the simulator runs it as it is.
+//! An operation needs several entries in a group's log, and any request for an entry may be lost
+//! when the leader changes. So an operation does not follow a fixed script, but works towards a
+//! *goal*. After each step of the group's member on this host, the operation compares the goal with
+//! the state that the member has applied, and requests whatever is missing. An operation has no
+//! clock and no thread of its own, so the simulator runs it unchanged.
 //!
 //! Invariants:
-//! 1. Every request names the state that it was made from, so a late or repeated one never undoes
-//!    another change. A deletion needs no such name, because nothing follows it.
-//! 2. Every operation is answered exactly once, and waits for nothing without a limit except for
-//!    the jobs of its own host.
+//! 1. Every request names the state of the group on which it is based, so a late or repeated
+//!    request never undoes another change. A deletion names no state, because no change can follow
+//!    it.
+//! 2. Every operation is answered exactly once. Every wait has a time limit, except a wait for the
+//!    jobs of the operation's own host.
 //! 3. An error says that nothing was changed only if no request can still take effect.
 
 mod create;
@@ -42,14 +44,16 @@ use crate::member::GroupId;
 /// The result of an operation, once it has one.
 type Outcome<T> = Poll<Result<T, GroupError>>;
 
-/// An operation without its caller, so that one operation can be a part of another.
+/// The logic of an operation, separate from the caller that waits for it, so that one operation can
+/// run another as one of its phases.
 trait GroupOperation: Send + 'static {
     type Output: Send;
 
-    /// The group at whose member the operation looks next.
+    /// The group whose member the next poll inspects.
     fn group(&self) -> GroupId;
 
-    /// Takes the next step, if one is due. It is not called again once it is ready.
+    /// Takes the operation's next step, if one is due. The operation is not polled again after it
+    /// has returned a result.
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<Self::Output>;
 }
 
@@ -73,7 +77,7 @@ impl<O: GroupOperation> Goal for Submitted<O> {
     }
 }
 
-/// A host that stops drops its operations.
+/// Answers the caller with `Stopped` when a stopping host drops an unfinished operation.
 impl<O: GroupOperation> Drop for Submitted<O> {
     fn drop(&mut self) {
         if let Some(responder) = self.responder.take() {
@@ -82,8 +86,9 @@ impl<O: GroupOperation> Drop for Submitted<O> {
     }
 }
 
-/// Takes the answer to a request, if there is a request and it has one. No waker is needed,
-/// because a member answers during a step, and the host advances its operations after each step.
+/// Returns the answer to `request` and clears the request, if the answer has arrived. No waker is
+/// needed, because a member answers during a step, and the host polls the member's operations after
+/// each step.
 fn take_answer<F: Future + Unpin>(request: &mut Option<F>) -> Option<F::Output> {
     let context = &mut Context::from_waker(Waker::noop());
     let Poll::Ready(answer) = Pin::new(request.as_mut()?).poll(context) else { return None };

@@ -1,12 +1,24 @@
 //! Moves a group to other hosts.
 //!
-//! One request names all future voters. The leader adds the new ones as learners, waits until they
-//! have caught up, and passes through a joint configuration (thesis §4.2.1, §4.3). A new leader
-//! carries on from the log, so once a configuration names the goal, the move needs no caller.
+//! One request names all future voters. The leader adds the new members as learners, waits until
+//! they have caught up, and passes through a joint configuration (thesis §4.2.1, §4.3). A new
+//! leader continues from the configuration in its log, so once a configuration names the future
+//! voters, the move completes even without this operation.
 //!
-//! The leader would wait for ever for a new member whose host has failed, and the group could not
-//! split meanwhile. So the operation watches the new hosts, and *withdraws* the change if one
-//! fails: it makes the former hosts its goal.
+//! For example, a move of the group G from the hosts 1, 2 and 3 to the hosts 1, 2 and 4 passes
+//! through these configurations:
+//!
+//! ```text
+//! voters              learners   pending voters
+//! 1 2 3                                           the operation sends its request
+//! 1 2 3               4          1 2 4            host 4 creates a member, which catches up
+//! 1 2 3 and 1 2 4                                 the joint configuration
+//! 1 2 4                                           done; host 3 removes its member
+//! ```
+//!
+//! If host 4 failed while catching up, the leader would wait for it for ever, and G could not split
+//! meanwhile. So the operation watches the new hosts, and *withdraws* the change if one of them
+//! fails: it requests the former hosts 1, 2 and 3 again, and then reports `GroupError::Withdrawn`.
 
 use std::task::{Poll, ready};
 
@@ -28,18 +40,22 @@ const PAUSE_US: u64 = 20_000;
 /// may wait behind many others. At the default rate, a host receives 350 GiB in this hour.
 const CATCH_UP_US_MAX: u64 = 3_600_000_000;
 
-/// How far the generations rise after a group was forced. The lost members may have added others
-/// of which the survivor never heard, and a host takes no member of a generation that it has had.
+/// The amount by which the generation rises for members that join a forced group. The lost members
+/// may have added members of which the survivor never heard, and a host refuses a generation that
+/// it has already had. So the new generation skips far past any that they can have used.
 const FORCED_GENERATIONS: u32 = 1 << 16;
 
 /// The operation `set_hosts`.
 pub(super) struct Move {
     observer: Observer,
-    /// The hosts that are to vote, ordered by ID.
+    /// The hosts that are to vote, ordered by ID. During a withdrawal, these are the hosts to which
+    /// the group returns.
     wanted: Vec<NodeId>,
     /// The hosts that voted when the operation began.
     former: Option<Vec<NodeId>>,
+    /// Set while the operation is taking its change back.
     withdrawal: Option<Withdrawal>,
+    /// The request to the leader whose answer has not arrived yet.
     request: Option<ResponseFuture<Result<Configuration, ChangeError>>>,
     /// Why the leader has refused the last request, and when.
     refusal: Option<(ChangeError, u64)>,
@@ -47,16 +63,21 @@ pub(super) struct Move {
     is_accepted: bool,
     /// Whether a request has taken effect, or may have.
     has_changed: bool,
-    /// The last change of the group that this operation has seen, and when it saw that.
+    /// The index of the group's last change, and the time at which this operation first saw it.
     progress: Option<(Index, u64)>,
+    /// Measures for how long a new host has been unable to take a member.
     unfit_host: Obstacle,
+    /// Measures for how long a joining member has not responded to the leader.
     silent_member: Obstacle,
+    /// Measures for how long the wanted hosts have lacked a running and intact majority.
     no_quorum: Obstacle,
 }
 
 /// A change that is being taken back.
 struct Withdrawal {
+    /// The hosts that the caller had asked for.
     hosts: Vec<NodeId>,
+    /// The error that the caller receives once the change has been taken back.
     error: GroupError,
 }
 
@@ -72,9 +93,10 @@ impl GroupOperation for Move {
         let is_leaving = !requested.contains(&context.shared().host_id());
         Poll::Ready(match ready!(self.advance(context)) {
             Ok(()) => self.withdrawal.take().map_or(Ok(()), |withdrawal| Err(withdrawal.error)),
-            // A peer may report the removal before the last steps have arrived here. A member is
-            // removed only by the end of a move: of this one, or of a concurrent one, which leaves
-            // the group just as if it had followed this one.
+            // This host's member is meant to leave, and a peer may report its removal before the
+            // move's last entries arrive here. Only the end of a move removes a member. If that was
+            // a concurrent move, the group is in the same state as if that move had followed this
+            // one, so the operation has succeeded either way.
             Err(GroupError::NotHere(_)) if is_leaving && self.is_begun() => Ok(()),
             Err(error @ (GroupError::Replaced(_) | GroupError::Deleted(_))) => Err(error),
             Err(_) if self.is_begun() => {
@@ -103,7 +125,7 @@ impl Move {
         }
     }
 
-    /// Whether the group may differ from what it was, because of this operation.
+    /// Whether this operation has changed the group, or may still change it.
     pub(super) fn is_begun(&self) -> bool {
         self.has_changed || self.request.is_some()
     }
@@ -117,7 +139,8 @@ impl Move {
         self.former.get_or_insert_with(|| hosts_of(&current.voters));
         self.note_answer(now_us);
 
-        // The new members may have caught up after all, before the withdrawal reached the leader.
+        // The new members may have caught up before the withdrawal reached the leader. The original
+        // move has then succeeded, so the operation cancels the withdrawal.
         let voters = hosts_of(&current.voters);
         if let Some(withdrawal) = self.withdrawal.take_if(|withdrawal| withdrawal.hosts == voters) {
             self.wanted = withdrawal.hosts;
@@ -150,13 +173,15 @@ impl Move {
         self.request_change(context, &status.applied_state.membership)
     }
 
-    /// How long the group has not changed.
+    /// Returns the time since this operation last saw the group's configuration change or the group
+    /// split.
     fn waited_us(&mut self, status: &Status, now_us: u64) -> u64 {
         let changed_at = status.applied_state.changed_at();
         self.progress.take_if(|(seen, _)| *seen != changed_at);
         now_us - self.progress.get_or_insert((changed_at, now_us)).1
     }
 
+    /// Records the leader's answer to the request, if the answer has arrived.
     fn note_answer(&mut self, now_us: u64) {
         match take_answer(&mut self.request) {
             None => {}
@@ -168,8 +193,9 @@ impl Move {
         }
     }
 
-    /// Whether the leader can be expected to accept a request now. It must have applied its no-op,
-    /// and the group must be between changes.
+    /// Whether the leader can be expected to accept a request now. The leader's no-op entry must be
+    /// applied, no split or change of configuration may be in flight, and the pause after a refusal
+    /// must be over.
     fn may_request(&self, status: &Status, now_us: u64) -> bool {
         let applied = &status.applied_state;
         let current = applied.membership.configuration();
@@ -182,7 +208,8 @@ impl Move {
             && *status.configuration == *current
     }
 
-    /// Asks the leader for the change, unless the hosts are unfit.
+    /// Asks the leader for the change, provided that the new hosts can take members and that a
+    /// majority of the wanted hosts is up. Fails if either problem persists.
     fn request_change(
         &mut self,
         context: &GoalContext<'_>,
@@ -195,8 +222,8 @@ impl Move {
         let checked = ready!(self.unfit_host.check_hosts(&rows, &new, now_us));
         checked.map_err(|(host, problem)| GroupError::Host { host, problem })?;
 
-        // A configuration is in force once it is appended, so one without a running majority could
-        // not be undone.
+        // A configuration is in force as soon as it is appended. If it lacked a running majority,
+        // the group could commit nothing more, not even an entry that undoes the change.
         let would_stall = self.wanted != voters && !is_majority_up(&rows, &self.wanted);
         let is_recovering = matches!(self.refusal, Some((ChangeError::Recovering, _)));
         if self.no_quorum.lasts(would_stall || is_recovering, now_us, PATIENCE_US) {
@@ -222,7 +249,8 @@ impl Move {
         let mut joining = current.pending_voters.clone();
         joining.retain(|member| !current.voters.contains(member));
 
-        // Only the leader knows which members respond. One whose state machine has failed does not.
+        // Only the leader knows which members respond. A member whose state machine has failed is
+        // silent although its host is up.
         let leads = status.soft_state.role == RoleKind::Leader;
         let silent = joining.iter().find(|member| leads && !status.connected.contains_key(member));
         let is_stuck = self.silent_member.lasts(silent.is_some(), now_us, slow_wait_us(context))
@@ -236,6 +264,9 @@ impl Move {
 
         // The leader may have promoted some of the new members. They stay if the group needs them.
         let voters = hosts_of(&current.voters);
+        // The leader may have promoted some of the new members already. The group returns to its
+        // former hosts only if they all still vote and a majority of them is up, and otherwise
+        // keeps its current voters.
         let former = self.former.take().filter(|former| {
             former.iter().all(|host| voters.contains(host)) && is_majority_up(&rows, former)
         });
@@ -255,8 +286,9 @@ pub(super) fn hosts_of(members: &[NodeId]) -> Vec<NodeId> {
     hosts
 }
 
-/// The request for voters on `hosts`. A host keeps its member, even one that is still catching up
-/// for an earlier request, and any other host gets a member of a new generation.
+/// Builds the request that makes `hosts` the voters. A host that has a member keeps it, even if the
+/// member is still catching up for an earlier request. Every other host gets a member of a new
+/// generation.
 fn plan(membership: &Membership, hosts: &[NodeId]) -> MemberChange {
     let current = membership.configuration();
     let step = if current.forced { FORCED_GENERATIONS } else { 1 };

@@ -1,4 +1,5 @@
-//! How an operation looks at its group's member, and how long it waits for one.
+//! Helpers with which an operation observes its group's member, limits its waits, and repeats its
+//! proposals.
 
 use std::task::Poll;
 
@@ -18,10 +19,13 @@ const SLOW_WORK_TIMEOUTS: u64 = 10;
 /// Follows the member of one group on this host, on behalf of one operation.
 pub(super) struct Observer {
     pub(super) group: GroupId,
-    /// The member that the operation has found. A later one on this host knows nothing of it.
+    /// The ID of the member that the operation saw first. If a later generation replaces that
+    /// member, the operation fails, because the new member knows nothing of the operation's
+    /// requests.
     member: Option<NodeId>,
     /// Since when the member has had no leader, or has not been running.
     unled_since_us: Option<u64>,
+    /// The read barrier in flight for [`Observer::catch_up`].
     barrier: Option<Operation<Result<(), ReadError>>>,
     is_caught_up: bool,
 }
@@ -31,7 +35,8 @@ impl Observer {
         Observer { group, member: None, unled_since_us: None, barrier: None, is_caught_up: false }
     }
 
-    /// For the founder of a group, which has missed nothing.
+    /// Returns an observer for the founder of a new group. A founder cannot lag, so it needs no
+    /// read barrier.
     pub(super) fn of_founder(group: GroupId) -> Observer {
         Observer { is_caught_up: true, ..Observer::new(group) }
     }
@@ -56,8 +61,9 @@ impl Observer {
         status.map_or(Poll::Pending, |status| Poll::Ready(Ok(status)))
     }
 
-    /// Ready once the member has applied everything that was committed when the operation began.
-    /// A member that lags could otherwise report a goal as reached that the group has since left.
+    /// Waits until the member has applied everything that was committed when the operation began.
+    /// On a lagging member, the operation could otherwise see its goal in an outdated state, and
+    /// report success although the group has changed since.
     pub(super) fn catch_up(&mut self, context: &GoalContext<'_>) -> Outcome<()> {
         if self.is_caught_up {
             return Poll::Ready(Ok(()));
@@ -71,7 +77,7 @@ impl Observer {
                 self.is_caught_up = true;
                 Poll::Ready(Ok(()))
             }
-            // The member's next state says why it has stopped.
+            // If the member has stopped, a later poll finds the reason in the member's state.
             None | Some(Err(ReadError::Stopped)) => Poll::Pending,
             Some(Err(ReadError::NoLeader | ReadError::Lagging)) => {
                 Poll::Ready(Err(GroupError::NoLeader(group)))
@@ -84,7 +90,8 @@ impl Observer {
     }
 }
 
-/// The status of the member if it runs, and pending while it opens or closes.
+/// Returns the member's status if the member runs, `Pending` while it opens or closes, and an error
+/// in any other state.
 pub(super) fn running(group: GroupId, context: &GoalContext<'_>) -> Outcome<Status> {
     match (context.state(), context.handle()) {
         (Some(MemberState::Running), Some(handle)) => Poll::Ready(Ok(handle.status())),
@@ -95,7 +102,7 @@ pub(super) fn running(group: GroupId, context: &GoalContext<'_>) -> Outcome<Stat
     }
 }
 
-/// The error for a member in this state that has no handle.
+/// Returns the error that explains why a member in this state has no handle.
 pub(super) fn unavailable(group: GroupId, state: Option<MemberState>) -> GroupError {
     match state {
         None if group == GroupId::ROOT => GroupError::Root,
@@ -118,8 +125,9 @@ pub(super) fn slow_wait_us(context: &GoalContext<'_>) -> u64 {
     request_wait_us(context).saturating_mul(SLOW_WORK_TIMEOUTS)
 }
 
-/// Decides when to propose a [`GroupChange`](crate::member::GroupChange), whose loss nothing
-/// reports: once to each leader, and again after each election timeout.
+/// Decides when to propose a [`GroupChange`](crate::member::GroupChange). Nothing reports the loss
+/// of such a proposal, so the operation repeats it in each new term, after each change of the
+/// group, and after each election timeout.
 #[derive(Default)]
 pub(super) struct Proposals {
     /// The term, the basis and the time of the last proposal.
@@ -127,7 +135,8 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    /// Whether to propose now. If so, the proposal counts as made.
+    /// Returns whether a proposal is due, and if so records it as made. The caller must then
+    /// propose.
     pub(super) fn take_turn(&mut self, context: &GoalContext<'_>, status: &Status) -> bool {
         let (term, based_on) = (status.soft_state.term, status.applied_state.changed_at());
         let now_us = context.now_us();
@@ -142,6 +151,7 @@ impl Proposals {
         true
     }
 
+    /// Whether any proposal has been made.
     pub(super) fn is_begun(&self) -> bool {
         self.last.is_some()
     }

@@ -16,8 +16,8 @@ impl Backup {
         Backup(backup)
     }
 
-    /// Makes the backup the durable state of an empty state machine, whose saved states lie on
-    /// `disk`. This blocks. The error is a sentence for the caller of the operation.
+    /// Makes the backup the durable state of an empty state machine, whose saved states are on
+    /// `disk`. This blocks. The error is a description for the caller of the operation.
     pub(crate) fn restore_into<M: StateMachine, D: Disk>(
         self,
         machine: &mut M,
@@ -27,7 +27,8 @@ impl Backup {
         let backup = OpenBackup::open(self.0, machine);
         match backup.and_then(|backup| backup.restore(machine, disk, configuration, 0)) {
             Ok(_) => Ok(()),
-            // That error advises to empty the directories, which here hold all other groups.
+            // The text of this error advises emptying the data directories, which on a host would
+            // destroy all other groups. So only the cause is reported.
             Err(RestoreError::Log(error)) => Err(format!("cannot write the state: {error}")),
             Err(error) => Err(error.to_string()),
         }

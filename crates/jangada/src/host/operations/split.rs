@@ -1,11 +1,14 @@
 //! Splits a group, by proposing the split entry and waiting until both groups serve.
 //!
-//! The members carry out a split by themselves once its entry is committed. The entry takes effect
-//! only if the group has not changed since the state that it names, so of all its repetitions at
-//! most one does.
+//! Once the entry is committed, the members carry out the split without this operation. A proposal
+//! may be lost, so the operation repeats it. Each proposal names its *basis*, the index of the
+//! group's last change, and takes effect only if the group has not changed since. A split is itself
+//! such a change, so at most one of the proposals takes effect.
 //!
-//! The caller has chosen its two commands for the state that it has seen. So the operation never
-//! waits for another split and then goes on: it fails, and the caller looks again.
+//! The caller has chosen the two commands for the state that it saw, and they may be wrong after
+//! another split. For example, two callers split the keys `a` to `z`, one at `m` and one at `t`. If
+//! the split at `m` comes first, the group no longer holds `t`. So the second operation fails
+//! instead of waiting and trying again, and its caller must look at the group again.
 
 use std::task::{Poll, ready};
 
@@ -39,7 +42,8 @@ pub(super) struct Split {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The entry has not taken effect here. The last proposal, if any, had this basis.
+    /// The member on this host has not applied the split yet. The value is the basis of the last
+    /// proposal, if there was one.
     Proposing(Option<Index>),
     /// The old group's member waits for the new group.
     Copying,
@@ -90,7 +94,8 @@ impl Split {
         }
     }
 
-    /// Proposes the entry whenever that is due. Ready once it has taken effect, or never will.
+    /// Proposes the split entry whenever a proposal is due. Returns `Ok` once the split has taken
+    /// effect, and an error if the split cannot take effect or its outcome is unknown.
     fn propose(
         &mut self,
         context: &GoalContext<'_>,
@@ -108,8 +113,10 @@ impl Split {
         let last_index = last.as_ref().map_or(Index(0), |last| last.index);
         let has_split = *self.earlier_split.get_or_insert(last_index) != last_index;
         if has_split || applied.pending_split().is_some() {
-            // A member remembers only the last split. If that has a later basis than this one, this
-            // one may have come before it, within one step or one snapshot.
+            // The group's last split is not ours, and a member remembers only the last split. Ours
+            // has certainly failed if it was never proposed, or if the other split had the same
+            // basis. Otherwise ours may have come first, unseen within one step or one snapshot,
+            // and a member or tombstone of our new group proves that it did.
             let is_lost = based_on.is_none() || based_on == last.map(|last| last.based_on);
             return Poll::Ready(match is_lost {
                 true => Err(GroupError::Splitting(group)),
@@ -128,7 +135,8 @@ impl Split {
         if self.proposals.take_turn(context, status)
             && let Some(handle) = context.handle()
         {
-            // If the basis has moved without a split, no earlier proposal can take effect any more.
+            // If the basis has changed without a split, no earlier proposal can take effect any
+            // more, so only the new basis must be remembered.
             let (based_on, new_group) = (applied.changed_at(), self.new_group);
             let (left, right, version) = (left.clone(), right.clone(), *version);
             handle.propose_change(GroupChange::Split { based_on, new_group, left, right, version });
@@ -156,6 +164,8 @@ impl Split {
         if waits { Poll::Pending } else { Poll::Ready(()) }
     }
 
+    /// Returns how long the current phase has been waiting. The first call in a phase starts the
+    /// clock.
     fn waited_us(&mut self, context: &GoalContext<'_>) -> u64 {
         let now_us = context.now_us();
         now_us.saturating_sub(*self.since_us.get_or_insert(now_us))

@@ -1,4 +1,4 @@
-//! What a host tells an application about its groups and about the other hosts.
+//! The status of groups and hosts, as a host reports it to applications.
 
 use jangada_raft::{Index, NodeId};
 
@@ -15,7 +15,7 @@ pub struct GroupStatus {
     /// The hosts that vote, ordered by ID, as of the last applied entry. During a move these may be
     /// the old and the new ones. Empty until a new member has received the configuration.
     pub hosts: Vec<NodeId>,
-    /// The hosts that are catching up, and will vote once they have.
+    /// The hosts whose members are catching up, and will vote once they have caught up.
     pub joining: Vec<NodeId>,
     /// The host of the leader, if this member knows it.
     pub leader: Option<NodeId>,
@@ -27,11 +27,11 @@ pub struct GroupStatus {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum GroupState {
-    /// Its state machine and its log are being opened.
+    /// The member's state machine and log are being opened.
     Opening,
-    /// It runs, and has a handle.
+    /// The member runs, and has a handle.
     Running,
-    /// It has stopped for this reason. The next start of the host tries again.
+    /// The member has stopped with this error. The next start of the host tries to open it again.
     Failed(String),
 }
 
@@ -39,13 +39,13 @@ pub enum GroupState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct HostStatus {
-    /// Its member ID in the root group.
+    /// The host's member ID in the root group.
     pub id: NodeId,
-    /// Whether it is connected to this host, and runs groups.
+    /// Whether the host is connected to this host, and runs groups.
     pub is_up: bool,
-    /// Whether the disk of its log is short of space, so that it takes no new members.
+    /// Whether the disk of the host's log is short of space, so that the host takes no new members.
     pub is_full: bool,
-    /// How many hosted groups have a member on it.
+    /// The number of hosted groups that have a member on the host.
     pub members: u32,
     /// How many of those members lead.
     pub leaders: u32,

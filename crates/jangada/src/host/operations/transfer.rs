@@ -14,6 +14,7 @@ use crate::member::{GroupId, TransferError, host_of};
 pub(super) struct Transfer {
     observer: Observer,
     host: NodeId,
+    /// The request whose answer has not arrived yet.
     request: Option<ResponseFuture<Result<NodeId, TransferError>>>,
     /// When the first request was made.
     begun_us: Option<u64>,
@@ -43,12 +44,14 @@ impl GroupOperation for Transfer {
         if status.soft_state.leader == Some(to) || answer == Some(Ok(to)) {
             return Poll::Ready(Ok(()));
         }
-        // The group takes no writes during a transfer, so one that has timed out is not repeated.
+        // The group accepts no writes during a transfer, so a transfer that has timed out is not
+        // repeated.
         let waited_us = now_us - *self.begun_us.get_or_insert(now_us);
         if answer == Some(Err(TransferError::TimedOut)) || waited_us >= request_wait_us(context) {
             return Poll::Ready(Err(GroupError::NotTransferred { group, host }));
         }
-        // After any other answer, the next request waits for the next step or tick.
+        // After any other failure, the request is repeated at the next poll rather than in this
+        // one.
         if answer.is_none() && self.request.is_none() {
             self.request = context.handle().map(|handle| handle.transfer_leadership(to));
         }
