@@ -22,8 +22,8 @@ mutants:
   seen: "CockroachDB #40470"
   edits:
   - file: crates/jangada/src/host/routing.rs
-    before: "!it.is_deleted && is_earlier(it.place)"
-    after: "!it.is_deleted && it.place.member <= place.member"
+    before: "!removed.is_deleted && is_earlier(removed.place)"
+    after: "!removed.is_deleted && removed.place.member <= place.member"
 
 - name: old_group_goes_on_before_the_new_one_commits
   bug: The old group drops the right half before a quorum of the new group holds it

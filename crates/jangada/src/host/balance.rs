@@ -39,7 +39,7 @@ use crate::member::host_of;
 
 /// For how many election timeouts the balancer leaves a group alone after a transfer. A failed
 /// transfer blocks the group's writes for one timeout, so attempts must be much rarer than that.
-const REST_TIMEOUTS: u64 = 10;
+const COOLDOWN_TIMEOUTS: u64 = 10;
 
 /// Limits the transfers that one host starts for one plan. The elections of this many groups share
 /// a few writes to the log, and a host that returns to a thousand groups still gets its share from
@@ -106,19 +106,20 @@ impl Members {
     /// have had no recent transfer. Leaders without any transfer come first and the most recent
     /// transfers last, so that a transfer which an application has asked for is undone last.
     fn movable_leaders(&self) -> Vec<Key> {
-        let rest_us = REST_TIMEOUTS * self.options.election_timeout_us;
+        let cooldown_us = COOLDOWN_TIMEOUTS * self.options.election_timeout_us;
         let mut movable = Vec::new();
         for (key, slot) in self.table.iter() {
             let Some(running) = slot.running().filter(|running| running.leads) else { continue };
-            let (raft, applied) = (running.member.raft(), running.member.applied_state());
+            let raft = running.member.raft();
+            let applied = running.member.applied_state();
             let is_changing = self.goals.contains_key(&slot.place.group)
                 || applied.pending_split().is_some()
                 || !applied.membership.is_settled()
                 || applied.membership.configuration() != raft.configuration()
                 || raft.transfer_target().is_some();
-            let rests =
-                running.transferred_us.is_some_and(|us| self.now.monotonic_us < us + rest_us);
-            if !is_changing && !rests {
+            let is_cooling_down =
+                running.transferred_us.is_some_and(|us| self.now.monotonic_us < us + cooldown_us);
+            if !is_changing && !is_cooling_down {
                 movable.push((running.transferred_us, key));
             }
         }
@@ -131,7 +132,8 @@ impl Members {
 /// up. Under load even a healthy follower lacks the newest entries, so a voter may trail the
 /// leader's applied index by the number of uncommitted entries. The transfer waits for the rest.
 fn successors(running: &Running) -> impl Iterator<Item = NodeId> + '_ {
-    let (member, raft) = (&running.member, running.member.raft());
+    let member = &running.member;
+    let raft = running.member.raft();
     let in_flight = raft.last_index().0 - raft.commit_index().0;
     let needed = member.applied_state().applied.index.0.saturating_sub(in_flight);
     raft.configuration().voters.iter().copied().filter(move |voter| {
@@ -196,7 +198,8 @@ mod tests {
         for code in 0..7_u32.pow(4) {
             let before: Vec<u32> = (0..4).map(|at| code / 7_u32.pow(at) % 7).collect();
             let after = after_one_plan(&before, &[24; 4]);
-            let (least, most) = (after.iter().min().unwrap(), after.iter().max().unwrap());
+            let least = after.iter().min().unwrap();
+            let most = after.iter().max().unwrap();
             assert!(most - least <= 1, "{before:?} became {after:?}");
             assert_eq!(after_one_plan(&after, &[24; 4]), after);
         }

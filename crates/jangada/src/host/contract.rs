@@ -171,7 +171,7 @@ pub trait HostIo {
     fn raise_boot_count(&mut self, boots: u32);
     /// Reports that the host `peer` has presented the incarnation ID `actual`, although it first
     /// presented `expected`.
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64);
     /// Reports a change of role, term or leader.
     fn changed(&mut self, _soft_state: SoftState) {}
     /// Reports a step in the root member's recovery.

@@ -79,7 +79,7 @@ pub(super) enum QuietStep {
 
 /// A member of a hosted group.
 pub(super) trait HostedMember: AnyMember {
-    /// Takes the requests of its handles, and has `waker` woken for the next one.
+    /// Collects the requests of the member's handles, and has `waker` woken for the next request.
     fn collect(&mut self, waker: &Waker) -> Inbox;
     fn step(&mut self, now: Now, io: &mut HostedIo<'_>) -> Stepped;
     /// Steps the member on the fast path. The member must have no queued events, because the
@@ -117,7 +117,7 @@ pub(crate) trait AnyHandle: Send + Sync {
     fn transfer_leadership(&self, to: NodeId) -> ResponseFuture<Result<NodeId, TransferError>>;
     fn read_barrier(&self) -> Operation<Result<(), ReadError>>;
     fn propose_change(&self, change: GroupChange);
-    /// The [`Handle`].
+    /// Returns the underlying [`Handle`], for downcasting.
     fn as_any(&self) -> &dyn Any;
 }
 

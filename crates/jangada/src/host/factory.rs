@@ -14,7 +14,7 @@ use jangada_wal::{Disk, LastApplied};
 use super::contract::Machines;
 use super::erased::HostedMember;
 use super::files::Files;
-use super::jobs::sentence_of;
+use super::jobs::describe_panic;
 use super::operations::Backup;
 use crate::driver::job::Job;
 use crate::driver::serving::ServingDriver;
@@ -102,7 +102,8 @@ impl Factory {
             Contents::Nothing => None,
             Contents::Backup(backup) => Some(backup),
         };
-        // A log that has lost a member leaves its files, which would not fit the new, empty log.
+        // If the log has lost this member, its files may still exist. They would not match the
+        // member's new, empty log.
         self.0
             .remove(place)
             .map_err(|error| format!("cannot remove its earlier files: {error}"))?;
@@ -114,7 +115,7 @@ impl Factory {
     }
 
     /// The job that removes the files of a member whose tombstone is durable.
-    pub(super) fn removal(&self, place: Place) -> Job {
+    pub(super) fn removal_job(&self, place: Place) -> Job {
         let factory = self.clone();
         Job::new(place.group, "remove", move || factory.remove(place))
     }
@@ -124,7 +125,7 @@ impl Factory {
         let error = match catch_unwind(AssertUnwindSafe(|| self.0.remove(place))) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
-            Err(panic) => sentence_of(&*panic),
+            Err(panic) => describe_panic(&*panic),
         };
         tracing::warn!(
             group = %place.group,
@@ -183,7 +184,8 @@ impl<S: Machines, D: Disk + Clone> Storage for Typed<S, D> {
             backup.restore_into(&mut machine, &disk, Configuration::of_voters([place.member]))?;
         }
         let saved = SavedState::recover(&disk).map_err(|error| error.to_string())?;
-        let record = saved.as_ref().map(|it| it.record.clone()).or_else(|| machine.recovered());
+        let record =
+            saved.as_ref().map(|state| state.record.clone()).or_else(|| machine.recovered());
         let (last_applied, time_ms) = last_applied(record.as_deref())?;
         Ok(Box::new(Opened { machine, saved, is_loaded, last_applied, time_ms }))
     }
@@ -231,7 +233,9 @@ impl<M: StateMachine> OpenedMachine for Opened<M> {
 
     fn start(self: Box<Self>, plan: MemberPlan) -> Result<Box<dyn HostedMember>, StartError> {
         let Opened { machine, saved, is_loaded, .. } = *self;
-        let (now, boot_id, group) = (plan.now, plan.boot_id, plan.place.group);
+        let now = plan.now;
+        let boot_id = plan.boot_id;
+        let group = plan.place.group;
         let (start, hosting) = plan.into_start(Versions::of::<M>().encode(), saved);
         let member = Member::hosted_with_state(now, start, machine, hosting, is_loaded)?;
         let (mut driver, _) = ServingDriver::new(boot_id, group.0, member);

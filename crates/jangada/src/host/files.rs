@@ -32,7 +32,8 @@ pub fn member_name(place: Place) -> String {
 #[must_use]
 pub fn parse_member_name(name: &str) -> Option<(GroupId, u32)> {
     let (group, generation) = name.split_once('-')?;
-    let (group, generation): (GroupId, u32) = (group.parse().ok()?, generation.parse().ok()?);
+    let group: GroupId = group.parse().ok()?;
+    let generation: u32 = generation.parse().ok()?;
     (name == format!("{group}-{generation}")).then_some((group, generation))
 }
 
@@ -72,7 +73,8 @@ impl<D: Disk + Clone> Files<D> {
 
     /// Returns the view of the directory that the member at `place` has.
     pub(super) fn of(&self, place: Place) -> MemberDisk<D> {
-        let (disk, names) = (lock(&self.disk).clone(), self.names.clone());
+        let disk = lock(&self.disk).clone();
+        let names = self.names.clone();
         MemberDisk { disk, names, prefix: format!("{}-", member_name(place)) }
     }
 }
@@ -163,7 +165,8 @@ impl<D: Disk + Clone> Disk for MemberDisk<D> {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let (from, to) = (self.full_name(from), self.full_name(to));
+        let from = self.full_name(from);
+        let to = self.full_name(to);
         self.pin(&to)?;
         let moved = self.in_use(&from);
         // A reader must not open the file between the renaming and the update of its name.

@@ -56,7 +56,8 @@ impl GoalContext<'_> {
 
     /// The state of the member or its tombstone; `None` if the host has neither.
     pub(crate) fn state(&self) -> Option<MemberState> {
-        let tombstone = || self.members.tombstones.get(&self.group).map(|it| it.state());
+        let tombstone =
+            || self.members.tombstones.get(&self.group).map(|tombstone| tombstone.state());
         self.slot().map(Slot::state).or_else(tombstone)
     }
 
@@ -67,12 +68,14 @@ impl GoalContext<'_> {
 
     /// Whether the member runs, with a state machine that supports no snapshots.
     pub(crate) fn lacks_snapshots(&self) -> bool {
-        self.slot().and_then(Slot::running).is_some_and(|it| !it.member.supports_snapshots())
+        self.slot()
+            .and_then(Slot::running)
+            .is_some_and(|running| !running.member.supports_snapshots())
     }
 
     /// Begins to open the founder, which is the first member and only voter of a new group. Returns
     /// `false` if this host already has a member or a tombstone with the group's ID.
-    pub(crate) fn found(&mut self, backup: Option<Backup>) -> bool {
+    pub(crate) fn open_founder(&mut self, backup: Option<Backup>) -> bool {
         if self.state().is_some() {
             return false;
         }
@@ -143,7 +146,7 @@ impl Members {
                 let mut advance =
                     |members: &mut Members| goal.advance(&mut GoalContext { members, group });
                 let running =
-                    self.table.key_of(group).filter(|it| self.table[*it].running().is_some());
+                    self.table.key_of(group).filter(|key| self.table[*key].running().is_some());
                 let progress = match running {
                     Some(key) => self.with_handle_of(key, advance).unwrap_or(Progress::Waiting),
                     None => advance(self),

@@ -27,7 +27,7 @@ use super::erased::HostedMember;
 use super::factory::OpenedMachine;
 use super::mailbox::{Mailbox, Note};
 use super::members::Members;
-use super::table::{AfterClosing, Key, Life};
+use super::table::{AfterClosing, Key, Stage};
 use crate::driver::job::Job;
 use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::snapshot::StepResult;
@@ -116,7 +116,7 @@ impl Jobs {
         name: &'static str,
         work: impl FnOnce() -> Outcome + Send + 'static,
     ) {
-        self.openings.push_back(reporting(lease.clone(), name, true, Box::new(|_| work())));
+        self.openings.push_back(reporting_job(lease.clone(), name, true, Box::new(|_| work())));
     }
 
     /// Resets the count of running openings, once in each heartbeat interval. Openings that hang
@@ -158,7 +158,7 @@ impl Members {
         let Completion { outcome, is_opening, lease } = completion;
         self.jobs.openings_running = self.jobs.openings_running.saturating_sub(is_opening.into());
         if lease.is_revoked() {
-            return self.out.jobs.push(disposal(lease.group, outcome, lease));
+            return self.out.jobs.push(disposal_job(lease.group, outcome, lease));
         }
         let key = self.table.key_of(lease.group).expect("a member with a lease has a slot");
         match outcome {
@@ -177,7 +177,7 @@ impl Members {
                 self.push(key, Event::StateJobDone(result));
                 self.run_next_state_job(key);
             }
-            Outcome::Failed(sentence) => self.fail(key, sentence),
+            Outcome::Failed(description) => self.fail(key, description),
             Outcome::Abandoned => unreachable!("only a revoked lease ends a job early"),
         }
     }
@@ -224,12 +224,12 @@ impl Members {
             Ok(result) => Outcome::StateJobDone(result),
             Err(error) => Outcome::Failed(format!("the state cannot be saved: {error}")),
         };
-        self.out.jobs.push(reporting(running.lease.clone(), "state", false, Box::new(work)));
+        self.out.jobs.push(reporting_job(running.lease.clone(), "state", false, Box::new(work)));
     }
 
     fn lease(&self, key: Key) -> Option<Arc<Lease>> {
-        match &self.table[key].life {
-            Life::Running(running) => Some(running.lease.clone()),
+        match &self.table[key].stage {
+            Stage::Running(running) => Some(running.lease.clone()),
             _ => None,
         }
     }
@@ -239,12 +239,13 @@ type Work = Box<dyn FnOnce(&Lease) -> Outcome + Send>;
 
 /// Wraps `work` in a job that posts the outcome to the member's thread. The job skips the work if
 /// the lease is revoked, and reports a panic as a failure.
-fn reporting(lease: Arc<Lease>, name: &'static str, is_opening: bool, work: Work) -> Job {
+fn reporting_job(lease: Arc<Lease>, name: &'static str, is_opening: bool, work: Work) -> Job {
     Job::new(lease.group, name, move || {
         let work = || if lease.is_revoked() { Outcome::Abandoned } else { work(&lease) };
         let outcome = catch_unwind(AssertUnwindSafe(work))
-            .unwrap_or_else(|panic| Outcome::Failed(sentence_of(&*panic)));
-        let (group, mailbox) = (lease.group, lease.mailbox.clone());
+            .unwrap_or_else(|panic| Outcome::Failed(describe_panic(&*panic)));
+        let group = lease.group;
+        let mailbox = lease.mailbox.clone();
         let completion = Note::Completed(Box::new(Completion { outcome, is_opening, lease }));
         // If the host has ended, posting drops the outcome. The outcome may hold the state machine,
         // whose destructor may panic.
@@ -262,18 +263,18 @@ fn snapshot_job(lease: Arc<Lease>, mut work: SnapshotWork) -> Job {
             Ok(StepResult::More) if lease.is_revoked() => return Outcome::Abandoned,
             Ok(StepResult::More) => {}
             Ok(StepResult::Wait(pause_us)) => return Outcome::Paused(work, pause_us),
-            Err(sentence) => return Outcome::Failed(sentence),
+            Err(description) => return Outcome::Failed(description),
         }
     };
-    reporting(lease, name, false, Box::new(run))
+    reporting_job(lease, name, false, Box::new(run))
 }
 
 /// Returns a job that drops the remains of a closed member. The event thread must not drop them,
 /// because a state machine may sync its files when it is dropped.
-pub(super) fn disposal(group: GroupId, left: impl Send + 'static, lease: Arc<Lease>) -> Job {
+pub(super) fn disposal_job(group: GroupId, left: impl Send + 'static, lease: Arc<Lease>) -> Job {
     Job::new(group, "close", move || {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(left))) {
-            let error = sentence_of(&*panic);
+            let error = describe_panic(&*panic);
             tracing::error!(%group, error, "cannot close the state machine of a member");
         }
         drop(lease);
@@ -281,7 +282,7 @@ pub(super) fn disposal(group: GroupId, left: impl Send + 'static, lease: Arc<Lea
 }
 
 /// Turns the payload of a panic into the description that the failed member's status shows.
-pub(super) fn sentence_of(panic: &(dyn Any + Send)) -> String {
+pub(super) fn describe_panic(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     format!("it has panicked: {}", text.unwrap_or("(no message)"))

@@ -51,10 +51,10 @@ use jangada_raft::{Configuration, Index, NodeId, Term};
 use super::contract::HostIo;
 use super::erased::HostedMember;
 use super::factory::{Contents, MemberPlan, OpenedMachine};
-use super::jobs::{Lease, Outcome, disposal};
+use super::jobs::{Lease, Outcome, disposal_job};
 use super::members::Members;
 use super::shared::{MemberState, Row};
-use super::table::{AfterClosing, Key, Life, Opening, Running, Slot};
+use super::table::{AfterClosing, Key, Opening, Running, Slot, Stage};
 use crate::log::requests::{LogRequest, OpenedLog, Origin};
 use crate::member::{Event, GroupId, Place, StartError, StopReason};
 
@@ -87,7 +87,7 @@ pub(super) struct Creation {
     /// Set if the old member of a split has shown that this member cannot have existed before. The
     /// value is the host's count of rollbacks at that time, and the proof holds only while the
     /// count is unchanged. See `splits`.
-    pub(super) is_new_as_of: Option<u32>,
+    pub(super) new_as_of_rollbacks: Option<u32>,
 }
 
 impl Members {
@@ -103,7 +103,7 @@ impl Members {
             self.shared.dropped_messages.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let creation = Creation { place, term, contact: Some(from), is_new_as_of: None };
+        let creation = Creation { place, term, contact: Some(from), new_as_of_rollbacks: None };
         match split {
             Some((old, index)) if self.log.has_lost => {
                 self.ask_old_member(GroupId(old), index, creation);
@@ -116,7 +116,7 @@ impl Members {
     /// of the group must be removed first, the request is dropped, because the requester repeats
     /// it.
     pub(super) fn create(&mut self, creation: Creation) {
-        let Creation { place, term, contact, is_new_as_of } = creation;
+        let Creation { place, term, contact, new_as_of_rollbacks } = creation;
         if !self.is_unknown(place) {
             return;
         }
@@ -128,7 +128,7 @@ impl Members {
         if self.log.is_full {
             return;
         }
-        let is_recovering = self.log.has_lost && is_new_as_of != Some(self.log.rollbacks);
+        let is_recovering = self.log.has_lost && new_as_of_rollbacks != Some(self.log.rollbacks);
         let key = self.open(place, Origin::Empty { term, is_recovering }, Contents::Nothing);
         self.table[key].contact = contact;
     }
@@ -136,8 +136,10 @@ impl Members {
     /// Adds a slot for a member and begins to open it. The group must have no slot on this host.
     pub(super) fn open(&mut self, place: Place, origin: Origin, contents: Contents) -> Key {
         self.tombstones.remove(&place.group);
-        let (life, led_us) = (self.begin_opening(place, origin, contents), self.now.monotonic_us);
-        let slot = Slot { place, life, peers: Vec::new(), contact: None, led_us, parent: None };
+        let stage = self.begin_opening(place, origin, contents);
+        let leader_seen_us = self.now.monotonic_us;
+        let slot =
+            Slot { place, stage, peers: Vec::new(), contact: None, leader_seen_us, parent: None };
         let key = self.table.insert(slot);
         self.publish(key);
         key
@@ -145,28 +147,30 @@ impl Members {
 
     /// The first step of an opening: queues the job that opens the state machine. Returns the stage
     /// for the member's slot.
-    fn begin_opening(&mut self, place: Place, origin: Origin, contents: Contents) -> Life {
+    fn begin_opening(&mut self, place: Place, origin: Origin, contents: Contents) -> Stage {
         let lease = Lease::new(place.group, self.shared.mailbox.clone());
         let factory = self.factory.clone();
         self.jobs.queue_opening(&lease, "open", move || match factory.open(place, contents) {
             Ok(machine) => Outcome::Opened(machine),
-            Err(sentence) => Outcome::Failed(sentence),
+            Err(description) => Outcome::Failed(description),
         });
-        let (events, messages) = (Vec::new(), Vec::new());
+        let events = Vec::new();
+        let messages = Vec::new();
         let opening = Opening { lease, origin, machine: None, has_log: false, events, messages };
-        Life::Opening(Box::new(opening))
+        Stage::Opening(Box::new(opening))
     }
 
     /// The second step of an opening: asks the log to open the member, and tells the log which
     /// entry the state machine has applied last.
     pub(super) fn machine_opened(&mut self, key: Key, machine: Box<dyn OpenedMachine>) {
-        let Slot { place, life: Life::Opening(opening), .. } = &mut self.table[key] else {
+        let Slot { place, stage: Stage::Opening(opening), .. } = &mut self.table[key] else {
             unreachable!("only an opening member opens its state machine")
         };
         if let Origin::Forced { time_ms } = &mut opening.origin {
             *time_ms = machine.time_ms();
         }
-        let (place, origin) = (*place, opening.origin);
+        let place = *place;
+        let origin = opening.origin;
         let mut last_applied = machine.last_applied();
         if origin == Origin::Founder {
             last_applied.configuration = Configuration::of_voters([place.member]);
@@ -179,10 +183,10 @@ impl Members {
     /// and its log.
     pub(super) fn log_opened(&mut self, place: Place, opened: Result<Box<OpenedLog>, String>) {
         let Some(key) = self.table.key_at(place) else { return };
-        let Life::Opening(opening) = &mut self.table[key].life else { return };
+        let Stage::Opening(opening) = &mut self.table[key].stage else { return };
         let log = match opened {
             Ok(log) => log,
-            Err(sentence) => return self.fail(key, sentence),
+            Err(description) => return self.fail(key, description),
         };
         let machine = opening.machine.take().expect("the log opens after the state machine");
         opening.has_log = true;
@@ -193,8 +197,8 @@ impl Members {
             // Each opening gets its own boot ID. A member that is opened twice in one process
             // numbers its proposals from 1 again, so the process's boot ID would repeat proposal
             // IDs.
-            boot_id: self.shared.draw(),
-            seed: self.shared.draw(),
+            boot_id: self.shared.next_random(),
+            seed: self.shared.next_random(),
             options: self.options,
             budgets: self.budgets.clone(),
         };
@@ -215,14 +219,16 @@ impl Members {
         io: &mut dyn HostIo,
     ) {
         let slot = &mut self.table[key];
-        let Life::Opening(opening) = &mut slot.life else {
+        let Stage::Opening(opening) = &mut slot.stage else {
             unreachable!("only an opening member is started")
         };
-        let (events, messages) =
-            (std::mem::take(&mut opening.events), std::mem::take(&mut opening.messages));
-        let (place, contact) = (slot.place, slot.contact);
-        let (peers, applied) = (member.peers(), member.applied_state().applied.index);
-        slot.life = Life::Running(Running {
+        let events = std::mem::take(&mut opening.events);
+        let messages = std::mem::take(&mut opening.messages);
+        let place = slot.place;
+        let contact = slot.contact;
+        let peers = member.peers();
+        let applied = member.applied_state().applied.index;
+        slot.stage = Stage::Running(Running {
             handle: member.handle(),
             member,
             lease: opening.lease.clone(),
@@ -236,7 +242,7 @@ impl Members {
             state_jobs: None,
         });
         slot.peers.clear();
-        slot.led_us = self.now.monotonic_us;
+        slot.leader_seen_us = self.now.monotonic_us;
         self.schedule.enqueue(key);
         events.into_iter().for_each(|event| self.push(key, event));
         if self.log.is_full {
@@ -259,14 +265,14 @@ impl Members {
     }
 
     /// Logs the error and stops the member, which keeps its data.
-    pub(super) fn fail(&mut self, key: Key, sentence: String) {
+    pub(super) fn fail(&mut self, key: Key, description: String) {
         tracing::error!(
             group = %self.table[key].place.group,
-            error = sentence,
+            error = description,
             "a member has failed and stopped, and keeps its data; the other groups go on; remove \
              the cause and restart this host, or move the group to another host"
         );
-        self.close_member(key, AfterClosing::Fail(Arc::from(sentence)));
+        self.close_member(key, AfterClosing::Fail(Arc::from(description)));
     }
 
     /// Stops the member in any stage, and fails its requests. `after` says what the host does once
@@ -281,16 +287,16 @@ impl Members {
             AfterClosing::Remove { is_deleted } => Some(is_deleted),
             AfterClosing::Fail(_) | AfterClosing::Force => None,
         };
-        let is_news = is_deleted == Some(true) && matches!(slot.life, Life::Closing(_));
-        if slot.leaving().is_some() && !is_news {
+        let becomes_deletion = is_deleted == Some(true) && matches!(slot.stage, Stage::Closing(_));
+        if slot.leaving().is_some() && !becomes_deletion {
             return;
         }
         let reason = is_deleted.map(|is_deleted| match is_deleted {
             true => StopReason::Deleted,
             false => StopReason::Removed(self.shared.host_id()),
         });
-        let before = std::mem::replace(&mut slot.life, Life::Closing(after));
-        let has_no_jobs = matches!(before, Life::Failed(_));
+        let before = std::mem::replace(&mut slot.stage, Stage::Closing(after));
+        let has_no_jobs = matches!(before, Stage::Failed(_));
         self.release(place.group, before, reason);
         self.schedule.clear_deadline(key);
         self.splitting.remove(&key);
@@ -303,21 +309,21 @@ impl Members {
 
     /// Revokes the lease of an opening or running member, and queues a job that drops the member
     /// with its state machine. The lease posts `Note::Closed` once the member's last job has ended.
-    fn release(&mut self, group: GroupId, life: Life, reason: Option<StopReason>) {
-        match life {
-            Life::Opening(opening) => {
+    fn release(&mut self, group: GroupId, stage: Stage, reason: Option<StopReason>) {
+        match stage {
+            Stage::Opening(opening) => {
                 let lease = opening.lease.clone();
                 lease.revoke();
-                self.out.jobs.push(disposal(group, opening, lease));
+                self.out.jobs.push(disposal_job(group, opening, lease));
             }
-            Life::Running(mut running) => {
+            Stage::Running(mut running) => {
                 running.member.fail_requests(reason);
                 self.shared.leaders.fetch_sub(running.leads.into(), Ordering::Relaxed);
                 let lease = running.lease.clone();
                 lease.revoke();
-                self.out.jobs.push(disposal(group, running, lease));
+                self.out.jobs.push(disposal_job(group, running, lease));
             }
-            Life::Closing(_) | Life::Failed(_) | Life::Removing { .. } => {}
+            Stage::Closing(_) | Stage::Failed(_) | Stage::Removing { .. } => {}
         }
     }
 
@@ -325,17 +331,17 @@ impl Members {
     pub(super) fn closed(&mut self, group: GroupId) {
         let key = self.table.key_of(group).expect("a closing member keeps its slot");
         let place = self.table[key].place;
-        let Life::Closing(after) = &self.table[key].life else {
+        let Stage::Closing(after) = &self.table[key].stage else {
             unreachable!("a member holds its lease until it closes")
         };
-        self.table[key].life = match *after {
-            AfterClosing::Fail(ref sentence) => Life::Failed(sentence.clone()),
+        self.table[key].stage = match *after {
+            AfterClosing::Fail(ref description) => Stage::Failed(description.clone()),
             AfterClosing::Force => {
                 self.begin_opening(place, Origin::Forced { time_ms: 0 }, Contents::Stored)
             }
             AfterClosing::Remove { is_deleted } => {
                 self.out.request(place, LogRequest::Remove { place, is_deleted });
-                Life::Removing { is_deleted }
+                Stage::Removing { is_deleted }
             }
         };
     }
@@ -347,13 +353,13 @@ impl Members {
         let is_deleted = self.table[key].leaving().expect("only a leaving member gets a tombstone");
         tracing::debug!(group = %place.group, is_deleted, "removed a member");
         self.table.remove(key);
-        self.bury(Tombstone { place, is_deleted });
+        self.record_tombstone(Tombstone { place, is_deleted });
         // This place is never opened again, so nothing needs to wait for the job.
-        self.out.jobs.push(self.factory.removal(place));
+        self.out.jobs.push(self.factory.removal_job(place));
     }
 
     /// Remembers a durable tombstone, and publishes it to applications.
-    pub(super) fn bury(&mut self, tombstone: Tombstone) {
+    pub(super) fn record_tombstone(&mut self, tombstone: Tombstone) {
         let place = tombstone.place;
         self.tombstones.insert(place.group, tombstone);
         self.publish_row(Row { place, state: tombstone.state(), handle: None });
@@ -380,15 +386,15 @@ impl Members {
     fn publish_row(&mut self, row: Row) {
         self.wake_goals(row.place.group);
         self.shared.publish(row);
-        self.has_news = true;
+        self.should_notify = true;
     }
 
     /// Stops all members, because the host is stopping. Applications still find the members' rows
     /// in `SharedHost`, but requests through their handles fail.
     pub(super) fn close(&mut self, io: &mut dyn HostIo) {
         for (_, slot) in std::mem::take(&mut self.table).iter_mut() {
-            let life = std::mem::replace(&mut slot.life, Life::Removing { is_deleted: false });
-            self.release(slot.place.group, life, None);
+            let stage = std::mem::replace(&mut slot.stage, Stage::Removing { is_deleted: false });
+            self.release(slot.place.group, stage, None);
         }
         self.jobs.abandon(&mut self.out.jobs);
         self.out.jobs.drain(..).for_each(|job| io.run(job));

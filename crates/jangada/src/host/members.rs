@@ -32,14 +32,14 @@ use super::contract::{GroupsStart, HostIo};
 use super::erased::{QuietStep, RootMember, Stepped};
 use super::factory::{Contents, Factory};
 use super::goal::Goal;
-use super::jobs::{Jobs, sentence_of};
+use super::jobs::{Jobs, describe_panic};
 use super::lifecycle::Tombstone;
 use super::mailbox::Note;
 use super::output::{Deferred, HostedIo, Outbox};
 use super::peers::{Link, LogHealth};
 use super::schedule::Schedule;
 use super::shared::SharedHost;
-use super::table::{AfterClosing, Key, Life, Table};
+use super::table::{AfterClosing, Key, Stage, Table};
 use crate::handle::Inbox;
 use crate::log::requests::{LogResponse, Origin};
 use crate::member::{Budgets, Event, GroupId, Now, Options, Place, StartError, StopReason};
@@ -106,7 +106,7 @@ pub(super) struct Members {
     /// steps, and is kept to save allocations.
     deferred: Vec<Deferred>,
     /// Whether the watchers of [`SharedHost`] must be told at the end of the iteration.
-    pub(super) has_news: bool,
+    pub(super) should_notify: bool,
 }
 
 impl Members {
@@ -153,13 +153,14 @@ impl Members {
             log: LogHealth::new(found.has_lost),
             out: Outbox::new(shared.host_id(), thread, shared.mailbox.clone()),
             deferred: Vec::new(),
-            has_news: false,
+            should_notify: false,
         };
         let mut parts: Vec<Members> = (0..event_threads).map(part).collect();
         root.list_trusted(&mut parts[0].trusted);
         parts[0].follow_hosts(&root.peers());
         for (place, is_deleted) in found.tombstones {
-            parts[shared.mailbox.thread_of(place.group)].bury(Tombstone { place, is_deleted });
+            parts[shared.mailbox.thread_of(place.group)]
+                .record_tombstone(Tombstone { place, is_deleted });
         }
         for place in found.members {
             let part = &mut parts[shared.mailbox.thread_of(place.group)];
@@ -218,8 +219,8 @@ impl Members {
         match response {
             LogResponse::Event(place, event) => {
                 let Some(key) = self.table.key_at(place) else { return };
-                match &mut self.table[key].life {
-                    Life::Opening(opening) if opening.has_log => opening.events.push(event),
+                match &mut self.table[key].stage {
+                    Stage::Opening(opening) if opening.has_log => opening.events.push(event),
                     _ => self.push(key, event),
                 }
             }
@@ -269,7 +270,7 @@ impl Members {
         self.advance_goals();
         self.start_due_jobs();
         self.schedule.renew_before(self.tick_us);
-        if std::mem::take(&mut self.has_news) {
+        if std::mem::take(&mut self.should_notify) {
             self.shared.notify();
         }
         has_answered
@@ -283,7 +284,7 @@ impl Members {
         self.tick_us = next_multiple(self.options.heartbeat_interval_us);
         self.check_for_stall(io);
         self.jobs.admit_further_openings();
-        self.pursue_splits();
+        self.retry_awaited_splits();
         self.wake_all_goals();
         if self.review_us <= now_us {
             self.review_us =
@@ -318,7 +319,7 @@ impl Members {
         act: impl FnOnce(&mut Members) -> T,
     ) -> Option<T> {
         let result = catch_unwind(AssertUnwindSafe(|| act(self)));
-        result.map_err(|panic| self.fail(key, sentence_of(&*panic))).ok()
+        result.map_err(|panic| self.fail(key, describe_panic(&*panic))).ok()
     }
 
     /// Whether the member may try the fast path. A queued member may not, because a heartbeat would
@@ -355,7 +356,7 @@ impl Members {
                 self.schedule.set_deadline(key, next_us);
             }
             Ok(_) => self.schedule.enqueue(key),
-            Err(panic) => self.fail(key, sentence_of(&*panic)),
+            Err(panic) => self.fail(key, describe_panic(&*panic)),
         }
     }
 
@@ -371,16 +372,16 @@ impl Members {
             let is_stopping = is_woken && running.member.collect(&running.waker) == Inbox::Stopping;
             (!is_stopping).then(|| running.member.step(*now, &mut io))
         }));
-        let sentence = match stepped {
+        let description = match stepped {
             Ok(Some(stepped)) => {
                 let has_answered = stepped.has_answered;
                 self.follow_step(key, stepped);
                 return has_answered;
             }
             Ok(None) => "the application has stopped it through its handle".to_owned(),
-            Err(panic) => sentence_of(&*panic),
+            Err(panic) => describe_panic(&*panic),
         };
-        self.fail(key, sentence);
+        self.fail(key, description);
         self.carry_out_deferred(key);
         false
     }
@@ -390,14 +391,16 @@ impl Members {
     fn follow_step(&mut self, key: Key, stepped: Stepped) {
         let Stepped { next_us, stop_reason, leads, awaited_split, .. } = stepped;
         let slot = &mut self.table[key];
-        let (place, has_parent) = (slot.place, slot.parent.is_some());
+        let place = slot.place;
+        let has_parent = slot.parent.is_some();
         let running = slot.running_mut().expect("a member that was stepped runs");
-        (running.idle_reviews, running.rollbacks_seen) = (0, self.log.rollbacks);
-        let has_other_wait = running.awaited_split != awaited_split;
+        running.idle_reviews = 0;
+        running.rollbacks_seen = self.log.rollbacks;
+        let is_wait_changed = running.awaited_split != awaited_split;
         running.awaited_split = awaited_split;
         if running.leads != leads {
             running.leads = leads;
-            slot.led_us = self.now.monotonic_us;
+            slot.leader_seen_us = self.now.monotonic_us;
             match leads {
                 true => self.shared.leaders.fetch_add(1, Ordering::Relaxed),
                 false => self.shared.leaders.fetch_sub(1, Ordering::Relaxed),
@@ -406,7 +409,7 @@ impl Members {
         self.schedule.set_deadline(key, next_us);
         // This must come before the deferred effects. They may include the seed of a split, which
         // is dropped unless the new group's member has been requested first.
-        if has_other_wait {
+        if is_wait_changed {
             self.awaited_split_changed(key);
         }
         self.carry_out_deferred(key);
@@ -436,12 +439,12 @@ impl Members {
         for effect in deferred.drain(..) {
             match effect {
                 Deferred::NotSent(event) => self.push(key, event),
-                Deferred::Seed(message) => self.pass_on_seed(key, message),
+                Deferred::Seed(message) => self.forward_seed(key, message),
                 Deferred::Machine(job) => self.run_machine_job(key, job),
                 Deferred::Work(work) => self.run_snapshot_work(key, work),
                 Deferred::State(job) => self.queue_state_job(key, job),
                 Deferred::Peers(peers) => self.follow_peers(key, &peers),
-                Deferred::Changed => self.has_news = true,
+                Deferred::Changed => self.should_notify = true,
                 Deferred::Recovery(report) => self.recovery_reported(key, report),
             }
         }

@@ -11,15 +11,15 @@
 //!
 //! | module | concern |
 //! |---|---|
-//! | `contract`, `mailbox`, `output` | what comes in, and what goes out |
+//! | `contract`, `mailbox`, `output` | the host's inputs and outputs |
 //! | `root` | the member of the root group |
-//! | `members`, `table`, `schedule` | the hosted members of a thread, and whose turn it is |
+//! | `members`, `table`, `schedule` | the hosted members of a thread, and when each is stepped |
 //! | `routing` | which member gets a message, and what the host answers itself |
 //! | `lifecycle`, `jobs` | opening, failing and removing members, and their blocking work |
 //! | `factory`, `files`, `erased` | all that depends on the type of the state machine or the disk |
-//! | `peers` | what members learn about other hosts and about the disk |
+//! | `peers` | telling members about other hosts and about the disk |
 //! | `probes`, `splits`, `balance` | finding removed members, seeding new groups, moving leaders |
-//! | `shared`, `goal`, `operations` | what applications see, and what they ask for |
+//! | `shared`, `goal`, `operations` | the applications' view, and their operations |
 
 mod balance;
 mod contract;
@@ -91,7 +91,7 @@ pub struct Host {
 impl Host {
     /// Starts a host. The hosted members open in the background once the host is stepped.
     ///
-    /// This blocks while it removes the files of members that a crash has left behind.
+    /// The call blocks while it removes the files of members that a crash has left behind.
     ///
     /// # Errors
     /// If the host cannot have groups because of its ID or its root group's, or if their directory
@@ -182,7 +182,8 @@ impl Host {
 
     /// Gives one event to the root member, to the hosted members, or to both.
     fn dispatch(&mut self, event: HostEvent, io: &mut dyn HostIo) {
-        let (root, members) = (self.root.as_mut(), self.members.as_deref_mut());
+        let root = self.root.as_mut();
+        let members = self.members.as_deref_mut();
         match (event, root, members) {
             (HostEvent::Received { from, route, message }, Some(root), members)
                 if route.group == root.place.group.0 =>
@@ -347,7 +348,8 @@ impl Drop for Host {
 impl std::fmt::Debug for Host {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let members = self.members().into_iter();
-        let members: Vec<_> = members.map(|it| (it.0, it.1, self.status(it.0.group))).collect();
+        let members: Vec<_> =
+            members.map(|(place, state)| (place, state, self.status(place.group))).collect();
         f.debug_struct("Host")
             .field("thread", &self.thread)
             .field("root", &self.root_status())

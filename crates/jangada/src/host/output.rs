@@ -88,7 +88,8 @@ impl Outbox {
         to: NodeId,
         message: PeerMessage,
     ) -> Option<Event> {
-        let (host, route) = (host_of(to), route(from, to));
+        let host = host_of(to);
+        let route = route(from, to);
         if self.thread > 0 {
             self.messages.push(Envelope { host, route, message });
             return None;

@@ -19,7 +19,7 @@ use super::contract::HostIo;
 use super::mailbox::Note;
 use super::members::Members;
 use super::shared::HostRow;
-use super::table::{Key, Life};
+use super::table::{Key, Stage};
 use crate::handle::lock;
 use crate::log::requests::Origin;
 use crate::member::{Event, GroupEvent, GroupId, Peers, RecoveryReport, host_of};
@@ -104,7 +104,7 @@ impl LogHealth {
     }
 }
 
-/// What only the first event thread does.
+/// Detecting and announcing changes, which is mostly the work of the first event thread.
 impl Members {
     /// Inspects an event for the root member. If the event reports a change of a connection,
     /// announces that change to the hosted members.
@@ -132,7 +132,10 @@ impl Members {
             // Forget the host's report, because the host may return with another version of the
             // program, or without groups.
             LinkChange::Down => {
-                self.update_host(host, |row| (row.is_up, row.state) = (false, None))
+                self.update_host(host, |row| {
+                    row.is_up = false;
+                    row.state = None;
+                });
             }
             _ => {}
         }
@@ -185,7 +188,8 @@ impl Members {
     fn own_state(&self) -> HostState {
         let counts = self.shared.counts();
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let (members, leaders) = (narrow(counts.members), narrow(counts.leaders));
+        let members = narrow(counts.members);
+        let leaders = narrow(counts.leaders);
         HostState { level: self.factory.level(), is_full: self.log.is_full, members, leaders }
     }
 
@@ -195,7 +199,7 @@ impl Members {
         if let Some(row) = lock(&self.shared.hosts).get_mut(&host) {
             let before = *row;
             update(row);
-            self.has_news |= *row != before;
+            self.should_notify |= *row != before;
         }
     }
 
@@ -203,7 +207,7 @@ impl Members {
     /// order of posts, so the other threads see the change before any message that this thread
     /// passes on later.
     pub(super) fn announce(&mut self, change: HostChange) {
-        for thread in (0..self.shared.mailbox.threads()).filter(|it| *it != self.thread) {
+        for thread in (0..self.shared.mailbox.threads()).filter(|thread| *thread != self.thread) {
             self.out.post_to(thread, Note::Changed(change));
         }
         self.host_changed(change);
@@ -214,7 +218,7 @@ impl Members {
     }
 }
 
-/// What each event thread does.
+/// Applying changes, which every event thread does for its own members.
 impl Members {
     /// Applies an announced change to this thread's state and to its members.
     pub(super) fn host_changed(&mut self, change: HostChange) {
@@ -239,7 +243,7 @@ impl Members {
             LinkChange::EntriesUp | LinkChange::EntriesLost | LinkChange::SnapshotsLost => {}
         }
         for (key, slot) in self.table.iter_mut() {
-            let Life::Running(running) = &mut slot.life else { continue };
+            let Stage::Running(running) = &mut slot.stage else { continue };
             for peer in slot.peers.iter().filter(|peer| host_of(**peer) == host) {
                 running.member.push(change.event(*peer));
                 self.schedule.enqueue(key);
@@ -258,7 +262,7 @@ impl Members {
         let event = || Event::Group(GroupEvent::DiskRolledBack { witness });
         self.push_to_all(event);
         for (_, slot) in self.table.iter_mut() {
-            let Life::Opening(opening) = &mut slot.life else { continue };
+            let Stage::Opening(opening) = &mut slot.stage else { continue };
             match &mut opening.origin {
                 // The log has not been asked to open this founder yet, and the group's ID is
                 // random, so the disk cannot have lost anything of the group.
@@ -282,7 +286,7 @@ impl Members {
     /// Records a member's current peers. For each new peer, tells the member whether the peer's
     /// host is up and which versions that host supports.
     pub(super) fn follow_peers(&mut self, key: Key, peers: &Peers) {
-        self.has_news = true;
+        self.should_notify = true;
         // A predecessor on this host may be a peer for a moment, but it is gone already.
         let own = self.shared.host_id();
         // The peers may still include an earlier generation on this host, which is gone already.
@@ -330,7 +334,8 @@ impl Members {
     /// same check, but notices a stall only while it waits for a write of its own, and an idle root
     /// member never writes.
     pub(super) fn check_for_stall(&mut self, io: &mut dyn HostIo) {
-        let (log, now_us) = (&mut self.log, self.now.monotonic_us);
+        let log = &mut self.log;
+        let now_us = self.now.monotonic_us;
         let since_us = now_us - std::mem::replace(&mut log.checked_us, now_us);
         let since_us = since_us.min(self.options.heartbeat_interval_us + CHECK_DELAY_US_MAX);
         // A log that waits for space is not stalled.

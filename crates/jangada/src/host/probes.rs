@@ -18,21 +18,24 @@ use jangada_net::{HostMessage, Route};
 use jangada_raft::NodeId;
 
 use super::members::Members;
-use super::table::{Key, Life};
+use super::table::{Key, Stage};
 use crate::member::{generation_of, host_of};
 
 impl Members {
     /// Sends probes for each member that has had no leader for an election timeout.
     pub(super) fn probe_for_leaderless(&mut self) {
-        let (now_us, timeout_us) = (self.now.monotonic_us, self.options.election_timeout_us);
+        let now_us = self.now.monotonic_us;
+        let timeout_us = self.options.election_timeout_us;
         let leaderless = self.table.iter().filter(|(_, slot)| {
-            let follows = match &slot.life {
-                Life::Running(running) => !running.leads,
+            let follows = match &slot.stage {
+                Stage::Running(running) => !running.leads,
                 // An opening member is probed for too, because its opening may hang.
-                Life::Opening(_) | Life::Closing(_) | Life::Failed(_) => slot.leaving().is_none(),
-                Life::Removing { .. } => false,
+                Stage::Opening(_) | Stage::Closing(_) | Stage::Failed(_) => {
+                    slot.leaving().is_none()
+                }
+                Stage::Removing { .. } => false,
             };
-            follows && slot.led_us + timeout_us <= now_us
+            follows && slot.leader_seen_us + timeout_us <= now_us
         });
         for key in leaderless.map(|(key, _)| key).collect::<Vec<Key>>() {
             self.probe(key);

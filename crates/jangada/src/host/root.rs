@@ -35,7 +35,7 @@ use crate::member::{
 /// The root member, and when it must be stepped.
 pub(super) struct Root {
     pub(super) place: Place,
-    life: Life,
+    stage: Stage,
     has_events: bool,
     /// The member's next deadline, in monotonic microseconds.
     next_us: u64,
@@ -44,7 +44,7 @@ pub(super) struct Root {
 }
 
 /// The stage that the root member has reached.
-enum Life {
+enum Stage {
     Running(Box<dyn RootMember>),
     /// The member is closed, but its state machine still waits for writes to the log.
     Flushing(Box<dyn FlushingMember>),
@@ -53,21 +53,21 @@ enum Life {
 
 impl Root {
     pub(super) fn new(place: Place, member: Box<dyn RootMember>) -> Root {
-        let life = Life::Running(member);
-        Root { place, life, has_events: false, next_us: 0, stop_reason: None, is_inspected: false }
+        let stage = Stage::Running(member);
+        Root { place, stage, has_events: false, next_us: 0, stop_reason: None, is_inspected: false }
     }
 
     pub(super) fn member(&self) -> Option<&dyn AnyMember> {
-        match &self.life {
-            Life::Running(member) => Some(&**member),
-            Life::Flushing(_) | Life::Closed => None,
+        match &self.stage {
+            Stage::Running(member) => Some(&**member),
+            Stage::Flushing(_) | Stage::Closed => None,
         }
     }
 
     /// Collects the requests of the member's handles. Returns `Inbox::Stopping` if the member has
     /// stopped by itself.
     pub(super) fn collect(&mut self, waker: &Waker) -> Inbox {
-        let Life::Running(member) = &mut self.life else { return Inbox::Empty };
+        let Stage::Running(member) = &mut self.stage else { return Inbox::Empty };
         if self.stop_reason.is_some() {
             return Inbox::Stopping;
         }
@@ -77,7 +77,7 @@ impl Root {
     }
 
     pub(super) fn push(&mut self, event: Event) {
-        if let Life::Running(member) = &mut self.life {
+        if let Stage::Running(member) = &mut self.stage {
             member.push(event);
             self.has_events = true;
         }
@@ -86,13 +86,13 @@ impl Root {
     /// Passes a response of the log to the member. A closed member that is still flushing uses only
     /// completed writes, and may answer each with a further write.
     pub(super) fn log_responded(&mut self, event: Event, io: &mut dyn HostIo) {
-        let Life::Flushing(member) = &mut self.life else { return self.push(event) };
+        let Stage::Flushing(member) = &mut self.stage else { return self.push(event) };
         let Event::LogWritten(written) = event else { return };
         if let Some(batch) = member.flush_log(written) {
             io.log(LogRequest::Write(vec![(self.place, batch)]));
         }
         if !member.needs_flush() {
-            self.life = Life::Closed;
+            self.stage = Stage::Closed;
         }
     }
 
@@ -103,14 +103,16 @@ impl Root {
         io: &mut dyn HostIo,
         members: Option<&mut Members>,
     ) -> bool {
-        let Life::Running(member) = &mut self.life else { return false };
+        let Stage::Running(member) = &mut self.stage else { return false };
         if self.stop_reason.is_some() || !self.has_events && now.monotonic_us < self.next_us {
             return false;
         }
-        let (place, is_inspected) = (self.place, self.is_inspected);
+        let place = self.place;
+        let is_inspected = self.is_inspected;
         let mut io = RootIo { place, io, members, failures: Vec::new(), is_inspected };
         let stepped = member.step(now, &mut io);
-        (self.next_us, self.stop_reason) = (stepped.next_us, stepped.stop_reason);
+        self.next_us = stepped.next_us;
+        self.stop_reason = stepped.stop_reason;
         self.has_events = !io.failures.is_empty();
         io.failures.into_iter().for_each(|event| member.push(event));
         if let Some(members) = io.members {
@@ -120,10 +122,10 @@ impl Root {
     }
 
     pub(super) fn next_step_us(&self) -> u64 {
-        match self.life {
-            Life::Running(_) if self.has_events => 0,
-            Life::Running(_) => self.next_us,
-            Life::Flushing(_) | Life::Closed => u64::MAX,
+        match self.stage {
+            Stage::Running(_) if self.has_events => 0,
+            Stage::Running(_) => self.next_us,
+            Stage::Flushing(_) | Stage::Closed => u64::MAX,
         }
     }
 
@@ -132,14 +134,14 @@ impl Root {
     }
 
     pub(super) fn close(&mut self) {
-        self.life = match std::mem::replace(&mut self.life, Life::Closed) {
-            Life::Running(member) => member.close().map_or(Life::Closed, Life::Flushing),
+        self.stage = match std::mem::replace(&mut self.stage, Stage::Closed) {
+            Stage::Running(member) => member.close().map_or(Stage::Closed, Stage::Flushing),
             closing => closing,
         };
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(self.life, Life::Closed)
+        matches!(self.stage, Stage::Closed)
     }
 }
 
@@ -212,8 +214,8 @@ impl Io for RootIo<'_> {
         self.io.abort(stalled_us);
     }
 
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
-        self.io.incarnation_mismatch(peer, met, shown);
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64) {
+        self.io.incarnation_mismatch(peer, expected, actual);
     }
 
     fn changed(&mut self, soft_state: SoftState) {

@@ -32,7 +32,8 @@
 //! Invariants:
 //! 1. A member receives only messages for its own generation, from hosts whose incarnation ID the
 //!    root member has durably recorded.
-//! 2. `Removed` and `Deleted` rest on committed entries, so one of them is proof.
+//! 2. `Removed` and `Deleted` are based on committed entries, so a single such answer is enough
+//!    to remove a member.
 
 use std::sync::atomic::Ordering;
 
@@ -43,7 +44,7 @@ use super::contract::HostIo;
 use super::mailbox::Note;
 use super::members::Members;
 use super::output::Envelope;
-use super::table::{AfterClosing, Key, Life};
+use super::table::{AfterClosing, Key, Stage};
 use crate::member::{Event, GroupId, HOST_ID_MAX, Place, generation_of, member_id};
 
 /// Limits the messages that the host keeps for a member while the member opens. Keeping the first
@@ -54,7 +55,7 @@ impl Members {
     /// On the first thread: checks the sender of a message (invariant 1), and passes the message to
     /// the thread of its group.
     pub(super) fn received(&mut self, envelope: Envelope, io: &mut dyn HostIo) {
-        let is_trusted = self.trusted.binary_search_by_key(&envelope.host, |it| it.0).is_ok();
+        let is_trusted = self.trusted.binary_search_by_key(&envelope.host, |known| known.0).is_ok();
         if !is_trusted || envelope.host > HOST_ID_MAX {
             return;
         }
@@ -84,8 +85,8 @@ impl Members {
         if route.from_generation == 0 {
             return;
         }
-        if let Some(verdict) = self.verdict(to.group, key, from, &message) {
-            return self.answer(host, route, verdict);
+        if let Some(answer) = self.removal_answer(to.group, key, from, &message) {
+            return self.answer(host, route, answer);
         }
         match (message, own_key) {
             (PeerMessage::Host(HostMessage::Probe), _) => {
@@ -110,7 +111,7 @@ impl Members {
 
     /// Returns `Deleted` if the group was deleted, or `Removed` if the group has removed the sender
     /// `from` (invariant 2). Returns `None` if the host knows of neither.
-    fn verdict(
+    fn removal_answer(
         &self,
         group: GroupId,
         key: Option<Key>,
@@ -139,7 +140,7 @@ impl Members {
         let tombstone = self.tombstones.get(&place.group);
         generation_of(place.member) > 0
             && self.table.find(place.group).is_none_or(|slot| is_earlier(slot.place))
-            && tombstone.is_none_or(|it| !it.is_deleted && is_earlier(it.place))
+            && tombstone.is_none_or(|removed| !removed.is_deleted && is_earlier(removed.place))
     }
 
     fn answer(&mut self, host: NodeId, route: Route, answer: HostMessage) {
@@ -183,13 +184,15 @@ impl Members {
         message: PeerMessage,
         io: &mut dyn HostIo,
     ) {
-        let (slot, now_us) = (&mut self.table[key], self.now.monotonic_us);
+        let slot = &mut self.table[key];
+        let now_us = self.now.monotonic_us;
         if let PeerMessage::Raft(Message::Heartbeat(_)) | PeerMessage::Append { .. } = message {
-            (slot.contact, slot.led_us) = (Some(from), now_us);
+            slot.contact = Some(from);
+            slot.leader_seen_us = now_us;
         }
-        let running = match &mut slot.life {
-            Life::Running(running) => running,
-            Life::Opening(opening) if opening.messages.len() < KEPT_MESSAGES_MAX => {
+        let running = match &mut slot.stage {
+            Stage::Running(running) => running,
+            Stage::Opening(opening) if opening.messages.len() < KEPT_MESSAGES_MAX => {
                 return opening.messages.push((from, message));
             }
             _ => return,
@@ -205,10 +208,10 @@ impl Members {
             running.transferred_us = Some(now_us);
         }
         match message {
-            PeerMessage::Raft(beat @ (Message::Heartbeat(_) | Message::HeartbeatResponse(_)))
-                if self.may_step_quietly(key) =>
-            {
-                self.step_quietly(key, Some((from, beat)), io);
+            PeerMessage::Raft(
+                heartbeat @ (Message::Heartbeat(_) | Message::HeartbeatResponse(_)),
+            ) if self.may_step_quietly(key) => {
+                self.step_quietly(key, Some((from, heartbeat)), io);
             }
             message => self.push(key, Event::Received { from, message }),
         }

@@ -22,7 +22,7 @@
 //!
 //! Invariants:
 //! 1. A member is in the queue at most once.
-//! 2. The heap has an entry for each member with a deadline, which is not later than that deadline.
+//! 2. Each member with a deadline has an entry in the heap that is not later than that deadline.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -38,12 +38,12 @@ pub(super) struct Schedule {
     queue: VecDeque<Key>,
     heap: BinaryHeap<Reverse<(u64, Key)>>,
     /// The state of each member, indexed by its key.
-    turns: Vec<Turn>,
+    timings: Vec<Timing>,
 }
 
 /// The scheduling state of one member.
 #[derive(Clone, Copy)]
-struct Turn {
+struct Timing {
     is_queued: bool,
     /// The member's current deadline.
     due_us: u64,
@@ -53,21 +53,22 @@ struct Turn {
 }
 
 impl Schedule {
-    fn turn(&mut self, key: Key) -> &mut Turn {
-        if key >= self.turns.len() {
-            self.turns.resize(key + 1, Turn { is_queued: false, due_us: NEVER, armed_us: NEVER });
+    fn timing(&mut self, key: Key) -> &mut Timing {
+        if key >= self.timings.len() {
+            self.timings
+                .resize(key + 1, Timing { is_queued: false, due_us: NEVER, armed_us: NEVER });
         }
-        &mut self.turns[key]
+        &mut self.timings[key]
     }
 
     pub(super) fn enqueue(&mut self, key: Key) {
-        if !std::mem::replace(&mut self.turn(key).is_queued, true) {
+        if !std::mem::replace(&mut self.timing(key).is_queued, true) {
             self.queue.push_back(key);
         }
     }
 
     pub(super) fn is_queued(&self, key: Key) -> bool {
-        self.turns.get(key).is_some_and(|turn| turn.is_queued)
+        self.timings.get(key).is_some_and(|timing| timing.is_queued)
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -76,17 +77,17 @@ impl Schedule {
 
     pub(super) fn pop_queued(&mut self) -> Option<Key> {
         let key = self.queue.pop_front()?;
-        self.turns[key].is_queued = false;
+        self.timings[key].is_queued = false;
         Some(key)
     }
 
     /// Replaces the member's deadline. The heap changes only if the new deadline is earlier than
     /// the member's valid entry (invariant 2).
     pub(super) fn set_deadline(&mut self, key: Key, due_us: u64) {
-        let turn = self.turn(key);
-        turn.due_us = due_us;
-        if due_us < turn.armed_us {
-            turn.armed_us = due_us;
+        let timing = self.timing(key);
+        timing.due_us = due_us;
+        if due_us < timing.armed_us {
+            timing.armed_us = due_us;
             self.heap.push(Reverse((due_us, key)));
         }
     }
@@ -99,12 +100,12 @@ impl Schedule {
     pub(super) fn pop_due(&mut self, now_us: u64) -> Option<Key> {
         while self.next_us() <= now_us {
             let Reverse((armed_us, key)) = self.heap.pop()?;
-            let turn = &mut self.turns[key];
-            if turn.armed_us != armed_us {
+            let timing = &mut self.timings[key];
+            if timing.armed_us != armed_us {
                 continue;
             }
-            turn.armed_us = NEVER;
-            let due_us = std::mem::replace(&mut turn.due_us, NEVER);
+            timing.armed_us = NEVER;
+            let due_us = std::mem::replace(&mut timing.due_us, NEVER);
             if due_us <= now_us {
                 return Some(key);
             }
@@ -117,13 +118,13 @@ impl Schedule {
     /// `until_us`. Each of them would otherwise wake the thread although no member is due.
     pub(super) fn renew_before(&mut self, until_us: u64) {
         while let Some(&Reverse((armed_us, key))) = self.heap.peek() {
-            let Turn { due_us, armed_us: valid_us, .. } = self.turns[key];
+            let Timing { due_us, armed_us: valid_us, .. } = self.timings[key];
             if armed_us >= until_us || (armed_us == valid_us && armed_us == due_us) {
                 return;
             }
             self.heap.pop();
             if armed_us == valid_us {
-                self.turns[key].armed_us = NEVER;
+                self.timings[key].armed_us = NEVER;
                 self.set_deadline(key, due_us);
             }
         }

@@ -146,11 +146,11 @@ impl SharedHost {
     }
 
     pub(crate) fn new_group_id(&self) -> GroupId {
-        GroupId(self.draw())
+        GroupId(self.next_random())
     }
 
     /// A random number other than 0.
-    pub(super) fn draw(&self) -> u64 {
+    pub(super) fn next_random(&self) -> u64 {
         lock(&self.random).u64(1..)
     }
 

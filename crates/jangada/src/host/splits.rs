@@ -43,7 +43,7 @@ use jangada_raft::Index;
 use super::lifecycle::Creation;
 use super::mailbox::Note;
 use super::members::Members;
-use super::table::{Key, Life};
+use super::table::{Key, Stage};
 use crate::member::{AwaitedSplit, Event, GroupEvent, GroupId, Place};
 
 /// The link from a member of a split's new group to the old group's member on this host.
@@ -54,7 +54,7 @@ pub(super) struct Parent {
     /// The index of the split entry, while the old member waits.
     awaited: Option<Index>,
     /// Whether the new member has received `CampaignSoon`, which is sent only once.
-    is_hurried: bool,
+    is_told_to_campaign: bool,
 }
 
 /// A note between the event threads of a split's old and new group.
@@ -81,7 +81,7 @@ impl Members {
     }
 
     /// Repeats the note of each waiting member, and asks its peers how far they have applied.
-    pub(super) fn pursue_splits(&mut self) {
+    pub(super) fn retry_awaited_splits(&mut self) {
         for key in self.splitting.clone() {
             self.announce_wait(key);
             self.probe(key);
@@ -99,7 +99,7 @@ impl Members {
             place: Place { group: split.new_group, ..slot.place },
             term: split.term,
             contact: None,
-            is_new_as_of: self.vouch(key, split.index),
+            new_as_of_rollbacks: self.prove_member_is_new(key, split.index),
         };
         let note = SplitNote::Awaited { old: slot.place.group, split, creation };
         self.post_split(split.new_group, note);
@@ -111,7 +111,7 @@ impl Members {
     ///
     /// If so, returns the number of rollbacks that the old member has seen. The proof does not
     /// cover a later rollback, so `create` compares this number with the current count.
-    fn vouch(&self, key: Key, index: Index) -> Option<u32> {
+    fn prove_member_is_new(&self, key: Key, index: Index) -> Option<u32> {
         let running = self.table[key].running()?;
         running.member.is_intact_since(index).then_some(running.rollbacks_seen)
     }
@@ -128,9 +128,10 @@ impl Members {
     /// the split. A member can be the new member of one split and the old member of the next at the
     /// same time, so the kind of the message decides: offers and chunks go to the new group, and
     /// all other messages go to the old group.
-    pub(super) fn pass_on_seed(&mut self, key: Key, message: SnapshotMessage) {
+    pub(super) fn forward_seed(&mut self, key: Key, message: SnapshotMessage) {
         let slot = &self.table[key];
-        let (Some(running), Place { group, member }) = (slot.running(), slot.place) else { return };
+        let Some(running) = slot.running() else { return };
+        let Place { group, member } = slot.place;
         if let SnapshotMessage::Offer { .. } | SnapshotMessage::Chunk(_) = message {
             let Some(split) = running.member.applied_state().last_split() else { return };
             let new = Place { group: GroupId(split.new_group), member };
@@ -147,8 +148,8 @@ impl Members {
             SplitNote::Awaited { old, split, creation } => self.awaited(old, split, creation),
             SplitNote::Inquiry { old, index, creation } => {
                 let key = self.table.key_at(Place { group: old, ..creation.place });
-                let is_new_as_of = key.and_then(|key| self.vouch(key, index));
-                let answer = SplitNote::Create(Creation { is_new_as_of, ..creation });
+                let new_as_of_rollbacks = key.and_then(|key| self.prove_member_is_new(key, index));
+                let answer = SplitNote::Create(Creation { new_as_of_rollbacks, ..creation });
                 self.post_split(creation.place.group, answer);
             }
             SplitNote::Create(creation) => self.create(creation),
@@ -189,10 +190,10 @@ impl Members {
         };
         let parent = self.parent(key, old);
         parent.awaited = Some(split.index);
-        if split.leads && !std::mem::replace(&mut parent.is_hurried, true) {
+        if split.leads && !std::mem::replace(&mut parent.is_told_to_campaign, true) {
             let event = Event::Group(GroupEvent::CampaignSoon);
-            match &mut self.table[key].life {
-                Life::Opening(opening) => opening.events.push(event),
+            match &mut self.table[key].stage {
+                Stage::Opening(opening) => opening.events.push(event),
                 _ => self.push(key, event),
             }
         }
@@ -201,7 +202,7 @@ impl Members {
 
     /// Returns the member's link to the old group, and creates the link if there is none.
     fn parent(&mut self, key: Key, old: GroupId) -> &mut Parent {
-        let parent = Parent { group: old, awaited: None, is_hurried: false };
+        let parent = Parent { group: old, awaited: None, is_told_to_campaign: false };
         self.table[key].parent.get_or_insert(parent)
     }
 
@@ -219,9 +220,11 @@ impl Members {
     /// split.
     pub(super) fn report_if_established(&mut self, key: Key) {
         let slot = &mut self.table[key];
-        let (Life::Running(running), Some(parent)) = (&slot.life, &mut slot.parent) else { return };
+        let Stage::Running(running) = &slot.stage else { return };
+        let Some(parent) = &mut slot.parent else { return };
         if parent.awaited.take_if(|index| running.member.raft().commit_index() > *index).is_some() {
-            let (old, place) = (parent.group, slot.place);
+            let old = parent.group;
+            let place = slot.place;
             self.report_established(old, place);
         }
     }

@@ -28,7 +28,7 @@ pub(super) type Key = usize;
 /// A hosted member, from its opening until its tombstone is durable.
 pub(super) struct Slot {
     pub(super) place: Place,
-    pub(super) life: Life,
+    pub(super) stage: Stage,
     /// The member IDs of the peers on other hosts, as the member last reported them.
     pub(super) peers: Vec<NodeId>,
     /// The peer that last sent a heartbeat or entries, or else the peer that asked for this
@@ -37,14 +37,14 @@ pub(super) struct Slot {
     pub(super) contact: Option<NodeId>,
     /// When the member last heard from a leader, gained or lost leadership, or was opened or
     /// started, in monotonic microseconds. Probes begin one election timeout later.
-    pub(super) led_us: u64,
+    pub(super) leader_seen_us: u64,
     /// Set if this member's group comes from a split, and the old group's member on this host has
     /// waited for the group or has sent this member a seed. See `splits`.
     pub(super) parent: Option<Parent>,
 }
 
 /// The stage that a member has reached. The module `lifecycle` describes the transitions.
-pub(super) enum Life {
+pub(super) enum Stage {
     Opening(Box<Opening>),
     Running(Running),
     /// The member has stopped, and the host waits for its jobs to end.
@@ -110,15 +110,15 @@ pub(super) enum AfterClosing {
 
 impl Slot {
     pub(super) fn running(&self) -> Option<&Running> {
-        match &self.life {
-            Life::Running(running) => Some(running),
+        match &self.stage {
+            Stage::Running(running) => Some(running),
             _ => None,
         }
     }
 
     pub(super) fn running_mut(&mut self) -> Option<&mut Running> {
-        match &mut self.life {
-            Life::Running(running) => Some(running),
+        match &mut self.stage {
+            Stage::Running(running) => Some(running),
             _ => None,
         }
     }
@@ -126,23 +126,22 @@ impl Slot {
     /// Returns `Some` while the member is being removed, with `true` if its whole group was
     /// deleted.
     pub(super) fn leaving(&self) -> Option<bool> {
-        match self.life {
-            Life::Closing(AfterClosing::Remove { is_deleted }) | Life::Removing { is_deleted } => {
-                Some(is_deleted)
-            }
+        match self.stage {
+            Stage::Closing(AfterClosing::Remove { is_deleted })
+            | Stage::Removing { is_deleted } => Some(is_deleted),
             _ => None,
         }
     }
 
     /// The member's stage as applications see it. A closing member already shows its next stage.
     pub(super) fn state(&self) -> MemberState {
-        match &self.life {
-            Life::Opening(_) | Life::Closing(AfterClosing::Force) => MemberState::Opening,
-            Life::Running(_) => MemberState::Running,
-            Life::Failed(sentence) | Life::Closing(AfterClosing::Fail(sentence)) => {
-                MemberState::Failed(sentence.clone())
+        match &self.stage {
+            Stage::Opening(_) | Stage::Closing(AfterClosing::Force) => MemberState::Opening,
+            Stage::Running(_) => MemberState::Running,
+            Stage::Failed(description) | Stage::Closing(AfterClosing::Fail(description)) => {
+                MemberState::Failed(description.clone())
             }
-            Life::Closing(AfterClosing::Remove { .. }) | Life::Removing { .. } => {
+            Stage::Closing(AfterClosing::Remove { .. }) | Stage::Removing { .. } => {
                 MemberState::Closing
             }
         }

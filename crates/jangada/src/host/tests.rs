@@ -122,7 +122,8 @@ fn root_configuration() -> Configuration {
 
 impl Bench {
     fn new() -> Bench {
-        let (disk, options) = (MemoryDisk::new(), jangada_wal::Options::default());
+        let disk = MemoryDisk::new();
+        let options = jangada_wal::Options::default();
         let identity = Identity { cluster: 1, member: OWN.0, incarnation: 1, group: 0 };
         let (wal, root) =
             Wal::create(disk.clone(), options, identity, root_configuration()).unwrap();
@@ -131,7 +132,8 @@ impl Bench {
 
     /// Starts the host again. The jobs that wait never run, as after a crash.
     fn restart(self) -> Bench {
-        let (disk, stored) = (self.disk.clone(), self.stored.clone());
+        let disk = self.disk.clone();
+        let stored = self.stored.clone();
         drop(self);
         let nothing =
             LastApplied { applied: Default::default(), configuration: root_configuration() };
@@ -159,7 +161,8 @@ impl Bench {
             options: Options::default(),
             seed: 1,
         };
-        let (now, log) = (Now::default(), SharedLog::new(wal));
+        let now = Now::default();
+        let log = SharedLog::new(wal);
         let groups = Some(GroupsStart {
             factory: Factory::new(stored.clone(), MemoryDisk::new()).unwrap(),
             found: log.groups(),
@@ -170,7 +173,8 @@ impl Bench {
         let root = Member::new(now, start, Idle).unwrap();
         let StartedHost { first, others, mailbox, shared, .. } =
             Host::start(HostStart { root, root_group: 0, boot_id: 1, groups }).unwrap();
-        let (hosts, shared) = (std::iter::once(first).chain(others).collect(), shared.unwrap());
+        let hosts = std::iter::once(first).chain(others).collect();
+        let shared = shared.unwrap();
         let io = Requests::default();
         let mut bench = Bench { hosts, mailbox, shared, disk, log, stored, io, now, held: "" };
         bench.connect(2);
@@ -378,7 +382,8 @@ impl Bench {
     fn report_peer(&mut self, is_full: bool) {
         let level = Versions::of::<Idle>().encode();
         let state = HostMessage::State(HostState { level, is_full, members: 0, leaders: 0 });
-        let (route, message) = (Route::root(GroupId::ROOT.0), PeerMessage::Host(state));
+        let route = Route::root(GroupId::ROOT.0);
+        let message = PeerMessage::Host(state);
         self.mailbox.push(HostEvent::Received { from: PEER, route, message });
         self.settle();
     }
@@ -419,7 +424,8 @@ impl Bench {
 fn a_move_to_a_full_host_is_refused_and_one_to_a_host_that_fills_up_is_withdrawn() {
     let mut bench = Bench::new();
     let (groups, group) = bench.create_alone();
-    let (host, problem) = (PEER, HostProblem::Full);
+    let host = PEER;
+    let problem = HostProblem::Full;
     let assert_unchanged = || {
         let status = groups.status(group).unwrap();
         assert_eq!((status.hosts, status.joining), (vec![OWN], vec![]));

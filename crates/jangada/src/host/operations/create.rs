@@ -13,7 +13,7 @@ use std::task::{Poll, ready};
 use jangada_raft::NodeId;
 
 use super::delete::Delete;
-use super::hosts::Obstacle;
+use super::hosts::ProblemTimer;
 use super::moving::Move;
 use super::observer::{Observer, running};
 use super::{Backup, GroupError, GroupOperation, HostProblem, Outcome};
@@ -31,7 +31,7 @@ pub(super) struct Create {
 
 enum Phase {
     /// Waits until all hosts are known to be able to take a member.
-    Checking(Obstacle, Option<Backup>),
+    Checking(ProblemTimer, Option<Backup>),
     /// Waits for the founder to run. This wait has no limit, because a backup may be of any size.
     Founding,
     /// Moves the group from the founder to the requested hosts.
@@ -45,7 +45,7 @@ enum Phase {
 impl Create {
     pub(super) fn new(group: GroupId, hosts: Vec<NodeId>, backup: Option<Backup>) -> Create {
         let is_restore = backup.is_some();
-        Create { group, hosts, is_restore, phase: Phase::Checking(Obstacle::default(), backup) }
+        Create { group, hosts, is_restore, phase: Phase::Checking(ProblemTimer::default(), backup) }
     }
 }
 
@@ -60,9 +60,9 @@ impl GroupOperation for Create {
         let group = self.group;
         loop {
             self.phase = match &mut self.phase {
-                Phase::Checking(obstacle, backup) => {
-                    ready!(check_hosts(obstacle, &self.hosts, context))?;
-                    if !context.found(backup.take()) {
+                Phase::Checking(timer, backup) => {
+                    ready!(check_hosts(timer, &self.hosts, context))?;
+                    if !context.open_founder(backup.take()) {
                         // The random ID is in use. The caller's next attempt draws another.
                         return Poll::Ready(Err(GroupError::Busy));
                     }
@@ -106,14 +106,14 @@ impl GroupOperation for Create {
 /// Checks that the requested hosts can take a member, and that this host is not full. This host
 /// needs space for the founder even if it is not one of the requested hosts.
 fn check_hosts(
-    obstacle: &mut Obstacle,
+    timer: &mut ProblemTimer,
     hosts: &[NodeId],
     context: &GoalContext<'_>,
 ) -> Outcome<()> {
     let shared = context.shared();
     let checked = match shared.is_full() {
         true => Err((shared.host_id(), HostProblem::Full)),
-        false => ready!(obstacle.check_hosts(&shared.hosts(), hosts, context.now_us())),
+        false => ready!(timer.check_hosts(&shared.hosts(), hosts, context.now_us())),
     };
     Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
 }

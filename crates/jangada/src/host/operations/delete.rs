@@ -41,7 +41,7 @@ impl GroupOperation for Delete {
         if self.begun_us.is_some_and(|begun_us| now_us - begun_us >= request_wait_us(context)) {
             return Poll::Ready(Err(in_doubt));
         }
-        if self.proposals.take_turn(context, &status)
+        if self.proposals.record_if_due(context, &status)
             && let Some(handle) = context.handle()
         {
             self.begun_us.get_or_insert(now_us);

@@ -31,7 +31,7 @@ pub enum GroupError {
     Failed {
         /// The group.
         group: GroupId,
-        /// What has failed.
+        /// A description of the failure.
         reason: String,
     },
     /// The root group was named where only a hosted group will do.
@@ -45,7 +45,7 @@ pub enum GroupError {
     Host {
         /// The host.
         host: NodeId,
-        /// What is wrong with it.
+        /// The host's problem.
         problem: HostProblem,
     },
     /// A new host has failed before it had caught up, so the change was withdrawn. The group has
@@ -59,7 +59,7 @@ pub enum GroupError {
         group: GroupId,
         /// The new host.
         host: NodeId,
-        /// What is wrong with it.
+        /// The host's problem.
         problem: HostProblem,
     },
     /// A later change of hosts has taken the place of this one. The group has, or is moving to,

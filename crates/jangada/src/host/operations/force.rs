@@ -10,7 +10,7 @@ use std::task::{Poll, ready};
 
 use jangada_raft::Configuration;
 
-use super::hosts::{Obstacle, PATIENCE_US, is_majority_up};
+use super::hosts::{GRACE_PERIOD_US, ProblemTimer, is_majority_up};
 use super::moving::hosts_of;
 use super::observer::{request_wait_us, running};
 use super::{GroupError, GroupOperation, Outcome};
@@ -28,14 +28,14 @@ pub(super) struct Force {
     /// when it first saw the reopened member run.
     since_us: Option<u64>,
     /// Measures for how long the group has been without a quorum.
-    no_quorum: Obstacle,
+    no_quorum: ProblemTimer,
     /// Whether the operation has asked the host to reopen the member as the only voter.
     is_forced: bool,
 }
 
 impl Force {
     pub(super) fn new(group: GroupId) -> Force {
-        Force { group, since_us: None, no_quorum: Obstacle::default(), is_forced: false }
+        Force { group, since_us: None, no_quorum: ProblemTimer::default(), is_forced: false }
     }
 }
 
@@ -47,9 +47,12 @@ impl GroupOperation for Force {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
-        let (group, now_us) = (self.group, context.now_us());
+        let group = self.group;
+        let now_us = context.now_us();
         let status = ready!(running(group, context))?;
-        let is_alone = |it: &Configuration| it.forced && it.voters == [status.id];
+        let is_alone = |configuration: &Configuration| {
+            configuration.forced && configuration.voters == [status.id]
+        };
         let waited_us = now_us - *self.since_us.get_or_insert(now_us);
         if self.is_forced || is_alone(&status.configuration) {
             let serves = status.soft_state.leader.is_some()
@@ -66,13 +69,15 @@ impl GroupOperation for Force {
         }
 
         let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
-        let (watch_us, has_quorum) = (timeouts_us.max(PATIENCE_US), has_quorum(context, &status));
+        let watch_us = timeouts_us.max(GRACE_PERIOD_US);
+        let has_quorum = has_quorum(context, &status);
         if has_quorum && waited_us >= watch_us {
             return Poll::Ready(Err(GroupError::HasQuorum(group)));
         }
         if self.no_quorum.lasts(!has_quorum, now_us, watch_us) && context.force() {
             tracing::warn!(%group, "a group is forced to have this host as its only voter");
-            (self.is_forced, self.since_us) = (true, None);
+            self.is_forced = true;
+            self.since_us = None;
         }
         Poll::Pending
     }

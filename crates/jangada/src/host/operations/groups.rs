@@ -180,7 +180,8 @@ impl Operations {
             Ok(_) if Arc::strong_count(&self.permits) > OPERATIONS_MAX => GroupError::Busy,
             Ok(operation) => {
                 let (response, responder) = ResponseFuture::new();
-                let (responder, _permit) = (Some(responder), self.permits.clone());
+                let responder = Some(responder);
+                let _permit = self.permits.clone();
                 self.host.submit(Box::new(Submitted { operation, responder, _permit }));
                 return response;
             }
@@ -200,8 +201,9 @@ impl Operations {
 
     fn hosts(&self) -> Vec<HostStatus> {
         let status = self.host.hosts().into_iter().map(|row| {
-            let (is_full, members, leaders) =
-                row.state.map_or((false, 0, 0), |it| (it.is_full, it.members, it.leaders));
+            let (is_full, members, leaders) = row
+                .state
+                .map_or((false, 0, 0), |state| (state.is_full, state.members, state.leaders));
             let is_up = row.is_up && row.state.is_some();
             HostStatus { id: row.id, is_up, is_full, members, leaders }
         });
@@ -235,7 +237,8 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
     };
     let id = row.place.group;
     let Some(status) = row.handle.as_ref().map(|handle| handle.status()) else {
-        let (hosts, joining) = (Vec::new(), Vec::new());
+        let hosts = Vec::new();
+        let joining = Vec::new();
         return Some(GroupStatus { id, state, hosts, joining, leader: None, applied: Index(0) });
     };
     let configuration = status.applied_state.membership.configuration();
@@ -275,7 +278,7 @@ impl GroupsWatch {
                     return None;
                 }
                 let compared =
-                    groups.iter().map(|it| GroupStatus { applied: Index(0), ..it.clone() });
+                    groups.iter().map(|group| GroupStatus { applied: Index(0), ..group.clone() });
                 let compared = Some(compared.collect());
                 if self.seen != compared {
                     self.seen = compared;

@@ -10,7 +10,7 @@ use crate::host::shared::HostRow;
 /// How long a host must seem unfit before an operation fails because of it. This is long enough for
 /// a host that has just started or joined to connect and to send its report, which it does at least
 /// once a second.
-pub(super) const PATIENCE_US: u64 = 3_000_000;
+pub(super) const GRACE_PERIOD_US: u64 = 3_000_000;
 
 /// Why `host` cannot take a new member at present.
 pub(super) fn problem(rows: &[HostRow], host: NodeId) -> Option<HostProblem> {
@@ -33,16 +33,16 @@ pub(super) fn is_majority_up(rows: &[HostRow], hosts: &[NodeId]) -> bool {
 /// Measures how long a problem has lasted without a break, so that an operation can ignore a brief
 /// one.
 #[derive(Default)]
-pub(super) struct Obstacle {
+pub(super) struct ProblemTimer {
     /// When the problem began, in monotonic microseconds; `None` while there is no problem.
     since_us: Option<u64>,
 }
 
-impl Obstacle {
+impl ProblemTimer {
     /// Records whether the problem is present now, and returns whether it has been present for at
     /// least `limit_us`.
-    pub(super) fn lasts(&mut self, is_there: bool, now_us: u64, limit_us: u64) -> bool {
-        self.since_us = is_there.then(|| self.since_us.unwrap_or(now_us));
+    pub(super) fn lasts(&mut self, is_present: bool, now_us: u64, limit_us: u64) -> bool {
+        self.since_us = is_present.then(|| self.since_us.unwrap_or(now_us));
         self.since_us.is_some_and(|since_us| now_us - since_us >= limit_us)
     }
 
@@ -57,7 +57,7 @@ impl Obstacle {
     ) -> Poll<Result<(), (NodeId, HostProblem)>> {
         let unfit = hosts.iter().filter_map(|host| Some((*host, problem(rows, *host)?)));
         let unfit = unfit.min_by_key(|(_, problem)| *problem != HostProblem::Full);
-        let lasts = self.lasts(unfit.is_some(), now_us, PATIENCE_US);
+        let lasts = self.lasts(unfit.is_some(), now_us, GRACE_PERIOD_US);
         match unfit {
             None => Poll::Ready(Ok(())),
             Some(unfit @ (_, problem)) if lasts || problem == HostProblem::Full => {
@@ -82,18 +82,21 @@ mod tests {
     #[test]
     fn a_full_host_is_refused_at_once_even_behind_one_that_is_down() {
         let rows = [row(1, false, false), row(2, true, true)];
-        let checked = Obstacle::default().check_hosts(&rows, &[NodeId(1), NodeId(2)], 0);
+        let checked = ProblemTimer::default().check_hosts(&rows, &[NodeId(1), NodeId(2)], 0);
         assert_eq!(checked, Poll::Ready(Err((NodeId(2), HostProblem::Full))));
     }
 
     #[test]
     fn a_host_is_refused_only_if_it_stays_down() {
-        let mut obstacle = Obstacle::default();
+        let mut timer = ProblemTimer::default();
         let mut check =
-            |is_up, now_us| obstacle.check_hosts(&[row(1, is_up, false)], &[NodeId(1)], now_us);
+            |is_up, now_us| timer.check_hosts(&[row(1, is_up, false)], &[NodeId(1)], now_us);
         assert_eq!(check(false, 0), Poll::Pending);
-        assert_eq!(check(true, PATIENCE_US - 1), Poll::Ready(Ok(())));
-        assert_eq!(check(false, PATIENCE_US), Poll::Pending);
-        assert_eq!(check(false, 2 * PATIENCE_US), Poll::Ready(Err((NodeId(1), HostProblem::Down))));
+        assert_eq!(check(true, GRACE_PERIOD_US - 1), Poll::Ready(Ok(())));
+        assert_eq!(check(false, GRACE_PERIOD_US), Poll::Pending);
+        assert_eq!(
+            check(false, 2 * GRACE_PERIOD_US),
+            Poll::Ready(Err((NodeId(1), HostProblem::Down)))
+        );
     }
 }

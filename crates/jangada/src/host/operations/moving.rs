@@ -25,7 +25,7 @@ use std::task::{Poll, ready};
 use jangada_net::ConfigurationTag;
 use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId, RoleKind};
 
-use super::hosts::{Obstacle, PATIENCE_US, is_majority_up};
+use super::hosts::{GRACE_PERIOD_US, ProblemTimer, is_majority_up};
 use super::observer::{Observer, slow_wait_us};
 use super::{GroupError, GroupOperation, HostProblem, Outcome, take_answer};
 use crate::handle::admin::ResponseFuture;
@@ -66,11 +66,11 @@ pub(super) struct Move {
     /// The index of the group's last change, and the time at which this operation first saw it.
     progress: Option<(Index, u64)>,
     /// Measures for how long a new host has been unable to take a member.
-    unfit_host: Obstacle,
+    unfit_host: ProblemTimer,
     /// Measures for how long a joining member has not responded to the leader.
-    silent_member: Obstacle,
+    silent_member: ProblemTimer,
     /// Measures for how long the wanted hosts have lacked a running and intact majority.
-    no_quorum: Obstacle,
+    no_quorum: ProblemTimer,
 }
 
 /// A change that is being taken back.
@@ -89,7 +89,8 @@ impl GroupOperation for Move {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
-        let requested = self.withdrawal.as_ref().map_or(&self.wanted, |it| &it.hosts);
+        let requested =
+            self.withdrawal.as_ref().map_or(&self.wanted, |withdrawal| &withdrawal.hosts);
         let is_leaving = !requested.contains(&context.shared().host_id());
         Poll::Ready(match ready!(self.advance(context)) {
             Ok(()) => self.withdrawal.take().map_or(Ok(()), |withdrawal| Err(withdrawal.error)),
@@ -119,9 +120,9 @@ impl Move {
             is_accepted: false,
             has_changed: false,
             progress: None,
-            unfit_host: Obstacle::default(),
-            silent_member: Obstacle::default(),
-            no_quorum: Obstacle::default(),
+            unfit_host: ProblemTimer::default(),
+            silent_member: ProblemTimer::default(),
+            no_quorum: ProblemTimer::default(),
         }
     }
 
@@ -134,7 +135,8 @@ impl Move {
     fn advance(&mut self, context: &GoalContext<'_>) -> Outcome<()> {
         let status = ready!(self.observer.status(context))?;
         ready!(self.observer.catch_up(context))?;
-        let (group, now_us) = (self.group(), context.now_us());
+        let group = self.group();
+        let now_us = context.now_us();
         let current = status.applied_state.membership.configuration();
         self.former.get_or_insert_with(|| hosts_of(&current.voters));
         self.note_answer(now_us);
@@ -147,11 +149,14 @@ impl Move {
         }
         let is_catching_up = !current.pending_voters.is_empty();
         let target = if is_catching_up { hosts_of(&current.pending_voters) } else { voters };
-        let is_withdrawing = self.withdrawal.as_ref().is_some_and(|it| it.hosts == target);
+        let is_withdrawing =
+            self.withdrawal.as_ref().is_some_and(|withdrawal| withdrawal.hosts == target);
         let waited_us = self.waited_us(&status, now_us);
 
         if target == self.wanted {
-            (self.is_accepted, self.has_changed, self.request) = (true, true, None);
+            self.is_accepted = true;
+            self.has_changed = true;
+            self.request = None;
             if !current.is_joint() && !is_catching_up {
                 return Poll::Ready(Ok(()));
             }
@@ -185,7 +190,10 @@ impl Move {
     fn note_answer(&mut self, now_us: u64) {
         match take_answer(&mut self.request) {
             None => {}
-            Some(Ok(_)) => (self.is_accepted, self.has_changed) = (true, true),
+            Some(Ok(_)) => {
+                self.is_accepted = true;
+                self.has_changed = true;
+            }
             Some(Err(error)) => {
                 self.has_changed |= matches!(error, ChangeError::InDoubt | ChangeError::Stopped);
                 self.refusal = Some((error, now_us));
@@ -215,7 +223,8 @@ impl Move {
         context: &GoalContext<'_>,
         membership: &Membership,
     ) -> Outcome<()> {
-        let (rows, now_us) = (context.shared().hosts(), context.now_us());
+        let rows = context.shared().hosts();
+        let now_us = context.now_us();
         let voters = hosts_of(&membership.configuration().voters);
         let mut new = self.wanted.clone();
         new.retain(|host| !voters.contains(host));
@@ -226,7 +235,7 @@ impl Move {
         // the group could commit nothing more, not even an entry that undoes the change.
         let would_stall = self.wanted != voters && !is_majority_up(&rows, &self.wanted);
         let is_recovering = matches!(self.refusal, Some((ChangeError::Recovering, _)));
-        if self.no_quorum.lasts(would_stall || is_recovering, now_us, PATIENCE_US) {
+        if self.no_quorum.lasts(would_stall || is_recovering, now_us, GRACE_PERIOD_US) {
             return Poll::Ready(Err(GroupError::NoQuorum(self.group())));
         }
         if !would_stall {
@@ -244,7 +253,8 @@ impl Move {
         status: &Status,
         waited_us: u64,
     ) -> Outcome<()> {
-        let (rows, now_us) = (context.shared().hosts(), context.now_us());
+        let rows = context.shared().hosts();
+        let now_us = context.now_us();
         let current = status.applied_state.membership.configuration();
         let mut joining = current.pending_voters.clone();
         joining.retain(|member| !current.voters.contains(member));
@@ -273,7 +283,8 @@ impl Move {
         let hosts = std::mem::replace(&mut self.wanted, former.unwrap_or(voters));
         let error = GroupError::Withdrawn { group: self.group(), host, problem };
         self.withdrawal = Some(Withdrawal { hosts, error });
-        (self.is_accepted, self.progress) = (false, None);
+        self.is_accepted = false;
+        self.progress = None;
         Poll::Pending
     }
 }
@@ -309,8 +320,9 @@ mod tests {
     #[test]
     fn a_plan_keeps_joining_members_and_gives_a_returning_host_a_new_generation() {
         let [one, two, three] = [1, 2, 3].map(NodeId);
-        let (founder, removed, joining) =
-            (member_id(1, one), member_id(2, two), member_id(3, three));
+        let founder = member_id(1, one);
+        let removed = member_id(2, two);
+        let joining = member_id(3, three);
         let first = Configuration { voters: vec![founder, removed], ..Configuration::default() };
         let membership = Membership::new(first).followed_by(Configuration {
             voters: vec![founder],

@@ -24,7 +24,7 @@ pub(super) struct Observer {
     /// requests.
     member: Option<NodeId>,
     /// Since when the member has had no leader, or has not been running.
-    unled_since_us: Option<u64>,
+    leaderless_since_us: Option<u64>,
     /// The read barrier in flight for [`Observer::catch_up`].
     barrier: Option<Operation<Result<(), ReadError>>>,
     is_caught_up: bool,
@@ -32,7 +32,13 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn new(group: GroupId) -> Observer {
-        Observer { group, member: None, unled_since_us: None, barrier: None, is_caught_up: false }
+        Observer {
+            group,
+            member: None,
+            leaderless_since_us: None,
+            barrier: None,
+            is_caught_up: false,
+        }
     }
 
     /// Returns an observer for the founder of a new group. A founder cannot lag, so it needs no
@@ -48,13 +54,16 @@ impl Observer {
             Poll::Ready(status) => Some(status?),
             Poll::Pending => None,
         };
-        if status.as_ref().is_some_and(|it| *self.member.get_or_insert(it.id) != it.id) {
+        if status.as_ref().is_some_and(|status| *self.member.get_or_insert(status.id) != status.id)
+        {
             return Poll::Ready(Err(GroupError::NotHere(self.group)));
         }
         let now_us = context.now_us();
         if status.as_ref().is_some_and(|status| status.soft_state.leader.is_some()) {
-            self.unled_since_us = None;
-        } else if now_us - *self.unled_since_us.get_or_insert(now_us) >= request_wait_us(context) {
+            self.leaderless_since_us = None;
+        } else if now_us - *self.leaderless_since_us.get_or_insert(now_us)
+            >= request_wait_us(context)
+        {
             let error = if status.is_some() { GroupError::NoLeader } else { GroupError::Opening };
             return Poll::Ready(Err(error(self.group)));
         }
@@ -137,8 +146,9 @@ pub(super) struct Proposals {
 impl Proposals {
     /// Returns whether a proposal is due, and if so records it as made. The caller must then
     /// propose.
-    pub(super) fn take_turn(&mut self, context: &GoalContext<'_>, status: &Status) -> bool {
-        let (term, based_on) = (status.soft_state.term, status.applied_state.changed_at());
+    pub(super) fn record_if_due(&mut self, context: &GoalContext<'_>, status: &Status) -> bool {
+        let term = status.soft_state.term;
+        let based_on = status.applied_state.changed_at();
         let now_us = context.now_us();
         let is_recent = self.last.is_some_and(|(last_term, last_based_on, last_us)| {
             (last_term, last_based_on) == (term, based_on)

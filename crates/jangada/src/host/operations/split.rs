@@ -69,11 +69,13 @@ impl GroupOperation for Split {
         };
         if let Phase::Proposing(based_on) = self.phase {
             ready!(self.propose(context, &status, based_on))?;
-            (self.phase, self.since_us) = (Phase::Copying, None);
+            self.phase = Phase::Copying;
+            self.since_us = None;
         }
         let pending = status.applied_state.pending_split();
         if pending.is_none_or(|pending| pending.new_group != self.new_group.0) {
-            (self.phase, self.since_us) = (Phase::Established, None);
+            self.phase = Phase::Established;
+            self.since_us = None;
         } else if self.waited_us(context) >= slow_wait_us(context) {
             return Poll::Ready(Err(self.in_doubt()));
         }
@@ -102,7 +104,8 @@ impl Split {
         status: &Status,
         based_on: Option<Index>,
     ) -> Outcome<()> {
-        let (group, applied) = (self.observer.group, &status.applied_state);
+        let group = self.observer.group;
+        let applied = &status.applied_state;
         if context.lacks_snapshots() {
             return Poll::Ready(Err(GroupError::NoSnapshots(group)));
         }
@@ -117,8 +120,8 @@ impl Split {
             // has certainly failed if it was never proposed, or if the other split had the same
             // basis. Otherwise ours may have come first, unseen within one step or one snapshot,
             // and a member or tombstone of our new group proves that it did.
-            let is_lost = based_on.is_none() || based_on == last.map(|last| last.based_on);
-            return Poll::Ready(match is_lost {
+            let has_failed = based_on.is_none() || based_on == last.map(|last| last.based_on);
+            return Poll::Ready(match has_failed {
                 true => Err(GroupError::Splitting(group)),
                 false if context.shared().row(self.new_group).is_some() => Ok(()),
                 false => Err(self.in_doubt()),
@@ -132,13 +135,16 @@ impl Split {
         if *version > applied.versions().commands {
             return Poll::Ready(Err(GroupError::Command(ProposeError::UnsupportedVersion)));
         }
-        if self.proposals.take_turn(context, status)
+        if self.proposals.record_if_due(context, status)
             && let Some(handle) = context.handle()
         {
             // If the basis has changed without a split, no earlier proposal can take effect any
             // more, so only the new basis must be remembered.
-            let (based_on, new_group) = (applied.changed_at(), self.new_group);
-            let (left, right, version) = (left.clone(), right.clone(), *version);
+            let based_on = applied.changed_at();
+            let new_group = self.new_group;
+            let left = left.clone();
+            let right = right.clone();
+            let version = *version;
             handle.propose_change(GroupChange::Split { based_on, new_group, left, right, version });
             self.phase = Phase::Proposing(Some(based_on));
         }

@@ -34,10 +34,13 @@ impl GroupOperation for Transfer {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
-        let (group, host, now_us) = (self.group(), self.host, context.now_us());
+        let group = self.group();
+        let host = self.host;
+        let now_us = context.now_us();
         let status = ready!(self.observer.status(context))?;
         ready!(self.observer.catch_up(context))?;
-        let Some(&to) = status.configuration.voters.iter().find(|it| host_of(**it) == host) else {
+        let voters = &status.configuration.voters;
+        let Some(&to) = voters.iter().find(|voter| host_of(**voter) == host) else {
             return Poll::Ready(Err(GroupError::NotVoter { group, host }));
         };
         let answer = take_answer(&mut self.request);
