@@ -289,7 +289,7 @@ mutants:
   prints: a session outlives its client's belief in it
   edits:
   - file: crates/zookeeper/src/service/liveness.rs
-    before: " && !self.countdown.doomed.contains(&id)"
+    before: " && !self.countdown.expiring.contains(&id)"
     after: ""
 
 - name: new_leader_forgets_sessions

@@ -119,15 +119,17 @@ impl<'a> Caller<'a> {
 
     /// The schemes and IDs.
     pub(crate) fn identities(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-        let mut it = Reader(self.identities);
-        let mut next = move || std::str::from_utf8(it.buffer().ok()??).ok();
+        let mut reader = Reader(self.identities);
+        let mut next = move || std::str::from_utf8(reader.buffer().ok()??).ok();
         std::iter::from_fn(move || next().zip(next()))
     }
 
     /// The ACL that is stored for a requested one: without repeated entries, and with the caller's
     /// users in place of the scheme `auth`.
     pub(crate) fn resolve(&self, requested: &[AclEntry]) -> Result<Vec<AclEntry>, Code> {
-        let (mut acl, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        let mut acl = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut bytes = 0;
         for entry in requested.iter().filter(|entry| seen.insert(*entry)) {
             let before = acl.len();
             if entry.scheme == "auth" {
@@ -142,8 +144,10 @@ impl<'a> Caller<'a> {
             } else if self.is_valid(entry) {
                 acl.push(entry.clone());
             }
-            bytes +=
-                acl[before..].iter().map(|it| 12 + it.scheme.len() + it.id.len()).sum::<usize>();
+            bytes += acl[before..]
+                .iter()
+                .map(|entry| 12 + entry.scheme.len() + entry.id.len())
+                .sum::<usize>();
             if acl.len() == before || bytes > ACL_BYTES_MAX {
                 return Err(Code::InvalidAcl);
             }
@@ -177,12 +181,13 @@ impl<'a> Caller<'a> {
         out.put_buffer(Some(self.identities));
     }
 
-    pub(crate) fn decode(it: &mut Reader<'a>) -> Result<Caller<'a>, Malformed> {
-        let (mut rules, [bits]) = (Rules::default(), it.array()?);
+    pub(crate) fn decode(reader: &mut Reader<'a>) -> Result<Caller<'a>, Malformed> {
+        let mut rules = Rules::default();
+        let [bits] = reader.array()?;
         for (place, flag) in rules.flags().into_iter().rev().enumerate() {
             *flag = bits >> place & 1 == 1;
         }
-        Ok(Caller { rules, identities: it.buffer()?.unwrap_or_default() })
+        Ok(Caller { rules, identities: reader.buffer()?.unwrap_or_default() })
     }
 }
 
@@ -209,13 +214,14 @@ fn is_anyone(entry: &AclEntry) -> bool {
 pub(crate) fn java_address(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => address.segments().map(|it| format!("{it:x}")).join(":"),
+        IpAddr::V6(address) => address.segments().map(|segment| format!("{segment:x}")).join(":"),
     }
 }
 
 /// Reads `ADDRESS` or `ADDRESS/BITS`. Returns the address, and how many low bits do not count.
 fn network(text: &str) -> Option<(IpAddr, u32)> {
-    let (address, bits) = text.split_once('/').map_or((text, None), |(it, bits)| (it, Some(bits)));
+    let (address, bits) =
+        text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
     let address: IpAddr = address.parse().ok()?;
     let width: u32 = if address.is_ipv4() { 32 } else { 128 };
     Some((address, width.checked_sub(bits.map_or(Ok(width), str::parse).ok()?)?))
@@ -255,7 +261,8 @@ mod tests {
 
     #[test]
     fn auth_stands_for_the_users_of_the_connection_and_not_for_its_address() {
-        let (mut identities, requested) = (from("10.0.0.1"), [entry("auth", "")]);
+        let mut identities = from("10.0.0.1");
+        let requested = [entry("auth", "")];
         assert_eq!(identities.caller(Rules::default()).resolve(&requested), Err(Code::InvalidAcl));
         assert!(identities.add("digest", "ann:x") && identities.add("digest", "ann:x"));
         let resolved = identities.caller(Rules::default()).resolve(&requested);

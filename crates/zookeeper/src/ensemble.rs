@@ -65,8 +65,9 @@ impl Ensemble {
     /// Whether both have the same servers, roles and ports. Hosts do not count, because a server
     /// often names itself `0.0.0.0`.
     pub(crate) fn has_shape_of(&self, other: &Ensemble) -> bool {
-        let shape =
-            |(id, it): (&ServerId, &Server)| (*id, it.peer_port, it.election_port, it.is_observer);
+        let shape = |(id, server): (&ServerId, &Server)| {
+            (*id, server.peer_port, server.election_port, server.is_observer)
+        };
         self.servers.iter().map(shape).eq(other.servers.iter().map(shape))
     }
 
@@ -96,7 +97,7 @@ impl Ensemble {
             for id in items(&request.leaving) {
                 next.servers.remove(&id.parse().ok()?);
             }
-            for (key, value) in items(&request.joining).map(|it| it.split_once('=').unzip()) {
+            for (key, value) in items(&request.joining).map(|item| item.split_once('=').unzip()) {
                 next.insert(key?, value.filter(|value| value.contains(';'))?).ok()?;
             }
         }
@@ -173,7 +174,8 @@ impl FromStr for Server {
 fn split_host(text: &str) -> Option<(String, &str)> {
     let text = text.trim();
     let end = if text.starts_with('[') { text.find("]:")? + 1 } else { text.find(':')? };
-    let (host, rest) = (&text[..end], &text[end + 1..]);
+    let host = &text[..end];
+    let rest = &text[end + 1..];
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.:%[]".contains(letter);
     let is_valid = (1..=HOST_BYTES_MAX).contains(&host.len()) && host.chars().all(is_allowed);
     is_valid.then(|| (host.to_owned(), rest))
@@ -229,7 +231,9 @@ mod tests {
     #[test]
     fn reconfig_takes_changes_or_a_whole_list() {
         let after = |joining: &str, leaving: &str, members: &str| {
-            let (joining, leaving, members) = (joining.into(), leaving.into(), members.into());
+            let joining = joining.into();
+            let leaving = leaving.into();
+            let members = members.into();
             let request = Reconfig { joining, leaving, members, version: -1 };
             let next = TEXT.parse::<Ensemble>().expect("valid").reconfigured(&request)?;
             Some(next.servers.into_keys().collect::<Vec<_>>())

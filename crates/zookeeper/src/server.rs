@@ -31,10 +31,10 @@ use crate::ensemble;
 use crate::front::{Protocol, ZooKeeperFront};
 use crate::import::{Files, Position};
 use crate::machine::Machine;
-use crate::member::census::{Answer, Census, Door, Source, Standing};
+use crate::member::census::{Answer, Census, Listener, ServerState, Source};
 use crate::member::folder::{Folder, Identity};
 use crate::member::{
-    Context, RunError, TreeApplication, founding, opening, random, roster, server_of, tasks,
+    Context, RunError, TreeApplication, first_tree, founding, random, roster, server_of, tasks,
 };
 use crate::service::{Shared, TAG_TOUCHES};
 
@@ -101,24 +101,25 @@ async fn run_once(
     let election_port = bind_own(config, |own| own.election_port)?;
     let mut ports = Ports::open(&context, clients, limits)?;
     let position = Files::new(&config.data_dir, &config.log_dir, config.verification).position()?;
-    let (door, admitted) = Door::new(Answer {
+    let (listener, admitted) = Listener::new(Answer {
         id: config.id,
         declared: config.ensemble.clone(),
-        standing: standing(config, folder, identity.as_ref(), position)?,
+        state: server_state(config, folder, identity.as_ref(), position)?,
     });
     spawn(&context, async |context| tasks::follow_health(&context).await);
     if let Some(socket) = election_port {
-        let (listener, door) =
-            (tokio::net::TcpListener::from_std(socket.into())?, Rc::clone(&door));
-        spawn(&context, async |context| context.census.listen(listener, door).await);
+        let socket = tokio::net::TcpListener::from_std(socket.into())?;
+        let listener = Rc::clone(&listener);
+        spawn(&context, async |context| context.census.listen(socket, listener).await);
     }
 
     let identity = match identity {
         Some(identity) => Some(identity),
         None => {
-            let door = Rc::clone(&door);
-            let mut founding =
-                spawn(&context, async move |it| founding::found(&it.census, &door).await);
+            let listener = Rc::clone(&listener);
+            let mut founding = spawn(&context, async move |context| {
+                founding::found(&context.census, &listener).await
+            });
             let admission = tokio::select! {
                 admission = admitted => admission.ok(),
                 Ok(Err(error)) = &mut founding => return Err(error.into()),
@@ -132,7 +133,7 @@ async fn run_once(
         }
     };
     let next = match identity {
-        Some(identity) => run_member(&mut ports, folder, identity, door, signals).await,
+        Some(identity) => run_member(&mut ports, folder, identity, listener, signals).await,
         None => Ok(Next::Exit),
     };
     ports.listeners.stop().await?;
@@ -140,25 +141,27 @@ async fn run_once(
 }
 
 /// What this server tells the others. Fails if its data does not fit its configuration.
-fn standing(
+fn server_state(
     config: &Config,
     folder: &Folder,
     identity: Option<&Identity>,
     position: Option<Position>,
-) -> Result<Standing, RunError> {
+) -> Result<ServerState, RunError> {
     let Some(Identity { admission, moved_from, .. }) = identity else {
         if config.force_new_cluster {
             return Err(folder.unusable("--force-new-cluster needs a server that has data"));
         }
         let own = position.map_or(Source::Empty, Source::ZooKeeper);
         let source = if config.restore_from.is_some() { Source::Backup } else { own };
-        return Ok(Standing::Newcomer {
+        return Ok(ServerState::Newcomer {
             ticket: random()?,
             source,
             has_former_data: folder.has_former_data(),
         });
     };
-    if let Some(owner) = admission.members.member.map(server_of).filter(|it| *it != config.id) {
+    if let Some(owner) =
+        admission.members.member.map(server_of).filter(|server| *server != config.id)
+    {
         return Err(folder
             .unusable(format!("it holds the data of server.{owner}, but myid is {}", config.id)));
     }
@@ -169,7 +172,7 @@ fn standing(
              folders version-2 to continue with Jangada's",
         ));
     }
-    Ok(Standing::Member { cluster: admission.members.cluster })
+    Ok(ServerState::Member { cluster: admission.members.cluster })
 }
 
 /// Runs the member and its tasks, until it stops.
@@ -177,7 +180,7 @@ async fn run_member(
     ports: &mut Ports,
     folder: &Folder,
     identity: Identity,
-    door: Rc<Door>,
+    listener: Rc<Listener>,
     signals: &mut Signals,
 ) -> Result<Next, RunError> {
     let context = &Arc::clone(&ports.context);
@@ -189,14 +192,15 @@ async fn run_member(
     };
     let handle = opened.handle();
     let mut member = spawn_local(opened.run());
-    spawn_tasks(context, folder, door)?;
+    spawn_tasks(context, folder, listener)?;
     let duties = async {
-        opening::open(context, folder, &identity).await?;
+        first_tree::ensure(context, folder, &identity).await?;
         let listen = |address: &Address| ports.listen_for_clients(address);
         tasks::follow_ensemble(context, folder, identity.clone(), listen).await;
         Ok(())
     };
-    let (mut has_given_up, mut next) = (false, Ok(Next::Exit));
+    let mut has_given_up = false;
+    let mut next = Ok(Next::Exit);
     let ended = tokio::select! {
         ended = &mut member => Some(ended),
         () = signals.stop() => None,
@@ -205,7 +209,8 @@ async fn run_member(
             None
         }
         () = tasks::await_failed_admission(context) => {
-            (has_given_up, next) = (true, Ok(Next::Restart));
+            has_given_up = true;
+            next = Ok(Next::Restart);
             None
         }
     };
@@ -248,7 +253,9 @@ fn open(
     folder: &Folder,
     identity: &Identity,
 ) -> Result<Opened<Machine>, RunError> {
-    let (config, census, admission) = (&context.config, &context.census, &identity.admission);
+    let config = &context.config;
+    let census = &context.census;
+    let admission = &identity.admission;
     let mut node =
         raw::Config::join(&admission.members, folder.log()).expect("an admission names its member");
     if admission.is_founder {
@@ -258,9 +265,12 @@ fn open(
     let own =
         identity.ensemble().servers.get(&config.id).or(config.ensemble.servers.get(&config.id));
     node.advertised = own.map(|own| census.peer_address(own)).into_iter().collect();
-    let others = [&config.ensemble, identity.ensemble()].into_iter().flat_map(|it| &it.servers);
-    node.seeds =
-        others.filter(|(id, _)| **id != config.id).map(|(_, it)| census.peer_address(it)).collect();
+    let others =
+        [&config.ensemble, identity.ensemble()].into_iter().flat_map(|ensemble| &ensemble.servers);
+    node.seeds = others
+        .filter(|(id, _)| **id != config.id)
+        .map(|(_, server)| census.peer_address(server))
+        .collect();
     match bind_own(config, |own| own.peer_port)? {
         Some(socket) => {
             node.listeners =
@@ -276,8 +286,9 @@ fn open(
     node.options.leader_wait_us += 2 * node.options.election_timeout_us;
     let metrics = Arc::clone(&context.metrics);
     node.sync_observer = Some(Box::new(move |took, bytes| metrics.note_sync(took, bytes)));
-    let (cluster_id, id, request_timeout) =
-        (node.cluster, node.id, Duration::from_micros(node.options.leader_wait_us));
+    let cluster_id = node.cluster;
+    let id = node.id;
+    let request_timeout = Duration::from_micros(node.options.leader_wait_us);
 
     let opened = raw::open(node, Machine::new(context.service.clone()))?;
     if config.ensemble.servers.is_empty() && opened.handle().status().configuration.voters.len() > 1
@@ -306,8 +317,13 @@ fn open(
     Ok(opened)
 }
 
-fn spawn_tasks(context: &Arc<Context>, folder: &Folder, door: Rc<Door>) -> Result<(), RunError> {
-    let (member, mut router) = (context.member(), LeaderCallRouter::default());
+fn spawn_tasks(
+    context: &Arc<Context>,
+    folder: &Folder,
+    listener: Rc<Listener>,
+) -> Result<(), RunError> {
+    let member = context.member();
+    let mut router = LeaderCallRouter::default();
     let spawner: Spawn = Rc::new(|task| drop(spawn_local(task)));
     cluster_tasks(member, &TokioRuntime, &spawner, &mut router).into_iter().for_each(&*spawner);
     let leader = Arc::clone(context);
@@ -325,14 +341,14 @@ fn spawn_tasks(context: &Arc<Context>, folder: &Folder, door: Rc<Door>) -> Resul
     spawn(context, async |context| tasks::expire_sessions(&context).await);
     spawn(context, async |context| tasks::collect(&context).await);
     spawn(context, async |context| roster::lead(&context).await);
-    spawn(context, async move |context| roster::declare(&context, &door).await);
+    spawn(context, async move |context| roster::declare(&context, &listener).await);
     if let Some(settings) = context.config.backup.clone() {
-        let repository = opening::repository(&context.config, &settings.location)?;
+        let repository = first_tree::repository(&context.config, &settings.location)?;
         let owner = jangada::wal::owner(&jangada::wal::FileDisk::read_only(folder.log())?);
         let incarnation =
-            owner.map_err(|error| folder.unusable(error))?.map_or(0, |it| it.incarnation);
-        spawn(context, async move |it| {
-            tasks::back_up(&it, settings, repository, incarnation).await
+            owner.map_err(|error| folder.unusable(error))?.map_or(0, |owner| owner.incarnation);
+        spawn(context, async move |context| {
+            tasks::back_up(&context, settings, repository, incarnation).await
         });
     }
     Ok(())
@@ -352,7 +368,8 @@ fn spawn<T: 'static>(
 fn take_reassigned_ports(config: &mut Config, identity: &Identity) {
     let newer = identity.ensemble().servers.get(&config.id).filter(|_| identity.is_reassigned);
     if let Some((own, newer)) = config.ensemble.servers.get_mut(&config.id).zip(newer) {
-        (own.peer_port, own.election_port) = (newer.peer_port, newer.election_port);
+        own.peer_port = newer.peer_port;
+        own.election_port = newer.election_port;
         config.client_address = newer.client.clone().or(config.client_address.take());
     }
 }
@@ -421,7 +438,8 @@ impl Ports {
         address: &Address,
         security: Security,
     ) -> Result<(), RunError> {
-        let (context, limiter) = (Arc::clone(&self.context), self.limiter.clone());
+        let context = Arc::clone(&self.context);
+        let limiter = self.limiter.clone();
         let front =
             ZooKeeperFront { protocol, context, limiter, shutdown: ShutdownSignal::default() };
         self.listeners.listen(front, bind(address)?, security)?;

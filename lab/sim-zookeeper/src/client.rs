@@ -29,12 +29,12 @@ pub(crate) struct Client {
     last_zxid: i64,
     /// The nodes on which it has a watch, with the version that it saw then.
     watches: BTreeMap<u64, i32>,
-    line: Line,
+    connection: Connection,
 }
 
 /// What a client knows about its present connection.
 #[derive(Debug, Default)]
-struct Line {
+struct Connection {
     is_open: bool,
     is_resumed: bool,
     /// Such a connection goes on while its member is cut off, where a write would hold it up.
@@ -71,13 +71,14 @@ impl Client {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.line.is_open
+        self.connection.is_open
     }
 
     /// Begins a connection, and returns its handshake.
     pub(crate) fn connect(&mut self, choices: &mut Choices) -> Bytes {
         let only_reads = choices.below(3) == 0;
-        self.line = Line { is_resumed: self.session != 0, only_reads, ..Line::default() };
+        self.connection =
+            Connection { is_resumed: self.session != 0, only_reads, ..Connection::default() };
         if self.session == 0 {
             self.timeout_ms = *choices.pick(&[300, 900, 3000]);
         }
@@ -99,14 +100,15 @@ impl Client {
         floors: &Acknowledged,
         is_linearizable: bool,
     ) -> Vec<Bytes> {
-        let (mut frames, mut is_fresh) = (Vec::new(), is_linearizable);
+        let mut frames = Vec::new();
+        let mut is_fresh = is_linearizable;
         for _ in 0..choices.between(1, BURST_MAX) {
-            if self.line.in_flight.len() >= IN_FLIGHT_MAX {
+            if self.connection.in_flight.len() >= IN_FLIGHT_MAX {
                 break;
             }
             let node = if choices.below(2) == 0 { self.number } else { choices.below(clients) };
             frames.push(match choices.below(10) {
-                0..4 if !self.line.only_reads => self.write(),
+                0..4 if !self.connection.only_reads => self.write(),
                 4 => {
                     is_fresh = true;
                     self.request(op::SYNC, Sent::Other, |out| out.put_string("/"))
@@ -127,10 +129,10 @@ impl Client {
         frame: &[u8],
         acknowledged: &mut Acknowledged,
     ) -> Result<(Meaning, Vec<Bytes>), Violation> {
-        let checked = match self.line.is_open {
+        let checked = match self.connection.is_open {
             true => self
                 .check_reply(Reader(frame), acknowledged)
-                .map(|it| it.map(|meaning| (meaning, Vec::new()))),
+                .map(|result| result.map(|meaning| (meaning, Vec::new()))),
             false => self.check_handshake(Reader(frame), acknowledged).map(Ok),
         };
         let broken = |(invariant, seen)| Violation {
@@ -144,17 +146,20 @@ impl Client {
 
     fn check_handshake(
         &mut self,
-        mut it: Reader<'_>,
+        mut reader: Reader<'_>,
         acknowledged: &Acknowledged,
     ) -> Result<(Meaning, Vec<Bytes>), Malformed> {
-        let (_version, _timeout) = (it.i32()?, it.i32()?);
-        (self.session, self.password) = (it.i64()?, it.buffer()?.unwrap_or_default().to_vec());
+        let _version = reader.i32()?;
+        let _timeout = reader.i32()?;
+        self.session = reader.i64()?;
+        self.password = reader.buffer()?.unwrap_or_default().to_vec();
         if self.session == 0 {
             self.watches.clear();
             return Ok(("told of its expiry", Vec::new()));
         }
-        self.line.is_open = true;
-        let (zxid, watched) = (self.last_zxid, self.watches.clone());
+        self.connection.is_open = true;
+        let zxid = self.last_zxid;
+        let watched = self.watches.clone();
         let frames = vec![
             self.request(op::SET_WATCHES, Sent::Other, |out| {
                 out.put_i64(zxid);
@@ -166,24 +171,28 @@ impl Client {
             self.create(&format!("/lock-{}", self.number), 1, Sent::CreateEphemeral),
             self.read(self.number, acknowledged.get(&self.number).copied().unwrap_or(0), false),
         ];
-        Ok((if self.line.is_resumed { "resumed" } else { "opened" }, frames))
+        Ok((if self.connection.is_resumed { "resumed" } else { "opened" }, frames))
     }
 
     /// The inner error names the broken promise, and what was seen.
     fn check_reply(
         &mut self,
-        mut it: Reader<'_>,
+        mut reader: Reader<'_>,
         acknowledged: &mut Acknowledged,
     ) -> Result<Result<Meaning, (&'static str, String)>, Malformed> {
-        let (xid, zxid, error) = (it.i32()?, it.i64()?, it.i32()?);
+        let xid = reader.i32()?;
+        let zxid = reader.i64()?;
+        let error = reader.i32()?;
         if xid == EVENT_XID {
-            let (_type, _state, path) = (it.i32()?, it.i32()?, it.string()?);
+            let _type = reader.i32()?;
+            let _state = reader.i32()?;
+            let path = reader.string()?;
             let watched = path[1..].parse().ok().and_then(|node| self.watches.remove(&node));
             return Ok(watched
                 .map(|_| "event")
                 .ok_or(("a watch fires once", format!("{path} at {zxid}"))));
         }
-        let next = self.line.in_flight.pop_front();
+        let next = self.connection.in_flight.pop_front();
         let Some((_, sent)) =
             next.filter(|(expected, _)| *expected == xid && self.last_zxid <= zxid)
         else {
@@ -193,13 +202,13 @@ impl Client {
         };
         self.last_zxid = zxid;
         Ok(match sent {
-            Sent::CreateEphemeral if error != 0 && !self.line.is_resumed => Err((
+            Sent::CreateEphemeral if error != 0 && !self.connection.is_resumed => Err((
                 "ephemeral nodes end with their session",
                 format!("a new session gets error {error}"),
             )),
             Sent::Other | Sent::CreateEphemeral => Ok("other reply"),
             Sent::Write(number) => {
-                let Stat { version, data_length, .. } = it.stat()?;
+                let Stat { version, data_length, .. } = reader.stat()?;
                 if data_length != length_of(number) {
                     let seen = format!("the write {number} has left {data_length} bytes");
                     return Ok(Err(("writes take effect in the order of their connection", seen)));
@@ -209,7 +218,8 @@ impl Client {
             }
             Sent::Read { node, writes, floor, watch } => {
                 let exists = error != Code::NoNode as i32;
-                let version = if exists { it.buffer().and_then(|_| it.stat())?.version } else { 0 };
+                let version =
+                    if exists { reader.buffer().and_then(|_| reader.stat())?.version } else { 0 };
                 if version < floor {
                     let seen =
                         format!("/{node} has the version {version}, but {floor} was acknowledged");
@@ -234,9 +244,9 @@ impl Client {
             return Err(("an event precedes the replies that show its change", seen));
         }
         if node == self.number
-            && *self.line.first_version.get_or_insert(version) + writes != version
+            && *self.connection.first_version.get_or_insert(version) + writes != version
         {
-            let first = self.line.first_version;
+            let first = self.connection.first_version;
             let seen =
                 format!("/{node} has the version {version} after {writes} writes from {first:?}");
             return Err(("a request sees exactly the writes before it on its connection", seen));
@@ -245,10 +255,10 @@ impl Client {
     }
 
     fn write(&mut self) -> Bytes {
-        self.line.writes += 1;
+        self.connection.writes += 1;
         let path = format!("/{}", self.number);
-        let data = vec![7; length_of(self.line.writes).unsigned_abs() as usize];
-        self.request(op::SET_DATA, Sent::Write(self.line.writes), |out| {
+        let data = vec![7; length_of(self.connection.writes).unsigned_abs() as usize];
+        self.request(op::SET_DATA, Sent::Write(self.connection.writes), |out| {
             out.put_string(&path);
             out.put_buffer(Some(&data));
             out.put_i32(-1);
@@ -258,7 +268,7 @@ impl Client {
     fn read(&mut self, node: u64, floor: i32, watch: bool) -> Bytes {
         self.request(
             op::GET_DATA,
-            Sent::Read { node, writes: self.line.writes, floor, watch },
+            Sent::Read { node, writes: self.connection.writes, floor, watch },
             |out| {
                 out.put_string(&format!("/{node}"));
                 out.put_u8(watch.into());
@@ -271,10 +281,10 @@ impl Client {
     }
 
     fn request(&mut self, operation: i32, sent: Sent, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-        self.line.xid += 1;
-        self.line.in_flight.push_back((self.line.xid, sent));
+        self.connection.xid += 1;
+        self.connection.in_flight.push_back((self.connection.xid, sent));
         let mut frame = Vec::new();
-        frame.put_i32(self.line.xid);
+        frame.put_i32(self.connection.xid);
         frame.put_i32(operation);
         body(&mut frame);
         frame.into()

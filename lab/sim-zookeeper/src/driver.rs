@@ -29,7 +29,7 @@ use crate::client::{Acknowledged, Client};
 const TICK_US: u64 = 20_000;
 
 /// How often a leader sends the first tree, until the cluster has it.
-const OPENING_US: u64 = 500_000;
+const FIRST_TREE_INTERVAL_US: u64 = 500_000;
 
 /// What a client does in a tick, in parts of a million: send requests, move to another member with
 /// requests in flight, or fall silent for up to twice its timeout.
@@ -49,7 +49,7 @@ struct Host {
     service: Shared,
     /// The round of touches in flight.
     round: Option<(RequestId, TouchRound)>,
-    opens_at_us: u64,
+    first_tree_due_us: u64,
     /// The leader that the service has last been told of.
     leader: Option<NodeId>,
     /// The clients' sessions that this process has seen alive.
@@ -130,12 +130,13 @@ impl Driver {
                 if let Some((process, machine)) =
                     world.process(*member).zip(world.machine_itself(*member))
                 {
-                    let (member, service) = (*member, machine.service().clone());
+                    let member = *member;
+                    let service = machine.service().clone();
                     let host = Host {
                         member,
                         service,
                         round: None,
-                        opens_at_us: 0,
+                        first_tree_due_us: 0,
                         leader: None,
                         sessions: BTreeSet::new(),
                     };
@@ -154,7 +155,8 @@ impl Driver {
                 if let Some(host) = self.hosts.get_mut(boot_id)
                     && let Some((_, round)) = host.round.take_if(|(id, _)| id == request_id)
                 {
-                    let (response, now) = (outcome.as_deref().ok(), clock(world, host.member));
+                    let response = outcome.as_deref().ok();
+                    let now = clock(world, host.member);
                     host.service.with(|service| service.touched(round, response, now));
                 }
             }
@@ -191,16 +193,18 @@ impl Driver {
                 id
             }
             Token::Touches(_, call) => {
-                let (term, now) =
-                    (leads_in(world, *member).filter(|_| has_succeeded), clock(world, *member));
-                let response =
-                    term.map(|term| service.with(|it| it.accept_touches(&call.bytes, term, now)));
+                let term = leads_in(world, *member).filter(|_| has_succeeded);
+                let now = clock(world, *member);
+                let response = term.map(|term| {
+                    service.with(|service| service.accept_touches(&call.bytes, term, now))
+                });
                 let outcome = response.ok_or(LeaderCallRejection::NotLeader);
                 return world.submit(*member, Event::RespondToCall { to: call.from, outcome });
             }
         };
         // After a failure the next tick takes the step, which stands for the server's pause.
-        let own = self.users.iter().filter_map(|user| user.link.as_ref()).find(|it| it.id == id);
+        let own =
+            self.users.iter().filter_map(|user| user.link.as_ref()).find(|link| link.id == id);
         own.filter(|_| has_succeeded).inspect(|link| Arc::clone(&link.is_woken).wake());
         *self.counts.entry(["zookeeper", "proposals and barriers", "failed"]).or_default() +=
             u64::from(!has_succeeded);
@@ -212,8 +216,9 @@ impl Driver {
             if world.is_paused(host.member) {
                 continue;
             }
-            let (member, term, now) =
-                (host.member, leads_in(world, host.member), clock(world, host.member));
+            let member = host.member;
+            let term = leads_in(world, host.member);
+            let now = clock(world, host.member);
             let leader = world.status(member).and_then(|status| status.soft_state.leader);
             if std::mem::replace(&mut host.leader, leader) != leader && leader.is_some() {
                 host.service.with(|service| service.leader_changed());
@@ -228,10 +233,10 @@ impl Driver {
                 );
             }
             if term.is_some()
-                && host.opens_at_us <= world.now_us()
-                && !host.service.with(|it| it.is_open())
+                && host.first_tree_due_us <= world.now_us()
+                && !host.service.with(|service| service.is_open())
             {
-                host.opens_at_us = world.now_us() + OPENING_US;
+                host.first_tree_due_us = world.now_us() + FIRST_TREE_INTERVAL_US;
                 for command in service::empty_tree(world.choices().bits()) {
                     world.propose(member, &command[HEADER_BYTES..], 1);
                 }
@@ -248,7 +253,8 @@ impl Driver {
 
     /// Lets a client connect, send or give up.
     fn act(&mut self, world: &mut World<Tree>, number: usize) {
-        let (now_us, clients) = (world.now_us(), self.users.len() as u64);
+        let now_us = world.now_us();
+        let clients = self.users.len() as u64;
         let User { client, link, silent_until_us } = &mut self.users[number];
         let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
         if now_us < *silent_until_us && !self.is_finished {
@@ -257,9 +263,11 @@ impl Driver {
         let Some(own) = link else {
             let hosts: Vec<u64> = self.hosts.keys().copied().collect();
             if !self.is_finished && !hosts.is_empty() {
-                let (host, is_woken) = (*world.choices().pick(&hosts), Arc::<Flag>::default());
+                let host = *world.choices().pick(&hosts);
+                let is_woken = Arc::<Flag>::default();
                 let entropy = [u128::from(world.choices().bits()).to_le_bytes(); 2];
-                let (address, waker) = (([127, 0, 0, 1], 1).into(), Arc::clone(&is_woken).into());
+                let address = ([127, 0, 0, 1], 1).into();
+                let waker = Arc::clone(&is_woken).into();
                 let new = service::Client { address, subject: None, entropy, waker, time_ms: 0 };
                 let id = self.hosts[&host].service.with(|service| service.connect(new));
                 *link = Some(Link {
@@ -359,7 +367,8 @@ impl Driver {
                     host.service.with(|service| service.next_touches(now, Waker::noop()))
             {
                 self.number_last += 1;
-                let (request_id, bytes) = (RequestId(self.number_last), round.call());
+                let request_id = RequestId(self.number_last);
+                let bytes = round.call();
                 host.round = Some((request_id, round));
                 world.submit(host.member, Event::CallLeader { request_id, bytes });
             }
@@ -370,7 +379,8 @@ impl Driver {
     fn check_sessions(&mut self, now_us: u64) -> Result<(), Violation> {
         for Host { service, sessions, .. } in self.hosts.values_mut() {
             service.with(|service| {
-                self.ended.extend(sessions.iter().filter(|it| !service.has_session(**it)));
+                self.ended
+                    .extend(sessions.iter().filter(|session| !service.has_session(**session)));
                 sessions.retain(|session| service.has_session(*session));
                 let own = self.users.iter().map(|user| user.client.session);
                 sessions.extend(own.filter(|session| service.has_session(*session)));
@@ -437,6 +447,7 @@ fn clock(world: &World<Tree>, member: NodeId) -> Duration {
 /// The term in which a member leads and has applied an entry.
 fn leads_in(world: &World<Tree>, member: NodeId) -> Option<u64> {
     let status = world.status(member)?;
-    let (role, term) = (status.soft_state.role, status.soft_state.term);
+    let role = status.soft_state.role;
+    let term = status.soft_state.term;
     (role == RoleKind::Leader && status.applied_state.applied.term == term).then_some(term.0)
 }

@@ -39,8 +39,8 @@ impl Scenario for ZooKeeperScenario {
         let has_linearizable_reads = choices.apart(READ_MODE_LABEL).below(4) == 0;
         let mut driver =
             driver::Driver::new(plan.clients.unwrap_or(CLIENTS), has_linearizable_reads);
-        let (application, world) =
-            (Tree { has_linearizable_reads }, WorldOptions { placement: None, ..plan.world() });
+        let application = Tree { has_linearizable_reads };
+        let world = WorldOptions { placement: None, ..plan.world() };
         let report = jangada_sim::run(application, world, choices, plan.duration_us, &mut driver)?;
         Ok(Held { report, requests: driver.requests(), counts: driver.counts })
     }

@@ -166,52 +166,53 @@ impl Config {
     /// # Errors
     /// See [`ConfigError`].
     pub fn read(path: &Path, jvm_flags: &str) -> Result<Config, ConfigError> {
-        let it = &mut Properties::new(&properties::read(path)?, jvm_flags);
-        refuse_missing_features(it)?;
+        let properties = &mut Properties::new(&properties::read(path)?, jvm_flags);
+        refuse_missing_features(properties)?;
         let data_dir: PathBuf =
-            it.text("dataDir").ok_or_else(|| invalid("dataDir", "it must be set"))?.into();
-        let allows_one_voter = !it.switch("standaloneEnabled", true)?;
-        let mut ensemble = ensemble(it)?;
+            properties.text("dataDir").ok_or_else(|| invalid("dataDir", "it must be set"))?.into();
+        let allows_one_voter = !properties.switch("standaloneEnabled", true)?;
+        let mut ensemble = ensemble(properties)?;
         let id = server_id(&data_dir, &ensemble)?;
         let own_client = ensemble.servers.get(&id).and_then(|own| own.client.clone());
         if ensemble.servers.len() == 1 && !allows_one_voter {
             ensemble = Ensemble::default();
         }
-        let client_address = address(it, "clientPortAddress", "clientPort")?.or(own_client);
-        let secure_address = address(it, "secureClientPortAddress", "secureClientPort")?;
+        let client_address = address(properties, "clientPortAddress", "clientPort")?.or(own_client);
+        let secure_address = address(properties, "secureClientPortAddress", "secureClientPort")?;
         if client_address.is_none() && secure_address.is_none() {
             return Err(invalid(
                 "clientPort",
                 "set it or secureClientPort, or no client can connect",
             ));
         }
-        let has_unified_port = it.switch("client.portUnification", false)?;
-        let client_tls = security::tls(it, "ssl", secure_address.is_some() || has_unified_port)?;
-        let has_peer_tls = it.switch("sslQuorum", false)?;
-        let is_admin_unified = it.switch("admin.portUnification", false)?;
-        let has_admin_tls = it.switch("admin.forceHttps", false)? || is_admin_unified;
-        let quorum_tls = security::tls(it, "ssl.quorum", has_peer_tls || has_admin_tls)?;
+        let has_unified_port = properties.switch("client.portUnification", false)?;
+        let client_tls =
+            security::tls(properties, "ssl", secure_address.is_some() || has_unified_port)?;
+        let has_peer_tls = properties.switch("sslQuorum", false)?;
+        let is_admin_unified = properties.switch("admin.portUnification", false)?;
+        let has_admin_tls = properties.switch("admin.forceHttps", false)? || is_admin_unified;
+        let quorum_tls = security::tls(properties, "ssl.quorum", has_peer_tls || has_admin_tls)?;
 
         let mut warnings = Vec::new();
-        let tick_ms = it.positive("tickTime")?.unwrap_or(3000);
-        let mut service = Settings { server: id, ..service(it, tick_ms, &mut warnings)? };
+        let tick_ms = properties.positive("tickTime")?.unwrap_or(3000);
+        let mut service = Settings { server: id, ..service(properties, tick_ms, &mut warnings)? };
         service.rules.has_x509 |= client_tls.is_some();
         service.rules.allows_one_voter = allows_one_voter;
         let is_open_to_all =
             client_address.is_some() && service.authentication.required_schemes.is_empty();
         let browsing = if is_open_to_all { Browsing::ThisMachine } else { Browsing::Nobody };
         let admin_tls = quorum_tls.clone().filter(|_| has_admin_tls);
-        let has_read_only_mode = it.switch("readonlymode.enabled", false)?;
+        let has_read_only_mode = properties.switch("readonlymode.enabled", false)?;
         if has_read_only_mode && service.has_linearizable_reads {
             return Err(invalid(
                 "readonlymode.enabled",
                 "it contradicts jangada.linearizableReads",
             ));
         }
-        let words = it.text("4lw.commands.whitelist").unwrap_or_default() + ",srvr";
+        let words = properties.text("4lw.commands.whitelist").unwrap_or_default() + ",srvr";
         let words = words.split(',').map(str::trim).chain(has_read_only_mode.then_some("isro"));
         let mut config = Config {
-            log_dir: it.text("dataLogDir").map_or_else(|| data_dir.clone(), PathBuf::from),
+            log_dir: properties.text("dataLogDir").map_or_else(|| data_dir.clone(), PathBuf::from),
             data_dir,
             client_address,
             force_new_cluster: false,
@@ -223,34 +224,38 @@ impl Config {
             tick_ms,
             secure_address,
             has_unified_port,
-            listens_on_all_addresses: it.switch("quorumListenOnAllIPs", false)?,
+            listens_on_all_addresses: properties.switch("quorumListenOnAllIPs", false)?,
             client_tls,
             peer_tls: quorum_tls.filter(|_| has_peer_tls),
-            admin: admin(it, admin_tls, is_admin_unified, browsing)?,
-            metrics_address: metrics_address(it)?,
+            admin: admin(properties, admin_tls, is_admin_unified, browsing)?,
+            metrics_address: metrics_address(properties)?,
             words: words.map(str::to_owned).collect(),
-            frame_bytes_max: frame_bytes_max(it)?,
-            connections_max: it.positive("maxCnxns")?,
-            connections_per_address_max: it.positive("maxClientCnxns")?,
+            frame_bytes_max: frame_bytes_max(properties)?,
+            connections_max: properties.positive("maxCnxns")?,
+            connections_per_address_max: properties.positive("maxClientCnxns")?,
             has_read_only_mode,
-            collection_interval: milliseconds(it, "znode.container.checkIntervalMs", 60_000)?,
-            unused_container_ms: it
+            collection_interval: milliseconds(
+                properties,
+                "znode.container.checkIntervalMs",
+                60_000,
+            )?,
+            unused_container_ms: properties
                 .positive("znode.container.maxNeverUsedIntervalMs")?
                 .unwrap_or(0),
-            verification: match it.switch("digest.enabled", true)? {
+            verification: match properties.switch("digest.enabled", true)? {
                 true => Verification::Digest,
                 false => Verification::None,
             },
-            election_timeout: milliseconds(it, "jangada.electionTimeout", 1000)?,
-            backup: backup(it)?,
-            backup_key_file: it.text("jangada.backup.keyFile").map(PathBuf::from),
+            election_timeout: milliseconds(properties, "jangada.electionTimeout", 1000)?,
+            backup: backup(properties)?,
+            backup_key_file: properties.text("jangada.backup.keyFile").map(PathBuf::from),
         };
-        config.warnings.extend(leftovers(it)?);
+        config.warnings.extend(leftovers(properties)?);
         Ok(config)
     }
 }
 
-fn refuse_missing_features(it: &mut Properties) -> Result<(), ConfigError> {
+fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigError> {
     const MAJORITY: (&str, &str) = ("weighted quorums", "remove it, and a majority decides");
     for (prefix, (feature, remedy)) in [
         ("group.", MAJORITY),
@@ -260,26 +265,29 @@ fn refuse_missing_features(it: &mut Properties) -> Result<(), ConfigError> {
         ("audit.enable", ("ZooKeeper's audit log", "remove it")),
         ("quorum.auth.enableSasl", ("SASL or Kerberos between servers", "use sslQuorum instead")),
     ] {
-        if let Some((name, _)) = it.all(prefix).into_iter().find(|(_, value)| value != "false") {
+        if let Some((name, _)) =
+            properties.all(prefix).into_iter().find(|(_, value)| value != "false")
+        {
             return Err(ConfigError::Unsupported { name, feature, remedy });
         }
     }
     // These only refine the last one.
-    it.all("quorum.auth.");
+    properties.all("quorum.auth.");
     Ok(())
 }
 
 /// The servers of `zoo.cfg`, or of the file that it names for them.
-fn ensemble(it: &mut Properties) -> Result<Ensemble, ConfigError> {
+fn ensemble(properties: &mut Properties) -> Result<Ensemble, ConfigError> {
     let mut dynamic = Properties::default();
-    if let Some(path) = it.text("dynamicConfigFile") {
+    if let Some(path) = properties.text("dynamicConfigFile") {
         dynamic.file = properties::parse(&properties::read(Path::new(&path))?);
         refuse_missing_features(&mut dynamic)?;
     }
     let mut ensemble = Ensemble::default();
-    let (lines, others): (BTreeMap<_, _>, _) =
-        std::mem::take(&mut it.file).into_iter().partition(|(key, _)| key.starts_with("server."));
-    it.file = others;
+    let (lines, others): (BTreeMap<_, _>, _) = std::mem::take(&mut properties.file)
+        .into_iter()
+        .partition(|(key, _)| key.starts_with("server."));
+    properties.file = others;
     for (key, value) in lines.into_iter().chain(dynamic.all("server.")) {
         ensemble.insert(&key, &value).map_err(|problem| invalid("server.N", problem))?;
     }
@@ -303,26 +311,26 @@ fn server_id(data_dir: &Path, ensemble: &Ensemble) -> Result<ServerId, ConfigErr
 }
 
 fn service(
-    it: &mut Properties,
+    properties: &mut Properties,
     tick_ms: i32,
     warnings: &mut Vec<String>,
 ) -> Result<Settings, ConfigError> {
-    let shortest = it.positive("minSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(2));
-    let longest = it.positive("maxSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(20));
+    let shortest = properties.positive("minSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(2));
+    let longest = properties.positive("maxSessionTimeout")?.unwrap_or(tick_ms.saturating_mul(20));
     if shortest > longest {
         return Err(invalid("minSessionTimeout", "it must not exceed maxSessionTimeout"));
     }
     let mut rules = Rules {
-        skips_acls: it.text("skipACL").is_some_and(|value| value == "yes"),
-        has_ttls: it.switch("extendedTypesEnabled", false)?,
-        enforces_quotas: it.switch("enforceQuota", false)?,
-        has_reconfig: it.switch("reconfigEnabled", false)?,
+        skips_acls: properties.text("skipACL").is_some_and(|value| value == "yes"),
+        has_ttls: properties.switch("extendedTypesEnabled", false)?,
+        enforces_quotas: properties.switch("enforceQuota", false)?,
+        has_reconfig: properties.switch("reconfigEnabled", false)?,
         ..Rules::default()
     };
-    if it.text("ssl.authProvider").is_some_and(|scheme| scheme != "x509") {
+    if properties.text("ssl.authProvider").is_some_and(|scheme| scheme != "x509") {
         return Err(invalid("ssl.authProvider", "only x509 is supported"));
     }
-    for (name, class) in it.all("authProvider.") {
+    for (name, class) in properties.all("authProvider.") {
         match class.strip_prefix("org.apache.zookeeper.server.auth.") {
             Some("SASLAuthenticationProvider") => rules.has_sasl = true,
             Some("X509AuthenticationProvider") => rules.has_x509 = true,
@@ -335,31 +343,32 @@ fn service(
     }
     Ok(Settings {
         session_timeout_ms: shortest..=longest,
-        has_linearizable_reads: it.switch("jangada.linearizableReads", false)?,
+        has_linearizable_reads: properties.switch("jangada.linearizableReads", false)?,
         rules,
-        authentication: security::authentication(it)?,
+        authentication: security::authentication(properties)?,
         ..Settings::default()
     })
 }
 
 fn admin(
-    it: &mut Properties,
+    properties: &mut Properties,
     mut tls: Option<Tls>,
     is_unified: bool,
     browsing: Browsing,
 ) -> Result<Option<Admin>, ConfigError> {
-    let needs_certificate = it.switch("admin.needClientAuth", false)?;
+    let needs_certificate = properties.switch("admin.needClientAuth", false)?;
     if let Some(Tls { acceptor, .. }) = &mut tls {
-        (acceptor.admits_anonymous, acceptor.check_origin) = (!needs_certificate, false);
+        acceptor.admits_anonymous = !needs_certificate;
+        acceptor.check_origin = false;
     }
-    let host = it.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned());
+    let host = properties.text("admin.serverAddress").unwrap_or_else(|| "0.0.0.0".to_owned());
     let admin = Admin {
-        address: (host, it.parsed("admin.serverPort")?.unwrap_or(8080)),
-        commands: it.text("admin.commandURL").unwrap_or_else(|| "/commands".to_owned()),
+        address: (host, properties.parsed("admin.serverPort")?.unwrap_or(8080)),
+        commands: properties.text("admin.commandURL").unwrap_or_else(|| "/commands".to_owned()),
         tls,
         is_unified,
-        has_snapshots: it.switch("admin.snapshot.enabled", true)?,
-        browsing: match it.text("jangada.browse").as_deref() {
+        has_snapshots: properties.switch("admin.snapshot.enabled", true)?,
+        browsing: match properties.text("jangada.browse").as_deref() {
             None => browsing,
             Some("none") => Browsing::Nobody,
             Some("local") => Browsing::ThisMachine,
@@ -367,51 +376,61 @@ fn admin(
             Some(_) => return Err(invalid("jangada.browse", "write none, local or all")),
         },
     };
-    Ok(it.switch("admin.enableServer", true)?.then_some(admin))
+    Ok(properties.switch("admin.enableServer", true)?.then_some(admin))
 }
 
-fn metrics_address(it: &mut Properties) -> Result<Option<Address>, ConfigError> {
-    let class = it.text("metricsProvider.className").unwrap_or_default();
-    let host = it.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned());
-    let port = it.parsed("metricsProvider.httpPort")?.unwrap_or(7000);
+fn metrics_address(properties: &mut Properties) -> Result<Option<Address>, ConfigError> {
+    let class = properties.text("metricsProvider.className").unwrap_or_default();
+    let host = properties.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned());
+    let port = properties.parsed("metricsProvider.httpPort")?.unwrap_or(7000);
     Ok(class.ends_with("PrometheusMetricsProvider").then_some((host, port)))
 }
 
-fn backup(it: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
-    let interval = it.parsed::<humantime::Duration>("jangada.backup.interval")?;
+fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
+    let interval = properties.parsed::<humantime::Duration>("jangada.backup.interval")?;
     let interval =
         interval.map_or(Duration::from_secs(3600), Duration::from).max(Duration::from_secs(1));
     let retention = Retention {
-        last: it.positive("jangada.backup.keep")?.unwrap_or(24),
-        daily: it.parsed("jangada.backup.keepDaily")?.unwrap_or(7),
+        last: properties.positive("jangada.backup.keep")?.unwrap_or(24),
+        daily: properties.parsed("jangada.backup.keepDaily")?.unwrap_or(7),
     };
-    let location = it.text("jangada.backup.url").map(|text| Location::of_folder(&text)).transpose();
+    let location =
+        properties.text("jangada.backup.url").map(|text| Location::of_folder(&text)).transpose();
     let location = location.map_err(|error| invalid("jangada.backup.url", error))?;
     Ok(location.map(|location| BackupSettings { location, interval, retention }))
 }
 
-fn address(it: &mut Properties, host: &str, port: &str) -> Result<Option<Address>, ConfigError> {
-    let host = it.text(host).unwrap_or_else(|| "0.0.0.0".to_owned());
-    Ok(it.parsed(port)?.map(|port| (host, port)))
+fn address(
+    properties: &mut Properties,
+    host: &str,
+    port: &str,
+) -> Result<Option<Address>, ConfigError> {
+    let host = properties.text(host).unwrap_or_else(|| "0.0.0.0".to_owned());
+    Ok(properties.parsed(port)?.map(|port| (host, port)))
 }
 
 /// Java also reads this number in hexadecimal.
-fn frame_bytes_max(it: &mut Properties) -> Result<usize, ConfigError> {
-    let Some(text) = it.text("jute.maxbuffer") else { return Ok(FRAME_BYTES_DEFAULT) };
-    let bytes =
-        text.strip_prefix("0x").map_or_else(|| text.parse(), |it| usize::from_str_radix(it, 16));
+fn frame_bytes_max(properties: &mut Properties) -> Result<usize, ConfigError> {
+    let Some(text) = properties.text("jute.maxbuffer") else { return Ok(FRAME_BYTES_DEFAULT) };
+    let bytes = text
+        .strip_prefix("0x")
+        .map_or_else(|| text.parse(), |digits| usize::from_str_radix(digits, 16));
     let bytes = bytes.map_err(|error| invalid("jute.maxbuffer", format!("{text}: {error}")))?;
     Ok(bytes.min(FRAME_BYTES_MAX))
 }
 
-fn milliseconds(it: &mut Properties, name: &str, default: u32) -> Result<Duration, ConfigError> {
-    Ok(Duration::from_millis(it.positive(name)?.unwrap_or(default).into()))
+fn milliseconds(
+    properties: &mut Properties,
+    name: &str,
+    default: u32,
+) -> Result<Duration, ConfigError> {
+    Ok(Duration::from_millis(properties.positive(name)?.unwrap_or(default).into()))
 }
 
 /// The warnings about the settings that nothing has used. They have no values, which may be secret.
-fn leftovers(it: &Properties) -> Result<Vec<String>, ConfigError> {
+fn leftovers(properties: &Properties) -> Result<Vec<String>, ConfigError> {
     let mut warnings = Vec::new();
-    for (name, value) in it.file.iter().chain(&it.flags) {
+    for (name, value) in properties.file.iter().chain(&properties.flags) {
         if IRRELEVANT.iter().any(|prefix| name.starts_with(prefix)) {
             continue;
         }

@@ -53,7 +53,9 @@ impl Properties {
         name: &str,
     ) -> Result<Option<T>, ConfigError> {
         let number = self.parsed::<i64>(name)?.filter(|number| *number > 0);
-        number.map(|it| T::try_from(it).map_err(|_| invalid(name, "it is too large"))).transpose()
+        number
+            .map(|number| T::try_from(number).map_err(|_| invalid(name, "it is too large")))
+            .transpose()
     }
 
     pub(super) fn switch(&mut self, name: &str, default: bool) -> Result<bool, ConfigError> {
@@ -87,7 +89,8 @@ pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
 
 /// Reads the format of `java.util.Properties`.
 pub(super) fn parse(text: &str) -> BTreeMap<String, String> {
-    let (mut properties, mut lines) = (BTreeMap::new(), text.lines().map(str::trim_start));
+    let mut properties = BTreeMap::new();
+    let mut lines = text.lines().map(str::trim_start);
     while let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '!'])) {
         let mut line = first.to_owned();
         // A backslash that no other one escapes continues the line.

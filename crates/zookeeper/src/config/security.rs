@@ -54,9 +54,11 @@ pub(super) fn tls(
         _ => return Err(invalid(&name("clientAuth"), "write need, want or none")),
     };
     let only = |version, other: &str| {
-        (!versions.is_empty() && !versions.iter().any(|it| it == other)).then_some(version)
+        (!versions.is_empty() && !versions.iter().any(|enabled| enabled == other))
+            .then_some(version)
     };
-    let (oldest, newest) = (only(TlsVersion::Tls13, "TLSv1.2"), only(TlsVersion::Tls12, "TLSv1.3"));
+    let oldest = only(TlsVersion::Tls13, "TLSv1.2");
+    let newest = only(TlsVersion::Tls12, "TLSv1.3");
     // Java's lists name many suites that have no forward secrecy. Those are not offered.
     let is_known =
         |suite: &&String| jangada_tls::CIPHER_SUITES.iter().any(|(name, _)| name == suite);
@@ -83,8 +85,8 @@ fn store(
     prefix: &str,
 ) -> Result<(Option<PathBuf>, String), ConfigError> {
     let mut take = |name: &str| properties.text(&format!("{prefix}.{name}"));
-    let (path, mut password) =
-        (take("location").map(PathBuf::from), take("password").unwrap_or_default());
+    let path = take("location").map(PathBuf::from);
+    let mut password = take("password").unwrap_or_default();
     if let Some(file) = take("passwordPath") {
         password = properties::read(Path::new(&file))?.trim_end_matches(['\r', '\n']).to_owned();
     }
@@ -97,16 +99,19 @@ fn store(
 pub(super) fn authentication(properties: &mut Properties) -> Result<Authentication, ConfigError> {
     let has_digest = properties.switch("DigestAuthenticationProvider.enabled", true)?;
     let name = "DigestAuthenticationProvider.digestAlg";
-    let algorithm =
-        match properties.text(name).map(|it| it.to_ascii_uppercase().replace('-', "")).as_deref() {
-            None | Some("SHA1") => &ring::digest::SHA1_FOR_LEGACY_USE_ONLY,
-            Some("SHA256") => &ring::digest::SHA256,
-            Some("SHA384") => &ring::digest::SHA384,
-            Some("SHA512") => &ring::digest::SHA512,
-            Some(_) => {
-                return Err(invalid(name, "only SHA1, SHA-256, SHA-384 and SHA-512 are supported"));
-            }
-        };
+    let algorithm = match properties
+        .text(name)
+        .map(|text| text.to_ascii_uppercase().replace('-', ""))
+        .as_deref()
+    {
+        None | Some("SHA1") => &ring::digest::SHA1_FOR_LEGACY_USE_ONLY,
+        Some("SHA256") => &ring::digest::SHA256,
+        Some("SHA384") => &ring::digest::SHA384,
+        Some("SHA512") => &ring::digest::SHA512,
+        Some(_) => {
+            return Err(invalid(name, "only SHA1, SHA-256, SHA-384 and SHA-512 are supported"));
+        }
+    };
 
     let section = properties.text("sasl.serverconfig").unwrap_or_else(|| "Server".to_owned());
     let mut sasl_passwords = match properties.text("java.security.auth.login.config") {
@@ -114,17 +119,20 @@ pub(super) fn authentication(properties: &mut Properties) -> Result<Authenticati
         None => None,
     };
     if let Some(password) = properties.text("SASLAuthenticationProvider.superPassword")
-        && let Some(own) = sasl_passwords.as_mut().and_then(|it| it.get_mut("super"))
+        && let Some(own) = sasl_passwords.as_mut().and_then(|passwords| passwords.get_mut("super"))
     {
         *own = password;
     }
 
     let schemes = properties.text("enforce.auth.schemes").unwrap_or_default();
     let mut required_schemes: Vec<String> =
-        schemes.split(',').map(|it| it.trim().to_owned()).collect();
+        schemes.split(',').map(|scheme| scheme.trim().to_owned()).collect();
     if !properties.switch("enforce.auth.enabled", false)? {
         required_schemes.clear();
-    } else if !required_schemes.iter().all(|it| ["digest", "ip", "sasl", "x509"].contains(&&**it)) {
+    } else if !required_schemes
+        .iter()
+        .all(|scheme| ["digest", "ip", "sasl", "x509"].contains(&&**scheme))
+    {
         return Err(invalid("enforce.auth.schemes", "list some of digest, ip, sasl and x509"));
     }
     if properties.switch("sessionRequireClientSASLAuth", false)? {
@@ -136,7 +144,7 @@ pub(super) fn authentication(properties: &mut Properties) -> Result<Authenticati
         super_subject: properties.text("X509AuthenticationProvider.superUser"),
         super_sasl_users: properties.all("superUser").into_iter().map(|(_, user)| user).collect(),
         sasl_passwords,
-        forgives_sasl: properties.switch("allowSaslFailedClients", false)?,
+        allows_failed_sasl: properties.switch("allowSaslFailedClients", false)?,
         required_schemes,
     })
 }
@@ -147,7 +155,7 @@ fn sasl_passwords(
     section: &str,
 ) -> Result<Option<BTreeMap<String, String>>, ConfigError> {
     let tokens = jaas_tokens(text);
-    let Some(begin) = tokens.windows(2).position(|it| it == [section, "{"]) else {
+    let Some(begin) = tokens.windows(2).position(|pair| pair == [section, "{"]) else {
         return Ok(None);
     };
     let own = &tokens[begin + 2..];
@@ -169,14 +177,16 @@ fn sasl_passwords(
 /// Splits a JAAS file into words, punctuation and strings. A string keeps its first quote, so that
 /// it is never taken for one of the others.
 fn jaas_tokens(text: &str) -> Vec<String> {
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         let after = |end: &str| rest[2..].split_once(end).map_or("", |(_, rest)| rest);
         rest = match first {
             '/' if rest.starts_with("//") => after("\n"),
             '/' if rest.starts_with("/*") => after("*/"),
             '"' => {
-                let (mut token, mut letters) = (String::from(first), rest[1..].chars());
+                let mut token = String::from(first);
+                let mut letters = rest[1..].chars();
                 while let Some(letter) = letters.next().filter(|letter| *letter != '"') {
                     token.extend(if letter == '\\' { letters.next() } else { Some(letter) });
                 }
@@ -184,7 +194,8 @@ fn jaas_tokens(text: &str) -> Vec<String> {
                 letters.as_str()
             }
             _ => {
-                let end = rest.find(|it: char| it.is_whitespace() || "{}=;\"".contains(it));
+                let end =
+                    rest.find(|letter: char| letter.is_whitespace() || "{}=;\"".contains(letter));
                 let (token, rest) = rest.split_at(end.unwrap_or(rest.len()).max(first.len_utf8()));
                 tokens.push(token.to_owned());
                 rest

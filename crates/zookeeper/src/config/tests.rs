@@ -5,7 +5,8 @@ const SERVERS: &str = "server.1=0.0.0.0:2888:3888;2181\nserver.2=b:2888:3888\n";
 /// Reads these lines, in a folder in which `myid` is 1.
 fn read(lines: &str, flags: &str) -> Result<Config, ConfigError> {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (path, dynamic) = (folder.path().join("zoo.cfg"), folder.path().join("dynamic"));
+    let path = folder.path().join("zoo.cfg");
+    let dynamic = folder.path().join("dynamic");
     let text = format!("dataDir={}\n{lines}", folder.path().display())
         .replace("DYNAMIC", &dynamic.to_string_lossy());
     for (path, text) in [(&path, &*text), (&dynamic, SERVERS), (&folder.path().join("myid"), "1\n")]
@@ -51,7 +52,7 @@ fn the_file_wins_over_the_flags_and_may_escape_and_continue_lines() {
 fn the_servers_and_the_client_port_may_be_in_a_dynamic_file() {
     let config = read("dynamicConfigFile=DYNAMIC", "").expect("valid");
     assert_eq!(
-        (config.ensemble.servers.len(), config.client_address.map(|it| it.1)),
+        (config.ensemble.servers.len(), config.client_address.map(|address| address.1)),
         (2, Some(2181))
     );
 }

@@ -64,7 +64,8 @@ async fn route(
     address: IpAddr,
     share: &Share,
 ) -> Response {
-    let (context, path) = (&*front.context, request.uri().path());
+    let context = &*front.context;
+    let path = request.uri().path();
     if request.method() != Method::GET {
         return error(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported");
     }
@@ -123,8 +124,10 @@ fn run_command(context: &Context, name: &str) -> Response {
         "monitor" | "mntr" => ("monitor", figures()),
         "stats" | "stat" | "server_stats" | "srvr" => {
             let mut figures = figures();
-            figures["last_processed_zxid"] = json!(context.service.with(|it| it.state().zxid()));
-            let (version, nodes) = (figures["version"].take(), figures["znode_count"].take());
+            figures["last_processed_zxid"] =
+                json!(context.service.with(|service| service.state().zxid()));
+            let version = figures["version"].take();
+            let nodes = figures["znode_count"].take();
             let body = json!({
                 "version": version,
                 "read_only": role == Some("read-only"),
@@ -140,11 +143,11 @@ fn run_command(context: &Context, name: &str) -> Response {
             let id = context
                 .member
                 .get()
-                .and_then(|it| it.status().leader)
-                .map(|it| server_of(jangada::NodeId(it)));
+                .and_then(|member| member.status().leader)
+                .map(|leader| server_of(jangada::NodeId(leader)));
             let host = context
                 .service
-                .with(|it| Some(it.state().ensemble().servers.get(&id?)?.host.clone()));
+                .with(|service| Some(service.state().ensemble().servers.get(&id?)?.host.clone()));
             (
                 "leader",
                 json!({"is_leader": role == Some("leader"), "leader_id": id, "leader_ip": host}),
@@ -182,7 +185,7 @@ async fn snapshot(
             .root()
             .acl
             .iter()
-            .any(|it| it.permissions == acl::ALL && caller.is_named_by(it))
+            .any(|entry| entry.permissions == acl::ALL && caller.is_named_by(entry))
     });
     if !admin.has_snapshots || !(is_owner || caller.has(acl::SUPER)) {
         let advice = "a snapshot needs admin.snapshot.enabled, and the header \
@@ -200,7 +203,8 @@ async fn snapshot(
         );
     }
     let image = context.service.with(|service| service.state().image());
-    let (zxid, (sender, mut receiver)) = (image.digest.zxid, mpsc::channel(2));
+    let zxid = image.digest.zxid;
+    let (sender, mut receiver) = mpsc::channel(2);
     let mut out = Download { sender, runtime: tokio::runtime::Handle::current() };
     tokio::task::spawn_blocking(move || {
         let _grant = grant;
@@ -208,7 +212,7 @@ async fn snapshot(
         let _ = image.write(&mut out);
     });
     let body = StreamBody::new(poll_fn(move |task| {
-        receiver.poll_recv(task).map(|it| it.map(|it| Ok(Frame::data(it))))
+        receiver.poll_recv(task).map(|next| next.map(|block| Ok(Frame::data(block))))
     }));
     let response = http::Response::builder()
         .header(CONTENT_TYPE, "application/octet-stream")
@@ -268,7 +272,9 @@ fn may_browse(
         .get(HOST)
         .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
     let is_local = address.is_loopback()
-        && host.is_some_and(|it| ["localhost", "127.0.0.1", "[::1]"].contains(&it.host()));
+        && host.is_some_and(|authority| {
+            ["localhost", "127.0.0.1", "[::1]"].contains(&authority.host())
+        });
     context.config.service.authentication.admits(identities)
         && match admin.browsing {
             Browsing::Nobody => false,
@@ -277,8 +283,8 @@ fn may_browse(
         }
 }
 
-fn error(status: StatusCode, sentence: &str) -> Response {
-    respond(status, JSON, format!("{}\n", json!({"error": sentence})))
+fn error(status: StatusCode, description: &str) -> Response {
+    respond(status, JSON, format!("{}\n", json!({"error": description})))
 }
 
 fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {

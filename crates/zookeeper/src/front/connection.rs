@@ -28,7 +28,7 @@ use crate::member::{COMMAND_VERSION, Context, roster};
 use crate::service::{Client, ConnectionId, Quorum, Receipt, Refusal, Step, Wait};
 
 /// How long a new connection may take to send its first frame, and a closed one to take its last.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before refused writes are proposed again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -49,16 +49,16 @@ struct Waited {
 pub(super) async fn serve(context: &Context, connection: Connection) -> io::Result<()> {
     let Connection { mut stream, client, slot, stopping } = connection;
     let address = client.remote.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
-    let alarm = Arc::new(Alarm::default());
-    let Some(registration) = Registration::new(context, address, &stream, &alarm)? else {
+    let wakeup = Arc::new(Wakeup::default());
+    let Some(registration) = Registration::new(context, address, &stream, &wakeup)? else {
         return Ok(());
     };
-    let greeting_due = Instant::now() + GREETING_TIMEOUT;
+    let handshake_due = Instant::now() + HANDSHAKE_TIMEOUT;
     let mut first = [0; 4];
-    timeout(GREETING_TIMEOUT, stream.read_exact(&mut first)).await??;
+    timeout(HANDSHAKE_TIMEOUT, stream.read_exact(&mut first)).await??;
     // As a length, four letters would be more than a gigabyte.
     if first.iter().all(u8::is_ascii_lowercase) {
-        return timeout(GREETING_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
+        return timeout(HANDSHAKE_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
             .await?;
     }
     let share = slot.share();
@@ -68,7 +68,7 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
         share,
         input: BytesMut::from(&first[..]),
         read_bytes: READ_BYTES.0,
-        frame_due: Some(greeting_due),
+        frame_due: Some(handshake_due),
         receipts: VecDeque::new(),
         waiting: None,
         running: BTreeSet::new(),
@@ -77,14 +77,14 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
         watches: share.nothing_of(Resource::Streams),
     };
     let (reader, writer) = tokio::io::split(stream);
-    driver.run(reader, writer, &alarm.0, stopping.wait()).await
+    driver.run(reader, writer, &wakeup.0, stopping.wait()).await
 }
 
 /// Wakes a connection's task when the service has something for it.
 #[derive(Default)]
-struct Alarm(Notify);
+struct Wakeup(Notify);
 
-impl Wake for Alarm {
+impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
     }
@@ -102,23 +102,25 @@ impl<'a> Registration<'a> {
         context: &'a Context,
         address: SocketAddr,
         stream: &Stream<TcpStream>,
-        alarm: &Arc<Alarm>,
+        wakeup: &Arc<Wakeup>,
     ) -> io::Result<Option<Registration<'a>>> {
         let mut entropy = [[0; 16]; 2];
         TokioRuntime.draw_secret(entropy.as_flattened_mut())?;
         let chain =
             if let Stream::Tls(tls) = stream { tls.get_ref().1.peer_certificates() } else { None };
         let certificate = chain.and_then(<[_]>::first).map(Certificate::read).transpose();
-        let subject = certificate.map_err(io::Error::other)?.map(|it| it.subject);
+        let subject = certificate.map_err(io::Error::other)?.map(|certificate| certificate.subject);
         let client = Client {
             address,
             subject,
             entropy,
-            waker: Arc::clone(alarm).into(),
+            waker: Arc::clone(wakeup).into(),
             time_ms: unix_ms(),
         };
         let id = context.service.with(|service| {
-            let own = service.connections().filter(|it| it.client.address.ip() == address.ip());
+            let own = service
+                .connections()
+                .filter(|connection| connection.client.address.ip() == address.ip());
             let is_full =
                 context.config.connections_per_address_max.is_some_and(|most| own.count() >= most);
             (!is_full).then(|| service.connect(client))
@@ -161,45 +163,53 @@ impl<'a> Driver<'a> {
         mut self,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
-        alarm: &Notify,
+        wakeup: &Notify,
         stopping: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let (mut stopping, mut is_stopping) = (pin!(stopping), false);
+        let mut stopping = pin!(stopping);
+        let mut is_stopping = false;
         // What is being sent, and when that must be done if the connection is closed.
-        let (mut output, mut is_sending, mut send_due) = (Bytes::new(), false, None);
+        let mut output = Bytes::new();
+        let mut is_sending = false;
+        let mut send_due = None;
         loop {
             let frames = self.take_frames()?;
             let now = TokioRuntime.now();
-            let mut step =
-                self.context.service.with(|it| it.step(self.id, frames, !is_sending, now));
+            let mut step = self
+                .context
+                .service
+                .with(|service| service.step(self.id, frames, !is_sending, now));
             self.carry_out(&mut step);
             if !step.output.is_empty() {
-                (output, is_sending) =
-                    (self.share.count_response(std::mem::take(&mut step.output).into()), true);
+                output = self.share.count_response(std::mem::take(&mut step.output).into());
+                is_sending = true;
             }
             if step.is_closed || is_stopping {
                 if !is_sending {
-                    return timeout(GREETING_TIMEOUT, writer.shutdown()).await?;
+                    return timeout(HANDSHAKE_TIMEOUT, writer.shutdown()).await?;
                 }
-                send_due.get_or_insert_with(|| Instant::now() + GREETING_TIMEOUT);
+                send_due.get_or_insert_with(|| Instant::now() + HANDSHAKE_TIMEOUT);
             }
             let may_read = self.reserve(&step).await? && send_due.is_none();
-            let (sent_bytes, due) = (output.len(), send_due.or(self.frame_due));
+            let sent_bytes = output.len();
+            let due = send_due.or(self.frame_due);
             let has_receipts = !self.receipts.is_empty();
             tokio::select! {
                 biased;
                 sent = send(&mut writer, &mut output), if is_sending => {
-                    (output, is_sending) = (sent.map(|()| Bytes::new())?, false);
+                    output = sent.map(|()| Bytes::new())?;
+                    is_sending = false;
                     // The next response may be as large, so it waits its turn if memory is short.
                     drop(self.share.room_for_response(sent_bytes).await);
                 }
-                () = alarm.notified() => {}
+                () = wakeup.notified() => {}
                 result = async { (&mut self.receipts[0].1).await }, if has_receipts => {
                     self.settle(result).await?;
                 }
                 Some(waited) = async { Some(self.waiting.as_mut()?.await) } => {
-                    (self.waiting, self.running) = (None, waited.running);
-                    self.context.service.with(|it| it.waited(self.id, waited.has_succeeded));
+                    self.waiting = None;
+                    self.running = waited.running;
+                    self.context.service.with(|service| service.waited(self.id, waited.has_succeeded));
                 }
                 read = receive(&mut reader, &mut self.input, self.read_bytes), if may_read => {
                     match read? {
@@ -294,7 +304,7 @@ impl<'a> Driver<'a> {
             return Ok(false);
         }
         if let Some(length) =
-            self.next_length().filter(|it| *it > SMALL_BYTES && self.upload.amount() == 0)
+            self.next_length().filter(|length| *length > SMALL_BYTES && self.upload.amount() == 0)
         {
             self.upload = self.share.reserve(Resource::Requests, length).await;
             self.input.reserve(4 + length - self.input.len());

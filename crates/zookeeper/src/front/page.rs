@@ -24,8 +24,9 @@ const EPHEMERALS_MAX: usize = 5;
 
 /// This server's figures, and all servers as it sees them.
 pub(super) fn ensemble(context: &Context) -> Value {
-    let (ensemble, zxid) =
-        context.service.with(|it| (Arc::clone(it.state().ensemble()), it.state().zxid()));
+    let (ensemble, zxid) = context
+        .service
+        .with(|service| (Arc::clone(service.state().ensemble()), service.state().zxid()));
     let status = context.member.get().map(|member| member.handle().status());
     let state = |id| {
         let status = status.as_ref()?;
@@ -34,16 +35,18 @@ pub(super) fn ensemble(context: &Context) -> Value {
         Some(match status.configuration.voters.contains(member) {
             _ if status.soft_state.leader == Some(*member) => "leader",
             true => "follower",
-            false if ensemble.servers.get(&id).is_some_and(|it| it.is_observer) => "observer",
+            false if ensemble.servers.get(&id).is_some_and(|server| server.is_observer) => {
+                "observer"
+            }
             false => "catching up",
         })
     };
     let servers = if ensemble.servers.is_empty() { &context.config.ensemble } else { &ensemble }
         .servers
         .iter();
-    let servers = servers.map(|(id, it)| {
+    let servers = servers.map(|(id, server)| {
         let state = state(*id).unwrap_or("not connected");
-        json!({"id": id, "address": it.peer_address(), "state": state})
+        json!({"id": id, "address": server.peer_address(), "state": state})
     });
     let figures: Value =
         status::figures(context).into_iter().map(|(name, _, value)| (name, value)).collect();
@@ -59,10 +62,12 @@ pub(super) fn ensemble(context: &Context) -> Value {
 /// The first sessions, with their clients if those are connected to this server.
 pub(super) fn sessions(context: &Context) -> Value {
     context.service.with(|service| {
-        let clients: BTreeMap<_, _> =
-            service.connections().map(|it| (it.session, it.client.address)).collect();
-        let (sessions, ephemerals) =
-            (service.state().sessions(), service.state().tree().ephemerals());
+        let clients: BTreeMap<_, _> = service
+            .connections()
+            .map(|connection| (connection.session, connection.client.address))
+            .collect();
+        let sessions = service.state().sessions();
+        let ephemerals = service.state().tree().ephemerals();
         let rows = sessions.iter().take(ROWS_MAX).map(|(id, session)| {
             let owned = || ephemerals.get(id).into_iter().flatten().map(|path| path.as_str());
             json!({
@@ -80,8 +85,8 @@ pub(super) fn sessions(context: &Context) -> Value {
 /// The node `path` of the query, with its children from the name `from` on, if the ACL allows it.
 pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> Value {
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect();
-    let (path, from) =
-        (query.get("path").map_or("/", |it| it), query.get("from").map_or("", |it| it));
+    let path = query.get("path").map_or("/", |path| path);
+    let from = query.get("from").map_or("", |name| name);
     let caller = identities.caller(context.config.service.rules);
     context.service.with(|service| match service.state().tree().get(path) {
         None => json!({"error": "There is no such node."}),
@@ -93,18 +98,19 @@ pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> V
 }
 
 fn describe(node: &Node, from: &str) -> Value {
-    let (stat, data) = (node.stat(), node.data.as_deref().unwrap_or_default());
+    let stat = node.stat();
+    let data = node.data.as_deref().unwrap_or_default();
     let mut children = node.children_from(from).map(|name| name.as_str());
-    let shown: Vec<&str> = children.by_ref().take(ROWS_MAX).collect();
+    let listed: Vec<&str> = children.by_ref().take(ROWS_MAX).collect();
     // The hash of a password is not for a page.
-    let entry = |it: &crate::wire::AclEntry| {
-        let id = if it.scheme == "digest" {
-            it.id.split(':').next().unwrap_or_default()
+    let entry = |entry: &crate::wire::AclEntry| {
+        let id = if entry.scheme == "digest" {
+            entry.id.split(':').next().unwrap_or_default()
         } else {
-            &it.id
+            &entry.id
         };
-        let letters = "rwcda".chars().zip(0..).filter(|(_, bit)| it.permissions >> bit & 1 == 1);
-        format!("{}:{id}:{}", it.scheme, letters.map(|(letter, _)| letter).collect::<String>())
+        let letters = "rwcda".chars().zip(0..).filter(|(_, bit)| entry.permissions >> bit & 1 == 1);
+        format!("{}:{id}:{}", entry.scheme, letters.map(|(letter, _)| letter).collect::<String>())
     };
     json!({
         "data": String::from_utf8_lossy(&data[..data.len().min(DATA_BYTES_MAX)]),
@@ -120,7 +126,7 @@ fn describe(node: &Node, from: &str) -> Value {
         "changed": {"zxid": format!("{:#x}", stat.mzxid), "ms": stat.mtime},
         "acl": node.acl.iter().take(ROWS_MAX).map(entry).collect::<Vec<_>>(),
         "count": stat.num_children,
-        "children": shown,
+        "children": listed,
         "next": children.next(),
     })
 }

@@ -25,9 +25,9 @@ pub(super) fn role(context: &Context) -> Option<&'static str> {
         Mode::ReadOnly => return Some("read-only"),
         Mode::Starting | Mode::Down => return None,
     }
-    let own = context
-        .service
-        .with(|it| it.state().ensemble().servers.get(&context.config.id).map(|it| it.is_observer));
+    let own = context.service.with(|service| {
+        service.state().ensemble().servers.get(&context.config.id).map(|server| server.is_observer)
+    });
     context.handle().with_status(|status| match (status.soft_state.role, own) {
         _ if status.soft_state.leader.is_none() => None,
         _ if context.config.ensemble.servers.is_empty() => Some("standalone"),
@@ -50,8 +50,8 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
     figures.push(("uptime", "Milliseconds since the start.", json!(uptime_ms)));
     let open = std::fs::read_dir("/proc/self/fd").map(|files| files.count() as u64).ok();
     let most = jangada_listen::open_files_limit().map(|most| most as u64);
-    figures.extend(open.map(|it| ("open_file_descriptor_count", "Open files.", json!(it))));
-    figures.extend(most.map(|it| ("max_file_descriptor_count", "Their limit.", json!(it))));
+    figures.extend(open.map(|count| ("open_file_descriptor_count", "Open files.", json!(count))));
+    figures.extend(most.map(|limit| ("max_file_descriptor_count", "Their limit.", json!(limit))));
     let Some(member) = context.member.get() else { return figures };
     let status = member.handle().status();
     figures.push((
@@ -60,8 +60,11 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
         json!(status.configuration.voters.len()),
     ));
     if status.soft_state.role == RoleKind::Leader && !context.config.ensemble.servers.is_empty() {
-        let voters =
-            status.connected.keys().filter(|it| status.configuration.voters.contains(it)).count();
+        let voters = status
+            .connected
+            .keys()
+            .filter(|peer| status.configuration.voters.contains(peer))
+            .count();
         let all = status.connected.len();
         figures.extend([
             ("learners", "The members that follow this leader.", json!(all)),
@@ -73,9 +76,11 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
 }
 
 fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
-    let (state, statistics) = (service.state(), service.statistics());
-    let (totals, ephemerals) = (state.tree().totals(), state.tree().ephemerals());
-    let outstanding: usize = service.connections().map(|it| it.outstanding()).sum();
+    let state = service.state();
+    let statistics = service.statistics();
+    let totals = state.tree().totals();
+    let ephemerals = state.tree().ephemerals();
+    let outstanding: usize = service.connections().map(|connection| connection.outstanding()).sum();
     let mean_ms = (statistics.latency_mean_ms() * 10_000.0).round() / 10_000.0;
     let ms = |time: std::time::Duration| json!(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     vec![
@@ -111,7 +116,7 @@ fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
         (
             "ephemerals_count",
             "Ephemeral nodes.",
-            json!(ephemerals.values().map(|it| it.len()).sum::<usize>()),
+            json!(ephemerals.values().map(|paths| paths.len()).sum::<usize>()),
         ),
         ("approximate_data_size", "Bytes of all paths and data.", json!(totals.bytes)),
         ("global_sessions", "Sessions in the ensemble.", json!(state.sessions().len())),

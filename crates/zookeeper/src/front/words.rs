@@ -51,7 +51,7 @@ fn answer(context: &Context, word: &str) -> String {
         ("gtmk" | "stmk", _) => return TRACE_MASK.load(Ordering::Relaxed).to_string(),
         ("isro", role) => {
             return role
-                .map_or("null", |it| if it == "read-only" { "ro" } else { "rw" })
+                .map_or("null", |name| if name == "read-only" { "ro" } else { "rw" })
                 .to_owned();
         }
         (_, None) => {
@@ -62,8 +62,9 @@ fn answer(context: &Context, word: &str) -> String {
     match word {
         "srvr" => server(context, role, ""),
         "stat" => {
-            let clients =
-                context.service.with(|it| lines(it.connections().map(|it| connection(it) + ")")));
+            let clients = context.service.with(|service| {
+                lines(service.connections().map(|connection| connection_line(connection) + ")"))
+            });
             server(context, role, &format!("Clients:\n{clients}\n"))
         }
         "mntr" => {
@@ -82,7 +83,9 @@ fn of_service(service: &mut Service, word: &str) -> String {
     match word {
         "cons" => {
             let zxid = service.state().zxid();
-            lines(service.connections().map(|it| connection(it) + &session(it, zxid) + ")")) + "\n"
+            lines(service.connections().map(|connection| {
+                connection_line(connection) + &session_fields(connection, zxid) + ")"
+            })) + "\n"
         }
         "crst" => {
             service.reset_connection_statistics();
@@ -93,8 +96,8 @@ fn of_service(service: &mut Service, word: &str) -> String {
             "Server stats reset.\n".to_owned()
         }
         "dump" => {
-            let (sessions, ephemerals) =
-                (service.state().sessions(), service.state().tree().ephemerals());
+            let sessions = service.state().sessions();
+            let ephemerals = service.state().tree().ephemerals();
             let owned = ephemerals
                 .iter()
                 .flat_map(|(id, paths)| paths.iter().map(move |path| (format!("{id:#x}:"), path)));
@@ -102,7 +105,11 @@ fn of_service(service: &mut Service, word: &str) -> String {
                 "SessionTracker dump:\nGlobal Sessions({}):\n{}ephemeral nodes dump:\n\
                  Sessions with Ephemerals ({}):\n{}",
                 sessions.len(),
-                lines(sessions.iter().map(|(id, it)| format!("{id:#x}\t{}ms", it.timeout_ms))),
+                lines(
+                    sessions
+                        .iter()
+                        .map(|(id, session)| format!("{id:#x}\t{}ms", session.timeout_ms))
+                ),
                 ephemerals.len(),
                 grouped(owned)
             )
@@ -142,19 +149,23 @@ fn server(context: &Context, role: &str, clients: &str) -> String {
 }
 
 /// The beginning of a connection's line.
-fn connection(it: &Connection) -> String {
-    let (address, statistics) = (it.client.address, &it.statistics);
+fn connection_line(connection: &Connection) -> String {
+    let address = connection.client.address;
+    let statistics = &connection.statistics;
     let host = java_address(address.ip());
     let host = if host.contains(':') { format!("[{host}]") } else { host };
-    let (queued, received, sent) = (it.outstanding(), statistics.received, statistics.sent);
+    let queued = connection.outstanding();
+    let received = statistics.received;
+    let sent = statistics.sent;
     format!(" /{host}:{}[1](queued={queued},recved={received},sent={sent}", address.port())
 }
 
 /// What `cons` adds for a connection with a session.
-fn session(it: &Connection, zxid: i64) -> String {
-    let ((xid, operation), statistics) = (it.last_request, &it.statistics);
+fn session_fields(connection: &Connection, zxid: i64) -> String {
+    let (xid, operation) = connection.last_request;
+    let statistics = &connection.statistics;
     let operation = match operation {
-        _ if it.session == 0 => return String::new(),
+        _ if connection.session == 0 => return String::new(),
         0 => "SESS",
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => "CREA",
         op::DELETE => "DELE",
@@ -170,9 +181,9 @@ fn session(it: &Connection, zxid: i64) -> String {
     format!(
         ",sid={:#x},lop={operation},est={},to={},lcxid={:#x},lzxid={zxid:#x},lresp={},\
          llat={},minlat={},avglat={:.0},maxlat={}",
-        it.session,
-        it.client.time_ms,
-        it.timeout_ms,
+        connection.session,
+        connection.client.time_ms,
+        connection.timeout_ms,
         xid.max(0),
         statistics.sent_at.as_millis(),
         statistics.latency_last.as_millis(),
@@ -205,7 +216,9 @@ fn configuration(context: &Context) -> String {
     let ensemble =
         context.service.with(|service| std::sync::Arc::clone(service.state().ensemble()));
     if let Some(own) = ensemble.servers.get(&config.id) {
-        let (election, peer, kind) = (own.election_port, own.peer_port, u8::from(own.is_observer));
+        let election = own.election_port;
+        let peer = own.peer_port;
+        let kind = u8::from(own.is_observer);
         text += &format!(
             "electionPort={election}\nquorumPort={peer}\npeerType={kind}\nmembership: \n{ensemble}"
         );
@@ -215,7 +228,8 @@ fn configuration(context: &Context) -> String {
 
 /// `<NA>` is what ZooKeeper prints for a property that is not set.
 fn environment() -> String {
-    let (system, processor) = (std::env::consts::OS, std::env::consts::ARCH);
+    let system = std::env::consts::OS;
+    let processor = std::env::consts::ARCH;
     format!(
         "Environment:\nzookeeper.version={VERSION}, {BUILT}\njava.version=<NA>\n\
          os.name={system}\nos.arch={processor}\n"

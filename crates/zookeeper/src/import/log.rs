@@ -26,13 +26,14 @@ pub(super) fn read(
     input: &mut dyn Read,
     mut take: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<u64> {
-    let (mut source, mut end) = (Source::new(input), HEADER_BYTES);
+    let mut source = Source::new(input);
+    let mut end = HEADER_BYTES;
     let mut records = || {
-        if source.record(|it| Ok((it.array()?, it.i64()?)))?.0 != MAGIC {
+        if source.record(|reader| Ok((reader.array()?, reader.i64()?)))?.0 != MAGIC {
             return Err(io::Error::other("it is not a log of ZooKeeper"));
         }
-        let mut record = |it: &mut Reader<'_>| {
-            Ok(decode(it)?.map(|(transaction, is_intact)| {
+        let mut record = |reader: &mut Reader<'_>| {
+            Ok(decode(reader)?.map(|(transaction, is_intact)| {
                 if !is_intact {
                     return Err(io::Error::other("a transaction differs from its checksum"));
                 }
@@ -61,9 +62,10 @@ pub(super) fn has_record(bytes: &[u8]) -> bool {
 }
 
 /// A record's transaction, and whether it fits the checksum; `None` if there is no record.
-fn decode<'a>(it: &mut Reader<'a>) -> Result<Option<(&'a [u8], bool)>, Malformed> {
-    let (checksum, transaction) = (it.u64()?, it.buffer()?.unwrap_or_default());
-    let is_record = !transaction.is_empty() && it.array()? == *b"B";
+fn decode<'a>(reader: &mut Reader<'a>) -> Result<Option<(&'a [u8], bool)>, Malformed> {
+    let checksum = reader.u64()?;
+    let transaction = reader.buffer()?.unwrap_or_default();
+    let is_record = !transaction.is_empty() && reader.array()? == *b"B";
     Ok(is_record.then(|| (transaction, u64::from(simd_adler32::adler32(&transaction)) == checksum)))
 }
 
@@ -80,9 +82,15 @@ struct Header {
 }
 
 impl Header {
-    fn decode(it: &mut Reader<'_>) -> Result<Header, Malformed> {
-        let (session, _xid) = (it.i64()?, it.i32()?);
-        Ok(Header { session, zxid: it.i64()?, time_ms: it.i64()?, operation: it.i32()? })
+    fn decode(reader: &mut Reader<'_>) -> Result<Header, Malformed> {
+        let session = reader.i64()?;
+        let _xid = reader.i32()?;
+        Ok(Header {
+            session,
+            zxid: reader.i64()?,
+            time_ms: reader.i64()?,
+            operation: reader.i32()?,
+        })
     }
 }
 
@@ -99,8 +107,8 @@ impl Replay {
     }
 
     pub(super) fn apply(&mut self, transaction: &[u8]) -> io::Result<()> {
-        let it = &mut Reader(transaction);
-        let header = Header::decode(it)?;
+        let reader = &mut Reader(transaction);
+        let header = Header::decode(reader)?;
         if header.zxid <= self.zxid {
             return Ok(());
         }
@@ -112,72 +120,83 @@ impl Replay {
             )));
         }
         self.zxid = header.zxid;
-        self.effect(header, it)?;
-        if let (Ok(DIGEST_VERSION), Ok(value)) = (it.i32(), it.u64()) {
+        self.effect(header, reader)?;
+        if let (Ok(DIGEST_VERSION), Ok(value)) = (reader.i32(), reader.u64()) {
             self.loaded.digest = Some(Digest { zxid: header.zxid, value });
         }
         Ok(())
     }
 
-    fn effect(&mut self, header: Header, it: &mut Reader<'_>) -> Result<(), Malformed> {
+    fn effect(&mut self, header: Header, reader: &mut Reader<'_>) -> Result<(), Malformed> {
         let Header { session, zxid, time_ms, operation } = header;
         let Loaded { tree, sessions, .. } = &mut self.loaded;
         match operation {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
-                self.create(header, it)?
+                self.create(header, reader)?
             }
-            op::DELETE | op::DELETE_CONTAINER => self.delete(&it.string()?, zxid),
+            op::DELETE | op::DELETE_CONTAINER => self.delete(&reader.string()?, zxid),
             op::SET_DATA | op::RECONFIG => {
-                let (path, data, version) = (it.string()?, it.buffer()?, it.i32()?);
+                let path = reader.string()?;
+                let data = reader.buffer()?;
+                let version = reader.i32()?;
                 tree.modify(&path, |node| {
                     node.data = data.map(Box::from);
                     node.stored = Stored { mzxid: zxid, mtime: time_ms, version, ..node.stored };
                 });
             }
             op::SET_ACL => {
-                let (path, acl, version) = (it.string()?, tree.share(it.acl()?), it.i32()?);
+                let path = reader.string()?;
+                let acl = tree.share(reader.acl()?);
+                let version = reader.i32()?;
                 tree.modify(&path, |node| (node.acl, node.stored.aversion) = (acl, version));
             }
             op::MULTI => {
-                let parts = it.list(|it| Ok((it.i32()?, it.buffer()?.unwrap_or_default())))?;
+                let parts = reader
+                    .list(|reader| Ok((reader.i32()?, reader.buffer()?.unwrap_or_default())))?;
                 if parts.iter().all(|(operation, _)| ![op::ERROR, op::MULTI].contains(operation)) {
                     for (operation, body) in parts {
                         self.effect(Header { operation, ..header }, &mut Reader(body))?;
                     }
                 }
             }
-            op::CREATE_SESSION => drop(sessions.insert(session, it.i32()?)),
+            op::CREATE_SESSION => drop(sessions.insert(session, reader.i32()?)),
             op::CLOSE_SESSION => {
                 sessions.remove(&session);
                 // Servers before 3.6 do not list the nodes.
-                let listed = if it.0.is_empty() { Vec::new() } else { it.list(Reader::string)? };
+                let listed =
+                    if reader.0.is_empty() { Vec::new() } else { reader.list(Reader::string)? };
                 let owned = tree.ephemerals().get(&session).cloned().unwrap_or_default();
-                for path in listed.iter().map(|it| &**it).chain(owned.iter().map(|it| &**it)) {
+                for path in
+                    listed.iter().map(|path| &**path).chain(owned.iter().map(|path| &**path))
+                {
                     self.delete(path, zxid);
                 }
             }
-            op::ERROR => drop(it.i32()?),
-            op::CHECK => drop((it.string()?, it.i32()?)),
+            op::ERROR => drop(reader.i32()?),
+            op::CHECK => drop((reader.string()?, reader.i32()?)),
             _ => return Err(Malformed),
         }
         Ok(())
     }
 
-    fn create(&mut self, header: Header, it: &mut Reader<'_>) -> Result<(), Malformed> {
+    fn create(&mut self, header: Header, reader: &mut Reader<'_>) -> Result<(), Malformed> {
         let tree = &mut self.loaded.tree;
-        let (path, data, acl) = (it.string()?, it.buffer()?, tree.share(it.acl()?));
+        let path = reader.string()?;
+        let data = reader.buffer()?;
+        let acl = tree.share(reader.acl()?);
         let (lifetime, created) = match header.operation {
-            op::CREATE_CONTAINER => (Lifetime::Container, it.i32()?),
+            op::CREATE_CONTAINER => (Lifetime::Container, reader.i32()?),
             op::CREATE_TTL => {
-                let created = it.i32()?;
-                (Lifetime::Ttl(it.i64()?), created)
+                let created = reader.i32()?;
+                (Lifetime::Ttl(reader.i64()?), created)
             }
-            _ if it.bool()? => (Lifetime::Ephemeral(header.session), it.i32()?),
-            _ => (Lifetime::Persistent, it.i32()?),
+            _ if reader.bool()? => (Lifetime::Ephemeral(header.session), reader.i32()?),
+            _ => (Lifetime::Persistent, reader.i32()?),
         };
         tree.modify(tree::parent_of(&path).ok_or(Malformed)?, |parent| {
             if created > parent.stored.created {
-                (parent.stored.created, parent.stored.pzxid) = (created, header.zxid);
+                parent.stored.created = created;
+                parent.stored.pzxid = header.zxid;
             }
         });
         let stored = Stored::new(header.zxid, header.time_ms, lifetime);

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Opening, Password};
+use crate::state::{FirstTree, Password};
 use crate::tree::image::{self, Loaded};
 use crate::tree::quota;
 
@@ -79,7 +79,8 @@ pub(crate) enum Verification {
 
 impl Files {
     pub(crate) fn new(data_dir: &Path, log_dir: &Path, verification: Verification) -> Files {
-        let (snapshots, logs) = (data_dir.join("version-2"), log_dir.join("version-2"));
+        let snapshots = data_dir.join("version-2");
+        let logs = log_dir.join("version-2");
         Files { snapshots, logs, verification }
     }
 
@@ -105,13 +106,14 @@ impl Files {
     }
 
     /// Rebuilds the tree and the sessions as of `position`.
-    pub(crate) fn read(&self, position: Position) -> Result<Opening, ImportError> {
+    pub(crate) fn read(&self, position: Position) -> Result<FirstTree, ImportError> {
         let (begin, loaded) = self.newest_snapshot()?;
         let mut replay = log::Replay::new(loaded, begin);
         let logs = numbered(&self.logs, "log.")?;
         let first = logs.iter().rposition(|(zxid, _)| *zxid <= begin).unwrap_or(0);
         for (_, path) in &logs[first..] {
-            self.read_log(path, |it| replay.apply(it)).map_err(unreadable(path))?;
+            self.read_log(path, |transaction| replay.apply(transaction))
+                .map_err(unreadable(path))?;
         }
         let log::Replay { loaded: Loaded { mut tree, sessions, digest }, zxid } = replay;
         if zxid != position.zxid {
@@ -120,7 +122,7 @@ impl Files {
         }
         // Before the first transaction, ZooKeeper stores zeros in place of a digest.
         let is_verified = zxid != 0 && self.verification == Verification::Digest;
-        let digest = digest.filter(|it| it.zxid == zxid && is_verified);
+        let digest = digest.filter(|digest| digest.zxid == zxid && is_verified);
         if digest.is_some_and(|digest| digest.value != tree.totals().digest) {
             return Err(ImportError::Digest { zxid });
         }
@@ -140,12 +142,13 @@ impl Files {
             "read ZooKeeper's data"
         );
         let sessions = sessions.into_iter().map(|(id, timeout)| (id, (timeout, password_of(id))));
-        Ok(Opening { tree, sessions: sessions.collect(), base: (position.epoch + 1) << 32 })
+        Ok(FirstTree { tree, sessions: sessions.collect(), base: (position.epoch + 1) << 32 })
     }
 
     /// Passes each transaction of a log to `take`, and makes sure that none is left behind.
     fn read_log(&self, path: &Path, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let (mut file, mut rest) = (File::open(path)?, Vec::new());
+        let mut file = File::open(path)?;
+        let mut rest = Vec::new();
         let end = log::read(&mut file, take)?;
         file.seek(SeekFrom::Start(end))?;
         file.read_to_end(&mut rest)?;
@@ -173,7 +176,7 @@ impl Files {
 
 /// The first tree of a cluster that is restored from a snapshot. Its sessions are dropped, because
 /// their clients have seen later states.
-pub(crate) fn restored(input: &mut dyn Read) -> io::Result<Opening> {
+pub(crate) fn restored(input: &mut dyn Read) -> io::Result<FirstTree> {
     let Loaded { mut tree, digest, .. } = image::read(input)?;
     let mut zxid = digest.map_or(0, |digest| digest.zxid);
     tree.root().walk("", |_, node| zxid = zxid.max(node.stored.mzxid).max(node.stored.pzxid));
@@ -183,7 +186,7 @@ pub(crate) fn restored(input: &mut dyn Read) -> io::Result<Opening> {
     tree.add_built_in_nodes();
     quota::restart_all(&mut tree);
     // Skips at least 2^32 zxids, which the lost cluster may have used after the backup.
-    Ok(Opening { tree, sessions: Default::default(), base: ((zxid >> 32) + 2) << 32 })
+    Ok(FirstTree { tree, sessions: Default::default(), base: ((zxid >> 32) + 2) << 32 })
 }
 
 /// Reads `snapshot`, and replays `log` on it, whatever they hold. For fuzzing.
@@ -217,7 +220,7 @@ fn numbered(folder: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, ImportEr
 /// Opens a snapshot, which may be compressed (`snapshot.compression.method`).
 fn open_snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
     let file = BufReader::new(File::open(path)?);
-    Ok(match path.extension().and_then(|it| it.to_str()) {
+    Ok(match path.extension().and_then(|extension| extension.to_str()) {
         Some("gz") => Box::new(flate2::bufread::GzDecoder::new(file)),
         Some("snappy") => Box::new(SnappyBlocks::open(file)?),
         _ => Box::new(file),
@@ -244,7 +247,8 @@ impl Read for SnappyBlocks {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         use io::BufRead;
         while self.block.fill_buf()?.is_empty() && !self.file.fill_buf()?.is_empty() {
-            let (mut length, mut compressed) = ([0; 4], Vec::new());
+            let mut length = [0; 4];
+            let mut compressed = Vec::new();
             self.file.read_exact(&mut length)?;
             let length = u64::from(u32::from_be_bytes(length)).min(Self::BLOCK_BYTES_MAX as u64);
             (&mut self.file).take(length).read_to_end(&mut compressed)?;

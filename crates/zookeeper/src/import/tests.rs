@@ -22,22 +22,23 @@ fn copy() -> (TempDir, PathBuf) {
     (folder, files)
 }
 
-fn read(folder: &TempDir) -> Result<Opening, ImportError> {
+fn read(folder: &TempDir) -> Result<FirstTree, ImportError> {
     let files = Files::new(folder.path(), folder.path(), Verification::Digest);
     files.read(files.position()?.expect("there is data"))
 }
 
 #[track_caller]
 fn assert_complete(folder: &TempDir) {
-    let (Opening { tree, sessions, base }, mut lines) =
-        (read(folder).expect("it can be read"), Vec::new());
+    let FirstTree { tree, sessions, base } = read(folder).expect("it can be read");
+    let mut lines = Vec::new();
     tree.root().walk("", |path, node| {
-        let it = node.stat();
-        let small = [it.version, it.cversion, it.aversion].map(i64::from);
-        let sizes = [it.ephemeral_owner, it.data_length.into(), it.num_children.into(), it.pzxid];
+        let stat = node.stat();
+        let small = [stat.version, stat.cversion, stat.aversion].map(i64::from);
+        let sizes =
+            [stat.ephemeral_owner, stat.data_length.into(), stat.num_children.into(), stat.pzxid];
         let numbers =
-            [it.czxid, it.mzxid, it.ctime, it.mtime].into_iter().chain(small).chain(sizes);
-        assert!(it.mzxid.max(it.pzxid) < base);
+            [stat.czxid, stat.mzxid, stat.ctime, stat.mtime].into_iter().chain(small).chain(sizes);
+        assert!(stat.mzxid.max(stat.pzxid) < base);
         lines.push(numbers.fold(format!("{path:/<1}"), |line, number| format!("{line} {number}")));
     });
     for (id, (timeout_ms, password)) in sessions {
@@ -147,7 +148,7 @@ fn a_tree_that_differs_from_the_digest_is_refused() {
 fn a_restored_tree_has_no_sessions_and_no_ephemeral_nodes() {
     let mut file =
         File::open(Path::new(TESTDATA).join("version-2/snapshot.15")).expect("it is there");
-    let Opening { tree, sessions, base } = restored(&mut file).expect("it is whole");
+    let FirstTree { tree, sessions, base } = restored(&mut file).expect("it is whole");
     assert!(
         sessions.is_empty()
             && tree.get("/before/live").is_none()

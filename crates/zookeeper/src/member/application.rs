@@ -25,7 +25,7 @@ pub(crate) struct TreeApplication {
 impl TreeApplication {
     pub(crate) fn new(service: Shared, handle: Handle<Machine>) -> TreeApplication {
         let memory_bytes_max =
-            jangada_listen::memory_limit().map_or(u64::MAX, |it| it / MEMORY_DIVISOR);
+            jangada_listen::memory_limit().map_or(u64::MAX, |limit| limit / MEMORY_DIVISOR);
         TreeApplication { service, handle, memory_bytes_max }
     }
 }

@@ -36,14 +36,14 @@ use crate::import::Position;
 const VERSION: u32 = 1;
 
 /// How long a visit may take, with the lookup of the name and a handshake.
-const VISIT_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest line: an admission into the largest ensemble.
 const LINE_BYTES_MAX: u64 = 512 << 10;
 
 /// The most visitors at a time. A further one displaces the oldest, so that idle connections cannot
 /// keep the leader out.
-const VISITORS_MAX: usize = 32;
+const CONNECTIONS_MAX: usize = 32;
 
 /// The pause after `accept` has failed, which it does for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -59,7 +59,7 @@ pub(crate) enum Source {
 
 /// Whether a server has data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Standing {
+pub(crate) enum ServerState {
     Newcomer {
         /// Names this wait, so that an admission which was meant for an earlier one is void.
         ticket: u64,
@@ -78,7 +78,8 @@ pub(crate) struct Answer {
     pub(crate) id: ServerId,
     /// The servers in its file.
     pub(crate) declared: Ensemble,
-    pub(crate) standing: Standing,
+    #[serde(rename = "standing")]
+    pub(crate) state: ServerState,
 }
 
 /// The identity that a newcomer is given.
@@ -97,7 +98,7 @@ pub(crate) struct Admission {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Visit {
+struct Request {
     version: u32,
     /// For the newcomer with this ticket.
     admission: Option<(u64, Admission)>,
@@ -111,22 +112,23 @@ pub(crate) struct Census {
 impl Census {
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Census, RunError> {
         let settings = tls.map(|tls| &tls.acceptor);
-        let trusted = settings.and_then(|it| it.trusted.clone());
+        let trusted = settings.and_then(|settings| settings.trusted.clone());
         let dialer = Dialer::open(DialerSettings {
-            own: settings.map(|it| it.own.clone()),
+            own: settings.map(|settings| settings.own.clone()),
             trust: match (trusted, tls) {
                 (Some(path), Some(Tls { checks_hosts: true, .. })) => Trust::File(path),
                 (Some(path), _) => Trust::FileForAnyHost(path),
                 (None, _) => Trust::System,
             },
-            passwords: settings.map(|it| it.passwords.clone()).unwrap_or_default(),
+            passwords: settings.map(|settings| settings.passwords.clone()).unwrap_or_default(),
             server_name: None,
-            protocol: settings.map_or_else(Protocol::default, |it| it.protocol.clone()),
+            protocol: settings.map_or_else(Protocol::default, |settings| settings.protocol.clone()),
             alpn_protocols: Vec::new(),
         })?;
         let acceptor = settings.cloned().map(Acceptor::open).transpose()?;
-        let acceptor =
-            acceptor.map(|it| Handshakes::start(it, PeerSecurity::HANDSHAKES_MAX)).transpose()?;
+        let acceptor = acceptor
+            .map(|acceptor| Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX))
+            .transpose()?;
         let acceptor = acceptor.map(Arc::new);
         Ok(Census {
             security: Arc::new(PeerSecurity {
@@ -157,28 +159,28 @@ impl Census {
         &self,
         servers: impl IntoIterator<Item = (&'a ServerId, &'a Server)>,
     ) -> BTreeMap<ServerId, Answer> {
-        let visits: Vec<_> =
-            servers.into_iter().map(|(id, server)| self.visit(*id, server, None)).collect();
-        join_all(visits).await.into_iter().flatten().map(|answer| (answer.id, answer)).collect()
+        let requests: Vec<_> =
+            servers.into_iter().map(|(id, server)| self.ask_one(*id, server, None)).collect();
+        join_all(requests).await.into_iter().flatten().map(|answer| (answer.id, answer)).collect()
     }
 
     /// Asks one server, and offers an admission to the newcomer with this ticket.
-    pub(crate) async fn visit(
+    pub(crate) async fn ask_one(
         &self,
         id: ServerId,
         server: &Server,
         admission: Option<(u64, Admission)>,
     ) -> Option<Answer> {
-        let (host, visit) =
-            (server.host.trim_matches(['[', ']']), Visit { version: VERSION, admission });
+        let host = server.host.trim_matches(['[', ']']);
+        let request = Request { version: VERSION, admission };
         let conversation = async {
             let stream = TcpStream::connect((host, server.election_port)).await?;
             match self.has_tls() {
-                true => converse(self.security.dialer.connect(host, stream).await?, &visit).await,
-                false => converse(stream, &visit).await,
+                true => exchange(self.security.dialer.connect(host, stream).await?, &request).await,
+                false => exchange(stream, &request).await,
             }
         };
-        let answer = tokio::time::timeout(VISIT_TIMEOUT, conversation).await;
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, conversation).await;
         let problem = match answer.unwrap_or_else(|late| Err(late.into())) {
             Ok(answer) if answer.id == id => return Some(answer),
             Ok(answer) => format!("server.{} answers at its address", answer.id),
@@ -189,36 +191,37 @@ impl Census {
     }
 
     /// Answers visitors, until it is dropped.
-    pub(crate) async fn listen(&self, listener: TcpListener, door: Rc<Door>) {
-        let (mut visitors, mut order) =
-            (JoinSet::new(), std::collections::VecDeque::<AbortHandle>::new());
+    pub(crate) async fn listen(&self, socket: TcpListener, listener: Rc<Listener>) {
+        let mut connections = JoinSet::new();
+        let mut order = std::collections::VecDeque::<AbortHandle>::new();
         loop {
-            let Ok((stream, remote)) = listener.accept().await else {
+            let Ok((stream, remote)) = socket.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            while visitors.try_join_next().is_some() {}
-            order.retain(|visitor| !visitor.is_finished());
-            if order.len() >= VISITORS_MAX {
+            while connections.try_join_next().is_some() {}
+            order.retain(|connection| !connection.is_finished());
+            if order.len() >= CONNECTIONS_MAX {
                 order.pop_front().inspect(AbortHandle::abort);
             }
-            let answer = Rc::clone(&door).receive(stream, remote, self.security.acceptor.clone());
-            order.push_back(visitors.spawn_local(tokio::time::timeout(VISIT_TIMEOUT, answer)));
+            let answer =
+                Rc::clone(&listener).receive(stream, remote, self.security.acceptor.clone());
+            order.push_back(connections.spawn_local(tokio::time::timeout(REQUEST_TIMEOUT, answer)));
         }
     }
 }
 
 /// This server's side of all visits.
-pub(crate) struct Door {
+pub(crate) struct Listener {
     answer: RefCell<Answer>,
     admitted: RefCell<Option<oneshot::Sender<Admission>>>,
 }
 
-impl Door {
+impl Listener {
     /// A door, and where its admission arrives.
-    pub(crate) fn new(answer: Answer) -> (Rc<Door>, oneshot::Receiver<Admission>) {
+    pub(crate) fn new(answer: Answer) -> (Rc<Listener>, oneshot::Receiver<Admission>) {
         let (sender, receiver) = oneshot::channel();
-        (Rc::new(Door { answer: answer.into(), admitted: Some(sender).into() }), receiver)
+        (Rc::new(Listener { answer: answer.into(), admitted: Some(sender).into() }), receiver)
     }
 
     pub(crate) fn answer(&self) -> Answer {
@@ -229,11 +232,11 @@ impl Door {
     pub(crate) fn admit(&self, ticket: u64, admission: Admission) -> bool {
         let mut own = self.answer.borrow_mut();
         let is_awaited =
-            matches!(own.standing, Standing::Newcomer { ticket: it, .. } if it == ticket);
+            matches!(own.state, ServerState::Newcomer { ticket: awaited, .. } if awaited == ticket);
         let is_accepted =
             is_awaited && admission.members.member.map(super::server_of) == Some(own.id);
         if is_accepted {
-            own.standing = Standing::Member { cluster: admission.members.cluster };
+            own.state = ServerState::Member { cluster: admission.members.cluster };
             if let Some(sender) = self.admitted.take() {
                 // Nobody waits for it if the server is stopping.
                 let _ = sender.send(admission);
@@ -243,7 +246,7 @@ impl Door {
     }
 
     async fn receive(
-        self: Rc<Door>,
+        self: Rc<Listener>,
         stream: TcpStream,
         remote: SocketAddr,
         tls: Option<Arc<Handshakes>>,
@@ -255,22 +258,22 @@ impl Door {
     }
 
     async fn respond(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
-        let visit: Visit = read_line(&mut stream).await?;
-        if visit.version != VERSION {
+        let request: Request = read_line(&mut stream).await?;
+        if request.version != VERSION {
             return Ok(());
         }
-        if let Some((ticket, admission)) = visit.admission {
+        if let Some((ticket, admission)) = request.admission {
             self.admit(ticket, admission);
         }
         write_line(&mut stream, &self.answer()).await
     }
 }
 
-async fn converse(
+async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    visit: &Visit,
+    request: &Request,
 ) -> io::Result<Answer> {
-    write_line(&mut stream, visit).await?;
+    write_line(&mut stream, request).await?;
     read_line(&mut stream).await
 }
 

@@ -71,7 +71,8 @@ impl Folder {
 
     /// Lets `data_dir/jangada` lead here, so that a change of `dataLogDir` cannot hide the data.
     fn link_from(&self, data_dir: &Path) -> io::Result<()> {
-        let (link, own) = (data_dir.join("jangada"), fs::canonicalize(&self.path)?);
+        let link = data_dir.join("jangada");
+        let own = fs::canonicalize(&self.path)?;
         match fs::canonicalize(&link) {
             Ok(other) if other == own => return Ok(()),
             Ok(other) if other.join(MEMBER).exists() || other.join(FORMER).exists() => {
@@ -104,8 +105,8 @@ impl Folder {
     pub(crate) fn identity(&self) -> Result<Option<Identity>, RunError> {
         let has_log = match FileDisk::read_only(self.log()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            disk => Wal::exists(&disk.map_err(|it| self.unusable(it))?)
-                .map_err(|it| self.unusable(it))?,
+            disk => Wal::exists(&disk.map_err(|error| self.unusable(error))?)
+                .map_err(|error| self.unusable(error))?,
         };
         if !has_log {
             return Ok(None);
@@ -127,7 +128,8 @@ impl Folder {
 
     /// Replaces the identity atomically and durably.
     pub(crate) fn save(&self, identity: &Identity) -> Result<(), RunError> {
-        let (path, new) = (self.identity_path(), self.member().join("identity.new"));
+        let path = self.identity_path();
+        let new = self.member().join("identity.new");
         let save = || {
             create_private(&self.member())?;
             let mut file = File::create(&new)?;
@@ -193,7 +195,7 @@ mod tests {
     fn a_change_of_the_log_directory_loses_no_data() {
         let home = tempfile::tempdir().expect("a temporary folder");
         let [data, logs] = ["data", "logs"].map(|name| home.path().join(name));
-        let open = |log_dir| Folder::open(&data, log_dir).map(|it| it.member());
+        let open = |log_dir| Folder::open(&data, log_dir).map(|folder| folder.member());
         fs::create_dir(open(&data).expect("it is new")).expect("it is writable");
         assert!(open(&logs).expect_err("it was added").to_string().contains("has data in"));
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use jangada::net::{MemberInfo, MemberList};
 
-use super::census::{Admission, Answer, Census, Door, Source, Standing};
+use super::census::{Admission, Answer, Census, Listener, ServerState, Source};
 use super::{new_member_id, random, server_of};
 use crate::ensemble::{Ensemble, ServerId};
 
@@ -59,9 +59,10 @@ enum Obstacle {
 }
 
 /// Tries to found a cluster, until this server is admitted through the `door`.
-pub(crate) async fn found(census: &Census, door: &Door) -> io::Result<()> {
-    let (mut logged, mut may_found_since) = (Instant::now(), None);
-    while let own @ Answer { standing: Standing::Newcomer { .. }, .. } = door.answer() {
+pub(crate) async fn found(census: &Census, listener: &Listener) -> io::Result<()> {
+    let mut logged = Instant::now();
+    let mut may_found_since = None;
+    while let own @ Answer { state: ServerState::Newcomer { .. }, .. } = listener.answer() {
         let mut answers =
             census.ask(own.declared.servers.iter().filter(|(id, _)| **id != own.id)).await;
         answers.insert(own.id, own.clone());
@@ -71,7 +72,7 @@ pub(crate) async fn found(census: &Census, door: &Door) -> io::Result<()> {
                 if since.elapsed() >= GRACE
                     || own.declared.participants().all(|id| answers.contains_key(&id))
                 {
-                    return admit_all(census, door, &answers).await;
+                    return admit_all(census, listener, &answers).await;
                 }
             }
             Err(obstacle) => {
@@ -90,14 +91,17 @@ pub(crate) async fn found(census: &Census, door: &Door) -> io::Result<()> {
 
 /// Whether `own` is the server that founds the cluster. `answers` include its own.
 fn check(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Result<(), Obstacle> {
-    let find =
-        |is_it: &dyn Fn(&Answer) -> bool| answers.values().find(|it| is_it(it)).map(|it| it.id);
-    let is_member = |it: &Answer| matches!(it.standing, Standing::Member { .. });
-    let has_former_data =
-        |it: &Answer| matches!(it.standing, Standing::Newcomer { has_former_data: true, .. });
-    let participants = |it: &Answer| it.declared.participants().collect::<Vec<_>>();
-    let disagrees =
-        |it: &Answer| is_participant(own, it.id) && participants(it) != participants(own);
+    let find = |predicate: &dyn Fn(&Answer) -> bool| {
+        answers.values().find(|answer| predicate(answer)).map(|answer| answer.id)
+    };
+    let is_member = |answer: &Answer| matches!(answer.state, ServerState::Member { .. });
+    let has_former_data = |answer: &Answer| {
+        matches!(answer.state, ServerState::Newcomer { has_former_data: true, .. })
+    };
+    let participants = |answer: &Answer| answer.declared.participants().collect::<Vec<_>>();
+    let disagrees = |answer: &Answer| {
+        is_participant(own, answer.id) && participants(answer) != participants(own)
+    };
     let obstacle = find(&is_member).map(Obstacle::Exists);
     let obstacle = obstacle.or(find(&has_former_data).map(Obstacle::FormerData));
     obstacle.or(find(&disagrees).map(Obstacle::Disagreement)).map_or(Ok(()), Err)?;
@@ -119,23 +123,27 @@ fn founders(
     own: &Answer,
     answers: &BTreeMap<ServerId, Answer>,
 ) -> impl Iterator<Item = (ServerId, u64, Source)> {
-    answers.values().filter(|it| is_participant(own, it.id)).filter_map(|it| match it.standing {
-        Standing::Newcomer { ticket, source, .. } => Some((it.id, ticket, source)),
-        Standing::Member { .. } => None,
+    answers.values().filter(|answer| is_participant(own, answer.id)).filter_map(|answer| {
+        match answer.state {
+            ServerState::Newcomer { ticket, source, .. } => Some((answer.id, ticket, source)),
+            ServerState::Member { .. } => None,
+        }
     })
 }
 
 async fn admit_all(
     census: &Census,
-    door: &Door,
+    listener: &Listener,
     answers: &BTreeMap<ServerId, Answer>,
 ) -> io::Result<()> {
-    let own = door.answer();
+    let own = listener.answer();
     let ensemble = resolve(&own, answers);
     let mut members = Vec::new();
     for id in ensemble.participants().chain(ensemble.servers.is_empty().then_some(own.id)) {
-        let address =
-            ensemble.servers.get(&id).map_or(NO_ADDRESS.to_owned(), |it| census.peer_address(it));
+        let address = ensemble
+            .servers
+            .get(&id)
+            .map_or(NO_ADDRESS.to_owned(), |server| census.peer_address(server));
         members.push(MemberInfo {
             id: new_member_id(id)?,
             is_voter: true,
@@ -146,8 +154,10 @@ async fn admit_all(
     let list = MemberList { cluster: random()?, members, ..MemberList::default() };
     let best = founders(&own, answers).map(|(.., source)| source).max();
     let admission = |(id, ticket, source)| {
-        let member = list.members.iter().map(|it| it.id).find(|member| server_of(*member) == id);
-        let (members, ensemble) = (MemberList { member, ..list.clone() }, ensemble.clone());
+        let member =
+            list.members.iter().map(|info| info.id).find(|member| server_of(*member) == id);
+        let members = MemberList { member, ..list.clone() };
+        let ensemble = ensemble.clone();
         let has_first_tree = Some(source) == best;
         (
             id,
@@ -165,10 +175,13 @@ async fn admit_all(
     };
     let mut admissions: BTreeMap<_, _> = founders(&own, answers).map(admission).collect();
     // A rival may have admitted this server in the meantime.
-    if admissions.remove(&own.id).is_some_and(|(ticket, admission)| door.admit(ticket, admission)) {
+    if admissions
+        .remove(&own.id)
+        .is_some_and(|(ticket, admission)| listener.admit(ticket, admission))
+    {
         tracing::info!(servers = admissions.len() + 1, source = ?best, "founding an ensemble");
-        let visit = |(id, admission)| census.visit(id, &ensemble.servers[&id], Some(admission));
-        join_all(admissions.into_iter().map(visit)).await;
+        let offer = |(id, admission)| census.ask_one(id, &ensemble.servers[&id], Some(admission));
+        join_all(admissions.into_iter().map(offer)).await;
     }
     Ok(())
 }
@@ -177,9 +190,10 @@ async fn admit_all(
 /// line only says where it listens.
 pub(super) fn resolve(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Ensemble {
     let mut ensemble = own.declared.clone();
-    let mut others = answers.values().filter(|it| it.id != own.id);
-    let known =
-        others.find_map(|it| it.declared.servers.get(&own.id).filter(|it| !it.has_wildcard_host()));
+    let mut others = answers.values().filter(|answer| answer.id != own.id);
+    let known = others.find_map(|answer| {
+        answer.declared.servers.get(&own.id).filter(|server| !server.has_wildcard_host())
+    });
     if let Some((server, known)) = ensemble.servers.get_mut(&own.id).zip(known) {
         server.host.clone_from(&known.host);
     }
@@ -202,13 +216,13 @@ mod tests {
             };
             let position = |zxid: u32| Source::ZooKeeper(Position { epoch: 1, zxid: zxid.into() });
             let source = letter.to_digit(10).map_or(Source::Empty, position);
-            let standing = match letter {
+            let state = match letter {
                 '-' => return None,
-                'm' => Standing::Member { cluster: 9 },
-                _ => Standing::Newcomer { ticket: 1, source, has_former_data: letter == 'f' },
+                'm' => ServerState::Member { cluster: 9 },
+                _ => ServerState::Newcomer { ticket: 1, source, has_former_data: letter == 'f' },
             };
             let declared = (1..=4).map(line).collect::<String>().parse().expect("it is valid");
-            Some((id, Answer { id, declared, standing }))
+            Some((id, Answer { id, declared, state }))
         };
         (1..).zip(servers.chars()).filter_map(answer).collect()
     }
@@ -229,8 +243,11 @@ mod tests {
     #[test]
     fn a_server_that_names_itself_by_a_wildcard_gets_its_host_from_the_others() {
         let answers = answers("ee--");
-        let hosts: Vec<_> =
-            resolve(&answers[&1], &answers).servers.into_values().map(|it| it.host).collect();
+        let hosts: Vec<_> = resolve(&answers[&1], &answers)
+            .servers
+            .into_values()
+            .map(|server| server.host)
+            .collect();
         assert_eq!(hosts, ["host1", "host2", "host3", "host4"]);
     }
 }

@@ -15,9 +15,9 @@
 
 mod application;
 pub(crate) mod census;
+pub(crate) mod first_tree;
 pub(crate) mod folder;
 pub(crate) mod founding;
-pub(crate) mod opening;
 pub(crate) mod roster;
 pub(crate) mod tasks;
 

@@ -14,7 +14,7 @@ use jangada::net::{ConfigurationTag, fetch_member_list};
 use jangada::raw::{CatchUp, Configuration, MemberChange};
 use jangada_ops::{Cluster, Runtime};
 
-use super::census::{Admission, Door, Standing};
+use super::census::{Admission, Listener, ServerState};
 use super::{COMMAND_VERSION, Context, founding, new_member_id, server_of};
 use crate::ensemble::{Ensemble, Server, ServerId};
 use crate::state::Command;
@@ -42,7 +42,9 @@ pub(crate) async fn lead(context: &Context) {
     let mut quiet_since = Instant::now();
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
-        let Some(ensemble) = leader_ensemble(context).filter(|it| !it.servers.is_empty()) else {
+        let Some(ensemble) =
+            leader_ensemble(context).filter(|ensemble| !ensemble.servers.is_empty())
+        else {
             continue;
         };
         let changed = change_roles(context, &ensemble).await;
@@ -58,15 +60,16 @@ pub(crate) async fn lead(context: &Context) {
 /// Makes this server's file the ensemble, whenever it leads and a majority of the voters has the
 /// same servers in theirs. With `reconfigEnabled`, files only turn a standalone server into an
 /// ensemble, or back.
-pub(crate) async fn declare(context: &Context, door: &Door) {
+pub(crate) async fn declare(context: &Context, listener: &Listener) {
     loop {
         tokio::time::sleep(DECLARATION_INTERVAL).await;
-        let (Some(present), own) = (leader_ensemble(context), door.answer()) else { continue };
+        let (Some(present), own) = (leader_ensemble(context), listener.answer()) else { continue };
         let is_dynamic = context.config.service.rules.has_reconfig
             && !present.servers.is_empty()
             && !own.declared.servers.is_empty();
-        let differs =
-            |(id, it): (&ServerId, &Server)| *id != own.id && present.servers[id].host != it.host;
+        let differs = |(id, server): (&ServerId, &Server)| {
+            *id != own.id && present.servers[id].host != server.host
+        };
         if is_dynamic
             || present.has_shape_of(&own.declared) && !own.declared.servers.iter().any(differs)
         {
@@ -76,7 +79,9 @@ pub(crate) async fn declare(context: &Context, door: &Door) {
             context.census.ask(own.declared.servers.iter().filter(|(id, _)| **id != own.id)).await;
         let agrees = |id| {
             id == own.id
-                || answers.get(&id).is_some_and(|it| it.declared.has_shape_of(&own.declared))
+                || answers
+                    .get(&id)
+                    .is_some_and(|answer| answer.declared.has_shape_of(&own.declared))
         };
         let declared = Ensemble { version: present.version, ..founding::resolve(&own, &answers) };
         let membership = context.handle().membership();
@@ -96,9 +101,11 @@ pub(crate) async fn running(context: &Context, ensemble: &Ensemble) -> BTreeSet<
     let mut running: BTreeSet<ServerId> = connected(context).into_iter().map(server_of).collect();
     let answers =
         context.census.ask(ensemble.servers.iter().filter(|(id, _)| !running.contains(id))).await;
-    let own = Standing::Member { cluster: context.member().status().cluster_id };
-    let is_usable = |standing| standing == own || matches!(standing, Standing::Newcomer { .. });
-    running.extend(answers.into_values().filter(|it| is_usable(it.standing)).map(|it| it.id));
+    let own = ServerState::Member { cluster: context.member().status().cluster_id };
+    let is_usable = |state| state == own || matches!(state, ServerState::Newcomer { .. });
+    running.extend(
+        answers.into_values().filter(|answer| is_usable(answer.state)).map(|answer| answer.id),
+    );
     ensemble.participants().filter(|id| running.contains(id)).collect()
 }
 
@@ -141,10 +148,11 @@ async fn change_roles(context: &Context, ensemble: &Ensemble) -> Outcome {
     let present = membership.configuration();
     let address = |server: &Server| context.census.peer_address(server);
     let wanted = goal(ensemble, present, &connected(context), address);
-    if present.outgoing.is_empty() && wanted != heading(present) {
+    if present.outgoing.is_empty() && wanted != no_change(present) {
         let tag = ConfigurationTag::of(present);
         let next = context.handle().change_members_if_match(tag, wanted).await?;
-        for member in present.addresses.keys().filter(|it| !next.addresses.contains_key(it)) {
+        for member in present.addresses.keys().filter(|member| !next.addresses.contains_key(member))
+        {
             tracing::info!(server = server_of(*member), %member, "a server is no longer a member");
         }
     }
@@ -154,22 +162,25 @@ async fn change_roles(context: &Context, ensemble: &Ensemble) -> Outcome {
 /// Visits the servers on which no connected member runs, and admits those that are newcomers.
 async fn admit_newcomers(context: &Context, ensemble: &Ensemble) -> Outcome {
     // The visits follow this look at the members, so a newcomer is none of those members.
-    let (membership, connected) = (context.handle().membership(), connected(context));
-    let is_present = |id| connected.iter().any(|it| server_of(*it) == id && membership.lists(*it));
+    let membership = context.handle().membership();
+    let connected = connected(context);
+    let is_present =
+        |id| connected.iter().any(|member| server_of(*member) == id && membership.lists(*member));
     let answers =
         context.census.ask(ensemble.servers.iter().filter(|(id, _)| !is_present(**id))).await;
-    let (mut present, mut outcome) = (membership.configuration().clone(), Ok(()));
+    let mut present = membership.configuration().clone();
+    let mut outcome = Ok(());
     for (id, answer) in answers {
-        match answer.standing {
-            Standing::Newcomer { ticket, .. } => {
+        match answer.state {
+            ServerState::Newcomer { ticket, .. } => {
                 present = admit(context, ensemble, present, id, ticket).await?
             }
-            Standing::Member { cluster } if cluster != context.member().status().cluster_id => {
+            ServerState::Member { cluster } if cluster != context.member().status().cluster_id => {
                 let advice = "if its data is not needed, move its folder jangada away";
                 outcome =
                     Err(format!("server.{id} is a member of another cluster; {advice}").into());
             }
-            Standing::Member { .. } => {
+            ServerState::Member { .. } => {
                 outcome = Err(format!("server.{id} runs, but is not connected").into())
             }
         }
@@ -192,16 +203,19 @@ async fn admit(
     let is_former = |member: &NodeId| server_of(*member) == id;
     if present.voters.iter().chain(&present.learners).any(is_former) {
         // Pending promotions are called off, or the removal would wait for them.
-        let others =
-            |members: &[NodeId]| members.iter().copied().filter(|it| !is_former(it)).collect();
-        let (voters, learners) = (others(&present.voters), others(&present.learners));
+        let others = |members: &[NodeId]| {
+            members.iter().copied().filter(|member| !is_former(member)).collect()
+        };
+        let voters = others(&present.voters);
+        let learners = others(&present.learners);
         present =
             change(&present, MemberChange { voters, learners, ..MemberChange::default() }).await?;
         tracing::info!(server = id, "removed a member whose server has no data");
     }
-    let (member, server) = (new_member_id(id)?, &ensemble.servers[&id]);
+    let member = new_member_id(id)?;
+    let server = &ensemble.servers[&id];
     let own = vec![context.census.peer_address(server)];
-    let mut addition = heading(&present);
+    let mut addition = no_change(&present);
     addition.learners.push(member);
     addition.addresses.insert(member, own.clone());
     present = change(&present, addition).await?;
@@ -214,14 +228,14 @@ async fn admit(
     if members.member != Some(member) {
         return Err("a voter has not applied the addition of a server yet".into());
     }
-    let (ensemble, ensemble_zxid) = context
-        .service
-        .with(|it| (Ensemble::clone(it.state().ensemble()), it.state().ensemble_zxid()));
+    let (ensemble, ensemble_zxid) = context.service.with(|service| {
+        (Ensemble::clone(service.state().ensemble()), service.state().ensemble_zxid())
+    });
     let admission =
         Admission { members, is_founder: false, has_first_tree: false, ensemble, ensemble_zxid };
     context
         .census
-        .visit(id, server, Some((ticket, admission)))
+        .ask_one(id, server, Some((ticket, admission)))
         .await
         .ok_or("a newcomer has stopped answering")?;
     tracing::info!(server = id, %member, "admitted a server");
@@ -229,10 +243,11 @@ async fn admit(
 }
 
 /// The request that changes nothing: learners that are catching up still become voters.
-fn heading(present: &Configuration) -> MemberChange {
+fn no_change(present: &Configuration) -> MemberChange {
     let is_pending = !present.pending_voters.is_empty();
     let voters = if is_pending { &present.pending_voters } else { &present.voters };
-    let learners = present.learners.iter().copied().filter(|it| !voters.contains(it)).collect();
+    let learners =
+        present.learners.iter().copied().filter(|learner| !voters.contains(learner)).collect();
     MemberChange {
         voters: voters.clone(),
         learners,
@@ -255,12 +270,12 @@ fn goal(
 ) -> MemberChange {
     let members: BTreeSet<NodeId> =
         present.voters.iter().chain(&present.learners).copied().collect();
-    let may_shrink =
-        ensemble.is_quorum(|id| members.intersection(connected).any(|it| server_of(*it) == id));
+    let may_shrink = ensemble
+        .is_quorum(|id| members.intersection(connected).any(|member| server_of(*member) == id));
     let mut goal = MemberChange { addresses: present.addresses.clone(), ..MemberChange::default() };
     for member in members {
-        let (server, votes) =
-            (ensemble.servers.get(&server_of(member)), present.voters.contains(&member));
+        let server = ensemble.servers.get(&server_of(member));
+        let votes = present.voters.contains(&member);
         goal.addresses.extend(server.map(|server| (member, vec![address(server)])));
         match server {
             Some(Server { is_observer: false, .. }) if votes || connected.contains(&member) => {
@@ -284,7 +299,7 @@ mod tests {
         let those = |letters: &'static str| {
             (1..)
                 .zip(members.chars())
-                .filter(move |(_, it)| letters.contains(*it))
+                .filter(move |(_, letter)| letters.contains(*letter))
                 .map(|(id, _)| NodeId(id))
         };
         let present = Configuration {
@@ -299,7 +314,7 @@ mod tests {
             )
         };
         let text: String =
-            (1..).zip(servers.chars()).filter(|(_, it)| *it != '-').map(line).collect();
+            (1..).zip(servers.chars()).filter(|(_, letter)| *letter != '-').map(line).collect();
         let goal = goal(
             &text.parse().expect("it is valid"),
             &present,

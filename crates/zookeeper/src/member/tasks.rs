@@ -38,14 +38,15 @@ const COLLECTED_MAX: usize = 1024;
 
 /// Decides which clients this server takes.
 pub(crate) async fn follow_health(context: &Context) {
-    let (config, mut led_at) = (&context.config, Instant::now());
+    let config = &context.config;
+    let mut led_at = Instant::now();
     loop {
         let member = context.member.get();
         let has_leader = member.is_some_and(|member| member.status().leader.is_some());
         let mut task = std::task::Context::from_waker(Waker::noop());
         // It is quarantined, or a disk keeps it from applying.
         let is_unhealthy =
-            member.is_some_and(|it| it.shutdown().watch().poll(&mut task).is_ready());
+            member.is_some_and(|member| member.shutdown().watch().poll(&mut task).is_ready());
         if has_leader {
             led_at = Instant::now();
         }
@@ -147,15 +148,15 @@ pub(crate) async fn collect(context: &Context) {
         let paths: Vec<String> = context.service.with(|service| {
             service
                 .state()
-                .perished(unix_ms().cast_signed(), unused_ms)
+                .due_for_collection(unix_ms().cast_signed(), unused_ms)
                 .map(str::to_owned)
                 .collect()
         });
         for paths in paths.chunks(COLLECTED_MAX) {
             let commands =
                 paths.iter().map(|path| Command::Collect { path: path.into(), unused_ms });
-            let proposed =
-                commands.map(|it| context.handle().propose_buffer(it.encode(), COMMAND_VERSION));
+            let proposed = commands
+                .map(|command| context.handle().propose_buffer(command.encode(), COMMAND_VERSION));
             if let Some(last) = proposed.last() {
                 let _ = last.await;
             }
@@ -171,7 +172,10 @@ pub(crate) async fn back_up(
     incarnation: u64,
 ) {
     // A tree that is still empty must not become the newest backup of an ensemble that was lost.
-    while context.service.with(|it| it.state().tree().totals().nodes <= BUILT_IN.len() as u64) {
+    while context
+        .service
+        .with(|service| service.state().tree().totals().nodes <= BUILT_IN.len() as u64)
+    {
         tokio::time::sleep(TICK).await;
     }
     let export = async || -> io::Result<Content> {
@@ -196,12 +200,13 @@ pub(crate) async fn follow_ensemble(
     let config = &context.config;
     let peer_ports = |server: &Server| (server.peer_port, server.election_port);
     let used = config.ensemble.servers.get(&config.id).map(peer_ports);
-    let mut client_ports: Vec<u16> = config.client_address.iter().map(|it| it.1).collect();
+    let mut client_ports: Vec<u16> =
+        config.client_address.iter().map(|address| address.1).collect();
     loop {
         tokio::time::sleep(TICK).await;
-        let (ensemble, zxid) = context
-            .service
-            .with(|it| (Arc::clone(it.state().ensemble()), it.state().ensemble_zxid()));
+        let (ensemble, zxid) = context.service.with(|service| {
+            (Arc::clone(service.state().ensemble()), service.state().ensemble_zxid())
+        });
         // A start applies old entries again.
         if zxid <= identity.admission.ensemble_zxid.max(0) {
             continue;
@@ -219,8 +224,8 @@ pub(crate) async fn follow_ensemble(
                 Err(error) => tracing::error!(%error, "keeping the old port for clients"),
             }
         }
-        (identity.admission.ensemble, identity.admission.ensemble_zxid) =
-            (Ensemble::clone(&ensemble), zxid);
+        identity.admission.ensemble = Ensemble::clone(&ensemble);
+        identity.admission.ensemble_zxid = zxid;
         if let Err(error) = folder.save(&identity) {
             tracing::warn!(%error, "cannot record the new ensemble");
         } else if has_moved {

@@ -24,7 +24,7 @@ pub(crate) struct Authentication {
     /// The passwords for SASL, by user; `None` if it is not configured.
     pub(crate) sasl_passwords: Option<BTreeMap<String, String>>,
     /// Whether a client stays connected after SASL has failed.
-    pub(crate) forgives_sasl: bool,
+    pub(crate) allows_failed_sasl: bool,
     /// A connection needs an identity of one of these schemes, if there are any.
     pub(crate) required_schemes: Vec<String>,
 }
@@ -37,7 +37,7 @@ impl Default for Authentication {
             super_subject: None,
             super_sasl_users: Vec::new(),
             sasl_passwords: None,
-            forgives_sasl: false,
+            allows_failed_sasl: false,
             required_schemes: Vec::new(),
         }
     }
@@ -71,7 +71,8 @@ impl Authentication {
 
     /// Whether a connection with these identities may send requests.
     pub(crate) fn admits(&self, identities: &Identities) -> bool {
-        let (caller, required) = (identities.caller(Rules::default()), &self.required_schemes);
+        let caller = identities.caller(Rules::default());
+        let required = &self.required_schemes;
         required.is_empty() || required.iter().any(|scheme| caller.has(scheme))
     }
 
@@ -86,7 +87,7 @@ impl Authentication {
         let has_succeeded = match (scheme, self.digest_algorithm) {
             ("digest", Some(algorithm)) => {
                 let id = digest_of(algorithm, credentials);
-                let is_super = |it: &String| bool::from(it.as_bytes().ct_eq(id.as_bytes()));
+                let is_super = |digest: &String| bool::from(digest.as_bytes().ct_eq(id.as_bytes()));
                 if self.super_digest.as_ref().is_some_and(is_super) {
                     identities.add(SUPER, "");
                 }
@@ -107,8 +108,10 @@ impl Authentication {
     ) -> Result<Vec<u8>, Code> {
         let is_required = self.required_schemes.iter().any(|scheme| scheme == "sasl");
         let nonce = &connection.client.entropy[1];
-        let progress =
-            self.sasl_passwords.as_ref().map(|it| connection.sasl.step(token, nonce, it));
+        let progress = self
+            .sasl_passwords
+            .as_ref()
+            .map(|passwords| connection.sasl.step(token, nonce, passwords));
         let answer = match progress {
             Some(Progress::Challenge(challenge)) => Some(challenge),
             Some(Progress::Authenticated { user, proof }) => {
@@ -119,7 +122,7 @@ impl Authentication {
                 Some(proof)
             }
             Some(Progress::Failed) if is_required => return Err(Code::AuthenticationRequired),
-            Some(Progress::Failed) if !self.forgives_sasl => return Err(Code::AuthFailed),
+            Some(Progress::Failed) if !self.allows_failed_sasl => return Err(Code::AuthFailed),
             // A Java client that gets no token goes on without SASL.
             Some(Progress::Failed) | None => None,
         };

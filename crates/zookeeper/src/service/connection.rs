@@ -208,7 +208,9 @@ impl Connection {
 
     /// Drops the requests. What is in `output` is still sent.
     pub(super) fn close(&mut self) {
-        (self.phase, self.waiting, self.held_bytes) = (Phase::Closed, None, 0);
+        self.phase = Phase::Closed;
+        self.waiting = None;
+        self.held_bytes = 0;
         self.inbox.clear();
         self.pending.clear();
     }

@@ -33,7 +33,7 @@ pub const TAG_TOUCHES: u8 = 8;
 const TOUCHES_MAX: usize = 8192;
 
 /// A round also takes the touches that are due within this time, so that rounds are few.
-const GATHERING: Duration = Duration::from_millis(250);
+const BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 /// The pause after a round has failed, and before an expiry is proposed again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -112,8 +112,8 @@ impl Touches {
         now: Duration,
         woken: &mut Vec<Waker>,
     ) -> bool {
-        let (Lease { confirmed, sent, heard, .. }, timeout) =
-            (&connection.lease, connection.timeout());
+        let Lease { confirmed, sent, heard, .. } = &connection.lease;
+        let timeout = connection.timeout();
         // What a closed connection sends is followed by its end, which no client misunderstands.
         if matches!(connection.phase, Phase::ReadOnly | Phase::Closed)
             || now < *confirmed + timeout / 3
@@ -155,7 +155,7 @@ pub(super) struct Countdown {
     /// The same pairs, by time.
     queue: BTreeSet<(Duration, i64)>,
     /// The sessions whose expiry has been proposed. No touch can save them.
-    doomed: BTreeSet<i64>,
+    expiring: BTreeSet<i64>,
     /// The sessions that have a new owner. Applying reads no clock, so they get their deadline with
     /// the next call that does.
     restarted: Vec<i64>,
@@ -168,7 +168,7 @@ impl Countdown {
     }
 
     pub(super) fn forget(&mut self, session: i64) {
-        self.doomed.remove(&session);
+        self.expiring.remove(&session);
         if let Some(deadline) = self.deadlines.remove(&session) {
             self.queue.remove(&(deadline, session));
         }
@@ -214,12 +214,13 @@ impl Service {
         let mut touches = Vec::new();
         while touches.len() < TOUCHES_MAX
             && let Some(next) =
-                self.touches.due.first_entry().filter(|it| it.key().0 <= now + GATHERING)
+                self.touches.due.first_entry().filter(|entry| entry.key().0 <= now + BATCH_WINDOW)
         {
             let ((_, id), session) = next.remove_entry();
             touches.push((id, session));
             if let Some(connection) = self.connections.get_mut(&id) {
-                (connection.lease.sent, connection.lease.is_scheduled) = (now, false);
+                connection.lease.sent = now;
+                connection.lease.is_scheduled = false;
             }
         }
         Ok(TouchRound { sent: now, touches })
@@ -250,13 +251,14 @@ impl Service {
     /// must lead in `term`, and have confirmed that with a read barrier since the call arrived.
     pub fn accept_touches(&mut self, call: &[u8], term: u64, now: Duration) -> Bytes {
         self.countdown.lead(term, &self.state, now);
-        let (mut it, mut verdicts) = (Reader(call.get(1..).unwrap_or_default()), Vec::new());
-        while let (Ok(owner), Ok(id)) = (it.u64(), it.i64()) {
+        let mut reader = Reader(call.get(1..).unwrap_or_default());
+        let mut verdicts = Vec::new();
+        while let (Ok(owner), Ok(id)) = (reader.u64(), reader.i64()) {
             let session = self.state.sessions().get(&id);
-            let living =
-                session.filter(|it| it.owner == owner && !self.countdown.doomed.contains(&id));
-            living.inspect(|session| self.countdown.set(id, now + session.timeout()));
-            verdicts.push(living.is_some().into());
+            let alive = session
+                .filter(|session| session.owner == owner && !self.countdown.expiring.contains(&id));
+            alive.inspect(|session| self.countdown.set(id, now + session.timeout()));
+            verdicts.push(alive.is_some().into());
         }
         verdicts.into()
     }
@@ -277,7 +279,7 @@ impl Service {
         let late: Vec<i64> =
             self.countdown.queue.range(..(now, i64::MIN)).map(|(_, id)| *id).collect();
         let expire = |session: i64| {
-            self.countdown.doomed.insert(session);
+            self.countdown.expiring.insert(session);
             self.countdown.set(session, now + EXPIRY_PAUSE);
             Command::Expire { session, owner: self.state.sessions()[&session].owner }.encode()
         };

@@ -43,7 +43,7 @@ use watches::{EventKind, Watches};
 
 use crate::acl::{self, Acl, Rules};
 use crate::ensemble::ServerId;
-use crate::state::{Change, ChangeKind, Command, Effects, Opening, Outcome, State};
+use crate::state::{Change, ChangeKind, Command, Effects, FirstTree, Outcome, State};
 use crate::tree;
 use crate::wire::Malformed;
 
@@ -145,7 +145,7 @@ impl Shared {
 #[must_use]
 pub fn empty_tree(attempt: u64) -> Vec<bytes::BytesMut> {
     let mut commands = Vec::new();
-    let Ok(()) = Opening::empty(0).send(attempt, &Default::default(), |command| {
+    let Ok(()) = FirstTree::empty(0).send(attempt, &Default::default(), |command| {
         commands.push(command);
         Ok::<(), std::convert::Infallible>(())
     });
@@ -233,7 +233,9 @@ impl Service {
     }
 
     pub(crate) fn reset_connection_statistics(&mut self) {
-        self.connections.values_mut().for_each(|it| it.statistics = Statistics::default());
+        self.connections
+            .values_mut()
+            .for_each(|connection| connection.statistics = Statistics::default());
     }
 
     /// Each watched path, with a session that watches it.

@@ -119,8 +119,8 @@ impl Service {
         can_send: bool,
         now: Duration,
     ) -> Step {
-        let (mut step, mut pipeline) =
-            (Step::default(), self.pipeline(id).expect("it is connected"));
+        let mut step = Step::default();
+        let mut pipeline = self.pipeline(id).expect("it is connected");
         let received = pipeline.receive(frames, now);
         pipeline.repeat(&mut step);
         pipeline.advance();
@@ -207,7 +207,8 @@ impl Service {
     pub(super) fn attached(&mut self, id: ConnectionId, session: i64) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Phase::Joining(_) = connection.phase {
-            (connection.phase, connection.session) = (Phase::Open, session);
+            connection.phase = Phase::Open;
+            connection.session = session;
             connection.send_handshake(&self.state.sessions()[&session].password);
             connection.wake(&mut self.woken);
         }
@@ -215,10 +216,12 @@ impl Service {
 
     /// The oldest write of this connection has been applied, if that is one of this member's.
     pub(super) fn written(&mut self, id: ConnectionId, error: i32, body: &[u8]) {
-        if let Some(mut pipeline) = self.pipeline(id).filter(|it| !it.connection.is_closed()) {
+        if let Some(mut pipeline) =
+            self.pipeline(id).filter(|pipeline| !pipeline.connection.is_closed())
+        {
             pipeline.answer_write(error, body);
             pipeline.advance();
-            self.connections.entry(id).and_modify(|it| it.wake(&mut self.woken));
+            self.connections.entry(id).and_modify(|connection| connection.wake(&mut self.woken));
         }
     }
 
@@ -248,7 +251,8 @@ enum Progress {
 impl Pipeline<'_> {
     /// Returns the number of the frames.
     fn receive(&mut self, frames: impl IntoIterator<Item = Bytes>, arrived: Duration) -> u64 {
-        let (connection, mut count) = (&mut *self.connection, 0);
+        let connection = &mut *self.connection;
+        let mut count = 0;
         if !matches!(connection.phase, Phase::Draining | Phase::Closed) {
             for bytes in frames {
                 connection.held_bytes += bytes.len();
@@ -270,11 +274,15 @@ impl Pipeline<'_> {
             step.proposals
                 .push((Receipt { round: self.connection.round, serial: 0 }, command.clone()));
         }
-        let writes =
-            self.connection.pending.iter().filter(|it| matches!(it.work, Work::Write { .. }));
+        let writes = self
+            .connection
+            .pending
+            .iter()
+            .filter(|pending| matches!(pending.work, Work::Write { .. }));
         let serials = self.connection.serial_answered + 1..;
-        step.proposals
-            .extend(serials.zip(writes).filter_map(|(serial, it)| self.command(serial, it)));
+        step.proposals.extend(
+            serials.zip(writes).filter_map(|(serial, pending)| self.command(serial, pending)),
+        );
     }
 
     /// Begins the requests of the inbox, until one has to wait. Returns how many have begun.
@@ -286,7 +294,7 @@ impl Pipeline<'_> {
                 && connection.output.len() < OUTPUT_BYTES_FULL;
             let progress = match connection.phase {
                 _ if connection.waiting.is_some() || !has_room => Progress::Waits,
-                Phase::New => self.greet(&Connect::decode(&bytes)?, step, now),
+                Phase::New => self.begin_handshake(&Connect::decode(&bytes)?, step, now),
                 Phase::Open | Phase::ReadOnly => {
                     self.begin(Request::decode(bytes.get(4..).ok_or(Malformed)?)?, step)
                 }
@@ -301,7 +309,12 @@ impl Pipeline<'_> {
     }
 
     /// Handles the handshake.
-    fn greet(&mut self, connect: &Connect<'_>, step: &mut Step, now: Duration) -> Progress {
+    fn begin_handshake(
+        &mut self,
+        connect: &Connect<'_>,
+        step: &mut Step,
+        now: Duration,
+    ) -> Progress {
         let is_ahead = connect.last_zxid_seen > self.state.zxid();
         let mode = self.mode;
         let is_read_only = match mode {
@@ -318,17 +331,19 @@ impl Pipeline<'_> {
                 return Progress::Begun;
             }
         };
-        let (connection, owner) = (&mut *self.connection, self.id.0);
+        let connection = &mut *self.connection;
+        let owner = self.id.0;
         connection.held_bytes -= connection.take_from_inbox().bytes.len();
         let (shortest, longest) = self.settings.session_timeout_ms.clone().into_inner();
         let timeout_ms = connect.timeout_ms.clamp(shortest, longest);
-        (connection.timeout_ms, connection.knows_read_only) =
-            (timeout_ms, connect.accepts_read_only.is_some());
+        connection.timeout_ms = timeout_ms;
+        connection.knows_read_only = connect.accepts_read_only.is_some();
         connection.lease.begin(now);
 
         // A first byte of 255 would make the ID look like a TTL.
         let prefix = u8::try_from(self.settings.server % 255).expect("it is below 255");
-        let (session, password) = (connect.session, connection.client.entropy[0]);
+        let session = connect.session;
+        let password = connection.client.entropy[0];
         let known = self.state.sessions().get(&session);
         let command = match known {
             // Without a quorum, nobody can say whether the session still lives.
@@ -341,7 +356,8 @@ impl Pipeline<'_> {
                 None
             }
             _ if is_read_only => {
-                (connection.phase, connection.session) = (Phase::ReadOnly, owner.cast_signed());
+                connection.phase = Phase::ReadOnly;
+                connection.session = owner.cast_signed();
                 connection.send_handshake(&password);
                 return Progress::Begun;
             }
@@ -359,7 +375,8 @@ impl Pipeline<'_> {
 
     /// Begins the request at the front of the inbox, unless it has to wait for the driver.
     fn begin(&mut self, request: Request<'_>, step: &mut Step) -> Progress {
-        let (authentication, connection) = (&self.settings.authentication, &mut *self.connection);
+        let authentication = &self.settings.authentication;
+        let connection = &mut *self.connection;
         let is_read_only = matches!(connection.phase, Phase::ReadOnly);
         let zxid = self.state.zxid();
         match request {
@@ -408,7 +425,8 @@ impl Pipeline<'_> {
     }
 
     fn begin_write(&mut self, write: &Write<'_>, step: &mut Step) -> Progress {
-        let (connection, mut refusal) = (&mut *self.connection, None);
+        let connection = &mut *self.connection;
+        let mut refusal = None;
         if let Write::Reconfig(request) = write {
             // The plan needs the state that the earlier writes leave.
             if !connection.pending.is_empty() {
@@ -468,11 +486,16 @@ impl Pipeline<'_> {
 
     /// Answers the front of the inbox without a look at the tree, after the requests before it.
     fn reply(&mut self, zxid: i64, result: Result<&[u8], Code>) {
-        self.reply_with(zxid, result.err().map_or(0, |it| it as i32), result.unwrap_or_default());
+        self.reply_with(
+            zxid,
+            result.err().map_or(0, |code| code as i32),
+            result.unwrap_or_default(),
+        );
     }
 
     fn reply_with(&mut self, zxid: i64, error: i32, body: &[u8]) {
-        let (frame, mut reply) = (self.connection.take_from_inbox(), Vec::new());
+        let frame = self.connection.take_from_inbox();
+        let mut reply = Vec::new();
         put_answer(&mut reply, &frame, zxid, error, body);
         self.connection.pending.push_back(Pending { frame, work: Work::Reply(reply) });
         self.advance();
@@ -500,9 +523,12 @@ impl Pipeline<'_> {
     /// Answers the requests at the front of `pending`, up to the next write. Reads wait for room in
     /// the output only while no later write is on its way, since that could overtake them.
     fn advance(&mut self) {
-        let is_ready = |it: &Connection| match it.pending.front() {
+        let is_ready = |connection: &Connection| match connection.pending.front() {
             None | Some(Pending { work: Work::Write { .. }, .. }) => false,
-            Some(_) => it.output.len() < OUTPUT_BYTES_FULL || it.serial_answered < it.serial_sent,
+            Some(_) => {
+                connection.output.len() < OUTPUT_BYTES_FULL
+                    || connection.serial_answered < connection.serial_sent
+            }
         };
         while is_ready(self.connection) && self.connection.has_room() {
             let Pending { frame, work } =

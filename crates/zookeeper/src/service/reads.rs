@@ -28,7 +28,8 @@ impl<'a> Reading<'a> {
         if let Read::SetWatches(lists) = read {
             self.resume_watches(connection, lists);
         }
-        let (caller, session) = (connection.identities.caller(self.rules), connection.session);
+        let caller = connection.identities.caller(self.rules);
+        let session = connection.session;
         let zxid = self.state.zxid();
         put_reply(&mut connection.output, xid, zxid, |out| self.body(out, read, &caller, session));
     }
@@ -155,11 +156,13 @@ impl<'a> Reading<'a> {
         type Missed = fn(Option<&Node>, i64) -> Option<EventKind>;
         let kinds: [(_, _, Missed); 5] = [
             (&lists.data, watches::DATA, |node, seen| {
-                node.map_or(Some(Deleted), |it| (it.stored.mzxid > seen).then_some(DataChanged))
+                node.map_or(Some(Deleted), |node| (node.stored.mzxid > seen).then_some(DataChanged))
             }),
             (&lists.exists, watches::DATA, |node, _| node.map(|_| Created)),
             (&lists.children, watches::CHILDREN, |node, seen| {
-                node.map_or(Some(Deleted), |it| (it.stored.pzxid > seen).then_some(ChildrenChanged))
+                node.map_or(Some(Deleted), |node| {
+                    (node.stored.pzxid > seen).then_some(ChildrenChanged)
+                })
             }),
             (&lists.persistent, watches::PERSISTENT, |_, _| None),
             (&lists.recursive, watches::RECURSIVE, |_, _| None),
@@ -168,7 +171,8 @@ impl<'a> Reading<'a> {
             for path in paths {
                 let node = self.state.tree().get(path);
                 let caller = connection.identities.caller(self.rules);
-                let is_hidden = node.is_some_and(|it| caller.check(&it.acl, acl::READ).is_err());
+                let is_hidden =
+                    node.is_some_and(|node| caller.check(&node.acl, acl::READ).is_err());
                 match missed(node, lists.zxid) {
                     Some(_) if is_hidden => {}
                     Some(event) => connection.send_event(event, path, MISSED_ZXID),

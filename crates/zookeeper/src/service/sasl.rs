@@ -62,10 +62,11 @@ fn verify(
     passwords: &BTreeMap<String, String>,
 ) -> Option<Progress> {
     let fields =
-        directives(str::from_utf8(token).ok().filter(|it| it.len() < RESPONSE_BYTES_MAX)?)?;
+        directives(str::from_utf8(token).ok().filter(|text| text.len() < RESPONSE_BYTES_MAX)?)?;
     let field = |name: &str| fields.get(name).map(String::as_str);
-    let (user, client_nonce, own_uri) =
-        (field("username")?, field("cnonce")?, field("digest-uri")?);
+    let user = field("username")?;
+    let client_nonce = field("cnonce")?;
+    let own_uri = field("digest-uri")?;
     let is_for_this_exchange = field("nonce")? == nonce
         && field("nc")? == "00000001"
         && field("qop").is_none_or(|qop| qop == "auth")
@@ -91,10 +92,12 @@ fn verify(
 
 /// Reads `name=value,name="value"`. `None` if it is malformed, or has a name twice.
 fn directives(text: &str) -> Option<BTreeMap<String, String>> {
-    let (mut fields, mut letters) = (BTreeMap::new(), text.chars().peekable());
+    let mut fields = BTreeMap::new();
+    let mut letters = text.chars().peekable();
     while letters.peek().is_some() {
         let name: String = letters.by_ref().take_while(|letter| *letter != '=').collect();
-        let (mut value, mut is_quoted) = (String::new(), false);
+        let mut value = String::new();
+        let mut is_quoted = false;
         while let Some(letter) = letters.next() {
             match letter {
                 '"' => is_quoted = !is_quoted,

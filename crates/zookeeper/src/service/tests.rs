@@ -28,7 +28,7 @@ impl Cluster {
         let rules = Rules { has_ttls: true, enforces_quotas: true, ..Rules::default() };
         let members = [0, 1 << 32]
             .map(|entropy| Shared::new(Settings { rules, ..Settings::default() }, entropy));
-        members.iter().for_each(|member| member.with(|it| it.set_mode(Mode::Serving)));
+        members.iter().for_each(|member| member.with(|service| service.set_mode(Mode::Serving)));
         let mut cluster = Cluster { members, index: 0, now: Duration::ZERO };
         empty_tree(1).iter().for_each(|command| cluster.commit(command));
         cluster
@@ -38,7 +38,7 @@ impl Cluster {
         self.index += 1;
         let time_ms = self.now.as_millis() as u64;
         let apply = |member: &Shared| {
-            member.with(|it| it.apply(&command[HEADER_BYTES..], self.index, time_ms))
+            member.with(|service| service.apply(&command[HEADER_BYTES..], self.index, time_ms))
         };
         assert_eq!(
             apply(&self.members[0]).expect("it is a command"),
@@ -47,7 +47,8 @@ impl Cluster {
     }
 
     fn step(&self, session: &Session, frames: &[Bytes]) -> Step {
-        self.members[session.member].with(|it| it.step(session.id, frames.to_vec(), true, self.now))
+        self.members[session.member]
+            .with(|service| service.step(session.id, frames.to_vec(), true, self.now))
     }
 
     /// Commits all that follows from the frames, and returns the output.
@@ -58,7 +59,9 @@ impl Cluster {
             output.extend(step.output);
             step.proposals.iter().for_each(|(_, command)| self.commit(command));
             match step.wait {
-                Some(_) => self.members[session.member].with(|it| it.waited(session.id, true)),
+                Some(_) => {
+                    self.members[session.member].with(|service| service.waited(session.id, true))
+                }
                 None if step.proposals.is_empty() => return output,
                 None => {}
             }
@@ -71,10 +74,12 @@ impl Cluster {
 
     /// Opens a session, or resumes the one with this ID and password.
     fn connect(&mut self, member: usize, resumed: Option<&[u8]>) -> Session {
-        let (address, waker) = (([127, 0, 0, 1], 1).into(), Waker::noop().clone());
+        let address = ([127, 0, 0, 1], 1).into();
+        let waker = Waker::noop().clone();
         let client = Client { address, subject: None, entropy: [[7; 16]; 2], waker, time_ms: 0 };
-        let id = self.members[member].with(|it| it.connect(client));
-        let (mut session, mut frame) = (Session { member, id, handshake: Vec::new() }, vec![0; 12]);
+        let id = self.members[member].with(|service| service.connect(client));
+        let mut session = Session { member, id, handshake: Vec::new() };
+        let mut frame = vec![0; 12];
         frame.put_i32(TIMEOUT.as_millis() as i32);
         frame.put_slice(resumed.unwrap_or(&[0; 12]));
         session.handshake = self.exchange(&session, &[frame.into()]).split_off(12);
@@ -83,21 +88,24 @@ impl Cluster {
 
     /// Sends the touches of the member 1 to the member 0, which leads in the term 1.
     fn touch(&self) -> bool {
-        let Ok(round) = self.members[1].with(|it| it.next_touches(self.now, Waker::noop())) else {
+        let Ok(round) =
+            self.members[1].with(|service| service.next_touches(self.now, Waker::noop()))
+        else {
             return false;
         };
-        let response = self.members[0].with(|it| it.accept_touches(&round.call(), 1, self.now));
-        self.members[1].with(|it| it.touched(round, Some(&response), self.now));
+        let response =
+            self.members[0].with(|service| service.accept_touches(&round.call(), 1, self.now));
+        self.members[1].with(|service| service.touched(round, Some(&response), self.now));
         true
     }
 
     fn expire(&self, term: u64) -> Vec<BytesMut> {
-        self.members[0].with(|it| it.expire(Some(term), self.now))
+        self.members[0].with(|service| service.expire(Some(term), self.now))
     }
 
     fn data(&self, path: &str) -> Option<String> {
-        let data = |it: &mut Service| {
-            it.state.tree().get(path).map(|node| node.data.clone().unwrap_or_default())
+        let data = |service: &mut Service| {
+            service.state.tree().get(path).map(|node| node.data.clone().unwrap_or_default())
         };
         self.members[0].with(data).map(|data| String::from_utf8_lossy(&data).into_owned())
     }
@@ -105,13 +113,16 @@ impl Cluster {
 
 /// Each reply as its error or `ok`, with the data of a getData. Each event as its type and path.
 fn describe(output: &[u8]) -> String {
-    let (mut frames, mut words) = (Reader(output), Vec::new());
+    let mut frames = Reader(output);
+    let mut words = Vec::new();
     while let Ok(Some(frame)) = frames.buffer() {
-        let mut it = Reader(frame);
+        let mut reader = Reader(frame);
         let mut word = || -> Result<String, Malformed> {
-            Ok(match (it.i32()?, it.i64()?, it.i32()?) {
-                (-1, ..) => format!("event{}{}", (it.i32()?, it.i32()?).0, it.string()?),
-                (op::GET_DATA, _, 0) => format!("={}", it.string()?),
+            Ok(match (reader.i32()?, reader.i64()?, reader.i32()?) {
+                (-1, ..) => {
+                    format!("event{}{}", (reader.i32()?, reader.i32()?).0, reader.string()?)
+                }
+                (op::GET_DATA, _, 0) => format!("={}", reader.string()?),
                 (.., 0) => "ok".to_owned(),
                 (.., error) => error.to_string(),
             })
@@ -186,7 +197,7 @@ fn writes_behind_a_lost_one_wait_and_take_effect_once_and_in_order() {
     cluster.commit(third);
     assert_eq!((cluster.ask(&session, &[]), cluster.data("/a")), (String::new(), None));
 
-    cluster.members[1].with(|it| it.settled(session.id, *receipt, None));
+    cluster.members[1].with(|service| service.settled(session.id, *receipt, None));
     assert_eq!(cluster.ask(&session, &[]), "ok =1 event3/a ok =2 ok");
     first.proposals[..2].iter().for_each(|(_, late)| cluster.commit(late));
     assert_eq!(cluster.ask(&session, &[get("/a")]), "=3");
@@ -216,10 +227,12 @@ fn a_resumed_session_shuts_out_its_old_connection() {
 #[test]
 fn a_failed_multi_leaves_no_trace_and_a_good_one_fires_each_watch_once() {
     let mut cluster = Cluster::new();
-    let (writer, watcher) = (cluster.connect(0, None), cluster.connect(1, None));
+    let writer = cluster.connect(0, None);
+    let watcher = cluster.connect(1, None);
     cluster.ask(&writer, &[create("/a", "1", 0), create("/a/old", "", 1)]);
     cluster.ask(&watcher, &[watch("/a"), with_number(op::ADD_WATCH, "/a", 1)]);
-    let totals = |cluster: &Cluster| cluster.members[0].with(|it| it.state.tree().totals());
+    let totals =
+        |cluster: &Cluster| cluster.members[0].with(|service| service.state.tree().totals());
     let before = totals(&cluster);
     let mut parts =
         vec![set("/a", "2"), delete("/a/old"), create("/a/", "", 2), delete("/missing")];
@@ -234,7 +247,8 @@ fn a_failed_multi_leaves_no_trace_and_a_good_one_fires_each_watch_once() {
 #[test]
 fn a_watcher_hears_nothing_of_a_node_that_it_may_not_read() {
     let mut cluster = Cluster::new();
-    let (owner, other) = (cluster.connect(0, None), cluster.connect(1, None));
+    let owner = cluster.connect(0, None);
+    let other = cluster.connect(1, None);
     let login = request(op::AUTH, |out| {
         out.put_i32(0);
         out.put_string("digest");
@@ -309,17 +323,20 @@ fn without_space_a_write_gets_an_error_and_a_delete_behind_it_still_works() {
     let session = cluster.connect(0, None);
     cluster.ask(&session, &[create("/old", "", 0)]);
     let refused = cluster.step(&session, &[create("/new", "", 0), delete("/old")]).proposals;
-    let is_essential =
-        |it: &BytesMut| Command::decode(&it[HEADER_BYTES..]).is_ok_and(|it| it.is_essential());
+    let is_essential = |buffer: &BytesMut| {
+        Command::decode(&buffer[HEADER_BYTES..]).is_ok_and(|command| command.is_essential())
+    };
     assert!(!is_essential(&refused[0].1) && is_essential(&refused[1].1));
-    cluster.members[0].with(|it| it.settled(session.id, refused[0].0, Some(Refusal::NoSpace)));
+    cluster.members[0]
+        .with(|service| service.settled(session.id, refused[0].0, Some(Refusal::NoSpace)));
     assert_eq!(cluster.ask(&session, &[]), format!("{} ok", Code::QuotaExceeded as i32));
 }
 
 #[test]
 fn a_hard_quota_counts_the_subtree_and_refuses_what_exceeds_it() {
     let mut cluster = Cluster::new();
-    let (session, usage) = (cluster.connect(0, None), "/zookeeper/quota/a/zookeeper_stats");
+    let session = cluster.connect(0, None);
+    let usage = "/zookeeper/quota/a/zookeeper_stats";
     let limits = create(
         "/zookeeper/quota/a/zookeeper_limits",
         "count=-1,bytes=-1=;byteHardLimit=6;countHardLimit=2",
@@ -370,7 +387,7 @@ fn a_sync_holds_back_the_requests_behind_it_until_its_barrier() {
             && step.output.is_empty()
             && step.proposals.is_empty()
     );
-    cluster.members[0].with(|it| it.waited(session.id, true));
+    cluster.members[0].with(|service| service.waited(session.id, true));
     assert_eq!(cluster.ask(&session, &[]), "ok = ok");
 }
 
@@ -387,12 +404,16 @@ fn reads_wait_for_a_client_that_does_not_take_its_output() {
 #[test]
 fn a_snapshot_keeps_the_order_of_a_session_and_closes_the_connections_that_it_skips() {
     let mut cluster = Cluster::new();
-    let (session, skipped) = (cluster.connect(0, None), cluster.connect(1, None));
+    let session = cluster.connect(0, None);
+    let skipped = cluster.connect(1, None);
     cluster.ask(&session, &[create("/a", "1", 1)]);
     let mut bytes = Vec::new();
-    cluster.members[0].with(|it| it.state.view()).write_to(&mut bytes).expect("memory takes it");
+    cluster.members[0]
+        .with(|service| service.state.view())
+        .write_to(&mut bytes)
+        .expect("memory takes it");
     cluster.members[1]
-        .with(|it| it.replace_state(State::read(&mut &bytes[..]).expect("it is whole")));
+        .with(|service| service.replace_state(State::read(&mut &bytes[..]).expect("it is whole")));
     assert!(cluster.step(&skipped, &[]).is_closed);
     assert_eq!(cluster.ask(&session, &[set("/a", "2"), get("/a")]), "ok =2");
     let middle = bytes.len() - 100;
@@ -404,7 +425,8 @@ fn a_snapshot_keeps_the_order_of_a_session_and_closes_the_connections_that_it_sk
 #[test]
 fn a_failure_of_sasl_carries_a_null_token() {
     let mut cluster = Cluster::new();
-    cluster.members[0].with(|it| it.settings.authentication.sasl_passwords = Some(BTreeMap::new()));
+    cluster.members[0]
+        .with(|service| service.settings.authentication.sasl_passwords = Some(BTreeMap::new()));
     let session = cluster.connect(0, None);
     let token = |text| request(op::SASL, |out| out.put_string(text));
     let output = cluster.exchange(&session, &[token(""), token("username=\"nobody\"")]);
@@ -428,10 +450,10 @@ fn members_whose_trees_differ_have_different_digests() {
     let session = cluster.connect(0, None);
     let one = cluster.step(&session, &[create("/a", "data", 0)]).proposals.remove(0).1;
     let mut other = one.clone();
-    other[one.windows(4).position(|it| it == b"data").expect("it holds the data")] = b'D';
+    other[one.windows(4).position(|window| window == b"data").expect("it holds the data")] = b'D';
     let digest = |member: usize, command: &[u8]| {
-        cluster.members[member].with(|it| it.apply(&command[HEADER_BYTES..], 9, 9))
+        cluster.members[member].with(|service| service.apply(&command[HEADER_BYTES..], 9, 9))
     };
     assert_ne!(digest(0, &one), digest(1, &other));
-    cluster.members[1].with(|it| assert!(it.state.tree().get("/a").is_some()));
+    cluster.members[1].with(|service| assert!(service.state.tree().get("/a").is_some()));
 }

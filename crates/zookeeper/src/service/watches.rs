@@ -36,13 +36,13 @@ pub(super) enum EventKind {
 pub(super) struct Watches {
     by_path: BTreeMap<SmolStr, BTreeMap<ConnectionId, Kinds>>,
     /// The same pairs, so that the end of a connection needs no search.
-    by_connection: BTreeMap<ConnectionId, Own>,
+    by_connection: BTreeMap<ConnectionId, WatchedPaths>,
     /// How many of the watches are recursive. Without any, a change needs no look at its ancestors.
     recursive: usize,
 }
 
 #[derive(Debug, Default)]
-struct Own {
+struct WatchedPaths {
     paths: BTreeSet<SmolStr>,
     bytes: usize,
 }
@@ -74,7 +74,10 @@ impl Watches {
     }
 
     pub(super) fn has(&self, id: ConnectionId, path: &str, kinds: Kinds) -> bool {
-        self.by_path.get(path).and_then(|it| it.get(&id)).is_some_and(|own| own & kinds != 0)
+        self.by_path
+            .get(path)
+            .and_then(|watchers| watchers.get(&id))
+            .is_some_and(|own| own & kinds != 0)
     }
 
     pub(super) fn add(&mut self, id: ConnectionId, path: &str, kind: Kinds) {

@@ -141,34 +141,38 @@ impl<'a> Command<'a> {
     }
 
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Command<'a>, Malformed> {
-        let it = &mut Reader(bytes);
-        Ok(match it.array()? {
+        let reader = &mut Reader(bytes);
+        Ok(match reader.array()? {
             [1] => Command::Begin {
-                owner: it.u64()?,
-                prefix: u8::from_be_bytes(it.array()?),
-                timeout_ms: it.i32()?,
-                password: it.array()?,
+                owner: reader.u64()?,
+                prefix: u8::from_be_bytes(reader.array()?),
+                timeout_ms: reader.i32()?,
+                password: reader.array()?,
             },
             [2] => Command::Attach {
-                session: it.i64()?,
-                previous: it.u64()?,
-                owner: it.u64()?,
-                timeout_ms: it.i32()?,
+                session: reader.i64()?,
+                previous: reader.u64()?,
+                owner: reader.u64()?,
+                timeout_ms: reader.i32()?,
             },
             [3] => Command::Write(SessionWrite {
-                session: it.i64()?,
-                owner: it.u64()?,
-                serial: it.u64()?,
-                caller: Caller::decode(it)?,
-                content: match it.i32()? {
-                    0 => Content::Request(it.0),
+                session: reader.i64()?,
+                owner: reader.u64()?,
+                serial: reader.u64()?,
+                caller: Caller::decode(reader)?,
+                content: match reader.i32()? {
+                    0 => Content::Request(reader.0),
                     error => Content::Refusal(error),
                 },
             }),
-            [4] => Command::Expire { session: it.i64()?, owner: it.u64()? },
-            [5] => Command::Collect { path: it.string()?, unused_ms: it.i64()? },
-            [6] => Command::Declare(it.string()?),
-            [7] => Command::Load { attempt: it.u64()?, number: it.u64()?, part: Part::decode(it)? },
+            [4] => Command::Expire { session: reader.i64()?, owner: reader.u64()? },
+            [5] => Command::Collect { path: reader.string()?, unused_ms: reader.i64()? },
+            [6] => Command::Declare(reader.string()?),
+            [7] => Command::Load {
+                attempt: reader.u64()?,
+                number: reader.u64()?,
+                part: Part::decode(reader)?,
+            },
             _ => return Err(Malformed),
         })
     }
@@ -177,7 +181,7 @@ impl<'a> Command<'a> {
     pub(crate) fn is_essential(&self) -> bool {
         match self {
             Command::Write(SessionWrite { content: Content::Request(request), .. }) => {
-                matches!(Request::decode(request), Ok(Request::Write(it)) if it.only_removes())
+                matches!(Request::decode(request), Ok(Request::Write(write)) if write.only_removes())
             }
             Command::Load { .. } => false,
             _ => true,
@@ -214,11 +218,15 @@ impl<'a> Part<'a> {
         }
     }
 
-    fn decode(it: &mut Reader<'a>) -> Result<Part<'a>, Malformed> {
-        Ok(match it.array()? {
-            [1] => Part::Nodes(it.0),
-            [2] => Part::Sessions(it.0),
-            [3] => Part::Last { base: it.i64()?, digest: it.u64()?, ensemble: it.string()? },
+    fn decode(reader: &mut Reader<'a>) -> Result<Part<'a>, Malformed> {
+        Ok(match reader.array()? {
+            [1] => Part::Nodes(reader.0),
+            [2] => Part::Sessions(reader.0),
+            [3] => Part::Last {
+                base: reader.i64()?,
+                digest: reader.u64()?,
+                ensemble: reader.string()?,
+            },
             _ => return Err(Malformed),
         })
     }

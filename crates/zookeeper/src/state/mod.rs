@@ -12,7 +12,7 @@
 //! 3. The zxid of a command is the state's base plus the command's index in the log.
 
 mod command;
-mod opening;
+mod first_tree;
 mod snapshot;
 mod writes;
 
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use command::Part;
 pub(crate) use command::{Command, Content, Owner, Password, SessionWrite};
-pub(crate) use opening::Opening;
+pub(crate) use first_tree::FirstTree;
 use writes::Transaction;
 pub(crate) use writes::{Change, ChangeKind};
 
@@ -155,7 +155,7 @@ impl State {
     pub(crate) fn image(&self) -> Image {
         Image {
             root: Arc::clone(self.tree.root()),
-            sessions: self.sessions.iter().map(|(id, it)| (*id, it.timeout_ms)).collect(),
+            sessions: self.sessions.iter().map(|(id, session)| (*id, session.timeout_ms)).collect(),
             digest: Digest { zxid: self.zxid, value: self.tree.totals().digest },
         }
     }
@@ -195,7 +195,11 @@ impl State {
                 Outcome::Ended { session, owner, is_requested: false }
             }
             Command::Collect { path, unused_ms } => {
-                if self.tree.get(&path).is_some_and(|node| has_perished(node, time_ms, unused_ms)) {
+                if self
+                    .tree
+                    .get(&path)
+                    .is_some_and(|node| is_due_for_collection(node, time_ms, unused_ms))
+                {
                     Transaction::new(&mut self.tree, now, effects).remove_all([&*path]);
                 }
                 Outcome::Nothing
@@ -218,11 +222,15 @@ impl State {
     }
 
     /// The containers and nodes with a TTL that are due for deletion at `time_ms`.
-    pub(crate) fn perished(&self, time_ms: i64, unused_ms: i64) -> impl Iterator<Item = &str> {
+    pub(crate) fn due_for_collection(
+        &self,
+        time_ms: i64,
+        unused_ms: i64,
+    ) -> impl Iterator<Item = &str> {
         let is_due = move |path: &&str| {
-            self.tree.get(path).is_some_and(|node| has_perished(node, time_ms, unused_ms))
+            self.tree.get(path).is_some_and(|node| is_due_for_collection(node, time_ms, unused_ms))
         };
-        self.tree.perishable().iter().map(|path| &**path).filter(is_due)
+        self.tree.collectable().iter().map(|path| &**path).filter(is_due)
     }
 
     /// The ensemble that a reconfig asks for, if the caller may have it.
@@ -242,8 +250,9 @@ impl State {
         }
         let voters_min = if caller.rules.allows_one_voter { 1 } else { 2 };
         let next = self.ensemble.reconfigured(request);
-        let next =
-            next.filter(|it| it.participants().count() >= voters_min).ok_or(Code::BadArguments)?;
+        let next = next
+            .filter(|ensemble| ensemble.participants().count() >= voters_min)
+            .ok_or(Code::BadArguments)?;
         caller.check(&self.tree.get(tree::CONFIG).ok_or(Code::NoNode)?.acl, acl::WRITE)?;
         Ok(next)
     }
@@ -329,7 +338,7 @@ impl State {
 
     fn set_ensemble(&mut self, ensemble: Ensemble, now: Moment, effects: &mut Effects) {
         if ensemble != *self.ensemble {
-            Transaction::new(&mut self.tree, now, effects).show_ensemble(&ensemble.to_string());
+            Transaction::new(&mut self.tree, now, effects).write_config_node(&ensemble.to_string());
             self.ensemble = Arc::new(ensemble);
         }
     }
@@ -343,7 +352,7 @@ struct Moment {
     time_ms: i64,
 }
 
-fn has_perished(node: &Node, time_ms: i64, unused_ms: i64) -> bool {
+fn is_due_for_collection(node: &Node, time_ms: i64, unused_ms: i64) -> bool {
     let age_ms = time_ms.saturating_sub(node.stored.mtime);
     node.child_count() == 0
         && match node.stored.lifetime() {

@@ -17,7 +17,8 @@ const VERSION: i32 = 1;
 impl State {
     /// The state as it is now, for another thread to write. Only the sessions are copied.
     pub(crate) fn view(&self) -> View {
-        let (mut header, image) = (Vec::new(), self.image());
+        let mut header = Vec::new();
+        let image = self.image();
         put_frame(&mut header, |out| self.put_header(out));
         View::new(move |out| {
             out.write_all(&header)?;
@@ -27,7 +28,8 @@ impl State {
 
     /// Reads what a view has written.
     pub(crate) fn read(input: &mut dyn Read) -> io::Result<State> {
-        let (mut length, mut header) = ([0; 4], Vec::new());
+        let mut length = [0; 4];
+        let mut header = Vec::new();
         input.read_exact(&mut length)?;
         input.take(u32::from_be_bytes(length).into()).read_to_end(&mut header)?;
         let mut state = State::decode_header(Reader(&header))?;
@@ -46,7 +48,7 @@ impl State {
         match self.phase {
             Phase::Open { base } => out.put_i64(base),
             Phase::Loading { attempt, parts } => {
-                [attempt, parts].into_iter().for_each(|it| out.put_u64(it))
+                [attempt, parts].into_iter().for_each(|number| out.put_u64(number))
             }
         }
         out.put_string(&self.ensemble.to_string());
@@ -60,19 +62,21 @@ impl State {
         }
     }
 
-    fn decode_header(mut it: Reader<'_>) -> Result<State, Malformed> {
-        if it.i32()? != VERSION {
+    fn decode_header(mut reader: Reader<'_>) -> Result<State, Malformed> {
+        if reader.i32()? != VERSION {
             return Err(Malformed);
         }
-        let zxid = it.i64()?;
-        let phase = match it.bool()? {
-            true => Phase::Open { base: it.i64()? },
-            false => Phase::Loading { attempt: it.u64()?, parts: it.u64()? },
+        let zxid = reader.i64()?;
+        let phase = match reader.bool()? {
+            true => Phase::Open { base: reader.i64()? },
+            false => Phase::Loading { attempt: reader.u64()?, parts: reader.u64()? },
         };
-        let ensemble = Arc::new(it.string()?.parse().map_err(|_| Malformed)?);
-        let sessions = it.list(|it| {
-            let (id, timeout_ms, password) = (it.i64()?, it.i32()?, it.array()?);
-            Ok((id, Session { timeout_ms, password, owner: it.u64()?, writes: it.u64()? }))
+        let ensemble = Arc::new(reader.string()?.parse().map_err(|_| Malformed)?);
+        let sessions = reader.list(|reader| {
+            let id = reader.i64()?;
+            let timeout_ms = reader.i32()?;
+            let password = reader.array()?;
+            Ok((id, Session { timeout_ms, password, owner: reader.u64()?, writes: reader.u64()? }))
         })?;
         Ok(State {
             sessions: sessions.into_iter().collect(),

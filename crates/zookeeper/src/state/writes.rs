@@ -79,7 +79,7 @@ impl<'a> Transaction<'a> {
         // ZooKeeper cannot even decode such a multi.
         if operations
             .iter()
-            .any(|it| matches!(it, Operation::Create(Create { mode: ..0 | 7.., .. })))
+            .any(|operation| matches!(operation, Operation::Create(Create { mode: ..0 | 7.., .. })))
         {
             return Err(Code::MarshallingError);
         }
@@ -118,7 +118,8 @@ impl<'a> Transaction<'a> {
         let aversion = next_version(node.stored.aversion, version)?;
         let acl = self.tree.share(entries);
         self.tree.modify(path, |node| {
-            (node.acl, node.stored.aversion) = (acl, aversion);
+            node.acl = acl;
+            node.stored.aversion = aversion;
             self.effects.reply.put_stat(&node.stat());
         });
         Ok(())
@@ -131,7 +132,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Writes the text of the ensemble into its node, whose version is always -1.
-    pub(super) fn show_ensemble(mut self, text: &str) {
+    pub(super) fn write_config_node(mut self, text: &str) {
         self.replace_data(tree::CONFIG, Some(text.as_bytes()), -1);
     }
 
@@ -187,7 +188,7 @@ impl<'a> Transaction<'a> {
         if create.operation != op::CREATE {
             self.effects.reply.put_stat(&node.stat());
         }
-        let parent = self.note_in_parent(&path, 1);
+        let parent = self.update_parent(&path, 1);
         assert!(
             self.tree.insert(&path, Arc::new(node)),
             "the parent exists, and the node does not"
@@ -230,7 +231,8 @@ impl<'a> Transaction<'a> {
     fn replace_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> crate::wire::Stat {
         let Moment { zxid: mzxid, time_ms: mtime } = self.now;
         let replace = |node: &mut Node| {
-            let (bytes, stored) = (node.data_bytes(), node.stored);
+            let bytes = node.data_bytes();
+            let stored = node.stored;
             node.stored = Stored { mzxid, mtime, version, ..stored };
             let kind =
                 ChangeKind::DataSet { data: replace(&mut node.data, data.map(Box::from)), stored };
@@ -248,20 +250,23 @@ impl<'a> Transaction<'a> {
 
     fn remove(&mut self, path: &str) {
         let node = self.tree.remove(path).expect("the node exists");
-        let (acl, usage) = (Arc::clone(&node.acl), Usage::between(Some(node.data_bytes()), None));
-        let kind = ChangeKind::Deleted { parent: self.note_in_parent(path, 0), node };
+        let acl = Arc::clone(&node.acl);
+        let usage = Usage::between(Some(node.data_bytes()), None);
+        let kind = ChangeKind::Deleted { parent: self.update_parent(path, 0), node };
         self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
     }
 
     /// Records in the parent of `path` that its children have changed, and that `created` are new.
-    fn note_in_parent(&mut self, path: &str, created: i32) -> Parent {
+    fn update_parent(&mut self, path: &str, created: i32) -> Parent {
         let note = |parent: &mut Node| {
             let stored = parent.stored;
             parent.stored.created = stored.created.wrapping_add(created);
             parent.stored.pzxid = self.now.zxid;
             Parent { acl: Arc::clone(&parent.acl), stored }
         };
-        tree::parent_of(path).and_then(|it| self.tree.modify(it, note)).expect("the parent exists")
+        tree::parent_of(path)
+            .and_then(|parent| self.tree.modify(parent, note))
+            .expect("the parent exists")
     }
 
     /// A node on which the caller has the `permission`.

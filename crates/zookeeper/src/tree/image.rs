@@ -71,7 +71,8 @@ impl Image {
             sink.block.put_i32(*timeout_ms);
         }
         // Equal ACLs are one allocation, so their addresses tell them apart.
-        let (mut numbers, mut acls) = (BTreeMap::new(), Vec::new());
+        let mut numbers = BTreeMap::new();
+        let mut acls = Vec::new();
         self.root.walk("", |_, node| {
             numbers.entry(Arc::as_ptr(&node.acl)).or_insert_with(|| {
                 acls.push(Arc::clone(&node.acl));
@@ -102,25 +103,27 @@ impl Image {
 /// Reads a snapshot, and verifies its checksums.
 pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     let mut source = Source::new(input);
-    if source.record(|it| Ok((it.array()?, it.i64()?)))?.0 != MAGIC {
+    if source.record(|reader| Ok((reader.array()?, reader.i64()?)))?.0 != MAGIC {
         return Err(io::Error::other("it is not a snapshot of ZooKeeper 3.5 or later"));
     }
-    let sessions = source.record(|it| it.list(|it| Ok((it.i64()?, it.i32()?))))?;
+    let sessions =
+        source.record(|reader| reader.list(|reader| Ok((reader.i64()?, reader.i32()?))))?;
     let mut tree = Tree::bare();
     let mut acls = BTreeMap::from([(OPEN_ACL, tree.share(acl::for_anyone(acl::ALL)))]);
-    for _ in 0..source.record(|it| it.i32())? {
-        let (number, entries) = source.record(|it| Ok((it.i64()?, it.acl()?)))?;
+    for _ in 0..source.record(|reader| reader.i32())? {
+        let (number, entries) = source.record(|reader| Ok((reader.i64()?, reader.acl()?)))?;
         acls.insert(number, tree.share(entries));
     }
     // A fuzzy snapshot can name an ACL that is newer than its table. The log then brings the ACL.
     let unknown = Acl::default();
-    let mut restore = |it: &mut Reader<'_>| {
-        let path = it.string()?;
+    let mut restore = |reader: &mut Reader<'_>| {
+        let path = reader.string()?;
         if path == "/" {
             return Ok(None);
         }
-        let (data, acl) = (it.buffer()?, acls.get(&it.i64()?).unwrap_or(&unknown));
-        let stored = Stored::decode(it)?;
+        let data = reader.buffer()?;
+        let acl = acls.get(&reader.i64()?).unwrap_or(&unknown);
+        let stored = Stored::decode(reader)?;
         Ok(Some(tree.restore(&path, Node::new(data, Arc::clone(acl), stored))))
     };
     while let Some(restored) = source.record(&mut restore)? {
@@ -129,7 +132,8 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     source.check_seal()?;
     let mut digest = None;
     if !source.is_at_end()? {
-        let (zxid, version, value) = source.record(|it| Ok((it.i64()?, it.i32()?, it.u64()?)))?;
+        let (zxid, version, value) =
+            source.record(|reader| Ok((reader.i64()?, reader.i32()?, reader.u64()?)))?;
         source.check_seal()?;
         digest = (version == DIGEST_VERSION).then_some(Digest { zxid, value });
     }
@@ -202,7 +206,9 @@ impl<'a> Source<'a> {
     fn check_seal(&mut self) -> io::Result<()> {
         self.drop_taken();
         let expected = u64::from(self.adler.finish());
-        match self.record(|it| Ok((it.u64()?, it.string()? == "/")))? == (expected, true) {
+        match self.record(|reader| Ok((reader.u64()?, reader.string()? == "/")))?
+            == (expected, true)
+        {
             true => Ok(()),
             false => Err(io::Error::other("its checksum does not match")),
         }

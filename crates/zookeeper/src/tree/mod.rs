@@ -49,7 +49,7 @@ struct Index {
     /// The paths of each session's ephemeral nodes.
     ephemerals: BTreeMap<i64, BTreeSet<SmolStr>>,
     /// The paths of containers, and of nodes with a TTL.
-    perishable: BTreeSet<SmolStr>,
+    collectable: BTreeSet<SmolStr>,
 }
 
 /// Sums over all nodes.
@@ -89,13 +89,13 @@ impl Index {
             Lifetime::Ephemeral(owner) => {
                 self.ephemerals.entry(owner).or_default().insert(path.into())
             }
-            Lifetime::Container | Lifetime::Ttl(_) => self.perishable.insert(path.into()),
+            Lifetime::Container | Lifetime::Ttl(_) => self.collectable.insert(path.into()),
         };
     }
 
     fn subtract(&mut self, path: &str, node: &Node) {
         self.totals.subtract(path, node);
-        self.perishable.remove(path);
+        self.collectable.remove(path);
         if let Some(paths) = self.ephemerals.get_mut(&node.stored.owner) {
             paths.remove(path);
             if paths.is_empty() {
@@ -137,7 +137,9 @@ impl Tree {
             return Err(Malformed);
         }
         self.modify(path, |root| {
-            (root.data, root.acl, root.stored) = (node.data.clone(), node.acl.clone(), node.stored);
+            root.data = node.data.clone();
+            root.acl = node.acl.clone();
+            root.stored = node.stored;
         });
         Ok(())
     }
@@ -161,8 +163,8 @@ impl Tree {
     }
 
     /// The paths of containers, and of nodes with a TTL.
-    pub(crate) fn perishable(&self) -> &BTreeSet<SmolStr> {
-        &self.index.perishable
+    pub(crate) fn collectable(&self) -> &BTreeSet<SmolStr> {
+        &self.index.collectable
     }
 
     /// Adds a leaf. Returns false if the path is taken, or has no parent.
@@ -220,7 +222,7 @@ pub(crate) fn parent_of(path: &str) -> Option<&str> {
 /// Whether a node may have this path: it is absolute, has no empty or relative name, and has only
 /// characters that Java's `PathUtils` accepts.
 pub(crate) fn is_valid_path(path: &str) -> bool {
-    let is_allowed = |it| matches!(it, ' '..='~' | '\u{a0}'..='\u{d7ff}' | '\u{f900}'..='\u{ffef}');
+    let is_allowed = |character| matches!(character, ' '..='~' | '\u{a0}'..='\u{d7ff}' | '\u{f900}'..='\u{ffef}');
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.chars().all(is_allowed);
     path.starts_with('/') && names(path).is_some_and(|mut names| names.all(is_name))
 }
@@ -276,10 +278,10 @@ mod tests {
             !add(&mut tree, "/a", Lifetime::Persistent)
                 && !add(&mut tree, "/x/y", Lifetime::Ttl(1))
         );
-        assert_eq!((tree.ephemerals().len(), tree.perishable().len()), (1, 1));
+        assert_eq!((tree.ephemerals().len(), tree.collectable().len()), (1, 1));
         tree.remove("/a");
         assert_eq!(
-            (tree.totals(), tree.ephemerals().len(), tree.perishable().len()),
+            (tree.totals(), tree.ephemerals().len(), tree.collectable().len()),
             (before, 0, 0)
         );
     }

@@ -81,7 +81,10 @@ impl Node {
     /// The names of the children, from this one on.
     pub(crate) fn children_from(&self, first: &str) -> impl Iterator<Item = &SmolStr> {
         let range = (Bound::Included(first), Bound::Unbounded);
-        self.children.iter().flat_map(move |it| it.range::<str, _>(range)).map(|(name, _)| name)
+        self.children
+            .iter()
+            .flat_map(move |children| children.range::<str, _>(range))
+            .map(|(name, _)| name)
     }
 
     pub(crate) fn child(&self, name: &str) -> Option<&Node> {
@@ -107,7 +110,8 @@ impl Node {
         let Stored { czxid, mzxid, ctime, mtime, version, created, aversion, pzxid, .. } =
             self.stored;
         let length = |length: usize| i32::try_from(length).unwrap_or(i32::MAX);
-        let (data_length, num_children) = (length(self.data_bytes()), length(self.child_count()));
+        let data_length = length(self.data_bytes());
+        let num_children = length(self.child_count());
         Stat {
             czxid,
             mzxid,
@@ -133,14 +137,16 @@ impl Node {
         if path.starts_with("/zookeeper/") {
             return 0;
         }
-        let it = &self.stored;
+        let stored = &self.stored;
         let mut fields = [0; Stored::BYTES];
         let mut out = &mut fields[..];
-        [it.czxid, it.mzxid, it.pzxid, it.ctime, it.mtime]
+        [stored.czxid, stored.mzxid, stored.pzxid, stored.ctime, stored.mtime]
             .into_iter()
-            .for_each(|it| out.put_i64(it));
-        [it.version, it.created, it.aversion].into_iter().for_each(|it| out.put_i32(it));
-        out.put_i64(it.owner);
+            .for_each(|number| out.put_i64(number));
+        [stored.version, stored.created, stored.aversion]
+            .into_iter()
+            .for_each(|number| out.put_i32(number));
+        out.put_i64(stored.owner);
         let mut crc = crc32fast::Hasher::new();
         crc.update(if path == "/" { b"" } else { path.as_bytes() });
         crc.update(self.data.as_deref().unwrap_or_default());
@@ -186,10 +192,12 @@ impl Node {
 /// Frees a subtree level by level. The default would recurse, and overflow the stack.
 impl Drop for Node {
     fn drop(&mut self) {
-        let mut orphans: Vec<Children> = self.children.take().map(|it| *it).into_iter().collect();
+        let mut orphans: Vec<Children> =
+            self.children.take().map(|boxed| *boxed).into_iter().collect();
         while let Some(children) = orphans.pop() {
             let unshared = children.into_values().filter_map(Arc::into_inner);
-            orphans.extend(unshared.filter_map(|mut child| child.children.take()).map(|it| *it));
+            orphans
+                .extend(unshared.filter_map(|mut child| child.children.take()).map(|boxed| *boxed));
         }
     }
 }
@@ -206,7 +214,9 @@ impl Stored {
             Lifetime::Container => CONTAINER_MARK,
             Lifetime::Ttl(ms) => TTL_MARK | ms,
         };
-        let (czxid, mzxid, pzxid) = (zxid, zxid, zxid);
+        let czxid = zxid;
+        let mzxid = zxid;
+        let pzxid = zxid;
         Stored { czxid, mzxid, pzxid, ctime: time_ms, mtime: time_ms, owner, ..Stored::default() }
     }
 
@@ -220,22 +230,26 @@ impl Stored {
     }
 
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        [self.czxid, self.mzxid, self.ctime, self.mtime].into_iter().for_each(|it| out.put_i64(it));
-        [self.version, self.created, self.aversion].into_iter().for_each(|it| out.put_i32(it));
-        [self.owner, self.pzxid].into_iter().for_each(|it| out.put_i64(it));
+        [self.czxid, self.mzxid, self.ctime, self.mtime]
+            .into_iter()
+            .for_each(|number| out.put_i64(number));
+        [self.version, self.created, self.aversion]
+            .into_iter()
+            .for_each(|number| out.put_i32(number));
+        [self.owner, self.pzxid].into_iter().for_each(|number| out.put_i64(number));
     }
 
-    pub(crate) fn decode(it: &mut Reader<'_>) -> Result<Stored, Malformed> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Stored, Malformed> {
         Ok(Stored {
-            czxid: it.i64()?,
-            mzxid: it.i64()?,
-            ctime: it.i64()?,
-            mtime: it.i64()?,
-            version: it.i32()?,
-            created: it.i32()?,
-            aversion: it.i32()?,
-            owner: it.i64()?,
-            pzxid: it.i64()?,
+            czxid: reader.i64()?,
+            mzxid: reader.i64()?,
+            ctime: reader.i64()?,
+            mtime: reader.i64()?,
+            version: reader.i32()?,
+            created: reader.i32()?,
+            aversion: reader.i32()?,
+            owner: reader.i64()?,
+            pzxid: reader.i64()?,
         })
     }
 }

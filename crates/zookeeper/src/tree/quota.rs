@@ -62,7 +62,8 @@ pub(crate) fn count(tree: &mut Tree, path: &str, change: Usage) {
 
 /// If `path` is the usage of a quota, counts the subtree that it is for.
 pub(crate) fn start(tree: &mut Tree, path: &str) {
-    let limited = path.strip_prefix(ROOT).and_then(|it| it.strip_suffix(USAGE)?.strip_suffix('/'));
+    let limited =
+        path.strip_prefix(ROOT).and_then(|rest| rest.strip_suffix(USAGE)?.strip_suffix('/'));
     let Some(limited) = limited else { return };
     let mut usage = Usage::default();
     if let Some(top) = tree.get(limited) {
@@ -82,10 +83,13 @@ pub(crate) fn restart_all(tree: &mut Tree) {
 
 /// The longest part of `path` that has limits, and the parent of those.
 fn nearest<'t, 'p>(tree: &'t Tree, path: &'p str) -> Option<(&'p str, &'t Node)> {
-    let (mut quota, mut length, mut found) = (tree.get(ROOT)?, 0, None);
+    let mut quota = tree.get(ROOT)?;
+    let mut length = 0;
+    let mut found = None;
     for name in names(path)? {
         let Some(child) = quota.child(name) else { break };
-        (quota, length) = (child, length + 1 + name.len());
+        quota = child;
+        length = length + 1 + name.len();
         if quota.child(LIMITS).is_some() {
             found = Some((&path[..length], quota));
         }

@@ -211,9 +211,13 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn acl(&mut self) -> Result<Vec<AclEntry>, Malformed> {
-        self.list(|it| {
-            let permissions = it.i32()?;
-            Ok(AclEntry { permissions, scheme: it.string()?.into(), id: it.string()?.into() })
+        self.list(|reader| {
+            let permissions = reader.i32()?;
+            Ok(AclEntry {
+                permissions,
+                scheme: reader.string()?.into(),
+                id: reader.string()?.into(),
+            })
         })
     }
 

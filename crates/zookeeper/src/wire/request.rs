@@ -103,14 +103,14 @@ pub(crate) struct WatchLists<'a> {
 
 impl<'a> Connect<'a> {
     pub(crate) fn decode(frame: &'a [u8]) -> Result<Connect<'a>, Malformed> {
-        let mut it = Reader(frame);
-        let _protocol_version = it.i32()?;
+        let mut reader = Reader(frame);
+        let _protocol_version = reader.i32()?;
         Ok(Connect {
-            last_zxid_seen: it.i64()?,
-            timeout_ms: it.i32()?,
-            session: it.i64()?,
-            password: it.buffer()?.unwrap_or_default(),
-            accepts_read_only: it.bool().ok(),
+            last_zxid_seen: reader.i64()?,
+            timeout_ms: reader.i32()?,
+            session: reader.i64()?,
+            password: reader.buffer()?.unwrap_or_default(),
+            accepts_read_only: reader.bool().ok(),
         })
     }
 }
@@ -118,43 +118,47 @@ impl<'a> Connect<'a> {
 impl<'a> Request<'a> {
     /// Decodes an operation's number and its body. As in ZooKeeper, further bytes are ignored.
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Request<'a>, Malformed> {
-        let it = &mut Reader(bytes);
-        let operation = it.i32()?;
+        let reader = &mut Reader(bytes);
+        let operation = reader.i32()?;
         Ok(match operation {
             op::AUTH => {
-                let (_type, scheme) = (it.i32()?, it.string()?);
-                Request::Auth { scheme, credentials: it.buffer()?.unwrap_or_default() }
+                let _type = reader.i32()?;
+                let scheme = reader.string()?;
+                Request::Auth { scheme, credentials: reader.buffer()?.unwrap_or_default() }
             }
-            op::SASL => Request::Sasl(it.buffer()?.unwrap_or_default()),
-            _ => match Write::decode(operation, it)? {
+            op::SASL => Request::Sasl(reader.buffer()?.unwrap_or_default()),
+            _ => match Write::decode(operation, reader)? {
                 Some(write) => Request::Write(write),
-                None => Read::decode(operation, it)?.map_or(Request::Unknown, Request::Read),
+                None => Read::decode(operation, reader)?.map_or(Request::Unknown, Request::Read),
             },
         })
     }
 }
 
 impl<'a> Write<'a> {
-    fn decode(operation: i32, it: &mut Reader<'a>) -> Result<Option<Write<'a>>, Malformed> {
+    fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Write<'a>>, Malformed> {
         Ok(Some(match operation {
-            op::MULTI => Write::Multi(parts(it, Operation::decode)?),
-            op::SET_ACL => Write::SetAcl { path: it.string()?, acl: it.acl()?, version: it.i32()? },
+            op::MULTI => Write::Multi(parts(reader, Operation::decode)?),
+            op::SET_ACL => {
+                Write::SetAcl { path: reader.string()?, acl: reader.acl()?, version: reader.i32()? }
+            }
             op::RECONFIG => Write::Reconfig(Reconfig {
-                joining: it.string()?,
-                leaving: it.string()?,
-                members: it.string()?,
-                version: it.i64()?,
+                joining: reader.string()?,
+                leaving: reader.string()?,
+                members: reader.string()?,
+                version: reader.i64()?,
             }),
             op::CLOSE_SESSION => Write::CloseSession,
             op::CHECK => return Ok(None),
-            _ => return Ok(Operation::decode(operation, it)?.map(Write::Single)),
+            _ => return Ok(Operation::decode(operation, reader)?.map(Write::Single)),
         }))
     }
 
     /// Whether it adds no data, so that an ensemble without space can accept it.
     pub(crate) fn only_removes(&self) -> bool {
-        let removes =
-            |it: &Operation<'_>| matches!(it, Operation::Delete { .. } | Operation::Check { .. });
+        let removes = |operation: &Operation<'_>| {
+            matches!(operation, Operation::Delete { .. } | Operation::Check { .. })
+        };
         match self {
             Write::Single(operation) => removes(operation),
             Write::Multi(operations) => operations.iter().all(removes),
@@ -165,57 +169,61 @@ impl<'a> Write<'a> {
 }
 
 impl<'a> Operation<'a> {
-    fn decode(operation: i32, it: &mut Reader<'a>) -> Result<Option<Operation<'a>>, Malformed> {
+    fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Operation<'a>>, Malformed> {
         Ok(Some(match operation {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
                 Operation::Create(Create {
                     operation,
-                    path: it.string()?,
-                    data: it.buffer()?,
-                    acl: it.acl()?,
-                    mode: it.i32()?,
-                    ttl_ms: if operation == op::CREATE_TTL { it.i64()? } else { -1 },
+                    path: reader.string()?,
+                    data: reader.buffer()?,
+                    acl: reader.acl()?,
+                    mode: reader.i32()?,
+                    ttl_ms: if operation == op::CREATE_TTL { reader.i64()? } else { -1 },
                 })
             }
-            op::DELETE => Operation::Delete { path: it.string()?, version: it.i32()? },
-            op::SET_DATA => {
-                Operation::SetData { path: it.string()?, data: it.buffer()?, version: it.i32()? }
-            }
-            op::CHECK => Operation::Check { path: it.string()?, version: it.i32()? },
+            op::DELETE => Operation::Delete { path: reader.string()?, version: reader.i32()? },
+            op::SET_DATA => Operation::SetData {
+                path: reader.string()?,
+                data: reader.buffer()?,
+                version: reader.i32()?,
+            },
+            op::CHECK => Operation::Check { path: reader.string()?, version: reader.i32()? },
             _ => return Ok(None),
         }))
     }
 }
 
 impl<'a> Read<'a> {
-    fn decode(operation: i32, it: &mut Reader<'a>) -> Result<Option<Read<'a>>, Malformed> {
+    fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Read<'a>>, Malformed> {
         Ok(Some(match operation {
-            op::EXISTS => Read::Exists { path: it.string()?, watch: it.bool()? },
-            op::GET_DATA => Read::GetData { path: it.string()?, watch: it.bool()? },
+            op::EXISTS => Read::Exists { path: reader.string()?, watch: reader.bool()? },
+            op::GET_DATA => Read::GetData { path: reader.string()?, watch: reader.bool()? },
             op::GET_CHILDREN | op::GET_CHILDREN2 => Read::GetChildren {
-                path: it.string()?,
-                watch: it.bool()?,
+                path: reader.string()?,
+                watch: reader.bool()?,
                 with_stat: operation == op::GET_CHILDREN2,
             },
-            op::GET_ACL => Read::GetAcl(it.string()?),
-            op::GET_ALL_CHILDREN_NUMBER => Read::GetAllChildrenNumber(it.string()?),
-            op::GET_EPHEMERALS => Read::GetEphemerals(it.string()?),
-            op::MULTI_READ => Read::Multi(parts(it, Read::decode_part)?),
-            op::SYNC => Read::Sync(it.string()?),
-            op::ADD_WATCH => Read::AddWatch { path: it.string()?, mode: it.i32()? },
-            op::CHECK_WATCHES => Read::CheckWatches { path: it.string()?, kind: it.i32()? },
-            op::REMOVE_WATCHES => Read::RemoveWatches { path: it.string()?, kind: it.i32()? },
+            op::GET_ACL => Read::GetAcl(reader.string()?),
+            op::GET_ALL_CHILDREN_NUMBER => Read::GetAllChildrenNumber(reader.string()?),
+            op::GET_EPHEMERALS => Read::GetEphemerals(reader.string()?),
+            op::MULTI_READ => Read::Multi(parts(reader, Read::decode_part)?),
+            op::SYNC => Read::Sync(reader.string()?),
+            op::ADD_WATCH => Read::AddWatch { path: reader.string()?, mode: reader.i32()? },
+            op::CHECK_WATCHES => Read::CheckWatches { path: reader.string()?, kind: reader.i32()? },
+            op::REMOVE_WATCHES => {
+                Read::RemoveWatches { path: reader.string()?, kind: reader.i32()? }
+            }
             op::SET_WATCHES | op::SET_WATCHES2 => {
                 let mut lists = WatchLists {
-                    zxid: it.i64()?,
-                    data: it.list(Reader::string)?,
-                    exists: it.list(Reader::string)?,
-                    children: it.list(Reader::string)?,
+                    zxid: reader.i64()?,
+                    data: reader.list(Reader::string)?,
+                    exists: reader.list(Reader::string)?,
+                    children: reader.list(Reader::string)?,
                     ..WatchLists::default()
                 };
                 if operation == op::SET_WATCHES2 {
-                    lists.persistent = it.list(Reader::string)?;
-                    lists.recursive = it.list(Reader::string)?;
+                    lists.persistent = reader.list(Reader::string)?;
+                    lists.recursive = reader.list(Reader::string)?;
                 }
                 Read::SetWatches(Box::new(lists))
             }
@@ -226,8 +234,9 @@ impl<'a> Read<'a> {
     }
 
     /// A part of a multiRead, which leaves no watch whatever its flag says.
-    fn decode_part(operation: i32, it: &mut Reader<'a>) -> Result<Option<Read<'a>>, Malformed> {
-        let (path, _watch) = (it.string()?, it.bool()?);
+    fn decode_part(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Read<'a>>, Malformed> {
+        let path = reader.string()?;
+        let _watch = reader.bool()?;
         Ok(match operation {
             op::GET_DATA => Some(Read::GetData { path, watch: false }),
             op::GET_CHILDREN => Some(Read::GetChildren { path, watch: false, with_stat: false }),
@@ -238,15 +247,17 @@ impl<'a> Read<'a> {
 
 /// Decodes the parts of a multi. One that `part` does not know makes it malformed.
 fn parts<'a, T>(
-    it: &mut Reader<'a>,
+    reader: &mut Reader<'a>,
     part: impl Fn(i32, &mut Reader<'a>) -> Result<Option<T>, Malformed>,
 ) -> Result<Vec<T>, Malformed> {
     let mut parts = Vec::new();
     loop {
-        let (operation, is_end, _error) = (it.i32()?, it.bool()?, it.i32()?);
+        let operation = reader.i32()?;
+        let is_end = reader.bool()?;
+        let _error = reader.i32()?;
         if is_end {
             return Ok(parts);
         }
-        parts.push(part(operation, it)?.ok_or(Malformed)?);
+        parts.push(part(operation, reader)?.ok_or(Malformed)?);
     }
 }

@@ -17,7 +17,7 @@ const PART_BYTES: usize = 512 << 10;
 
 /// What a cluster begins with.
 #[derive(Debug)]
-pub(crate) struct Opening {
+pub(crate) struct FirstTree {
     pub(crate) tree: Tree,
     /// The timeout in milliseconds and the password of each session.
     pub(crate) sessions: BTreeMap<i64, (i32, Password)>,
@@ -25,12 +25,12 @@ pub(crate) struct Opening {
     pub(crate) base: i64,
 }
 
-impl Opening {
+impl FirstTree {
     /// An empty tree, without sessions.
-    pub(crate) fn empty(base: i64) -> Opening {
+    pub(crate) fn empty(base: i64) -> FirstTree {
         let mut tree = Tree::bare();
         tree.add_built_in_nodes();
-        Opening { tree, sessions: BTreeMap::new(), base }
+        FirstTree { tree, sessions: BTreeMap::new(), base }
     }
 
     /// Passes the commands of one attempt to `propose`, in order, until that fails.
@@ -69,7 +69,8 @@ impl Opening {
             records.put_slice(password);
         }
         send(Part::Sessions(&records))?;
-        let (base, digest) = (self.base, self.tree.totals().digest);
+        let base = self.base;
+        let digest = self.tree.totals().digest;
         send(Part::Last { base, digest, ensemble: ensemble.to_string().into() })
     }
 }
@@ -96,7 +97,8 @@ impl State {
                 if digest != self.tree.totals().digest {
                     return Err(Malformed);
                 }
-                (self.phase, self.zxid) = (Phase::Open { base }, base);
+                self.phase = Phase::Open { base };
+                self.zxid = base;
                 let ensemble = ensemble.parse().map_err(|_| Malformed)?;
                 self.set_ensemble(
                     ensemble,
@@ -109,17 +111,21 @@ impl State {
         Ok(Outcome::Nothing)
     }
 
-    fn load_nodes(&mut self, mut it: Reader<'_>) -> Result<(), Malformed> {
-        while !it.0.is_empty() {
-            let (path, data, acl) = (it.string()?, it.buffer()?, self.tree.share(it.acl()?));
-            self.tree.restore(&path, Node::new(data, acl, Stored::decode(&mut it)?))?;
+    fn load_nodes(&mut self, mut reader: Reader<'_>) -> Result<(), Malformed> {
+        while !reader.0.is_empty() {
+            let path = reader.string()?;
+            let data = reader.buffer()?;
+            let acl = self.tree.share(reader.acl()?);
+            self.tree.restore(&path, Node::new(data, acl, Stored::decode(&mut reader)?))?;
         }
         Ok(())
     }
 
-    fn load_sessions(&mut self, mut it: Reader<'_>) -> Result<(), Malformed> {
-        while !it.0.is_empty() {
-            let (id, timeout_ms, password) = (it.i64()?, it.i32()?, it.array()?);
+    fn load_sessions(&mut self, mut reader: Reader<'_>) -> Result<(), Malformed> {
+        while !reader.0.is_empty() {
+            let id = reader.i64()?;
+            let timeout_ms = reader.i32()?;
+            let password = reader.array()?;
             self.sessions.insert(id, Session { timeout_ms, password, owner: 0, writes: 0 });
         }
         Ok(())

@@ -19,7 +19,7 @@ use super::{COMMAND_VERSION, Context, RunError, random};
 use crate::config::Config;
 use crate::ensemble::Ensemble;
 use crate::import::{self, Files};
-use crate::state::Opening;
+use crate::state::FirstTree;
 
 /// How often a member of a cluster without a tree checks whether it leads.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -34,23 +34,25 @@ const ENSEMBLE_BASE: i64 = 1 << 32;
 ///
 /// # Errors
 /// If it is this server's turn, and its source cannot be read.
-pub(crate) async fn open(
+pub(crate) async fn ensure(
     context: &Arc<Context>,
     folder: &Folder,
     identity: &Identity,
 ) -> Result<(), RunError> {
-    let (member, mut has_sent) = (context.member(), false);
+    let member = context.member();
+    let mut has_sent = false;
     while !context.service.with(|service| service.is_open()) {
         if member.leads_in().is_none() {
             tokio::time::sleep(INTERVAL).await;
         } else if identity.admission.has_first_tree {
-            let (context, identity, scratch) =
-                (Arc::clone(context), identity.clone(), folder.path().join("restoring"));
+            let context = Arc::clone(context);
+            let identity = identity.clone();
+            let scratch = folder.path().join("restoring");
             member.compute(move || send(&context, &identity, &scratch)).await?;
             has_sent = true;
         } else {
             let peers: Vec<_> =
-                context.handle().with_status(|it| it.connected.keys().copied().collect());
+                context.handle().with_status(|status| status.connected.keys().copied().collect());
             // Leaders that always chose the same successor might never reach the right member.
             let turn = random()? as usize % peers.len().max(1);
             let _ = context.handle().transfer_leadership(peers.get(turn).copied()).await;
@@ -74,19 +76,19 @@ pub(crate) fn repository(config: &Config, location: &Location) -> Result<Reposit
 /// Reads this server's source, and makes one attempt to send it. Blocks the calling thread.
 fn send(context: &Context, identity: &Identity, scratch: &Path) -> Result<(), RunError> {
     let config = &context.config;
-    let opening = match (&config.restore_from, identity.moved_from) {
+    let first_tree = match (&config.restore_from, identity.moved_from) {
         (Some(location), _) => download(&repository(config, location)?, scratch)?,
         (None, Some(position)) => {
             Files::new(&config.data_dir, &config.log_dir, config.verification).read(position)?
         }
         (None, None) => {
-            Opening::empty(if config.ensemble.servers.is_empty() { 0 } else { ENSEMBLE_BASE })
+            FirstTree::empty(if config.ensemble.servers.is_empty() { 0 } else { ENSEMBLE_BASE })
         }
     };
-    let version = if config.service.rules.has_reconfig { opening.base } else { 0 };
+    let version = if config.service.rules.has_reconfig { first_tree.base } else { 0 };
     let ensemble = Ensemble { version, ..identity.ensemble().clone() };
     let mut in_flight = VecDeque::new();
-    let sent = opening.send(random()?, &ensemble, |command| {
+    let sent = first_tree.send(random()?, &ensemble, |command| {
         in_flight.push_back(context.handle().propose_buffer(command, COMMAND_VERSION));
         let oldest = (in_flight.len() > PARTS_IN_FLIGHT).then(|| in_flight.pop_front()).flatten();
         oldest.map_or(Ok(()), jangada::raw::Proposed::wait)
@@ -97,13 +99,16 @@ fn send(context: &Context, identity: &Identity, scratch: &Path) -> Result<(), Ru
             tracing::warn!(%error, "the first tree has not arrived; a leader will send it again")
         }
         Ok(()) => {
-            tracing::info!(nodes = opening.tree.totals().nodes, "the ensemble has its first tree")
+            tracing::info!(
+                nodes = first_tree.tree.totals().nodes,
+                "the ensemble has its first tree"
+            )
         }
     }
     Ok(())
 }
 
-fn download(repository: &Repository, scratch: &Path) -> Result<Opening, BackupError> {
+fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
     let location = repository.location();
     let name = repository
         .chosen()?
