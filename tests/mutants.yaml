@@ -271,8 +271,8 @@ mutants:
   - file: crates/zookeeper/src/service/mod.rs
     before: "let Some(connection) = self.connections.get_mut(&id) else { continue };"
     after: >-
-      let Some(connection) = self.connections.get_mut(&id).filter(|it| it.pending.is_empty())
-      else { continue };
+      let Some(connection) = self.connections.get_mut(&id)
+      .filter(|connection| connection.pending.is_empty()) else { continue };
 
 - name: member_sends_without_a_lease
   bug: A member answers without a confirmed touch, so a client believes in an expired session

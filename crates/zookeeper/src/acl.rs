@@ -1,11 +1,13 @@
-//! Who may do what with a node.
+//! Access control: decides whether a client may read or change a node.
 //!
-//! A connection collects *identities*, such as its address and the users whose passwords it has
-//! shown. A node's ACL grants permissions to identities, and says nothing about its children.
+//! A connection collects *identities*, such as its IP address and the users whose passwords it has
+//! sent. A node's ACL grants permissions to identities. The children of a node do not inherit its
+//! ACL.
 //!
-//! Every member applies a write, but only one knows the connection. So the command carries the
-//! [`Caller`]: the identities, and those settings of that member which decide the result. Members
-//! whose files differ then still reach the same state.
+//! Every member applies a write, but only one member knows the client's connection. So the command
+//! carries a [`Caller`]: the connection's identities, and those settings of its member which decide
+//! the result. For example, if only server 1 has `skipACL=yes`, then all members skip the ACL for a
+//! write that came through server 1. Members with different files thus still reach the same state.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,6 +17,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::wire::{AclEntry, Code, Malformed, Put, Reader};
 
+// The permission bits of an ACL entry, as in ZooKeeper's `ZooDefs.Perms`.
 pub(crate) const READ: i32 = 1;
 pub(crate) const WRITE: i32 = 2;
 pub(crate) const CREATE: i32 = 4;
@@ -22,19 +25,22 @@ pub(crate) const DELETE: i32 = 8;
 pub(crate) const ADMIN: i32 = 16;
 pub(crate) const ALL: i32 = 31;
 
-/// The scheme of the identity that every ACL admits. No client can ask for it.
+/// The scheme of the super user's identity, which passes every ACL. The server grants it to
+/// configured users, and a client cannot request the scheme itself.
 pub(crate) const SUPER: &str = "super";
 
-/// Limits a connection's identities, which travel with each of its writes: hundreds of users.
+/// Limits the encoded identities of a connection, because each of its writes carries them into the
+/// log. There is room for hundreds of users.
 const IDENTITIES_BYTES_MAX: usize = 32 << 10;
 
-/// Limits an ACL once the scheme `auth` is expanded, which multiplies entries by identities.
+/// Limits the size of a stored ACL. Each entry with the scheme `auth` expands to one entry per user
+/// of the connection, so a small request could otherwise produce a huge ACL.
 const ACL_BYTES_MAX: usize = 2 << 20;
 
 /// An ACL, which the nodes that have it share. The `Vec` keeps the pointer in each node thin.
 pub(crate) type Acl = Arc<Vec<AclEntry>>;
 
-/// The ACL that gives these permissions to everybody.
+/// Returns the ACL that gives `permissions` to everybody.
 pub(crate) fn for_anyone(permissions: i32) -> Vec<AclEntry> {
     vec![AclEntry { permissions, scheme: "world".into(), id: "anyone".into() }]
 }
@@ -42,38 +48,45 @@ pub(crate) fn for_anyone(permissions: i32) -> Vec<AclEntry> {
 /// A member's settings that decide the result of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Rules {
+    /// Whether every ACL check passes (`skipACL`).
     pub(crate) skips_acls: bool,
+    /// Whether the scheme `sasl` is enabled.
     pub(crate) has_sasl: bool,
+    /// Whether the scheme `x509` is enabled.
     pub(crate) has_x509: bool,
+    /// Whether clients may create nodes with a TTL (`extendedTypesEnabled`).
     pub(crate) has_ttls: bool,
+    /// Whether a write that exceeds a hard quota fails (`enforceQuota`).
     pub(crate) enforces_quotas: bool,
+    /// Whether clients may change the ensemble (`reconfigEnabled`).
     pub(crate) has_reconfig: bool,
     /// Whether reconfig may leave a single participant.
     pub(crate) allows_one_voter: bool,
 }
 
-/// The encoded identities of a connection. Its writes share them.
+/// The encoded identities of a connection. A clone shares the bytes, so each write can keep one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Identities(Bytes);
 
-/// On whose behalf a request runs.
+/// The identities and settings with which a request runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller<'a> {
     pub(crate) rules: Rules,
-    /// Schemes and IDs in turn, as strings. Most ACLs admit everybody, so they are decoded only if
-    /// that is needed.
+    /// The scheme and the ID of each identity, as encoded strings. Most ACLs admit everybody, so
+    /// the strings are decoded only when a check needs them.
     identities: &'a [u8],
 }
 
 impl Identities {
-    /// Those with which a connection from this address begins.
+    /// Returns the identities of a new connection from `address`: only that of the scheme `ip`.
     pub(crate) fn of_address(address: IpAddr) -> Identities {
         let mut identities = Identities::default();
         identities.add("ip", &java_address(address));
         identities
     }
 
-    /// Adds an identity, unless it is there. Returns false if there is no room for it.
+    /// Adds an identity, unless the connection has it already. Returns false if the identities
+    /// would exceed their size limit.
     pub(crate) fn add(&mut self, scheme: &str, id: &str) -> bool {
         if self.caller(Rules::default()).identities().any(|known| known == (scheme, id)) {
             return true;
@@ -113,19 +126,23 @@ impl<'a> Caller<'a> {
         })
     }
 
+    /// Whether the caller has any identity of this scheme.
     pub(crate) fn has(&self, scheme: &str) -> bool {
         self.identities().any(|(own, _)| own == scheme)
     }
 
-    /// The schemes and IDs.
+    /// Returns the scheme and the ID of each identity.
     pub(crate) fn identities(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
         let mut reader = Reader(self.identities);
         let mut next = move || std::str::from_utf8(reader.buffer().ok()??).ok();
         std::iter::from_fn(move || next().zip(next()))
     }
 
-    /// The ACL that is stored for a requested one: without repeated entries, and with the caller's
-    /// users in place of the scheme `auth`.
+    /// Returns the ACL to store when a client asks for `requested`. Repeated entries are dropped,
+    /// and an entry with the scheme `auth` becomes one entry for each user of the caller.
+    ///
+    /// Fails if the ACL is empty or too large, if an entry is invalid, or if the ACL uses `auth`
+    /// and the caller has no user.
     pub(crate) fn resolve(&self, requested: &[AclEntry]) -> Result<Vec<AclEntry>, Code> {
         let mut acl = Vec::new();
         let mut seen = BTreeSet::new();
@@ -155,6 +172,7 @@ impl<'a> Caller<'a> {
         if acl.is_empty() { Err(Code::InvalidAcl) } else { Ok(acl) }
     }
 
+    /// Whether `scheme` is enabled and identifies users, so that `auth` expands to its identities.
     fn is_for_users(&self, scheme: &str) -> bool {
         match scheme {
             "digest" => true,
@@ -164,6 +182,7 @@ impl<'a> Caller<'a> {
         }
     }
 
+    /// Whether the entry has an enabled scheme, and an ID of the form that the scheme requires.
     fn is_valid(&self, entry: &AclEntry) -> bool {
         match &*entry.scheme {
             "world" => is_anyone(entry),
@@ -174,6 +193,7 @@ impl<'a> Caller<'a> {
         }
     }
 
+    /// Appends the rules as one byte of flags, and then the identities as a buffer.
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
         let mut rules = self.rules;
         let flags = rules.flags().into_iter();
@@ -192,7 +212,8 @@ impl<'a> Caller<'a> {
 }
 
 impl Rules {
-    /// The fields, from the highest bit of their encoding to the lowest.
+    /// Returns the fields in the order of their bits in the encoding, from the highest to the
+    /// lowest.
     fn flags(&mut self) -> [&mut bool; 7] {
         [
             &mut self.skips_acls,
@@ -210,7 +231,7 @@ fn is_anyone(entry: &AclEntry) -> bool {
     entry.scheme == "world" && entry.id == "anyone"
 }
 
-/// An address as Java prints it, which never leaves out zeros.
+/// Formats an address as Java does, which never abbreviates IPv6: `::1` is `0:0:0:0:0:0:0:1`.
 pub(crate) fn java_address(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
@@ -218,7 +239,8 @@ pub(crate) fn java_address(address: IpAddr) -> String {
     }
 }
 
-/// Reads `ADDRESS` or `ADDRESS/BITS`. Returns the address, and how many low bits do not count.
+/// Parses `ADDRESS` or `ADDRESS/BITS`. Returns the address and the number of low bits that a match
+/// ignores: 8 for `10.0.0.0/24`.
 fn network(text: &str) -> Option<(IpAddr, u32)> {
     let (address, bits) =
         text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
@@ -227,6 +249,7 @@ fn network(text: &str) -> Option<(IpAddr, u32)> {
     Some((address, width.checked_sub(bits.map_or(Ok(width), str::parse).ok()?)?))
 }
 
+/// Whether a network, as [`network`] returns it, contains an address.
 fn contains(((network, free_bits), address): ((IpAddr, u32), IpAddr)) -> bool {
     let difference = match (network, address) {
         (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),

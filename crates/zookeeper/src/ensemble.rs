@@ -1,8 +1,9 @@
-//! The servers that are meant to be members, as ZooKeeper writes them: one line
-//! `server.1=host:2888:3888:participant;0.0.0.0:2181` for each.
+//! The *ensemble*: the list of servers that should be members. ZooKeeper writes one line such as
+//! `server.1=host:2888:3888:participant;0.0.0.0:2181` for each server.
 //!
-//! The ensemble is part of the replicated state, and clients see it as `/zookeeper/config`. It is
-//! only a goal. The leader brings Raft's configuration in line with it (`member/roster.rs`).
+//! The ensemble is part of the replicated state, and clients see it as `/zookeeper/config`.
+//! Changing the ensemble does not change Raft's configuration directly. The leader notices the
+//! difference, and then adds and removes members (`member/roster.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,33 +12,34 @@ use std::str::FromStr;
 
 use crate::wire::Reconfig;
 
-/// Limits an ensemble to what a configuration of the library can list.
+/// The most servers in an ensemble: half of the members that the library's configuration can list.
 const SERVERS_MAX: usize = jangada::entry::CONFIGURATION_MEMBERS_MAX / 2;
 
-/// The longest name in DNS.
+/// Limits a server's host to the length of the longest name in DNS.
 const HOST_BYTES_MAX: usize = 253;
 
-/// The number in a server's file `myid`. It names a server, whereas a member's ID names one life
-/// of its data.
+/// The number in a server's file `myid`. A server keeps this ID for good, but gets a new member ID
+/// whenever it joins without data.
 pub(crate) type ServerId = u32;
 
 /// All servers, by their IDs. A standalone server has none.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Ensemble {
     pub(crate) servers: BTreeMap<ServerId, Server>,
-    /// The zxid of the reconfig that has made it; 0 without `reconfigEnabled`.
+    /// The zxid of the reconfig that produced this ensemble; 0 without `reconfigEnabled`.
     pub(crate) version: i64,
 }
 
-/// One line of an ensemble.
+/// One server of an ensemble, as its line `server.N=...` describes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Server {
-    /// A name or an address; one of IPv6 is in brackets.
+    /// A host name or an IP address. An IPv6 address is in brackets.
     pub(crate) host: String,
     /// The port for Raft.
     pub(crate) peer_port: u16,
-    /// The port on which it says whether it has data (`member/census.rs`).
+    /// The port on which the server tells the others whether it has data (`member/census.rs`).
     pub(crate) election_port: u16,
+    /// Whether the server follows without a vote. A server that votes is a *participant*.
     pub(crate) is_observer: bool,
     /// The host and port for clients, if the line has them.
     pub(crate) client: Option<(String, u16)>,
@@ -57,13 +59,13 @@ impl Ensemble {
         self.servers.iter().filter(|(_, server)| !server.is_observer).map(|(id, _)| *id)
     }
 
-    /// Whether these servers include more than half of the participants.
+    /// Whether `is_counted` is true for more than half of the participants.
     pub(crate) fn is_quorum(&self, is_counted: impl Fn(ServerId) -> bool) -> bool {
         2 * self.participants().filter(|id| is_counted(*id)).count() > self.participants().count()
     }
 
-    /// Whether both have the same servers, roles and ports. Hosts do not count, because a server
-    /// often names itself `0.0.0.0`.
+    /// Whether both ensembles have the same server IDs, roles, peer ports and election ports. Hosts
+    /// are not compared, because a server's own file often gives its host as `0.0.0.0`.
     pub(crate) fn has_shape_of(&self, other: &Ensemble) -> bool {
         let shape = |(id, server): (&ServerId, &Server)| {
             (*id, server.peer_port, server.election_port, server.is_observer)
@@ -87,7 +89,10 @@ impl Ensemble {
         Ok(())
     }
 
-    /// The servers after a reconfig; `None` if its lists are invalid.
+    /// Returns the ensemble that a reconfig asks for; `None` if the request's lists are invalid.
+    ///
+    /// A request either lists all new servers, or names the servers that leave and join. As in
+    /// ZooKeeper, the line of a joining server must have a client port.
     pub(crate) fn reconfigured(&self, request: &Reconfig<'_>) -> Option<Ensemble> {
         let items = |list| str::split(list, ',').map(str::trim).filter(|item| !item.is_empty());
         let mut next = self.clone();
@@ -110,7 +115,7 @@ impl Server {
         format!("{}:{}", self.host, self.peer_port)
     }
 
-    /// Whether the host stands for all addresses of a machine, and so tells others nothing.
+    /// Whether the host is `0.0.0.0` or `[::]`, at which other servers cannot reach this one.
     pub(crate) fn has_wildcard_host(&self) -> bool {
         let address = self.host.trim_matches(['[', ']']).parse::<IpAddr>();
         address.is_ok_and(|address| address.is_unspecified())
@@ -170,7 +175,8 @@ impl FromStr for Server {
     }
 }
 
-/// Splits `HOST:REST`, where the host may be an address of IPv6 in brackets.
+/// Splits `HOST:REST`, where the host may be an IPv6 address in brackets. Returns `None` if there
+/// is no colon, or if the host is invalid.
 fn split_host(text: &str) -> Option<(String, &str)> {
     let text = text.trim();
     let end = if text.starts_with('[') { text.find("]:")? + 1 } else { text.find(':')? };

@@ -17,13 +17,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A state machine for this service, which must be new.
+    /// Creates a state machine for `service`, which must not have applied any command yet.
     #[must_use]
     pub fn new(service: Shared) -> Machine {
         Machine { service }
     }
 
-    /// The service that it applies commands to.
+    /// Returns the service to which this machine applies commands.
     #[must_use]
     pub fn service(&self) -> &Shared {
         &self.service
@@ -31,11 +31,13 @@ impl Machine {
 }
 
 impl StateMachine for Machine {
-    /// A reply must keep its place among the events and reads of its connection, so it goes there
-    /// at once. The proposer learns only that its command has been applied.
+    /// The proposer learns only that its command has been applied. A client's reply must keep its
+    /// place among the events and reads of its connection, so the service queues the reply on that
+    /// connection while it applies the command.
     type Reply = ();
 
-    /// A command takes about a microsecond, which is less than a switch of threads.
+    /// Applies commands on the event thread, because a command takes about a microsecond, which is
+    /// less than a switch of threads.
     fn placement(&self) -> Placement {
         Placement::Inline
     }

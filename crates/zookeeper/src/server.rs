@@ -1,10 +1,11 @@
 //! Starts and stops a server.
 //!
 //! The main thread is the event thread: it runs consensus, applies commands, and runs the member's
-//! tasks. Clients have threads of their own. The ports open first, so that a ZooKeeper that still
-//! runs is noticed before anything is written.
+//! tasks. Other threads serve the clients. The server opens its ports before it reads ZooKeeper's
+//! files or creates a log, so that it fails early if ZooKeeper is still running.
 //!
-//! A server that is removed, or gets other ports for its peers, starts over in the same process.
+//! When a server is removed from the cluster, or a reconfig changes its ports for peers, the server
+//! closes everything and starts again in the same process. Each such pass is a *run*.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -38,13 +39,15 @@ use crate::member::{
 };
 use crate::service::{Shared, TAG_TOUCHES};
 
-/// The connections that may wait to be accepted. All clients of a failed server arrive at once.
+/// How many connections may wait to be accepted. The number is large because all clients of a
+/// failed server reconnect at once.
 const BACKLOG: i32 = 4096;
 
-/// A heartbeat is due this many times in an election timeout.
+/// How many heartbeats a leader sends per election timeout, so that a few lost ones cause no
+/// election.
 const HEARTBEATS: u64 = 10;
 
-/// What follows a run of the server.
+/// What the process does after a run of the server has ended.
 enum Next {
     Exit,
     Restart,
@@ -53,7 +56,7 @@ enum Next {
 /// Runs a server until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Why it cannot run. No data is lost.
+/// If the server cannot start, or has to stop. No data is lost.
 pub fn run(mut config: Config) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| jangada_ops::broken(panic)));
     jangada_listen::raise_open_files_limit();
@@ -66,18 +69,20 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let mut signals = runtime.block_on(async { Signals::open() })?;
     let ended = loop {
         let run = run_once(config.clone(), &folder, clients.handle(), &limits, &mut signals);
-        // The end of the set drops the run's tasks, and so closes its ports.
+        // Dropping the `LocalSet` drops the run's tasks, which closes their ports.
         match LocalSet::new().block_on(&runtime, run) {
             Ok(Next::Restart) => config.force_new_cluster = false,
             ended => break ended.map(drop),
         }
     };
-    // Does not wait for blocking work, such as a DNS lookup.
+    // Exit without waiting for blocking work, such as a DNS lookup.
     clients.shutdown_background();
     runtime.shutdown_background();
     ended.inspect(|()| tracing::info!("stopped"))
 }
 
+/// Runs the server once: opens the ports, waits for an admission if the server has no data, and
+/// then runs the member until it stops.
 async fn run_once(
     mut config: Config,
     folder: &Folder,
@@ -96,7 +101,8 @@ async fn run_once(
         config,
     });
     let config = &context.config;
-    // Only a member keeps the peer port. While it is closed, nobody takes a newcomer for one.
+    // Check that the peer port is free, but close it again until this server is a member. Otherwise
+    // the others could mistake a newcomer for the member that used to run here.
     drop(bind_own(config, |own| own.peer_port)?);
     let election_port = bind_own(config, |own| own.election_port)?;
     let mut ports = Ports::open(&context, clients, limits)?;
@@ -140,7 +146,11 @@ async fn run_once(
     next
 }
 
-/// What this server tells the others. Fails if its data does not fit its configuration.
+/// Returns the state that this server reports on its election port. `position` is the end of
+/// ZooKeeper's own data, if there is any.
+///
+/// Fails if the data does not fit the configuration, or if ZooKeeper has written more since Jangada
+/// took over.
 fn server_state(
     config: &Config,
     folder: &Folder,
@@ -175,7 +185,8 @@ fn server_state(
     Ok(ServerState::Member { cluster: admission.members.cluster })
 }
 
-/// Runs the member and its tasks, until it stops.
+/// Runs the member and its tasks until a signal arrives, the member fails or is removed, its ports
+/// for peers change, or its admission turns out to have failed.
 async fn run_member(
     ports: &mut Ports,
     folder: &Folder,
@@ -232,7 +243,8 @@ async fn run_member(
     }
 }
 
-/// Makes a newcomer of a server whose log ends at `last`.
+/// Turns this server into a newcomer again. `last` is the last index in its log: an empty log is
+/// deleted, and any other is kept in `member.former` (member invariant 3).
 fn start_over(folder: &Folder, last: Index) -> Result<Next, RunError> {
     if last == Index(0) {
         tracing::warn!("no leader has reached this new member; starting over");
@@ -247,7 +259,7 @@ fn start_over(folder: &Folder, last: Index) -> Result<Next, RunError> {
     Ok(Next::Restart)
 }
 
-/// Opens the member, and makes it known to the `context`.
+/// Opens the member's log and its port for peers, and stores the member in `context`.
 fn open(
     context: &Arc<Context>,
     folder: &Folder,
@@ -303,7 +315,8 @@ fn open(
         handle: opened.handle(),
         node_metrics: opened.metrics(),
         metrics: Arc::clone(&context.metrics),
-        // No client is served before a command of its own has been applied.
+        // The member need not wait to catch up, because it serves a client only after it has
+        // applied the command that opens or moves that client's session.
         startup: Startup::CaughtUp,
         cluster_id,
         member_id: id.0,
@@ -317,6 +330,8 @@ fn open(
     Ok(opened)
 }
 
+/// Starts the member's background tasks: those of `jangada-ops`, and those for sessions,
+/// containers, membership and backups.
 fn spawn_tasks(
     context: &Arc<Context>,
     folder: &Folder,
@@ -354,7 +369,7 @@ fn spawn_tasks(
     Ok(())
 }
 
-/// Starts a task on the event thread. It ends with this run of the server.
+/// Starts a task on the event thread. The task is dropped when this run of the server ends.
 fn spawn<T: 'static>(
     context: &Arc<Context>,
     task: impl AsyncFnOnce(Arc<Context>) -> T + 'static,
@@ -363,8 +378,10 @@ fn spawn<T: 'static>(
     spawn_local(async move { task(context).await })
 }
 
-/// ZooKeeper rewrites its files after a reconfig. Here they stay as they are, and the identity has
-/// the newer ports.
+/// Overrides this server's ports in `config` with those that a reconfig has assigned.
+///
+/// ZooKeeper rewrites its configuration files after a reconfig. Jangada leaves those files alone,
+/// and stores the newer ports in the identity.
 fn take_reassigned_ports(config: &mut Config, identity: &Identity) {
     let newer = identity.ensemble().servers.get(&config.id).filter(|_| identity.is_reassigned);
     if let Some((own, newer)) = config.ensemble.servers.get_mut(&config.id).zip(newer) {
@@ -374,7 +391,7 @@ fn take_reassigned_ports(config: &mut Config, identity: &Identity) {
     }
 }
 
-/// Opens a port of this server's line `server.N`; `None` for a standalone server.
+/// Opens one of the ports in this server's line `server.N`. Returns `None` for a standalone server.
 fn bind_own(
     config: &Config,
     port: fn(&ensemble::Server) -> u16,
@@ -393,6 +410,7 @@ struct Ports {
 }
 
 impl Ports {
+    /// Opens each configured port for clients, for metrics and for the admin server.
     fn open(
         context: &Arc<Context>,
         clients: &tokio::runtime::Handle,
@@ -418,7 +436,8 @@ impl Ports {
             let secured = if admin.is_unified { Security::Either } else { Security::Tls };
             let tls = admin.tls.as_ref().map(handshakes).transpose()?;
             let security = tls.map_or(Security::Plain, secured);
-            // Its default port is a popular one, and ZooKeeper's ensembles run without it, too.
+            // Other programs often use the default port 8080, and the ensemble works without the
+            // admin server, so a failure is only a warning.
             if let Err(error) = ports.listen(Protocol::Admin, &admin.address, security) {
                 tracing::warn!(%error, "running without the admin server; set admin.serverPort");
             }
@@ -426,7 +445,7 @@ impl Ports {
         Ok(ports)
     }
 
-    /// Opens a port like `clientPort`.
+    /// Opens a plain port for clients, which also accepts TLS if `client.portUnification` is set.
     fn listen_for_clients(&mut self, address: &Address) -> Result<(), RunError> {
         let unified = self.client_tls.clone().filter(|_| self.context.config.has_unified_port);
         self.listen(Protocol::Clients, address, unified.map_or(Security::Plain, Security::Either))
@@ -448,12 +467,13 @@ impl Ports {
     }
 }
 
+/// Loads the key stores of `tls`, and prepares to accept TLS handshakes with them.
 fn handshakes(tls: &Tls) -> Result<Arc<Handshakes>, RunError> {
-    // The limit is for peers. A client's handshake takes its turn in the limiter.
+    // No limit on handshakes is set here, because the limiter already bounds those of clients.
     Ok(Arc::new(Handshakes::start(Acceptor::open(tls.acceptor.clone())?, usize::MAX)?))
 }
 
-/// Listens at an address. As in Java, a wildcard also takes IPv6 if the machine has that.
+/// Listens at an address. As in Java, a wildcard address also accepts IPv6 if the machine has it.
 fn bind((host, port): &Address) -> Result<Socket, RunError> {
     let bind = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -476,7 +496,7 @@ fn bind((host, port): &Address) -> Result<Socket, RunError> {
     bound.map_err(|error| RunError::Listen { address: format!("{host}:{port}"), error })
 }
 
-/// The transport of a standalone server, which thus opens no port for peers.
+/// A transport that sends nothing, so that a standalone server need not open a port for peers.
 struct NoPeers;
 
 impl PeerTransport for NoPeers {
@@ -489,6 +509,7 @@ impl PeerTransport for NoPeers {
     }
 }
 
+/// The handlers for SIGTERM and SIGINT.
 struct Signals([Signal; 2]);
 
 impl Signals {
@@ -496,6 +517,7 @@ impl Signals {
         Ok(Signals([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]))
     }
 
+    /// Waits until either signal arrives.
     async fn stop(&mut self) {
         let [terminate, interrupt] = &mut self.0;
         tokio::select! {

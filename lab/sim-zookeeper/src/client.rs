@@ -1,7 +1,9 @@
-//! A client that pipelines requests, and checks every reply.
+//! A simulated client that pipelines requests, and checks every reply.
 //!
-//! Each client is the only writer of one node. So it knows which version each of its requests must
-//! find there: that at the beginning of the connection, plus the writes that it has sent since.
+//! Each client is the only writer of one node, so it knows which version each of its requests must
+//! find there. For example, client 2 reads version 7 of `/2` at the start of a connection, and then
+//! sends two writes and a read. That read must return version 9. Any other version shows that a
+//! write was lost or repeated, or that the read ran out of order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,24 +12,27 @@ use jangada_sim::Choices;
 use jangada_sim::invariants::Violation;
 use jangada_zookeeper::wire::{Code, Malformed, Put, Reader, Stat, op, put_create};
 
-/// The most requests that a client sends at once, and the most that it has in flight.
+/// The most requests that a client sends at once.
 const BURST_MAX: u64 = 8;
+/// The number of unanswered requests at which a client stops sending bursts.
 const IN_FLIGHT_MAX: usize = 32;
 
+/// The xid that marks a frame as the event of a watch.
 const EVENT_XID: i32 = -1;
 
-/// The highest version of each client's node that any client has been told of by a write.
+/// The version that the last acknowledged write gave each client's node, by the client's number.
 pub(crate) type Acknowledged = BTreeMap<u64, i32>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Client {
+    /// The client's number, which is also the name of the node that it writes.
     number: u64,
-    /// 0 while it has none.
+    /// The ID of the client's session, or 0 while it has none.
     pub(crate) session: i64,
     password: Vec<u8>,
     pub(crate) timeout_ms: i32,
     last_zxid: i64,
-    /// The nodes on which it has a watch, with the version that it saw then.
+    /// The nodes that the client watches, each with the version that it had when the watch was set.
     watches: BTreeMap<u64, i32>,
     connection: Connection,
 }
@@ -37,23 +42,28 @@ pub(crate) struct Client {
 struct Connection {
     is_open: bool,
     is_resumed: bool,
-    /// Such a connection goes on while its member is cut off, where a write would hold it up.
+    /// Whether the client sends no setData on this connection. Such a connection keeps getting
+    /// replies while its member is cut off, whereas a write would block the reads behind it.
     only_reads: bool,
     xid: i32,
     in_flight: VecDeque<(i32, Sent)>,
-    /// The version of its own node at the beginning, once a read has shown it.
+    /// The version of the client's own node at the start of the connection, once a read has shown
+    /// it.
     first_version: Option<i32>,
+    /// How many writes the client has sent on this connection.
     writes: i32,
 }
 
+/// What the client remembers about a request in order to check its reply.
 #[derive(Clone, Copy, Debug)]
 enum Sent {
-    /// A request whose reply says nothing.
+    /// A request for whose reply only the order is checked.
     Other,
     CreateEphemeral,
     /// The write with this number on its connection.
     Write(i32),
-    /// A read after this many writes, which must find at least the version `floor`.
+    /// A read of `node` that follows `writes` writes on its connection, and must find at least the
+    /// version `floor`.
     Read {
         node: u64,
         writes: i32,
@@ -62,7 +72,7 @@ enum Sent {
     },
 }
 
-/// What a frame meant, for the counts of a run.
+/// The kind of a received frame, such as "read" or "event", under which the run counts it.
 pub(crate) type Meaning = &'static str;
 
 impl Client {
@@ -91,8 +101,8 @@ impl Client {
         frame.into()
     }
 
-    /// Some requests. `floors` are what a read must see: after a sync, or always if all reads are
-    /// linearizable.
+    /// Returns a random batch of requests. `floors` are the lowest versions that a read may return
+    /// if it follows a sync, or if all reads are linearizable.
     pub(crate) fn burst(
         &mut self,
         choices: &mut Choices,
@@ -144,6 +154,9 @@ impl Client {
             .map_err(broken)
     }
 
+    /// Reads the response to the handshake. If the client has a session, returns its first
+    /// requests: they restore its watches, create its node and its lock, and read its node's
+    /// version.
     fn check_handshake(
         &mut self,
         mut reader: Reader<'_>,
@@ -174,7 +187,8 @@ impl Client {
         Ok((if self.connection.is_resumed { "resumed" } else { "opened" }, frames))
     }
 
-    /// The inner error names the broken promise, and what was seen.
+    /// Checks a reply or an event. The outer error means that the frame cannot be decoded. The
+    /// inner error has the guarantee that was broken, and what the client saw.
     fn check_reply(
         &mut self,
         mut reader: Reader<'_>,
@@ -232,7 +246,9 @@ impl Client {
         })
     }
 
-    /// A reply shows a node's version, after `writes` writes of this connection.
+    /// Checks the `version` of `node` in a reply that follows `writes` writes of this connection. A
+    /// watched node must not have changed without an event, and the client's own node must show
+    /// exactly those writes.
     fn check_version(
         &mut self,
         node: u64,
@@ -291,7 +307,8 @@ impl Client {
     }
 }
 
-/// The bytes of data in the write with this number, by which its reply tells it from the others.
+/// Returns the length of the data in the write with this number. The Stat in a reply has that
+/// length, which shows whether the reply belongs to this write.
 fn length_of(write: i32) -> i32 {
     50 + write % 100
 }

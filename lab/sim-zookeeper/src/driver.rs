@@ -25,30 +25,35 @@ use jangada_zookeeper::wire::Reader;
 use crate::Tree;
 use crate::client::{Acknowledged, Client};
 
-/// How often the clients act and the leader counts, in microseconds.
+/// How often the clients act and the leader checks for expired sessions, in microseconds.
 const TICK_US: u64 = 20_000;
 
 /// How often a leader sends the first tree, until the cluster has it.
 const FIRST_TREE_INTERVAL_US: u64 = 500_000;
 
-/// What a client does in a tick, in parts of a million: send requests, move to another member with
-/// requests in flight, or fall silent for up to twice its timeout.
+/// The chance per tick that a client sends requests, in parts of a million.
 const BURST_PARTS: u32 = 400_000;
+/// The chance per tick that a client drops its connection, even with requests in flight, in parts
+/// of a million.
 const MOVE_PARTS: u32 = 10_000;
+/// The chance per tick that a client falls silent for up to twice its timeout, in parts of a
+/// million.
 const SILENCE_PARTS: u32 = 5_000;
 
 /// How often a proposal finds the member's queue full, in parts of a million.
 const BUSY_PARTS: u32 = 5_000;
 
-/// The world numbers its own requests from 1, so those of the driver begin far above.
+/// The start of the driver's request numbers. The world numbers its own requests from 1, so the
+/// driver's begin far above those.
 const NUMBER_FIRST: u64 = 1 << 48;
 
-/// A process of a member.
+/// One boot of a member, with its service.
 struct Host {
     member: NodeId,
     service: Shared,
     /// The round of touches in flight.
     round: Option<(RequestId, TouchRound)>,
+    /// The earliest time at which this process sends the first tree again.
     first_tree_due_us: u64,
     /// The leader that the service has last been told of.
     leader: Option<NodeId>,
@@ -60,10 +65,11 @@ struct Host {
 struct User {
     client: Client,
     link: Option<Link>,
-    /// It does nothing until then.
+    /// The time until which the client does nothing, as if its process were paused.
     silent_until_us: u64,
 }
 
+/// A client's connection to the service of one [`Host`].
 struct Link {
     host: u64,
     id: ConnectionId,
@@ -73,6 +79,7 @@ struct Link {
     heard_us: u64,
 }
 
+/// A waker that only records that it was woken.
 #[derive(Default)]
 struct Flag(AtomicBool);
 
@@ -82,7 +89,7 @@ impl Wake for Flag {
     }
 }
 
-/// What a process has asked its member for.
+/// Identifies a pending request to a member. The first field is the ID of the process that made it.
 enum Token {
     Proposal(u64, ConnectionId, Receipt),
     Barrier(u64, ConnectionId),
@@ -90,13 +97,15 @@ enum Token {
 }
 
 pub(crate) struct Driver {
-    /// By the ID of their process.
+    /// The running members, by the ID of their process.
     hosts: BTreeMap<u64, Host>,
     users: Vec<User>,
     pending: PendingRequests<Token>,
     acknowledged: Acknowledged,
-    /// Until when each session's client is entitled to believe in it, in simulated microseconds.
+    /// Until when each session's client may assume that the session exists, in simulated
+    /// microseconds.
     believed_until_us: BTreeMap<i64, u64>,
+    /// The sessions that have ended on at least one member.
     ended: BTreeSet<i64>,
     has_linearizable_reads: bool,
     is_finished: bool,
@@ -124,6 +133,8 @@ impl Driver {
         }
     }
 
+    /// Handles one event of the world: the start or end of a process, a leader call or its
+    /// response, the result of a request, or the timer.
     fn take(&mut self, world: &mut World<Tree>, happened: Happened<()>) {
         match &happened {
             Happened::Started { member } => {
@@ -177,7 +188,8 @@ impl Driver {
         }
     }
 
-    /// Tells a service the result of what it has asked for.
+    /// Passes the result of a proposal or a read barrier to the service that asked for it. If the
+    /// barrier was for a leader call with touches, answers that call.
     fn report(&mut self, world: &mut World<Tree>, token: Token, has_succeeded: bool) {
         let (Token::Proposal(process, ..)
         | Token::Barrier(process, _)
@@ -202,7 +214,8 @@ impl Driver {
                 return world.submit(*member, Event::RespondToCall { to: call.from, outcome });
             }
         };
-        // After a failure the next tick takes the step, which stands for the server's pause.
+        // After a failure, the connection's step waits for the next tick. The delay stands for the
+        // real server's pause before it retries.
         let own =
             self.users.iter().filter_map(|user| user.link.as_ref()).find(|link| link.id == id);
         own.filter(|_| has_succeeded).inspect(|link| Arc::clone(&link.is_woken).wake());
@@ -210,6 +223,8 @@ impl Driver {
             u64::from(!has_succeeded);
     }
 
+    /// Does the periodic work of the server's tasks on each running member: reports new leaders,
+    /// expires sessions, and sends the first tree. Then lets each client act.
     fn tick(&mut self, world: &mut World<Tree>) {
         world.set_timer(TICK_US, 0);
         for (&boot_id, host) in &mut self.hosts {
@@ -351,7 +366,8 @@ impl Driver {
             );
             self.disconnect(number);
         } else if !step.output.is_empty() {
-            // The member's clock may be slow, and the leader's fast.
+            // The client relies on its session for two thirds of the timeout from now. Allow for
+            // drift, because the member's clock may be slow and the leader's fast.
             let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
             let until_us = world.now_us() + timeout_us * 2 / 3 - timeout_us * 2 * DRIFT / 1_000_000;
             self.believed_until_us.insert(client.session, until_us);
@@ -359,6 +375,7 @@ impl Driver {
         Ok(())
     }
 
+    /// Sends the due touches of each running member that has no round in flight.
     fn send_touches(&mut self, world: &mut World<Tree>) {
         for host in self.hosts.values_mut().filter(|host| host.round.is_none()) {
             let now = clock(world, host.member);
@@ -414,7 +431,7 @@ impl Clients<Tree> for Driver {
         self.check_sessions(world.now_us())
     }
 
-    /// The clients vanish, so all their sessions must expire.
+    /// Makes all clients vanish, after which all their sessions must expire.
     fn finish(&mut self) {
         self.is_finished = true;
     }
@@ -440,11 +457,12 @@ impl Clients<Tree> for Driver {
     }
 }
 
+/// Returns the time on a member's own clock, which drifts.
 fn clock(world: &World<Tree>, member: NodeId) -> Duration {
     Duration::from_micros(world.own_clock_us(member))
 }
 
-/// The term in which a member leads and has applied an entry.
+/// Returns the member's term, if the member leads and has applied an entry of that term.
 fn leads_in(world: &World<Tree>, member: NodeId) -> Option<u64> {
     let status = world.status(member)?;
     let role = status.soft_state.role;

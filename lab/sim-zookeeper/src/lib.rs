@@ -18,7 +18,8 @@ use jangada_zookeeper::service::{Mode, Settings, Shared};
 /// The default number of clients.
 const CLIENTS: u64 = 4;
 
-/// Keeps the choice of the read mode apart from the run's other decisions.
+/// The label of the separate random stream that decides whether reads are linearizable, so that
+/// this choice does not shift the run's other decisions.
 const READ_MODE_LABEL: u64 = 0x7a6b_2072_6561_6473;
 
 /// The scenario `zookeeper`.
@@ -46,8 +47,8 @@ impl Scenario for ZooKeeperScenario {
     }
 }
 
-/// The application: a service that never gives its clients up for lack of a leader. The leases
-/// alone must then keep them from being misled.
+/// The simulated application: a service that keeps its clients even when it has no leader. The
+/// leases alone must then keep a client from relying on an expired session.
 struct Tree {
     has_linearizable_reads: bool,
 }

@@ -1,8 +1,8 @@
-//! ZooKeeper's configuration, and what it means here.
+//! Reads ZooKeeper's configuration, and translates it into Jangada's settings.
 //!
-//! Each setting is taken out of the [`Properties`] by the code that uses it. What is left at the
-//! end has no effect, and draws a warning. If it concerns security, the server does not start,
-//! because it might otherwise be more open than its operator believes.
+//! The code that uses a setting removes it from the [`Properties`]. Any setting that is left at the
+//! end has no effect, and causes a warning. If such a setting concerns security, the server refuses
+//! to start, because it might otherwise be more open than its operator believes.
 
 mod properties;
 mod security;
@@ -25,11 +25,12 @@ use crate::service::Settings;
 /// ZooKeeper's default for `jute.maxbuffer`.
 const FRAME_BYTES_DEFAULT: usize = 0xf_ffff;
 
-/// The highest `jute.maxbuffer`, which leaves a command room within an entry of the log.
+/// The highest effective `jute.maxbuffer`. A request of this size still fits into one log entry,
+/// together with the rest of its command.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
-/// Settings that tune what Jangada does differently, or that are meant for clients. Most files have
-/// some, so they draw no warning.
+/// The prefixes of settings that are ignored without a warning, because most files have some of
+/// them. They tune mechanisms that Jangada does not have, or are meant for clients.
 const IRRELEVANT: [&str; 22] = [
     "initLimit",
     "syncLimit",
@@ -98,40 +99,46 @@ pub type Address = (String, u16);
 pub struct Config {
     /// The folder with `myid` and ZooKeeper's snapshots.
     pub data_dir: PathBuf,
-    /// Where clients connect without TLS, unless a reconfig has moved that.
+    /// Where clients connect without TLS, unless a reconfig has assigned another address.
     pub client_address: Option<Address>,
     /// Makes this server the only voter, after the others are lost for good.
     pub force_new_cluster: bool,
     /// The backup with which a new ensemble begins.
     pub restore_from: Option<Location>,
-    /// Sentences for the log, about settings without effect.
+    /// The warnings to log at the start, about settings that have no effect.
     pub warnings: Vec<String>,
 
     /// The folder with ZooKeeper's log, and with Jangada's own data.
     pub(crate) log_dir: PathBuf,
+    /// The number in `myid`.
     pub(crate) id: ServerId,
     /// The servers in the file. There are none for a standalone server.
     pub(crate) ensemble: Ensemble,
     pub(crate) service: Settings,
+    /// ZooKeeper's `tickTime`, which only sets the default limits of session timeouts.
     pub(crate) tick_ms: i32,
+    /// Where clients connect with TLS.
     pub(crate) secure_address: Option<Address>,
     /// Whether the plain port for clients also takes TLS.
     pub(crate) has_unified_port: bool,
+    /// Whether the ports for peers ignore the host in this server's line (`quorumListenOnAllIPs`).
     pub(crate) listens_on_all_addresses: bool,
     pub(crate) client_tls: Option<Tls>,
     pub(crate) peer_tls: Option<Tls>,
     pub(crate) admin: Option<Admin>,
-    /// Where only the metrics are served.
+    /// The address of a separate HTTP port that serves only the metrics.
     pub(crate) metrics_address: Option<Address>,
     /// The allowed four-letter words, or `*`.
     pub(crate) words: Vec<String>,
+    /// The largest request that a client may send (`jute.maxbuffer`).
     pub(crate) frame_bytes_max: usize,
     pub(crate) connections_max: Option<usize>,
     pub(crate) connections_per_address_max: Option<usize>,
+    /// Whether a member without a leader still serves reads (`readonlymode.enabled`).
     pub(crate) has_read_only_mode: bool,
     /// How often the leader looks for containers and TTL nodes to delete.
     pub(crate) collection_interval: Duration,
-    /// After how long a container goes that never had a child; 0 for never.
+    /// The age at which a container that never had a child is deleted; 0 for never.
     pub(crate) unused_container_ms: i64,
     pub(crate) verification: Verification,
     pub(crate) election_timeout: Duration,
@@ -139,20 +146,21 @@ pub struct Config {
     pub(crate) backup_key_file: Option<PathBuf>,
 }
 
-/// The server for HTTP.
+/// The settings of the admin server, which speaks HTTP.
 #[derive(Clone, Debug)]
 pub(crate) struct Admin {
     pub(crate) address: Address,
-    /// The path below which the commands are.
+    /// The URL path under which the commands are served, by default `/commands`.
     pub(crate) commands: String,
     pub(crate) tls: Option<Tls>,
-    /// Whether it takes plain HTTP although it has TLS.
+    /// Whether the port accepts plain HTTP as well as TLS.
     pub(crate) is_unified: bool,
+    /// Whether the command `snapshot` is enabled.
     pub(crate) has_snapshots: bool,
     pub(crate) browsing: Browsing,
 }
 
-/// To whom the page shows nodes. ACLs apply in any case.
+/// Who may see nodes and sessions on the web page. ACLs apply in any case.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Browsing {
     Nobody,
@@ -255,6 +263,7 @@ impl Config {
     }
 }
 
+/// Fails if a setting switches on a feature that Jangada does not have, such as weighted quorums.
 fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigError> {
     const MAJORITY: (&str, &str) = ("weighted quorums", "remove it, and a majority decides");
     for (prefix, (feature, remedy)) in [
@@ -271,12 +280,12 @@ fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigErro
             return Err(ConfigError::Unsupported { name, feature, remedy });
         }
     }
-    // These only refine the last one.
+    // The other `quorum.auth.*` settings matter only with `enableSasl`, so they are dropped.
     properties.all("quorum.auth.");
     Ok(())
 }
 
-/// The servers of `zoo.cfg`, or of the file that it names for them.
+/// Reads the lines `server.N` from `zoo.cfg`, and from its `dynamicConfigFile` if it names one.
 fn ensemble(properties: &mut Properties) -> Result<Ensemble, ConfigError> {
     let mut dynamic = Properties::default();
     if let Some(path) = properties.text("dynamicConfigFile") {
@@ -297,7 +306,7 @@ fn ensemble(properties: &mut Properties) -> Result<Ensemble, ConfigError> {
     Ok(ensemble)
 }
 
-/// The number in `myid`. A standalone server needs no such file.
+/// Reads the server's ID from the file `myid`, which a single server does not need.
 fn server_id(data_dir: &Path, ensemble: &Ensemble) -> Result<ServerId, ConfigError> {
     let path = data_dir.join("myid");
     if ensemble.servers.len() <= 1 && !path.exists() {
@@ -310,6 +319,8 @@ fn server_id(data_dir: &Path, ensemble: &Ensemble) -> Result<ServerId, ConfigErr
     })
 }
 
+/// Reads the settings for session timeouts, ACLs and authentication. Adds a warning for each
+/// authentication provider that Jangada does not have.
 fn service(
     properties: &mut Properties,
     tick_ms: i32,
@@ -335,7 +346,7 @@ fn service(
             Some("SASLAuthenticationProvider") => rules.has_sasl = true,
             Some("X509AuthenticationProvider") => rules.has_x509 = true,
             Some("DigestAuthenticationProvider" | "IPAuthenticationProvider") => {}
-            // Without its provider, a scheme opens nothing.
+            // A warning is enough, because a missing provider can only deny access.
             _ => {
                 warnings.push(format!("{name} has no effect: nobody can authenticate with {class}"))
             }
@@ -350,6 +361,8 @@ fn service(
     })
 }
 
+/// Reads the settings of the admin server; `None` if it is disabled. `browsing` is the default for
+/// `jangada.browse`.
 fn admin(
     properties: &mut Properties,
     mut tls: Option<Tls>,
@@ -379,6 +392,7 @@ fn admin(
     Ok(properties.switch("admin.enableServer", true)?.then_some(admin))
 }
 
+/// Returns the address for metrics, if the file selects ZooKeeper's Prometheus provider.
 fn metrics_address(properties: &mut Properties) -> Result<Option<Address>, ConfigError> {
     let class = properties.text("metricsProvider.className").unwrap_or_default();
     let host = properties.text("metricsProvider.httpHost").unwrap_or_else(|| "0.0.0.0".to_owned());
@@ -386,6 +400,7 @@ fn metrics_address(properties: &mut Properties) -> Result<Option<Address>, Confi
     Ok(class.ends_with("PrometheusMetricsProvider").then_some((host, port)))
 }
 
+/// Reads the schedule of backups; `None` without `jangada.backup.url`.
 fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
     let interval = properties.parsed::<humantime::Duration>("jangada.backup.interval")?;
     let interval =
@@ -400,6 +415,7 @@ fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigE
     Ok(location.map(|location| BackupSettings { location, interval, retention }))
 }
 
+/// Reads an address from the settings named `host` and `port`; `None` if the port is not set.
 fn address(
     properties: &mut Properties,
     host: &str,
@@ -409,7 +425,7 @@ fn address(
     Ok(properties.parsed(port)?.map(|port| (host, port)))
 }
 
-/// Java also reads this number in hexadecimal.
+/// Reads `jute.maxbuffer`, which may be hexadecimal as in Java, and caps it at [`FRAME_BYTES_MAX`].
 fn frame_bytes_max(properties: &mut Properties) -> Result<usize, ConfigError> {
     let Some(text) = properties.text("jute.maxbuffer") else { return Ok(FRAME_BYTES_DEFAULT) };
     let bytes = text
@@ -427,7 +443,11 @@ fn milliseconds(
     Ok(Duration::from_millis(properties.positive(name)?.unwrap_or(default).into()))
 }
 
-/// The warnings about the settings that nothing has used. They have no values, which may be secret.
+/// Returns a warning for each setting that no code has used. The warnings omit the values, which
+/// may be secret.
+///
+/// Fails if an unused setting begins with `jangada.`, or if it concerns security and is not
+/// `false`.
 fn leftovers(properties: &Properties) -> Result<Vec<String>, ConfigError> {
     let mut warnings = Vec::new();
     for (name, value) in properties.file.iter().chain(&properties.flags) {
@@ -437,7 +457,7 @@ fn leftovers(properties: &Properties) -> Result<Vec<String>, ConfigError> {
         if name.starts_with("jangada.") {
             return Err(invalid(name, "there is no such setting; check its spelling"));
         }
-        // ZooKeeper itself ignores a key of the file that begins with its name.
+        // ZooKeeper also ignores a key in the file that begins with `zookeeper.`.
         let is_switched_off = value == "false" || name.starts_with("zookeeper.");
         if !is_switched_off && SECURITY_WORDS.iter().any(|word| name.to_lowercase().contains(word))
         {

@@ -18,7 +18,8 @@ pub(super) struct Properties {
 }
 
 impl Properties {
-    /// `flags` are words for the JVM, of which only `-Dname=value` count.
+    /// Collects the settings from the `text` of `zoo.cfg` and from the JVM's `flags`. Flags other
+    /// than `-Dname=value` are ignored.
     pub(super) fn new(text: &str, flags: &str) -> Properties {
         let definition = |word: &str| {
             let definition = word.trim_matches(['"', '\'']).strip_prefix("-D")?;
@@ -32,12 +33,14 @@ impl Properties {
         }
     }
 
-    /// A setting, from the file or else from the flags.
+    /// Removes a setting and returns its value, from the file or else from the flags. An empty
+    /// value counts as unset.
     pub(super) fn text(&mut self, name: &str) -> Option<String> {
         let flag = self.flags.remove(name);
         self.file.remove(name).or(flag).filter(|value| !value.is_empty())
     }
 
+    /// Removes a setting and parses its value.
     pub(super) fn parsed<T: FromStr<Err: Display>>(
         &mut self,
         name: &str,
@@ -47,7 +50,8 @@ impl Properties {
         self.text(name).map(parse).transpose()
     }
 
-    /// A number above 0. ZooKeeper writes 0 or -1 for none.
+    /// Removes a numeric setting and returns it if it is above 0. ZooKeeper uses 0 or -1 for
+    /// "none".
     pub(super) fn positive<T: TryFrom<i64>>(
         &mut self,
         name: &str,
@@ -58,6 +62,7 @@ impl Properties {
             .transpose()
     }
 
+    /// Removes a setting that must be `true` or `false`, and returns its value or the `default`.
     pub(super) fn switch(&mut self, name: &str, default: bool) -> Result<bool, ConfigError> {
         match self.text(name).map(|text| text.to_ascii_lowercase()).as_deref() {
             None => Ok(default),
@@ -67,7 +72,7 @@ impl Properties {
         }
     }
 
-    /// All settings whose names begin with `prefix`.
+    /// Removes and returns all settings whose names begin with `prefix`.
     pub(super) fn all(&mut self, prefix: &str) -> Vec<(String, String)> {
         let names =
             self.file.keys().chain(self.flags.keys()).filter(|name| name.starts_with(prefix));
@@ -80,7 +85,8 @@ pub(super) fn invalid(name: &str, problem: impl Display) -> ConfigError {
     ConfigError::Invalid { name: name.to_owned(), problem: problem.to_string() }
 }
 
-/// Reads a file that a setting names. Bytes that are not UTF-8 can only matter in comments.
+/// Reads a configuration file. Invalid UTF-8 is replaced and not refused, because comments may be
+/// in another encoding.
 pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
     let bytes =
         std::fs::read(path).map_err(|error| ConfigError::File { path: path.to_owned(), error })?;
@@ -93,7 +99,7 @@ pub(super) fn parse(text: &str) -> BTreeMap<String, String> {
     let mut lines = text.lines().map(str::trim_start);
     while let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '!'])) {
         let mut line = first.to_owned();
-        // A backslash that no other one escapes continues the line.
+        // A line that ends with an unescaped backslash continues on the next line.
         while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();
             line.push_str(lines.next().unwrap_or_default());
@@ -106,6 +112,7 @@ pub(super) fn parse(text: &str) -> BTreeMap<String, String> {
     properties
 }
 
+/// Resolves the backslash escapes of `java.util.Properties`, such as `\t` and `\u00e9`.
 fn unescape(text: &str) -> String {
     let mut letters = text.chars();
     let next = || match letters.next()? {

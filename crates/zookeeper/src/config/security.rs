@@ -17,7 +17,8 @@ pub(crate) struct Tls {
     pub(crate) checks_hosts: bool,
 }
 
-/// Takes the settings that begin with `prefix`. They are checked only if TLS `is_needed`.
+/// Removes the TLS settings that begin with `prefix`, and returns them if TLS `is_needed`.
+/// Otherwise missing key stores are no error, and the result is `None`.
 pub(super) fn tls(
     properties: &mut Properties,
     prefix: &str,
@@ -59,7 +60,8 @@ pub(super) fn tls(
     };
     let oldest = only(TlsVersion::Tls13, "TLSv1.2");
     let newest = only(TlsVersion::Tls12, "TLSv1.3");
-    // Java's lists name many suites that have no forward secrecy. Those are not offered.
+    // Lists written for Java often name suites without forward secrecy, which Jangada does not
+    // offer. Skip those, unless the list has no others.
     let is_known =
         |suite: &&String| jangada_tls::CIPHER_SUITES.iter().any(|(name, _)| name == suite);
     let known: Vec<String> = suites.iter().filter(is_known).cloned().collect();
@@ -79,7 +81,8 @@ pub(super) fn tls(
     Ok(Some(Tls { acceptor, checks_hosts }))
 }
 
-/// The path and the password of a key store. Its content tells its type.
+/// Returns the path and the password of a key store or a trust store. The setting `type` is only
+/// checked, because the type is recognised from the file's content.
 fn store(
     properties: &mut Properties,
     prefix: &str,
@@ -96,6 +99,8 @@ fn store(
     Ok((path, password))
 }
 
+/// Reads the settings for the schemes `digest`, `sasl` and `x509`, including their super users, and
+/// which schemes a client is required to use.
 pub(super) fn authentication(properties: &mut Properties) -> Result<Authentication, ConfigError> {
     let has_digest = properties.switch("DigestAuthenticationProvider.enabled", true)?;
     let name = "DigestAuthenticationProvider.digestAlg";
@@ -149,7 +154,8 @@ pub(super) fn authentication(properties: &mut Properties) -> Result<Authenticati
     })
 }
 
-/// The options `user_NAME="PASSWORD"` in one section of a JAAS file; `None` without that section.
+/// Returns each user's password from the options `user_NAME="PASSWORD"` in one section of a JAAS
+/// file; `None` if the file lacks that section. Fails if the section uses Kerberos.
 fn sasl_passwords(
     text: &str,
     section: &str,
@@ -174,8 +180,8 @@ fn sasl_passwords(
     Ok(Some(own.windows(3).filter_map(user).collect()))
 }
 
-/// Splits a JAAS file into words, punctuation and strings. A string keeps its first quote, so that
-/// it is never taken for one of the others.
+/// Splits a JAAS file into words, punctuation and strings, and drops its comments. A string keeps
+/// its opening quote, so that a password such as `"}"` is never mistaken for punctuation.
 fn jaas_tokens(text: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();

@@ -2,7 +2,8 @@ use super::*;
 
 const SERVERS: &str = "server.1=0.0.0.0:2888:3888;2181\nserver.2=b:2888:3888\n";
 
-/// Reads these lines, in a folder in which `myid` is 1.
+/// Reads a `zoo.cfg` with these lines, in a folder in which `myid` is 1. The word `DYNAMIC` stands
+/// for the path of a file that holds `SERVERS`.
 fn read(lines: &str, flags: &str) -> Result<Config, ConfigError> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("zoo.cfg");
@@ -16,6 +17,7 @@ fn read(lines: &str, flags: &str) -> Result<Config, ConfigError> {
     Config::read(&path, flags)
 }
 
+/// Returns the text of the error that these settings cause.
 fn refusal(lines: &str, flags: &str) -> String {
     read(&format!("clientPort=1\n{lines}"), flags).expect_err("it is refused").to_string()
 }

@@ -30,7 +30,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most bytes of a request's headers.
 const HEADER_BYTES_MAX: usize = 32 << 10;
 
-/// How long the download of a snapshot may stall. It keeps old nodes in memory.
+/// How long the download of a snapshot may stall before it is aborted. A download holds a view of
+/// the tree, which keeps old versions of nodes in memory.
 const DOWNLOAD_STALL: Duration = Duration::from_secs(60);
 
 const JSON: &str = "application/json";
@@ -58,6 +59,7 @@ pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::
     }
 }
 
+/// Answers one HTTP request from the client at `address`, according to its path.
 async fn route(
     front: &ZooKeeperFront,
     request: &Request<()>,
@@ -108,6 +110,8 @@ async fn route(
     }
 }
 
+/// Answers a command of ZooKeeper's admin server, such as `ruok` or `monitor`, with JSON in
+/// ZooKeeper's form.
 fn run_command(context: &Context, name: &str) -> Response {
     let role = status::role(context);
     let figures = || -> Value {
@@ -169,8 +173,9 @@ fn run_command(context: &Context, name: &str) -> Response {
     respond(StatusCode::OK, JSON, format!("{body:#}\n"))
 }
 
-/// Streams the whole tree in ZooKeeper's format, whatever the ACLs of its nodes. So it takes the
-/// super user, or an identity to which the root's ACL gives all permissions by name.
+/// Streams the whole tree in ZooKeeper's format. The download bypasses the ACLs of the nodes, so
+/// the caller must be the super user, or an identity to which the root's ACL gives all permissions
+/// by name. An entry for `world:anyone` is not enough.
 async fn snapshot(
     context: &Context,
     admin: &Admin,
@@ -220,7 +225,7 @@ async fn snapshot(
     response.body(body.boxed_unsync()).expect("the headers are valid")
 }
 
-/// Passes the blocks of a snapshot from their thread to the connection.
+/// Passes the blocks of a snapshot from the thread that writes them to the HTTP connection.
 struct Download {
     sender: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
@@ -239,7 +244,8 @@ impl Write for Download {
     }
 }
 
-/// The client's address, and the user of its header `Authorization`. `None` if that is refused.
+/// Returns the identities of an HTTP request: the client's address, and the user in the header
+/// `Authorization`. Returns `None` if those credentials are refused.
 fn identities(context: &Context, request: &Request<()>, address: IpAddr) -> Option<Identities> {
     let mut identities = Identities::of_address(address);
     let header = request
@@ -258,8 +264,12 @@ fn identities(context: &Context, request: &Request<()>, address: IpAddr) -> Opti
     Some(identities)
 }
 
-/// ZooKeeper's admin server shows no nodes, so its port may be open to more machines than the
-/// clients' port is. The header `Host` keeps out a web site whose name points to this machine.
+/// Whether this request may see nodes and sessions.
+///
+/// ZooKeeper's admin server shows no nodes, so operators may have opened its port to more machines
+/// than the clients' port. That is why browsing has a setting of its own. A local request must also
+/// name this machine in the header `Host`, which keeps out a web site whose name resolves to this
+/// machine (DNS rebinding).
 fn may_browse(
     context: &Context,
     admin: &Admin,
@@ -287,6 +297,8 @@ fn error(status: StatusCode, description: &str) -> Response {
     respond(status, JSON, format!("{}\n", json!({"error": description})))
 }
 
+/// Builds a response with the content type `kind`, and with headers that forbid caching, framing
+/// and foreign scripts.
 fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
     let response = http::Response::builder()
         .status(status)

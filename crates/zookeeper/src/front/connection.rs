@@ -27,18 +27,21 @@ use crate::machine::Machine;
 use crate::member::{COMMAND_VERSION, Context, roster};
 use crate::service::{Client, ConnectionId, Quorum, Receipt, Refusal, Step, Wait};
 
-/// How long a new connection may take to send its first frame, and a closed one to take its last.
+/// How long a client may take to send its first frame, or to read the last output of a connection
+/// that is closing.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before refused writes are proposed again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How much is read at a time: little from a quiet client, and more while it fills that.
+/// The least and the most bytes to make room for before a read. The size follows the client's
+/// traffic, so that an idle connection holds little memory.
 const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
 
-/// What a connection waits for, and then reports to the service.
+/// The future that carries out a step's [`Wait`].
 type Waiting<'a> = Pin<Box<dyn Future<Output = Waited> + Send + 'a>>;
 
+/// The result of a [`Wait`].
 struct Waited {
     has_succeeded: bool,
     /// The servers that a reconfig has found running.
@@ -56,7 +59,8 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
     let handshake_due = Instant::now() + HANDSHAKE_TIMEOUT;
     let mut first = [0; 4];
     timeout(HANDSHAKE_TIMEOUT, stream.read_exact(&mut first)).await??;
-    // As a length, four letters would be more than a gigabyte.
+    // Four letters are a command such as `ruok`. They cannot be a frame's length, which would then
+    // exceed a gigabyte.
     if first.iter().all(u8::is_ascii_lowercase) {
         return timeout(HANDSHAKE_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
             .await?;
@@ -80,7 +84,7 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
     driver.run(reader, writer, &wakeup.0, stopping.wait()).await
 }
 
-/// Wakes a connection's task when the service has something for it.
+/// Wakes a connection's task when the service has work or output for the connection.
 #[derive(Default)]
 struct Wakeup(Notify);
 
@@ -90,14 +94,16 @@ impl Wake for Wakeup {
     }
 }
 
-/// A connection's place in the service, which ends however its task does.
+/// Keeps a connection registered with the service. Dropping this removes the connection, even if
+/// its task is cancelled.
 struct Registration<'a> {
     context: &'a Context,
     id: ConnectionId,
 }
 
 impl<'a> Registration<'a> {
-    /// `None` if the address has as many connections as `maxClientCnxns` allows.
+    /// Registers a connection with the service. Returns `None` if the client's IP address already
+    /// has as many connections as `maxClientCnxns` allows.
     fn new(
         context: &'a Context,
         address: SocketAddr,
@@ -138,27 +144,34 @@ impl Drop for Registration<'_> {
     }
 }
 
+/// Connects one client's socket with the service and the library.
 struct Driver<'a> {
     context: &'a Context,
     id: ConnectionId,
+    /// The connection's account with the limiter.
     share: &'a Share,
-    /// What has been read, and is not a whole frame yet.
+    /// The bytes that have been read, but not yet passed on as whole frames.
     input: BytesMut,
+    /// How many bytes to make room for before the next read.
     read_bytes: usize,
-    /// When the first frame or a large one must be complete.
+    /// The deadline for the frame that is being read, if it is the first frame or a large one.
     frame_due: Option<Instant>,
     /// The proposals whose results the service wants to know.
     receipts: VecDeque<(Receipt, Proposed<Machine>)>,
     waiting: Option<Waiting<'a>>,
     /// The servers that the last reconfig has found running.
     running: BTreeSet<ServerId>,
-    /// The limiter's memory for a large frame, for the unanswered requests, and for the watches.
+    /// The memory that the limiter has granted for a large frame that is being read.
     upload: Grant,
+    /// The memory that the limiter has granted for the unanswered requests.
     requests: Grant,
+    /// The memory that the limiter has granted for the watches.
     watches: Grant,
 }
 
 impl<'a> Driver<'a> {
+    /// Serves the connection until it closes, fails, or the server stops. Each pass of the loop
+    /// takes a step of the service, and then waits for one event that calls for another step.
     async fn run(
         mut self,
         mut reader: impl AsyncRead + Unpin,
@@ -168,7 +181,8 @@ impl<'a> Driver<'a> {
     ) -> io::Result<()> {
         let mut stopping = pin!(stopping);
         let mut is_stopping = false;
-        // What is being sent, and when that must be done if the connection is closed.
+        // The output that is being sent. Once the connection is closing, `send_due` is its
+        // deadline.
         let mut output = Bytes::new();
         let mut is_sending = false;
         let mut send_due = None;
@@ -199,7 +213,8 @@ impl<'a> Driver<'a> {
                 sent = send(&mut writer, &mut output), if is_sending => {
                     output = sent.map(|()| Bytes::new())?;
                     is_sending = false;
-                    // The next response may be as large, so it waits its turn if memory is short.
+                    // The next response may be just as large, so wait here if memory for responses
+                    // is short.
                     drop(self.share.room_for_response(sent_bytes).await);
                 }
                 () = wakeup.notified() => {}
@@ -209,7 +224,8 @@ impl<'a> Driver<'a> {
                 Some(waited) = async { Some(self.waiting.as_mut()?.await) } => {
                     self.waiting = None;
                     self.running = waited.running;
-                    self.context.service.with(|service| service.waited(self.id, waited.has_succeeded));
+                    let has_succeeded = waited.has_succeeded;
+                    self.context.service.with(|service| service.waited(self.id, has_succeeded));
                 }
                 read = receive(&mut reader, &mut self.input, self.read_bytes), if may_read => {
                     match read? {
@@ -225,7 +241,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Splits the whole frames off the input.
+    /// Removes the complete frames from `input`, and returns them without their lengths. Fails if a
+    /// frame exceeds `jute.maxbuffer`.
     fn take_frames(&mut self) -> io::Result<Vec<Bytes>> {
         let mut frames = Vec::new();
         while let Some(length) = self.next_length() {
@@ -242,7 +259,8 @@ impl<'a> Driver<'a> {
             frames.push(self.input.split_to(length).freeze());
             self.frame_due = None;
             if length > SMALL_BYTES {
-                // The frame keeps the large buffer, so that an idle connection does not.
+                // Move the remaining input to a new buffer, so that the large buffer is freed with
+                // the frame and an idle connection does not keep it.
                 self.input = BytesMut::from(&self.input[..]);
                 self.upload.resize(0);
             }
@@ -250,11 +268,13 @@ impl<'a> Driver<'a> {
         Ok(frames)
     }
 
+    /// Returns the length of the next frame, once its first four bytes have arrived.
     fn next_length(&self) -> Option<usize> {
         self.input.first_chunk().map(|length| u32::from_be_bytes(*length) as usize)
     }
 
-    /// Proposes a step's commands, and begins its wait.
+    /// Proposes a step's commands, and starts its wait. Only the results of the first and the last
+    /// proposal are awaited, as [`Step`] asks.
     fn carry_out(&mut self, step: &mut Step) {
         self.receipts.retain(|(receipt, _)| !step.has_answered(*receipt));
         let last = step.proposals.len().saturating_sub(1);
@@ -270,13 +290,15 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Reports the result of the oldest receipt.
+    /// Reports the result of the oldest awaited proposal to the service. After a temporary failure
+    /// this pauses first, so that the repeated proposals do not spin. Any other failure ends the
+    /// connection.
     async fn settle(&mut self, result: Result<(), ProposeError>) -> io::Result<()> {
         let (receipt, _) = self.receipts.pop_front().expect("it has a result");
         match result {
             Ok(()) | Err(ProposeError::InDoubt) => {}
             Err(ProposeError::NoLeader | ProposeError::Busy | ProposeError::NoSpace) => {
-                // The others have most likely failed too. The newest speaks for them all.
+                // The later proposals have most likely failed too, so keep only the newest receipt.
                 self.receipts.drain(..self.receipts.len().saturating_sub(1));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -287,7 +309,9 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Counts the connection's memory with the limiter. Returns whether it may read on.
+    /// Accounts with the limiter for the memory of the connection's watches, its requests and its
+    /// next large frame. Returns whether the connection may read more. Fails if there is no memory
+    /// for its watches.
     async fn reserve(&mut self, step: &Step) -> io::Result<bool> {
         let fit = |grant: &mut Grant, bytes: usize, grow: fn(&mut Grant, usize) -> bool| {
             let bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
@@ -299,7 +323,8 @@ impl<'a> Driver<'a> {
         if !fit(&mut self.watches, step.watch_bytes, Grant::claim) {
             return Err(io::Error::other("the memory for watches is used up"));
         }
-        // If others have used up the room, this connection waits for its own answers.
+        // If there is no memory for more requests, stop reading until some of this connection's
+        // requests are answered.
         if !fit(&mut self.requests, step.request_bytes, Grant::try_grow) || !step.wants_input {
             return Ok(false);
         }
@@ -314,6 +339,8 @@ impl<'a> Driver<'a> {
     }
 }
 
+/// Carries out a [`Wait`]. `running` holds the servers that the quorum check of a reconfig found,
+/// which the later wait for Raft's members needs.
 async fn wait_for(context: &Context, wait: Wait, mut running: BTreeSet<ServerId>) -> Waited {
     let has_succeeded = match wait {
         Wait::Barrier => context.handle().read_barrier().await.is_ok(),
@@ -329,13 +356,14 @@ async fn wait_for(context: &Context, wait: Wait, mut running: BTreeSet<ServerId>
     Waited { has_succeeded, running }
 }
 
-/// If it is cancelled, `output` has what is left.
+/// Writes and flushes `output`. This is safe to cancel, because `output` keeps the unsent bytes.
 async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut Bytes) -> io::Result<()> {
     writer.write_all_buf(output).await?;
     writer.flush().await
 }
 
-/// Reads into the room that `input` has, or into `wanted` new bytes if that is little.
+/// Reads from the socket into `input`, after making room for `wanted` bytes if little room is left.
+/// The buffer of a large frame has been sized already, and does not grow here.
 async fn receive(
     reader: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,

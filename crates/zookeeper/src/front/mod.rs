@@ -15,7 +15,7 @@ pub use status::VERSION;
 
 use crate::member::Context;
 
-/// How long a stop waits for the last replies to leave.
+/// How long a stopping server waits for its last replies to be sent.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a port serves.
@@ -29,7 +29,7 @@ pub(crate) enum Protocol {
     Metrics,
 }
 
-/// One protocol of a server. All share one limiter.
+/// Serves the connections of one port with one protocol. All ports of a server share one limiter.
 #[derive(Clone)]
 pub(crate) struct ZooKeeperFront {
     pub(crate) protocol: Protocol,

@@ -46,7 +46,7 @@ function drawEnsemble({ id, role, zxid, figures, servers }) {
   ];
   const figure = ([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value));
   fill("figures", ...values.map(figure));
-  const rows = servers.map((it) => [`server.${it.id}`, it.address, it.state]);
+  const rows = servers.map((server) => [`server.${server.id}`, server.address, server.state]);
   fill("servers", rows.length ? table(["Server", "Address", "Seen from here"], rows) : "");
 }
 
@@ -60,7 +60,7 @@ function drawNode(path, node) {
   }
   const links = node.children.map((name) => link(name, `/${[...names, name].join("/")}`));
   if (node.next !== null) links.push(link(`more of the ${node.count} children`, path, node.next));
-  fill("children", ...(links.length ? links : [note("No children.")]).map((it) => element("li", {}, it)));
+  fill("children", ...(links.length ? links : [note("No children.")]).map((item) => element("li", {}, item)));
   const facts = [
     ["Kind", node.kind],
     ["Data", `${node.bytes} bytes, version ${node.version}`],
@@ -77,7 +77,12 @@ function drawSessions({ error, count, sessions }) {
     ...paths.map((path) => link(path, path)),
     ephemerals > paths.length ? `and ${ephemerals - paths.length} more` : "",
   ];
-  const rows = sessions.map((it) => [it.id, `${it.timeout_ms} ms`, it.client ?? "not on this server", owned(it)]);
+  const rows = sessions.map((session) => [
+    session.id,
+    `${session.timeout_ms} ms`,
+    session.client ?? "not on this server",
+    owned(session),
+  ]);
   const rest = count > sessions.length ? note(`These are the first ${sessions.length} of ${count}.`) : "";
   fill("sessions", table(["Session", "Timeout", "Client", "Ephemeral nodes"], rows), rest);
 }

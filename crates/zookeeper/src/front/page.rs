@@ -1,5 +1,5 @@
-//! The web page, and the figures that its script asks for. IDs and zxids are text, because
-//! JavaScript's numbers have too few digits for them.
+//! The web page, and the JSON that its script fetches. Session IDs and zxids are sent as strings,
+//! because JavaScript's numbers cannot hold 64 bits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,16 @@ pub(super) const HTML: &str = include_str!("page.html");
 pub(super) const SCRIPT: &str = include_str!("page.js");
 pub(super) const STYLE: &str = include_str!("page.css");
 
-/// The most children or sessions in one response, and the most bytes of a node's data.
+/// The most children, ACL entries or sessions in one response, which is built under the service's
+/// lock.
 const ROWS_MAX: usize = 200;
+/// The most bytes of a node's data that the page shows.
 const DATA_BYTES_MAX: usize = 16 << 10;
 
 /// How many of a session's ephemeral nodes are listed.
 const EPHEMERALS_MAX: usize = 5;
 
-/// This server's figures, and all servers as it sees them.
+/// Returns this server's role and figures, and the state of each server as this one sees it.
 pub(super) fn ensemble(context: &Context) -> Value {
     let (ensemble, zxid) = context
         .service
@@ -59,7 +61,8 @@ pub(super) fn ensemble(context: &Context) -> Value {
     })
 }
 
-/// The first sessions, with their clients if those are connected to this server.
+/// Returns the first [`ROWS_MAX`] sessions, each with its client's address if the client is
+/// connected to this server.
 pub(super) fn sessions(context: &Context) -> Value {
     context.service.with(|service| {
         let clients: BTreeMap<_, _> = service
@@ -82,7 +85,8 @@ pub(super) fn sessions(context: &Context) -> Value {
     })
 }
 
-/// The node `path` of the query, with its children from the name `from` on, if the ACL allows it.
+/// Describes the node that the query's parameter `path` names, if the ACL lets the caller read it.
+/// The list of children starts at the name in the parameter `from`.
 pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> Value {
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect();
     let path = query.get("path").map_or("/", |path| path);
@@ -97,12 +101,14 @@ pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> V
     })
 }
 
+/// Returns a node's data, Stat and ACL, and one page of its children, which starts at the name
+/// `from`.
 fn describe(node: &Node, from: &str) -> Value {
     let stat = node.stat();
     let data = node.data.as_deref().unwrap_or_default();
     let mut children = node.children_from(from).map(|name| name.as_str());
     let listed: Vec<&str> = children.by_ref().take(ROWS_MAX).collect();
-    // The hash of a password is not for a page.
+    // Show only the user of a `digest` entry, because the hash would help to guess the password.
     let entry = |entry: &crate::wire::AclEntry| {
         let id = if entry.scheme == "digest" {
             entry.id.split(':').next().unwrap_or_default()

@@ -14,11 +14,11 @@ use crate::service::{Mode, Service};
 /// The version of ZooKeeper whose protocol is served, and Jangada's own.
 pub const VERSION: &str = concat!("3.9.6-jangada-", env!("CARGO_PKG_VERSION"));
 
-/// What clients expect after the version. Builds are reproducible and have no date. The Go client
-/// reads only this form of one.
+/// The build date that clients expect after the version. The date is fixed because builds are
+/// reproducible, and has the only format that the Go client can parse.
 pub(super) const BUILT: &str = "built on 01/01/1970 00:00 UTC";
 
-/// This server's role under ZooKeeper's name for it; `None` while it serves no clients.
+/// Returns ZooKeeper's name for this server's role; `None` while the server serves no clients.
 pub(super) fn role(context: &Context) -> Option<&'static str> {
     match context.service.with(|service| service.is_open().then(|| service.mode()))? {
         Mode::Serving => {}
@@ -33,7 +33,8 @@ pub(super) fn role(context: &Context) -> Option<&'static str> {
         _ if context.config.ensemble.servers.is_empty() => Some("standalone"),
         (RoleKind::Leader, _) => Some("leader"),
         (_, Some(true)) => Some("observer"),
-        // Scripts that restart one server after another rely on a follower to count for the quorum.
+        // Report "follower" only for a voter. A script for rolling restarts takes that word as the
+        // sign that it may stop the next server.
         _ => status.configuration.voters.contains(&status.id).then_some("follower"),
     })
 }
@@ -43,7 +44,7 @@ pub(super) fn log_bytes(context: &Context) -> u64 {
     context.node_metrics.get().map_or(0, |metrics| metrics.log_bytes.load(Ordering::Relaxed))
 }
 
-/// The figures of `mntr`: ZooKeeper's name, the meaning, and the value of each.
+/// Returns the figures of `mntr`, each as ZooKeeper's name, a help text, and the value.
 pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Value)> {
     let mut figures = context.service.with(|service| of_service(service));
     let uptime_ms = u64::try_from(TokioRuntime.now().as_millis()).unwrap_or(u64::MAX);
@@ -75,6 +76,7 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
     figures
 }
 
+/// Returns the figures that come from the service: those of requests, connections and the tree.
 fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
     let state = service.state();
     let statistics = service.statistics();

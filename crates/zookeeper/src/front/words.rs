@@ -1,5 +1,5 @@
-//! The four-letter words: commands in plain text on the clients' port, such as `ruok`. Scripts
-//! parse their answers, so those have ZooKeeper's form.
+//! The four-letter words: commands in plain text on the clients' port, such as `ruok`. The answers
+//! have ZooKeeper's exact form, because scripts parse them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,12 +13,14 @@ use crate::member::Context;
 use crate::service::{Connection, Service};
 use crate::wire::op;
 
+/// The words that the server knows. For any other word, it closes the connection without an answer.
 const WORDS: [&str; 18] = [
     "conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro", "mntr", "ruok", "srst",
     "srvr", "stat", "stmk", "wchc", "wchp", "wchs",
 ];
 
-/// ZooKeeper's mask of traced requests, with its default. It is kept, and has no effect.
+/// ZooKeeper's mask of traced requests, with its default value. `stmk` sets the mask and `gtmk`
+/// returns it, but it has no effect here.
 static TRACE_MASK: AtomicI64 = AtomicI64::new(306);
 
 /// Answers a word, and closes the connection.
@@ -44,6 +46,8 @@ pub(super) async fn serve(
     stream.read(&mut [0; 64]).await.map(drop)
 }
 
+/// Returns the answer to an allowed word. Most words get only a notice while the server is not
+/// serving clients.
 fn answer(context: &Context, word: &str) -> String {
     let role = match (word, status::role(context)) {
         ("ruok", _) => return "imok".to_owned(),
@@ -79,6 +83,7 @@ fn answer(context: &Context, word: &str) -> String {
     }
 }
 
+/// Answers the words that need only the service, whose lock the caller holds.
 fn of_service(service: &mut Service, word: &str) -> String {
     match word {
         "cons" => {
@@ -127,6 +132,7 @@ fn of_service(service: &mut Service, word: &str) -> String {
     }
 }
 
+/// Returns the answer to `srvr`, or to `stat` if `clients` lists the connections.
 fn server(context: &Context, role: &str, clients: &str) -> String {
     let figures: BTreeMap<_, _> =
         status::figures(context).into_iter().map(|(name, _, value)| (name, value)).collect();
@@ -148,7 +154,7 @@ fn server(context: &Context, role: &str, clients: &str) -> String {
     )
 }
 
-/// The beginning of a connection's line.
+/// Formats a connection's line for `stat` and `cons`, without the closing parenthesis.
 fn connection_line(connection: &Connection) -> String {
     let address = connection.client.address;
     let statistics = &connection.statistics;
@@ -160,7 +166,7 @@ fn connection_line(connection: &Connection) -> String {
     format!(" /{host}:{}[1](queued={queued},recved={received},sent={sent}", address.port())
 }
 
-/// What `cons` adds for a connection with a session.
+/// Formats the fields that `cons` adds to a connection's line; empty if there is no session.
 fn session_fields(connection: &Connection, zxid: i64) -> String {
     let (xid, operation) = connection.last_request;
     let statistics = &connection.statistics;
@@ -193,6 +199,7 @@ fn session_fields(connection: &Connection, zxid: i64) -> String {
     )
 }
 
+/// Returns the answer to `conf`: the main settings, and the ensemble if this server is in one.
 fn configuration(context: &Context) -> String {
     let config = &context.config;
     let port =
@@ -226,7 +233,7 @@ fn configuration(context: &Context) -> String {
     text
 }
 
-/// `<NA>` is what ZooKeeper prints for a property that is not set.
+/// Returns the answer to `envi`. `<NA>` is what ZooKeeper prints for a property that is not set.
 fn environment() -> String {
     let system = std::env::consts::OS;
     let processor = std::env::consts::ARCH;
@@ -240,7 +247,8 @@ fn lines(lines: impl Iterator<Item = String>) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-/// Each heading once, with its items indented below it.
+/// Groups pairs of a heading and an item. Prints each heading once, with its items indented below
+/// it.
 fn grouped<H: Ord + ToString>(items: impl Iterator<Item = (H, impl std::fmt::Display)>) -> String {
     let mut groups: BTreeMap<H, String> = BTreeMap::new();
     items.for_each(|(heading, item)| *groups.entry(heading).or_default() += &format!("\t{item}\n"));

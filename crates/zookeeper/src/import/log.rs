@@ -1,10 +1,11 @@
-//! ZooKeeper's transaction log.
+//! Reads and replays ZooKeeper's transaction log.
 //!
 //! A file has a header of 16 bytes, and then records: an Adler-32 as a `long`, a buffer with the
-//! transaction, and the byte `B`. Zeros follow, which were allocated ahead.
+//! transaction, and the byte `B`. The rest of the file is zeros, because ZooKeeper preallocates it.
 //!
-//! A transaction is an effect, not a request, and it is absolute: it has the new version, and not
-//! "one more". So it does no harm if a fuzzy snapshot holds it already.
+//! A transaction holds the result of a request, in absolute values. For example, a setData says
+//! "`/a` has version 5", and not "add 1 to the version". So replaying a transaction does no harm if
+//! the fuzzy snapshot has its effect already.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -13,15 +14,17 @@ use crate::tree::image::{DIGEST_VERSION, Digest, Loaded, Source};
 use crate::tree::{self, Lifetime, Node, Stored};
 use crate::wire::{Malformed, Reader, op};
 
+/// The first bytes of a log file: `ZKLG` and the format's version.
 const MAGIC: [u8; 8] = *b"ZKLG\0\0\0\x02";
 
-/// The bytes of a file's header, and those around each transaction.
+/// The size of a file's header.
 const HEADER_BYTES: u64 = 16;
+/// The bytes around each transaction: the checksum (8), the length (4) and the byte `B`.
 const FRAMING_BYTES: u64 = 13;
 
-/// Passes each transaction of a file to `take`, and returns the offset after the last. As in
-/// ZooKeeper, a record that a crash has cut off ends the file, since it was never acknowledged. A
-/// wrong checksum is an error.
+/// Passes each transaction of a file to `take`, and returns the offset after the last one. As in
+/// ZooKeeper, a record that a crash has cut off ends the file, because its transaction was never
+/// acknowledged. A wrong checksum is an error.
 pub(super) fn read(
     input: &mut dyn Read,
     mut take: impl FnMut(&[u8]) -> io::Result<()>,
@@ -52,16 +55,17 @@ pub(super) fn read(
     }
 }
 
-/// Whether an intact record begins anywhere in `bytes`. After a log's end, that shows damage in its
-/// middle, which looks like the trace of a crash to [`read`].
+/// Whether an intact record begins anywhere in `bytes`. To [`read`], damage in the middle of a file
+/// can look like the file's end, so the caller searches the remaining bytes with this function.
 pub(super) fn has_record(bytes: &[u8]) -> bool {
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-    // The checksum has only 32 bits.
+    // A record begins with four zero bytes, because its checksum of 32 bits is stored in a `long`.
     let mut begins = (0..used).filter(|at| bytes[*at..].starts_with(&[0; 4]));
     begins.any(|at| matches!(decode(&mut Reader(&bytes[at..])), Ok(Some((_, true)))))
 }
 
-/// A record's transaction, and whether it fits the checksum; `None` if there is no record.
+/// Decodes a record into its transaction, and whether the checksum matches. Returns `None` if no
+/// record begins here, as in the zeros at the end of a file.
 fn decode<'a>(reader: &mut Reader<'a>) -> Result<Option<(&'a [u8], bool)>, Malformed> {
     let checksum = reader.u64()?;
     let transaction = reader.buffer()?.unwrap_or_default();
@@ -73,6 +77,7 @@ pub(super) fn zxid_of(transaction: &[u8]) -> io::Result<i64> {
     Ok(Header::decode(&mut Reader(transaction))?.zxid)
 }
 
+/// The fields with which every transaction begins.
 #[derive(Clone, Copy)]
 struct Header {
     session: i64,
@@ -97,7 +102,7 @@ impl Header {
 /// A snapshot to which transactions are being applied.
 pub(super) struct Replay {
     pub(super) loaded: Loaded,
-    /// The last transaction that it has.
+    /// The zxid up to which all transactions have been applied.
     pub(super) zxid: i64,
 }
 
@@ -106,13 +111,16 @@ impl Replay {
         Replay { loaded, zxid }
     }
 
+    /// Applies a transaction, unless its zxid has been reached already, and remembers the digest
+    /// that is stored with it. Fails if transactions before this one are missing.
     pub(super) fn apply(&mut self, transaction: &[u8]) -> io::Result<()> {
         let reader = &mut Reader(transaction);
         let header = Header::decode(reader)?;
         if header.zxid <= self.zxid {
             return Ok(());
         }
-        // Within an epoch the zxids follow each other, and the first of an epoch ends with 1.
+        // Within an epoch the zxids are consecutive. A jump is valid only to the start of an epoch,
+        // where the low 32 bits are at most 1.
         if header.zxid - 1 != self.zxid && header.zxid & 0xffff_ffff > 1 {
             return Err(io::Error::other(format!(
                 "the transactions after {:#x} are missing",
@@ -127,6 +135,8 @@ impl Replay {
         Ok(())
     }
 
+    /// Applies the body of a transaction, or of one part of a multi. A multi with a failed part has
+    /// no effect. A missing node is no error, because the fuzzy snapshot may show a later deletion.
     fn effect(&mut self, header: Header, reader: &mut Reader<'_>) -> Result<(), Malformed> {
         let Header { session, zxid, time_ms, operation } = header;
         let Loaded { tree, sessions, .. } = &mut self.loaded;
@@ -179,6 +189,8 @@ impl Replay {
         Ok(())
     }
 
+    /// Replays a create. The fuzzy snapshot may have the node already, so the parent's count of
+    /// created children is only ever raised.
     fn create(&mut self, header: Header, reader: &mut Reader<'_>) -> Result<(), Malformed> {
         let tree = &mut self.loaded.tree;
         let path = reader.string()?;
@@ -207,8 +219,8 @@ impl Replay {
         Ok(())
     }
 
-    /// If the snapshot has a later node of this name, that goes with its children. The transactions
-    /// that created them follow.
+    /// Replays a delete. The fuzzy snapshot may hold a later node with the same path, which may
+    /// even have children. They are all removed here, and later transactions create them again.
     fn delete(&mut self, path: &str, zxid: i64) {
         let tree = &mut self.loaded.tree;
         tree.remove(path);

@@ -1,9 +1,14 @@
 //! Reads the data of a stopped ZooKeeper server from its folders `version-2`.
 //!
-//! They hold snapshots and a log, each file named after a zxid. A snapshot is *fuzzy*: it was
-//! written while writes went on, so it has some changes after the zxid in its name. The log is
-//! replayed from that zxid, and the result is compared with the digest that ZooKeeper has stored
-//! with the last transaction.
+//! The folders hold snapshots and log files, each named after a zxid in hexadecimal. A snapshot is
+//! *fuzzy*: ZooKeeper wrote it while writes went on, so it also has some of the changes after the
+//! zxid in its name. The import therefore replays the log from that zxid, and compares the result
+//! with the digest that ZooKeeper stored with the last transaction.
+//!
+//! For example, a server has `snapshot.0`, `snapshot.15`, `log.1` and `log.16`. The import loads
+//! `snapshot.15`, skips the transactions up to `0x15` in `log.1`, and applies the rest of the log.
+//! If a crash has cut `snapshot.15` short, the import loads `snapshot.0` and applies both log
+//! files. The sessions are imported too, so clients keep their ephemeral nodes.
 //!
 //! Invariant: nothing in these folders is ever written, so that ZooKeeper can start on them again.
 
@@ -24,7 +29,7 @@ use crate::tree::quota;
 /// What ZooKeeper mixes into a session's ID to derive its password.
 const PASSWORD_SEED: i64 = 0xb341_5c00;
 
-/// The folders of one server.
+/// The folders in which one ZooKeeper server keeps its snapshots and its log.
 #[derive(Clone, Debug)]
 pub(crate) struct Files {
     snapshots: PathBuf,
@@ -32,13 +37,13 @@ pub(crate) struct Files {
     verification: Verification,
 }
 
-/// How far a server has come. Among any majority, the server with the highest position has every
-/// committed transaction. ZooKeeper elects its leader by the same rule.
+/// The end of a ZooKeeper server's data. Among any majority, the server with the highest position
+/// has every committed transaction. ZooKeeper elects its leader by the same rule.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// The epoch of the last leader that it has followed.
+    /// The epoch of the last leader that the server followed.
     pub(crate) epoch: i64,
-    /// Its last transaction.
+    /// The zxid of the server's last transaction.
     pub(crate) zxid: i64,
 }
 
@@ -70,7 +75,8 @@ pub enum ImportError {
     },
 }
 
-/// Whether to compare the tree with ZooKeeper's digest, and to look behind the end of each log.
+/// Whether the import compares the tree with ZooKeeper's digest, and searches for intact records
+/// after the apparent end of each log file (`digest.enabled`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verification {
     Digest,
@@ -84,7 +90,8 @@ impl Files {
         Files { snapshots, logs, verification }
     }
 
-    /// `None` if ZooKeeper has no data here. It reads only the newest log that has a transaction.
+    /// Returns the end of ZooKeeper's data; `None` if there is no data. This is much cheaper than
+    /// `read`, because it loads no snapshot, and stops at the newest log file with a transaction.
     pub(crate) fn position(&self) -> Result<Option<Position>, ImportError> {
         let mut zxid = numbered(&self.snapshots, "snapshot.")?.pop().map(|(zxid, _)| zxid);
         for (_, path) in numbered(&self.logs, "log.")?.iter().rev() {
@@ -105,7 +112,8 @@ impl Files {
         Ok(zxid.map(|zxid| Position { epoch: epoch.max(zxid >> 32), zxid }))
     }
 
-    /// Rebuilds the tree and the sessions as of `position`.
+    /// Rebuilds the tree and the sessions from the newest intact snapshot and the log. Fails if the
+    /// log does not reach `position`, or if the tree differs from ZooKeeper's digest.
     pub(crate) fn read(&self, position: Position) -> Result<FirstTree, ImportError> {
         let (begin, loaded) = self.newest_snapshot()?;
         let mut replay = log::Replay::new(loaded, begin);
@@ -128,7 +136,8 @@ impl Files {
         }
         tree.add_built_in_nodes();
         quota::restart_all(&mut tree);
-        // The end of a session may have missed a node that the fuzzy snapshot had.
+        // Remove ephemeral nodes whose session has ended. The fuzzy snapshot can hold a node that
+        // the replay of the session's end did not delete.
         let is_orphaned = |(owner, _): &(&i64, _)| !sessions.contains_key(*owner);
         let orphans = tree.ephemerals().iter().filter(is_orphaned).flat_map(|(_, paths)| paths);
         for path in orphans.cloned().collect::<Vec<_>>() {
@@ -145,7 +154,8 @@ impl Files {
         Ok(FirstTree { tree, sessions: sessions.collect(), base: (position.epoch + 1) << 32 })
     }
 
-    /// Passes each transaction of a log to `take`, and makes sure that none is left behind.
+    /// Passes each transaction of a log file to `take`. With verification, fails if intact records
+    /// follow the apparent end, because the file is then damaged in the middle.
     fn read_log(&self, path: &Path, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let mut file = File::open(path)?;
         let mut rest = Vec::new();
@@ -161,8 +171,8 @@ impl Files {
         Ok(())
     }
 
-    /// The newest snapshot that is whole, and its zxid. A server that was killed leaves a part of
-    /// one.
+    /// Loads the newest intact snapshot, and returns it with the zxid in its name. Damaged
+    /// snapshots are skipped, because a server that is killed can leave an incomplete one.
     fn newest_snapshot(&self) -> Result<(i64, Loaded), ImportError> {
         for (zxid, path) in numbered(&self.snapshots, "snapshot.")?.iter().rev() {
             match open_snapshot(path).and_then(|mut input| image::read(&mut input)) {
@@ -174,8 +184,8 @@ impl Files {
     }
 }
 
-/// The first tree of a cluster that is restored from a snapshot. Its sessions are dropped, because
-/// their clients have seen later states.
+/// Reads a backup as the first tree of a new cluster. The sessions and their ephemeral nodes are
+/// dropped, because their clients may have seen later states than the backup has.
 pub(crate) fn restored(input: &mut dyn Read) -> io::Result<FirstTree> {
     let Loaded { mut tree, digest, .. } = image::read(input)?;
     let mut zxid = digest.map_or(0, |digest| digest.zxid);
@@ -189,10 +199,11 @@ pub(crate) fn restored(input: &mut dyn Read) -> io::Result<FirstTree> {
     Ok(FirstTree { tree, sessions: Default::default(), base: ((zxid >> 32) + 2) << 32 })
 }
 
-/// Reads `snapshot`, and replays `log` on it, whatever they hold. For fuzzing.
+/// Reads `snapshot` and replays `log` on it, as an import would. This is the entry point for
+/// fuzzing, and must not panic on any input.
 ///
 /// # Errors
-/// If either is not a file of ZooKeeper.
+/// If either input is not a valid file of ZooKeeper.
 pub fn check_files(mut snapshot: &[u8], mut log: &[u8]) -> io::Result<()> {
     let mut replay = log::Replay::new(image::read(&mut snapshot)?, 0);
     log::read(&mut log, |transaction| replay.apply(transaction))?;
@@ -200,7 +211,8 @@ pub fn check_files(mut snapshot: &[u8], mut log: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The files whose names begin with `prefix`, ordered by the zxid that follows it.
+/// Lists the files whose names are `prefix` and a zxid, in the order of those zxids. A missing
+/// folder counts as empty.
 fn numbered(folder: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, ImportError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -227,14 +239,15 @@ fn open_snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
     })
 }
 
-/// The stream format of snappy-java: a header, and then blocks that each follow their length.
+/// Decompresses the stream format of snappy-java: a header of 16 bytes, and then blocks that are
+/// each preceded by their length.
 struct SnappyBlocks {
     file: BufReader<File>,
     block: io::Cursor<Vec<u8>>,
 }
 
 impl SnappyBlocks {
-    /// Far above the 32 KiB that its writer uses.
+    /// Limits the memory that a damaged length can claim. snappy-java writes blocks of only 32 KiB.
     const BLOCK_BYTES_MAX: usize = 16 << 20;
 
     fn open(mut file: BufReader<File>) -> io::Result<SnappyBlocks> {
@@ -261,8 +274,8 @@ impl Read for SnappyBlocks {
     }
 }
 
-/// ZooKeeper stores no passwords. It derives them from the session's ID with `java.util.Random`,
-/// whose generator Java's documentation specifies.
+/// Returns the password of an imported session. ZooKeeper stores no passwords, but derives them
+/// from the session's ID with `java.util.Random`, whose algorithm Java's documentation specifies.
 fn password_of(session: i64) -> Password {
     const MULTIPLIER: i64 = 0x5_deec_e66d;
     let mut state = session ^ PASSWORD_SEED ^ MULTIPLIER;
@@ -274,6 +287,7 @@ fn password_of(session: i64) -> Password {
     password
 }
 
+/// Returns a function that turns an I/O error into the error for the file at `path`.
 fn unreadable(path: &Path) -> impl Fn(io::Error) -> ImportError + '_ {
     move |error| ImportError::File { path: path.to_owned(), error }
 }

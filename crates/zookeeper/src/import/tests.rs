@@ -10,7 +10,7 @@ use crate::tree::image::Image;
 
 const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata");
 
-/// A copy of the files.
+/// Copies the test data to a temporary folder. Returns that folder and its `version-2`.
 fn copy() -> (TempDir, PathBuf) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let files = folder.path().join("version-2");
@@ -27,6 +27,7 @@ fn read(folder: &TempDir) -> Result<FirstTree, ImportError> {
     files.read(files.position()?.expect("there is data"))
 }
 
+/// Imports the folder, and checks every node's Stat and every session against `tree.txt`.
 #[track_caller]
 fn assert_complete(folder: &TempDir) {
     let FirstTree { tree, sessions, base } = read(folder).expect("it can be read");

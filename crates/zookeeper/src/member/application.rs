@@ -1,4 +1,4 @@
-//! Shows the tree to `jangada-ops`, which watches disks and memory, and takes backups.
+//! Adapts the tree to `jangada-ops`, which monitors disks and memory, and takes backups.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use crate::machine::Machine;
 use crate::service::Shared;
 use crate::state::Command;
 
-/// The tree may take one part in this many of the memory. The rest is for the clients, and for a
-/// second tree while a snapshot is loaded.
+/// The tree may use the process's memory limit divided by this number. The rest is for the clients,
+/// and for a second tree while a snapshot is loaded.
 const MEMORY_DIVISOR: u64 = 2;
 
+/// The ZooKeeper service as an [`Application`] of `jangada-ops`.
 pub(crate) struct TreeApplication {
     service: Shared,
     handle: Handle<Machine>,
@@ -33,7 +34,8 @@ impl TreeApplication {
 impl Application for TreeApplication {
     type Machine = Machine;
 
-    /// A member's name follows from its ID, so nothing has to be published.
+    /// Names each member `server.N`. The name follows from the member's ID, so members publish
+    /// nothing through the log.
     fn published(&self) -> Vec<Published> {
         let named = |member: jangada::ClusterMember| Published {
             id: member.id.0,
@@ -43,12 +45,13 @@ impl Application for TreeApplication {
         self.handle.members().into_iter().map(named).collect()
     }
 
-    /// A command without effect, since the root never perishes.
+    /// Returns a command without effect, because there is nothing to unpublish. The command asks to
+    /// collect the root, which is never due for collection.
     fn unpublish_command(&self, _member: u64) -> (BytesMut, u16) {
         (Command::Collect { path: "/".into(), unused_ms: 0 }.encode(), COMMAND_VERSION)
     }
 
-    /// The library writes all files, and watches their disk itself.
+    /// Always false, because the library writes all files and monitors their disk itself.
     fn is_short_of_space(&self) -> bool {
         false
     }
@@ -74,6 +77,6 @@ impl Application for TreeApplication {
         Usage::default()
     }
 
-    /// The front adds the tree's metrics, together with those of its connections.
+    /// Adds nothing, because `front/status.rs` exposes the metrics of the tree and the connections.
     fn expose(&self, _: &mut Exposition) {}
 }

@@ -1,10 +1,21 @@
-//! How servers find out about each other before Raft connects them.
+//! The *census*: lets servers learn each other's state before Raft connects them.
 //!
-//! ZooKeeper gives each server a second port, for elections. Raft needs none, so here a server
-//! answers on it whether it has data, and a newcomer receives its admission. A visit is one line of
-//! JSON in each direction.
+//! ZooKeeper gives each server a second port, for elections. Raft does not need that port, so
+//! Jangada uses it for servers that are not members yet. A caller connects and sends one line of
+//! JSON, and the server answers with one line: its ID, the servers in its file, and whether it has
+//! data. The request may also carry an admission for a newcomer:
 //!
-//! As in ZooKeeper, whoever reaches these ports is trusted, unless `sslQuorum` demands a
+//! ```text
+//! server 1 -> server 2   a request without an admission
+//! server 2 -> server 1   newcomer, ticket 77
+//! server 1 -> server 2   an admission into cluster 9, for ticket 77
+//! server 2 -> server 1   member of cluster 9
+//! ```
+//!
+//! Server 2 refuses any further admission. If it had restarted after its first answer, it would
+//! have a new ticket, and would refuse this admission too.
+//!
+//! As in ZooKeeper, whoever can reach the election port is trusted, unless `sslQuorum` demands a
 //! certificate.
 
 use std::cell::RefCell;
@@ -32,39 +43,44 @@ use crate::config::Tls;
 use crate::ensemble::{Ensemble, Server, ServerId};
 use crate::import::Position;
 
-/// The version of the conversation.
+/// The version of this protocol. A server does not answer requests of another version.
 const VERSION: u32 = 1;
 
-/// How long a visit may take, with the lookup of the name and a handshake.
+/// How long a request and its answer may take, including the DNS lookup and the TLS handshake.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest line: an admission into the largest ensemble.
+/// Limits a line of JSON. The longest line is an admission into the largest ensemble.
 const LINE_BYTES_MAX: u64 = 512 << 10;
 
-/// The most visitors at a time. A further one displaces the oldest, so that idle connections cannot
-/// keep the leader out.
+/// The most incoming connections at a time. A further connection evicts the oldest, so that idle
+/// connections cannot keep the leader out.
 const CONNECTIONS_MAX: usize = 32;
 
-/// The pause after `accept` has failed, which it does for lack of file descriptors.
+/// The pause after `accept` has failed, for example because the process has no file descriptors
+/// left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a new cluster could begin with. The highest one among its founders wins.
+/// The data from which a newcomer could make a new cluster's first tree. The variants are ordered,
+/// and the cluster begins with the highest source among its founders.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) enum Source {
+    /// The server has no data at all.
     Empty,
+    /// The server has ZooKeeper's files, which end at this position.
     ZooKeeper(Position),
     /// The server was started with `--restore-from`.
     Backup,
 }
 
-/// Whether a server has data.
+/// Whether a server is a member of a cluster, or is waiting to become one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ServerState {
     Newcomer {
-        /// Names this wait, so that an admission which was meant for an earlier one is void.
+        /// A random number that the server draws each time it starts as a newcomer. An admission
+        /// must repeat the ticket, so one that was meant for an earlier start is refused.
         ticket: u64,
         source: Source,
-        /// Whether it has set a removed member's data aside.
+        /// Whether the server keeps the data of a removed member in `member.former`.
         has_former_data: bool,
     },
     Member {
@@ -72,17 +88,18 @@ pub(crate) enum ServerState {
     },
 }
 
-/// What a server says about itself.
+/// A server's answer to every request on its election port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Answer {
     pub(crate) id: ServerId,
-    /// The servers in its file.
+    /// The ensemble that the server's own configuration lists.
     pub(crate) declared: Ensemble,
+    /// Whether the server is a newcomer or a member.
     #[serde(rename = "standing")]
     pub(crate) state: ServerState,
 }
 
-/// The identity that a newcomer is given.
+/// Makes a newcomer a member: tells the newcomer its cluster, its member ID and its peers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Admission {
     /// The cluster and its members, and which of them the newcomer is.
@@ -90,26 +107,28 @@ pub(crate) struct Admission {
     pub(crate) members: MemberList,
     /// Whether these members are the cluster's first configuration.
     pub(crate) is_founder: bool,
-    /// Whether its own [`Source`] is the one that the cluster begins with.
+    /// Whether the newcomer has the highest [`Source`], and so may send the first tree.
     pub(crate) has_first_tree: bool,
     pub(crate) ensemble: Ensemble,
-    /// The zxid at which that ensemble was set; -1 before the cluster has its first tree.
+    /// The zxid at which `ensemble` was set; -1 before the cluster has its first tree.
     pub(crate) ensemble_zxid: i64,
 }
 
+/// The line that a caller sends to an election port.
 #[derive(Serialize, Deserialize)]
 struct Request {
     version: u32,
-    /// For the newcomer with this ticket.
+    /// An admission, with the ticket of the newcomer that it is meant for.
     admission: Option<(u64, Admission)>,
 }
 
-/// Visits other servers, with or without TLS.
+/// Makes and accepts connections on election ports, with TLS if `sslQuorum` is set.
 pub(crate) struct Census {
     security: Arc<PeerSecurity>,
 }
 
 impl Census {
+    /// Loads the key stores of `tls`, if there are any.
     pub(crate) fn new(tls: Option<&Tls>) -> Result<Census, RunError> {
         let settings = tls.map(|tls| &tls.acceptor);
         let trusted = settings.and_then(|settings| settings.trusted.clone());
@@ -140,7 +159,7 @@ impl Census {
         })
     }
 
-    /// The same TLS, for the library's transport.
+    /// Returns the TLS settings for the library's transport, which are those of the election port.
     pub(crate) fn security(&self) -> Arc<dyn Security> {
         self.security.clone()
     }
@@ -149,12 +168,13 @@ impl Census {
         self.security.acceptor.is_some()
     }
 
-    /// A server's address for the library, in which the scheme asks for TLS.
+    /// Returns the URL at which the library reaches `server`. The scheme `https` selects TLS.
     pub(crate) fn peer_address(&self, server: &Server) -> String {
         format!("{}://{}", if self.has_tls() { "https" } else { "http" }, server.peer_address())
     }
 
-    /// Asks these servers at the same time. Returns the answers of those that give one.
+    /// Asks all `servers` for their state at the same time. Servers that do not answer are missing
+    /// from the result.
     pub(crate) async fn ask<'a>(
         &self,
         servers: impl IntoIterator<Item = (&'a ServerId, &'a Server)>,
@@ -164,7 +184,8 @@ impl Census {
         join_all(requests).await.into_iter().flatten().map(|answer| (answer.id, answer)).collect()
     }
 
-    /// Asks one server, and offers an admission to the newcomer with this ticket.
+    /// Asks one server for its state, and offers it the `admission` for a ticket, if one is given.
+    /// Returns `None` if the server does not answer in time, or if another server answers.
     pub(crate) async fn ask_one(
         &self,
         id: ServerId,
@@ -190,7 +211,7 @@ impl Census {
         None
     }
 
-    /// Answers visitors, until it is dropped.
+    /// Accepts connections on the election port, and lets `listener` answer each. Never returns.
     pub(crate) async fn listen(&self, socket: TcpListener, listener: Rc<Listener>) {
         let mut connections = JoinSet::new();
         let mut order = std::collections::VecDeque::<AbortHandle>::new();
@@ -211,14 +232,15 @@ impl Census {
     }
 }
 
-/// This server's side of all visits.
+/// Answers the requests on this server's election port, and accepts at most one admission.
 pub(crate) struct Listener {
     answer: RefCell<Answer>,
+    /// Passes the accepted admission to the code that starts the member.
     admitted: RefCell<Option<oneshot::Sender<Admission>>>,
 }
 
 impl Listener {
-    /// A door, and where its admission arrives.
+    /// Returns a listener that gives `answer`, and the channel on which its admission will arrive.
     pub(crate) fn new(answer: Answer) -> (Rc<Listener>, oneshot::Receiver<Admission>) {
         let (sender, receiver) = oneshot::channel();
         (Rc::new(Listener { answer: answer.into(), admitted: Some(sender).into() }), receiver)
@@ -228,7 +250,9 @@ impl Listener {
         self.answer.borrow().clone()
     }
 
-    /// Accepts an admission, if it is the first for this wait (member invariant 2).
+    /// Accepts an admission if this server is still the newcomer with this `ticket`, and if the
+    /// admission names a member on this server. Returns whether the admission was accepted. The
+    /// server then answers as a member, so it refuses all later admissions (member invariant 2).
     pub(crate) fn admit(&self, ticket: u64, admission: Admission) -> bool {
         let mut own = self.answer.borrow_mut();
         let is_awaited =
@@ -238,13 +262,14 @@ impl Listener {
         if is_accepted {
             own.state = ServerState::Member { cluster: admission.members.cluster };
             if let Some(sender) = self.admitted.take() {
-                // Nobody waits for it if the server is stopping.
+                // The receiver is gone if the server is stopping.
                 let _ = sender.send(admission);
             }
         }
         is_accepted
     }
 
+    /// Serves one incoming connection, after a TLS handshake if `tls` is set.
     async fn receive(
         self: Rc<Listener>,
         stream: TcpStream,
@@ -257,6 +282,7 @@ impl Listener {
         }
     }
 
+    /// Reads one request, considers its admission, and answers with the state that results.
     async fn respond(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         let request: Request = read_line(&mut stream).await?;
         if request.version != VERSION {
@@ -269,6 +295,7 @@ impl Listener {
     }
 }
 
+/// Sends a request, and reads the answer.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &Request,
@@ -292,7 +319,7 @@ async fn read_line<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -
     Ok(serde_json::from_slice(&line)?)
 }
 
-/// A member list in the library's own encoding, as Base64.
+/// Serialises a member list as the Base64 of the library's own encoding.
 mod member_list {
     use serde::de::Error;
     use serde::{Deserializer, Serializer};

@@ -1,7 +1,8 @@
-//! Gives a new cluster its first tree.
+//! Sends a new cluster its first tree: an empty one, ZooKeeper's, or that of a backup.
 //!
-//! Only the leader sends one, so that two senders do not interrupt each other. If its own source is
-//! not the best of the founders', it passes leadership on.
+//! Only the leader sends the tree, because two senders would keep restarting each other's attempts.
+//! But Raft may elect any founder, and the tree must come from a founder with the newest data. So a
+//! leader without that data transfers its leadership, until a suitable member leads.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -21,19 +22,22 @@ use crate::ensemble::Ensemble;
 use crate::import::{self, Files};
 use crate::state::FirstTree;
 
-/// How often a member of a cluster without a tree checks whether it leads.
+/// How often a member checks whether it leads, while the cluster has no tree. Clients are waiting,
+/// so the interval is short.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// The parts in flight: enough to keep the disks busy, and far below the library's limit.
+/// How many parts of the tree may be proposed and not yet applied: enough to keep the disks busy,
+/// and far below the library's limit.
 const PARTS_IN_FLIGHT: usize = 16;
 
-/// The zxids of a new ensemble begin in the epoch 1, as ZooKeeper's do.
+/// The base of the zxids in a new ensemble without data. As in ZooKeeper, they begin in epoch 1.
 const ENSEMBLE_BASE: i64 = 1 << 32;
 
-/// Returns once the cluster has its first tree.
+/// Returns once the cluster has its first tree. While this member leads, it either sends the tree
+/// or transfers its leadership.
 ///
 /// # Errors
-/// If it is this server's turn, and its source cannot be read.
+/// If this server has to send the tree, and cannot read its source or has no space for it.
 pub(crate) async fn ensure(
     context: &Arc<Context>,
     folder: &Folder,
@@ -68,12 +72,13 @@ pub(crate) async fn ensure(
     Ok(())
 }
 
-/// Prepares access to a folder of backups, with the key of the configuration.
+/// Opens the backups at `location`, with the encryption key that the configuration names.
 pub(crate) fn repository(config: &Config, location: &Location) -> Result<Repository, BackupError> {
     Repository::open(location, config.backup_key_file.as_deref().map(Key::read).transpose()?)
 }
 
-/// Reads this server's source, and makes one attempt to send it. Blocks the calling thread.
+/// Reads this server's source, and makes one attempt to send the tree through the log. Blocks the
+/// calling thread. Most failed proposals are only logged, because the caller tries again.
 fn send(context: &Context, identity: &Identity, scratch: &Path) -> Result<(), RunError> {
     let config = &context.config;
     let first_tree = match (&config.restore_from, identity.moved_from) {
@@ -108,6 +113,8 @@ fn send(context: &Context, identity: &Identity, scratch: &Path) -> Result<(), Ru
     Ok(())
 }
 
+/// Downloads the chosen backup and reads its tree. The temporary file `scratch` is unlinked as soon
+/// as it is open, so a crash during the download leaves nothing behind.
 fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
     let location = repository.location();
     let name = repository

@@ -23,16 +23,19 @@ use crate::import::Position;
 /// The version of `identity.json`.
 const VERSION: u32 = 1;
 
+/// The folder with the present member's identity and log.
 const MEMBER: &str = "member";
+/// The folder to which `member` is renamed when the member is removed.
 const FORMER: &str = "member.former";
 
-/// Which member a server is. It is durable before the log is created.
+/// Records which member of which cluster this server is. The identity is made durable before the
+/// log is created.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
     version: u32,
-    /// How it was admitted. The ensemble in there is kept up to date.
+    /// The admission that this server accepted. Its ensemble is updated after each change.
     pub(crate) admission: Admission,
-    /// How far ZooKeeper's own files had come at that time.
+    /// The end of ZooKeeper's own data at the time of the admission; `None` if there was none.
     pub(crate) moved_from: Option<Position>,
     /// Whether a reconfig has given this server other ports than its file has.
     pub(crate) is_reassigned: bool,
@@ -48,7 +51,7 @@ impl Identity {
     }
 }
 
-/// The folder, which no other process uses while this exists.
+/// The folder `jangada`. Its lock keeps other processes out until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Folder {
     path: PathBuf,
@@ -69,7 +72,9 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Lets `data_dir/jangada` lead here, so that a change of `dataLogDir` cannot hide the data.
+    /// Makes `data_dir/jangada` a symbolic link to this folder. Without the link, a server whose
+    /// `dataLogDir` was changed would find no data, and would start as a newcomer. Fails if
+    /// `data_dir/jangada` leads to another folder that has data.
     fn link_from(&self, data_dir: &Path) -> io::Result<()> {
         let link = data_dir.join("jangada");
         let own = fs::canonicalize(&self.path)?;
@@ -96,12 +101,15 @@ impl Folder {
         self.member().join("log")
     }
 
+    /// Whether the data of a removed member has been set aside here.
     pub(crate) fn has_former_data(&self) -> bool {
         self.former().exists()
     }
 
-    /// `None` for a newcomer. An identity without a log does not count, because the log may have
-    /// been deleted (member invariant 1).
+    /// Reads this server's identity; `None` for a newcomer.
+    ///
+    /// An identity without a log is ignored. The log may have been deleted, and a member must not
+    /// return without its votes and entries (member invariant 1).
     pub(crate) fn identity(&self) -> Result<Option<Identity>, RunError> {
         let has_log = match FileDisk::read_only(self.log()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
@@ -141,14 +149,15 @@ impl Folder {
         save().map_err(|error: io::Error| self.unusable(error))
     }
 
-    /// Makes this server a newcomer, and keeps its data in place of any that it kept before.
+    /// Makes this server a newcomer by renaming `member` to `member.former`. Any older
+    /// `member.former` is deleted.
     pub(crate) fn set_aside(&self) -> Result<(), RunError> {
         let moved = remove(&self.former()).and_then(|()| fs::rename(self.member(), self.former()));
         moved.and_then(|()| sync(&self.path)).map_err(|error| self.unusable(error))
     }
 
-    /// Deletes the files of a member that has no entries. The rename keeps a crash from leaving
-    /// half of them in place.
+    /// Deletes the files of a member that has no entries. The folder is renamed first, so that a
+    /// crash cannot leave half of the files in `member`.
     pub(crate) fn discard(&self) -> Result<(), RunError> {
         let unused = self.path.join("member.unused");
         let mut discarded = remove(&unused);
@@ -158,6 +167,7 @@ impl Folder {
         discarded.and_then(|()| remove(&unused)).map_err(|error| self.unusable(error))
     }
 
+    /// Returns the error that reports `problem` with this folder.
     pub(crate) fn unusable(&self, problem: impl std::fmt::Display) -> RunError {
         RunError::Folder { path: self.path.clone(), problem: problem.to_string() }
     }
@@ -175,6 +185,7 @@ impl Folder {
     }
 }
 
+/// Creates a folder that only its owner can read, unless the folder exists.
 fn create_private(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().mode(0o700).recursive(true).create(path)
 }

@@ -1,9 +1,21 @@
-//! Founds a cluster, once a majority of the participants are newcomers and no server has data.
+//! Founds a cluster, once a majority of the participants are newcomers and no server that answers
+//! is a member.
 //!
-//! The newcomer with the best [`Source`] draws the IDs of the cluster and of all participants, and
-//! admits those that have answered. They all start with that configuration, so Raft itself demands
-//! a majority of them. A server that comes later replaces the member that was drawn for it, just as
-//! if it had lost its disk.
+//! The newcomer with the highest [`Source`] is the founder, and the lowest server ID breaks a tie.
+//! The founder draws the IDs of the cluster and of all participants, and admits the participants
+//! that have answered. They all start with the same configuration, so Raft itself demands a
+//! majority of them.
+//!
+//! For example, servers 1 and 2 start on ZooKeeper's files, which end at the zxids 5 and 7 of one
+//! epoch. Server 3 is down.
+//!
+//! 1. Servers 1 and 2 ask each other, and both see a majority. Server 1 waits, because server 2 has
+//!    the newer data.
+//! 2. Server 2 waits for [`GRACE`] in case server 3 starts. It then draws three member IDs, and
+//!    admits itself and server 1.
+//! 3. The two members elect a leader, and server 2 sends its tree (`first_tree.rs`).
+//! 4. Server 3 starts later as a newcomer. The leader replaces the member that was drawn for server
+//!    3, just as if the server had lost its disk (`roster.rs`).
 //!
 //! A founding can fail halfway. Its members then find no leader, and become newcomers again
 //! (`tasks.rs`).
@@ -20,20 +32,21 @@ use super::census::{Admission, Answer, Census, Listener, ServerState, Source};
 use super::{new_member_id, random, server_of};
 use crate::ensemble::{Ensemble, ServerId};
 
-/// The pause between two looks at the other servers.
+/// The pause before a newcomer asks the other servers again.
 const CENSUS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a majority waits for the other participants, which may have data. Servers that are
 /// started together come up within this time.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// How often a newcomer says why it waits.
+/// How often a newcomer logs the reason why it is still waiting.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address of a standalone server, which has no peers.
+/// The placeholder address of a standalone server, which no peer ever dials.
 const NO_ADDRESS: &str = "http://localhost:0";
 
-/// Why a newcomer founds no cluster. The texts are for the log, and say what to do.
+/// The reason why a newcomer does not found a cluster. The texts are logged, and tell the operator
+/// what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 enum Obstacle {
     #[error(
@@ -58,7 +71,8 @@ enum Obstacle {
     Founder(ServerId),
 }
 
-/// Tries to found a cluster, until this server is admitted through the `door`.
+/// Asks the other servers repeatedly, and founds a cluster once this server may. Returns after the
+/// founding, or once another server has admitted this one through the `listener`.
 pub(crate) async fn found(census: &Census, listener: &Listener) -> io::Result<()> {
     let mut logged = Instant::now();
     let mut may_found_since = None;
@@ -89,7 +103,8 @@ pub(crate) async fn found(census: &Census, listener: &Listener) -> io::Result<()
     Ok(())
 }
 
-/// Whether `own` is the server that founds the cluster. `answers` include its own.
+/// Succeeds if the server that gave the answer `own` should found the cluster. `answers` must
+/// include `own`.
 fn check(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Result<(), Obstacle> {
     let find = |predicate: &dyn Fn(&Answer) -> bool| {
         answers.values().find(|answer| predicate(answer)).map(|answer| answer.id)
@@ -114,11 +129,13 @@ fn check(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Result<(), Obsta
     }
 }
 
+/// Whether server `id` votes according to the file of `own`. A standalone server is not listed in
+/// its file, and counts as a participant.
 fn is_participant(own: &Answer, id: ServerId) -> bool {
     own.declared.servers.get(&id).is_none_or(|server| !server.is_observer)
 }
 
-/// The ID, the ticket and the source of each participant that is a newcomer.
+/// Returns the ID, the ticket and the source of each participant that is a newcomer.
 fn founders(
     own: &Answer,
     answers: &BTreeMap<ServerId, Answer>,
@@ -131,6 +148,8 @@ fn founders(
     })
 }
 
+/// Founds the cluster: draws its ID and a member ID for each participant, admits this server, and
+/// then sends an admission to each other participant that has answered.
 async fn admit_all(
     census: &Census,
     listener: &Listener,
@@ -174,7 +193,8 @@ async fn admit_all(
         )
     };
     let mut admissions: BTreeMap<_, _> = founders(&own, answers).map(admission).collect();
-    // A rival may have admitted this server in the meantime.
+    // Another founder may have admitted this server in the meantime. This founding then ends before
+    // anyone has heard of it.
     if admissions
         .remove(&own.id)
         .is_some_and(|(ticket, admission)| listener.admit(ticket, admission))
@@ -186,8 +206,8 @@ async fn admit_all(
     Ok(())
 }
 
-/// The ensemble in this server's file, with the host by which the others know this server. Its own
-/// line only says where it listens.
+/// Returns the ensemble in this server's file, but with this server's host taken from the file of
+/// another server. A server's own line only says where it listens, which may be `0.0.0.0`.
 pub(super) fn resolve(own: &Answer, answers: &BTreeMap<ServerId, Answer>) -> Ensemble {
     let mut ensemble = own.declared.clone();
     let mut others = answers.values().filter(|answer| answer.id != own.id);

@@ -1,12 +1,15 @@
-//! A server's part in its cluster, beside serving clients.
+//! Makes a server a member of its cluster, and runs the member's background tasks.
 //!
 //! ZooKeeper's operators expect the same `zoo.cfg` to found an ensemble, to join one, and to repair
-//! a server whose disk was wiped. Raft must never see a member return without its votes and
-//! entries. So `myid` only names a server, and each life of its data is a member with a new ID.
+//! a server whose disk was wiped. But Raft is unsafe if a member returns without its votes and
+//! entries. So `myid` only names a server, and a server becomes a new member with a new ID whenever
+//! it starts without data. For example, server 2 is the member `0x9a41_77c3_0000_0002` until its
+//! disk is wiped. The leader then removes that member, and adds server 2 again as
+//! `0x1be0_5d0f_0000_0002`.
 //!
-//! A server without data is a *newcomer*. It says so on its election port (`census.rs`), until
-//! someone admits it: the founder of a new cluster (`founding.rs`), or the leader of an existing
-//! one (`roster.rs`).
+//! A server without data is a *newcomer*. A newcomer reports that state on its election port
+//! (`census.rs`) until another server admits it: either the founder of a new cluster
+//! (`founding.rs`), or the leader of an existing one (`roster.rs`).
 //!
 //! Invariants:
 //! 1. A member ID is given to one process only.
@@ -87,14 +90,18 @@ pub(crate) struct Context {
     pub(crate) service: Shared,
     pub(crate) census: census::Census,
     pub(crate) metrics: Arc<Metrics>,
-    /// Both are set once the server is no newcomer any more.
+    /// The running member. It is unset while the server is a newcomer.
     pub(crate) member: OnceLock<LocalMember<TreeApplication>>,
+    /// The library's metrics, which are set together with `member`.
     pub(crate) node_metrics: OnceLock<Arc<NodeMetrics>>,
 }
 
 impl Context {
+    /// Returns the running member.
+    ///
     /// # Panics
-    /// On a newcomer, which has neither sessions nor tasks that would ask.
+    /// If the server is still a newcomer. A newcomer has no sessions, and runs no task that calls
+    /// this.
     pub(crate) fn member(&self) -> &LocalMember<TreeApplication> {
         self.member.get().expect("only a member serves")
     }
@@ -104,16 +111,18 @@ impl Context {
     }
 }
 
-/// A member ID that nobody has had. Its low half is the server's ID, so Raft's configuration alone
-/// tells which server each member is on.
+/// Draws a new member ID. The high 32 bits are random and never zero. The low 32 bits are the
+/// server's ID, so Raft's configuration alone tells which server each member runs on.
 fn new_member_id(server: ServerId) -> io::Result<NodeId> {
     Ok(NodeId((random()? | 1) << 32 | u64::from(server)))
 }
 
+/// Returns the ID of the server on which `member` runs.
 pub(crate) fn server_of(member: NodeId) -> ServerId {
     (member.0 & u64::from(ServerId::MAX)) as ServerId
 }
 
+/// Returns 64 bits from the operating system's source of randomness.
 pub(crate) fn random() -> io::Result<u64> {
     let mut bytes = [0; 8];
     TokioRuntime.draw_secret(&mut bytes).map(|()| u64::from_le_bytes(bytes))

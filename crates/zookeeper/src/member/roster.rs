@@ -1,8 +1,20 @@
-//! The leader brings Raft's members in line with the ensemble.
+//! Changes Raft's members until they match the ensemble. Only the leader does this.
 //!
-//! The ensemble says which servers should be members. A reconfig changes it, or else the files of a
-//! majority of the voters do, as in a rolling restart. The leader keeps no plan. Each round starts
-//! from the present members, so a new leader continues wherever the last one has stopped.
+//! The ensemble lists the servers that should be members. It changes with a client's reconfig, or
+//! when a majority of the voters has other servers in its files, as after a rolling restart. The
+//! leader keeps no plan. Each round compares the present members with the ensemble, so a new leader
+//! continues wherever the previous one stopped.
+//!
+//! For example, a client replaces server 3 with server 4 in the ensemble of servers 1, 2 and 3:
+//!
+//! 1. The client's member checks that a majority of the servers 1, 2 and 4 is running, and proposes
+//!    the reconfig as an ordinary write. Applying the write changes only the ensemble.
+//! 2. In its next round, the leader finds that servers 1 and 2 are a majority of the new ensemble,
+//!    and demotes server 3 to a learner. The leader also finds a newcomer on server 4, adds a
+//!    learner for it, and sends it an admission.
+//! 3. Once server 4 is connected, the leader promotes it to a voter. The client gets its reply
+//!    then, or after [`SETTLE_TIMEOUT`].
+//! 4. The operator switches server 3 off, and the leader removes its member.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -22,22 +34,25 @@ use crate::state::Command;
 /// The pause between two rounds. A round costs next to nothing while all servers are connected.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a leader whose file differs from the ensemble looks at the files of the others.
+/// How often the leader compares its own file with the ensemble. If the two differ, the leader also
+/// asks the other servers for their files.
 const DECLARATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a lasting problem is logged.
+/// How long the rounds must keep failing before a warning is logged, and between two warnings.
 const PROBLEM_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How long the reply to a reconfig waits for Raft's members, and how often it looks at them.
+/// The longest time for which the reply to a reconfig waits for Raft's members to change.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often Raft's members are checked while the reply to a reconfig waits.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long the leader tries to get the member list for a newcomer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The result of a part of a round. An error is only logged, because the next round tries again.
 type Outcome = Result<(), Box<dyn Error>>;
 
-/// Acts whenever this member leads, until it is dropped.
+/// Runs rounds of membership changes whenever this member leads. Never returns.
 pub(crate) async fn lead(context: &Context) {
     let mut quiet_since = Instant::now();
     loop {
@@ -57,13 +72,16 @@ pub(crate) async fn lead(context: &Context) {
     }
 }
 
-/// Makes this server's file the ensemble, whenever it leads and a majority of the voters has the
-/// same servers in theirs. With `reconfigEnabled`, files only turn a standalone server into an
-/// ensemble, or back.
+/// Lets operators change the ensemble by editing the servers' files. Never returns.
+///
+/// If this member leads, and a majority of the voters lists the same servers as this server's file,
+/// the list is proposed as the new ensemble. With `reconfigEnabled` the files may be out of date,
+/// so they can then only turn a standalone server into an ensemble, or back.
 pub(crate) async fn declare(context: &Context, listener: &Listener) {
     loop {
         tokio::time::sleep(DECLARATION_INTERVAL).await;
-        let (Some(present), own) = (leader_ensemble(context), listener.answer()) else { continue };
+        let Some(present) = leader_ensemble(context) else { continue };
+        let own = listener.answer();
         let is_dynamic = context.config.service.rules.has_reconfig
             && !present.servers.is_empty()
             && !own.declared.servers.is_empty();
@@ -90,13 +108,14 @@ pub(crate) async fn declare(context: &Context, listener: &Listener) {
         {
             tracing::info!(%declared, "a majority of the voters lists other servers than before");
             let command = Command::Declare(declared.to_string().into()).encode();
-            // The next round repeats a failed one.
+            // If the proposal fails, the next round makes it again.
             let _ = context.handle().propose_buffer(command, COMMAND_VERSION).await;
         }
     }
 }
 
-/// The participants of an ensemble that run: as members of this cluster, or as newcomers.
+/// Returns those participants of `ensemble` that are running, either as members of this cluster or
+/// as newcomers.
 pub(crate) async fn running(context: &Context, ensemble: &Ensemble) -> BTreeSet<ServerId> {
     let mut running: BTreeSet<ServerId> = connected(context).into_iter().map(server_of).collect();
     let answers =
@@ -109,8 +128,9 @@ pub(crate) async fn running(context: &Context, ensemble: &Ensemble) -> BTreeSet<
     ensemble.participants().filter(|id| running.contains(id)).collect()
 }
 
-/// Waits until the `running` participants vote, and no server that has left does. An operator may
-/// switch those off as soon as reconfig has returned.
+/// Waits until all `running` participants are voters and all voters are participants, or until
+/// [`SETTLE_TIMEOUT`]. The reply to a reconfig waits for this, because an operator may switch off
+/// the removed servers as soon as the reply arrives.
 pub(crate) async fn settle(context: &Context, running: &BTreeSet<ServerId>) {
     let ensemble = context.service.with(|service| Arc::clone(service.state().ensemble()));
     let is_settled = || {
@@ -127,7 +147,7 @@ pub(crate) async fn settle(context: &Context, running: &BTreeSet<ServerId>) {
     }
 }
 
-/// The ensemble, if this member leads a cluster that has its first tree.
+/// Returns the ensemble if this member leads a cluster that has its first tree.
 fn leader_ensemble(context: &Context) -> Option<Arc<Ensemble>> {
     context.member().leads_in()?;
     context
@@ -135,14 +155,15 @@ fn leader_ensemble(context: &Context) -> Option<Arc<Ensemble>> {
         .with(|service| service.is_open().then(|| Arc::clone(service.state().ensemble())))
 }
 
-/// This member, and those that it is connected to.
+/// Returns the IDs of this member and of the members that it is connected to.
 fn connected(context: &Context) -> BTreeSet<NodeId> {
     context
         .handle()
         .with_status(|status| status.connected.keys().copied().chain([status.id]).collect())
 }
 
-/// Promotes, demotes, moves and removes members.
+/// Promotes, demotes and removes members, and updates their addresses, as [`goal`] decides. Does
+/// nothing while the configuration is joint.
 async fn change_roles(context: &Context, ensemble: &Ensemble) -> Outcome {
     let membership = context.handle().membership();
     let present = membership.configuration();
@@ -159,9 +180,11 @@ async fn change_roles(context: &Context, ensemble: &Ensemble) -> Outcome {
     Ok(())
 }
 
-/// Visits the servers on which no connected member runs, and admits those that are newcomers.
+/// Asks each server of the ensemble that has no connected member for its state, and admits those
+/// that are newcomers.
 async fn admit_newcomers(context: &Context, ensemble: &Ensemble) -> Outcome {
-    // The visits follow this look at the members, so a newcomer is none of those members.
+    // Read the members before asking the servers. A server that then answers as a newcomer cannot
+    // be running any of these members, so its old member is safe to remove.
     let membership = context.handle().membership();
     let connected = connected(context);
     let is_present =
@@ -188,8 +211,11 @@ async fn admit_newcomers(context: &Context, ensemble: &Ensemble) -> Outcome {
     outcome
 }
 
-/// Removes the member that a newcomer's server once was, and admits it as a new learner. If the
-/// admission is lost, the next round finds that learner absent, and does the same again.
+/// Admits the newcomer on server `id` as a learner, after removing any earlier member of that
+/// server. Returns the new configuration.
+///
+/// If the admission is lost on its way, the next round finds a newcomer again, and replaces the
+/// learner in the same way.
 async fn admit(
     context: &Context,
     ensemble: &Ensemble,
@@ -221,8 +247,8 @@ async fn admit(
     present = change(&present, addition).await?;
 
     let voters = present.voters.iter().filter_map(|voter| present.addresses.get(voter));
-    let (voters, security): (Vec<String>, _) =
-        (voters.flatten().cloned().collect(), context.census.security());
+    let voters: Vec<String> = voters.flatten().cloned().collect();
+    let security = context.census.security();
     let fetch = move || fetch_member_list(&voters, &own, Some(&*security), LIST_TIMEOUT);
     let members = context.member().compute(fetch).await?;
     if members.member != Some(member) {
@@ -242,7 +268,8 @@ async fn admit(
     Ok(present)
 }
 
-/// The request that changes nothing: learners that are catching up still become voters.
+/// Returns the membership change that keeps everything as it is in `present`. Learners whose
+/// promotion is pending are listed as voters, so that the change does not cancel their promotion.
 fn no_change(present: &Configuration) -> MemberChange {
     let is_pending = !present.pending_voters.is_empty();
     let voters = if is_pending { &present.pending_voters } else { &present.voters };
@@ -256,12 +283,15 @@ fn no_change(present: &Configuration) -> MemberChange {
     }
 }
 
-/// The roles and addresses that the present members should have.
+/// Returns the roles and addresses that the present members should have under `ensemble`.
 ///
-/// A learner is promoted only while it is connected. Voters that are no participants stay until the
-/// connected participants are a majority of all. Otherwise a list of servers that never come could
-/// cost the quorum, or leave the data on a single disk. As in ZooKeeper, a server that has left the
-/// ensemble follows without a vote, and keeps its clients, until it is switched off.
+/// A learner is promoted only while it is connected. A voter that is no longer a participant keeps
+/// its vote until a majority of the participants is connected. Otherwise a list of servers that
+/// never start could cost the quorum, or leave the data on a single disk. For example, when the
+/// servers 1, 2 and 3 change to 3, 4 and 5, servers 1 and 2 vote until server 4 or 5 is connected.
+///
+/// As in ZooKeeper, a server that has left the ensemble follows without a vote, and keeps its
+/// clients, until it is switched off.
 fn goal(
     ensemble: &Ensemble,
     present: &Configuration,
@@ -293,8 +323,9 @@ fn goal(
 mod tests {
     use super::*;
 
-    /// In `members`, `V` is a voter and `L` a learner; small letters are not connected. In
-    /// `servers`, `P` is a participant, `O` an observer, and `-` no server.
+    /// Returns the role that `goal` gives each member, with one letter per server. In `members` and
+    /// in the result, `V` is a voter and `L` a learner, and small letters are not connected. In
+    /// `servers`, `P` is a participant and `O` an observer. `-` means that there is none.
     fn check(members: &str, servers: &str) -> String {
         let those = |letters: &'static str| {
             (1..)

@@ -1,4 +1,5 @@
-//! The tasks that drive the service's timers and leader calls. Each runs until it is dropped.
+//! The background tasks of a member, which drive the service's timers and leader calls. Unless its
+//! comment says otherwise, a task runs until it is dropped.
 
 use std::future::poll_fn;
 use std::io;
@@ -20,23 +21,25 @@ use crate::service::Mode;
 use crate::state::Command;
 use crate::tree::BUILT_IN;
 
-/// How often sessions are expired, and the member's health is looked at. That is faster while it
-/// does not serve, because clients wait for it.
+/// How often the tasks check for expired sessions, for the member's health, and for a new ensemble.
 const TICK: Duration = Duration::from_millis(100);
+/// How often the member's health is checked while it is not fully serving. This is shorter than
+/// [`TICK`] because clients are waiting.
 const WAITING_TICK: Duration = Duration::from_millis(10);
 
 /// For how many election timeouts a member keeps its clients without a leader. An election takes
 /// milliseconds, or up to two timeouts if the old leader has vanished without a sign.
 const LEADERLESS_TIMEOUTS: u32 = 2;
 
-/// After how many election timeouts a member that has no entry gives up. That leaves the other
-/// founders time to start.
+/// After how many election timeouts a new member without any entry becomes a newcomer again. The
+/// wait gives the other founders time to start.
 const FOUNDING_TIMEOUTS: u32 = 10;
 
 /// The most deletions of containers and TTL nodes in flight.
 const COLLECTED_MAX: usize = 1024;
 
-/// Decides which clients this server takes.
+/// Sets the service's [`Mode`] from the member's health and from whether it has a leader. The mode
+/// stays unchanged during a short election, so that clients keep their connections.
 pub(crate) async fn follow_health(context: &Context) {
     let config = &context.config;
     let mut led_at = Instant::now();
@@ -44,7 +47,7 @@ pub(crate) async fn follow_health(context: &Context) {
         let member = context.member.get();
         let has_leader = member.is_some_and(|member| member.status().leader.is_some());
         let mut task = std::task::Context::from_waker(Waker::noop());
-        // It is quarantined, or a disk keeps it from applying.
+        // An unhealthy member is quarantined, or a disk keeps it from applying entries.
         let is_unhealthy =
             member.is_some_and(|member| member.shutdown().watch().poll(&mut task).is_ready());
         if has_leader {
@@ -76,7 +79,7 @@ pub(crate) async fn follow_health(context: &Context) {
     }
 }
 
-/// Tells the service of each new leader.
+/// Tells the service of each new leader, so that connections propose their unanswered writes again.
 pub(crate) async fn follow_leaders(context: &Context) {
     let mut watch = context.handle().leadership();
     while let Some(leadership) = watch.changed().await {
@@ -86,7 +89,8 @@ pub(crate) async fn follow_leaders(context: &Context) {
     }
 }
 
-/// Tells the leader which clients this member has heard.
+/// Sends the leader the touches that keep this member's sessions alive, one round at a time
+/// (`service/liveness.rs`).
 pub(crate) async fn send_touches(context: &Context) {
     let mut timer = Box::pin(tokio::time::sleep(Duration::ZERO));
     loop {
@@ -112,9 +116,11 @@ pub(crate) async fn send_touches(context: &Context) {
     }
 }
 
-/// Answers a call with touches; `None` unless this member is sure that it leads.
+/// Answers a leader call with touches. Returns `None` unless a read barrier confirms that this
+/// member still leads.
 pub(crate) async fn accept_touches(context: Arc<Context>, call: Bytes) -> Option<Bytes> {
-    // A deposed leader must not promise a session time that its successor does not know of.
+    // A deposed leader must not extend a session, because its successor would not know of the
+    // extension and could expire the session too early.
     context.handle().read_barrier().await.ok()?;
     let term = context.member().leads_in()?;
     Some(context.service.with(|service| service.accept_touches(&call, term, TokioRuntime.now())))
@@ -126,7 +132,8 @@ pub(crate) async fn expire_sessions(context: &Context) {
         tokio::time::sleep(TICK).await;
         let term = context.member().leads_in();
         for command in context.service.with(|service| service.expire(term, TokioRuntime.now())) {
-            // The service repeats one that fails.
+            // The result is not needed, because the service repeats an expiry that has not been
+            // applied.
             drop(context.handle().propose_in_term(
                 command,
                 COMMAND_VERSION,
@@ -136,8 +143,8 @@ pub(crate) async fn expire_sessions(context: &Context) {
     }
 }
 
-/// Deletes the containers and TTL nodes whose time has come, while this member leads. Applying
-/// checks each again, so a late or repeated command does no harm.
+/// Deletes the containers and TTL nodes that are due, while this member leads. The state checks
+/// each node again when it applies the command, so a late or repeated command does no harm.
 pub(crate) async fn collect(context: &Context) {
     let unused_ms = context.config.unused_container_ms;
     loop {
@@ -171,7 +178,8 @@ pub(crate) async fn back_up(
     repository: Repository,
     incarnation: u64,
 ) {
-    // A tree that is still empty must not become the newest backup of an ensemble that was lost.
+    // Wait for the first node. If an ensemble is founded anew after a loss, its empty tree must not
+    // become the newest backup.
     while context
         .service
         .with(|service| service.state().tree().totals().nodes <= BUILT_IN.len() as u64)
@@ -188,9 +196,11 @@ pub(crate) async fn back_up(
     run_schedule(context.member().clone(), settings, repository, incarnation, export).await;
 }
 
-/// Keeps the ensemble in the identity up to date, because the next start needs its addresses before
-/// it has applied anything. Calls `listen` if a reconfig gives this server another port for
-/// clients, and returns once it has other ports for its peers.
+/// Saves each new ensemble in the identity, because the next start needs the peers' addresses
+/// before it has applied anything.
+///
+/// Calls `listen` if a reconfig gives this server another port for clients. Returns if a reconfig
+/// changes this server's ports for peers, so that the caller can restart the server.
 pub(crate) async fn follow_ensemble(
     context: &Context,
     folder: &Folder,
@@ -207,7 +217,7 @@ pub(crate) async fn follow_ensemble(
         let (ensemble, zxid) = context.service.with(|service| {
             (Arc::clone(service.state().ensemble()), service.state().ensemble_zxid())
         });
-        // A start applies old entries again.
+        // After a restart the member applies old entries again, whose ensembles are out of date.
         if zxid <= identity.admission.ensemble_zxid.max(0) {
             continue;
         }
@@ -234,8 +244,9 @@ pub(crate) async fn follow_ensemble(
     }
 }
 
-/// Returns if this member still has no entry after a while. Its founding or its admission has then
-/// failed, and it loses nothing by starting over.
+/// Returns if this member has neither an entry nor a leader after [`FOUNDING_TIMEOUTS`], and
+/// otherwise never. Such a member's founding or admission has failed, and the server loses nothing
+/// by becoming a newcomer again.
 pub(crate) async fn await_failed_admission(context: &Context) {
     tokio::time::sleep(FOUNDING_TIMEOUTS * context.config.election_timeout).await;
     if context

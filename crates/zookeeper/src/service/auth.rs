@@ -1,4 +1,6 @@
-//! How a connection gains identities. They end with it.
+//! Authentication: gives a connection the identities that ACLs are checked against. Identities
+//! belong to the connection and not to its session, so a client authenticates again after it
+//! reconnects.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +17,15 @@ use crate::wire::{Code, Put};
 /// The settings of authentication.
 #[derive(Clone)]
 pub(crate) struct Authentication {
-    /// The hash of the scheme `digest`; `None` if that is switched off.
+    /// The hash function of the scheme `digest`; `None` if that scheme is switched off.
     pub(crate) digest_algorithm: Option<&'static Algorithm>,
-    /// The identities that every ACL admits, by scheme.
+    /// The `digest` identity of the super user, who passes every ACL, as `user:hash`.
     pub(crate) super_digest: Option<String>,
+    /// The subject of the certificate that makes a client the super user.
     pub(crate) super_subject: Option<String>,
+    /// The SASL users who are super users.
     pub(crate) super_sasl_users: Vec<String>,
-    /// The passwords for SASL, by user; `None` if it is not configured.
+    /// The passwords for SASL, by user; `None` if SASL is not configured.
     pub(crate) sasl_passwords: Option<BTreeMap<String, String>>,
     /// Whether a client stays connected after SASL has failed.
     pub(crate) allows_failed_sasl: bool,
@@ -49,7 +53,8 @@ impl std::fmt::Debug for Authentication {
     }
 }
 
-/// The identity for `user:password`: the user, and the hash of both.
+/// Returns the `digest` identity for the credentials `user:password`: the user, a colon, and the
+/// Base64 of the hash of the whole credentials.
 fn digest_of(algorithm: &'static Algorithm, credentials: &[u8]) -> String {
     let text = String::from_utf8_lossy(credentials);
     let user = text.split(':').next().unwrap_or_default();
@@ -57,7 +62,8 @@ fn digest_of(algorithm: &'static Algorithm, credentials: &[u8]) -> String {
 }
 
 impl Authentication {
-    /// A client's address, and the subject of its certificate.
+    /// Returns the identities that a connection has from its start: the client's address, and the
+    /// subject of its certificate.
     pub(super) fn first_identities(&self, client: &Client) -> Identities {
         let mut identities = Identities::of_address(client.address.ip());
         if let Some(subject) = &client.subject {
@@ -76,8 +82,8 @@ impl Authentication {
         required.is_empty() || required.iter().any(|scheme| caller.has(scheme))
     }
 
-    /// Handles an auth request. A wrong password is no error: it merely gives an identity that no
-    /// ACL names.
+    /// Handles an auth request. As in ZooKeeper, a wrong password is not an error, but gives an
+    /// identity that matches no ACL.
     pub(crate) fn add(
         &self,
         identities: &mut Identities,
@@ -93,14 +99,16 @@ impl Authentication {
                 }
                 identities.add(scheme, &id)
             }
-            // The connection has had these from its start, or cannot get them.
+            // A request cannot add these identities. It succeeds if the connection has had one from
+            // its start.
             ("ip" | "x509", _) => identities.caller(Rules::default()).has(scheme),
             _ => false,
         };
         if has_succeeded { Ok(()) } else { Err(Code::AuthFailed) }
     }
 
-    /// Takes a client's token of SASL, and returns the body of the reply.
+    /// Processes a client's next SASL token, and returns the body of the reply. A successful
+    /// exchange adds the user to the connection's identities.
     pub(super) fn continue_sasl(
         &self,
         connection: &mut Connection,

@@ -15,30 +15,31 @@ use crate::acl::Identities;
 use crate::state::Password;
 use crate::wire::{Put, put_frame, put_reply};
 
-/// A connection is closed if it has this much to send, and more comes. Reads normally wait for
-/// room, so only a client that leaves its events unread gets here, or one that pipelines this much
-/// of reads between two writes.
+/// Limits a connection's unsent output; the connection is closed if it needs more. Reads normally
+/// wait for room, so a client reaches the limit only if it does not read its events, or if it
+/// pipelines reads with this much output between two writes.
 const OUTPUT_BYTES_MAX: usize = 128 << 20;
 
-/// The xid of every event, and the state in it, which says that the client is connected.
+/// The xid that marks a frame as the event of a watch.
 const EVENT_XID: i32 = -1;
+/// The client's state in every event: ZooKeeper's `SyncConnected`.
 const CONNECTED: i32 = 3;
 
-/// Names a connection in the whole cluster.
+/// Identifies a connection among those of all members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ConnectionId(pub(super) u64);
 
 /// What a driver knows about a new connection.
 pub struct Client {
-    /// Its address.
+    /// The client's IP address and port.
     pub address: SocketAddr,
-    /// The subject of its verified certificate.
+    /// The subject of the client's verified TLS certificate, if it has one.
     pub subject: Option<String>,
     /// Random bytes, for a session's password and the nonce of SASL.
     pub entropy: [[u8; 16]; 2],
-    /// Is woken when the connection needs a [step](super::Service::step).
+    /// The waker that the service calls when the connection needs a [step](super::Service::step).
     pub waker: Waker,
-    /// The time of its arrival, in Unix milliseconds.
+    /// When the client connected, in Unix milliseconds.
     pub time_ms: u64,
 }
 
@@ -48,11 +49,12 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// A request passes through three queues. It waits in `inbox` until it may begin. In `pending` it
-/// waits for the log, or for the requests before it. Its reply waits in `output`.
+/// A client's connection, with the three queues through which each request passes. A request waits
+/// in `inbox` until it may begin. In `pending` it waits for the log, or for the requests before it.
+/// Its reply then waits in `output` until the driver takes it.
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    /// 0 until it has a session.
+    /// The ID of the connection's session, or 0 until the handshake is complete.
     pub(crate) session: i64,
     pub(crate) timeout_ms: i32,
     pub(crate) statistics: Statistics,
@@ -62,47 +64,56 @@ pub(crate) struct Connection {
     pub(super) identities: Identities,
     pub(super) sasl: Exchange,
     pub(super) lease: Lease,
-    /// Whether the handshake has the byte for read-only mode.
+    /// Whether the client's handshake had the flag for read-only mode, so the response must have
+    /// it.
     pub(super) knows_read_only: bool,
 
     pub(super) inbox: VecDeque<Frame>,
-    /// How many frames of the inbox arrived before the last completed read barrier began.
+    /// How many frames at the front of the inbox are covered by a completed read barrier, because
+    /// they arrived before the barrier began.
     pub(super) fresh: usize,
     pub(super) waiting: Option<Waiting>,
     /// Whether the reconfig at the front of the inbox would have a quorum, once that is known.
     pub(super) has_quorum: Option<bool>,
     pub(super) pending: VecDeque<Pending>,
-    /// The bytes of the frames in both queues.
+    /// The bytes of the frames in `inbox` and `pending`.
     pub(super) held_bytes: usize,
-    /// The serial numbers of the last write that was proposed, and of the last one answered. The
+    /// The serial number of the last write that was proposed. Writes count from 1, and the
     /// handshake has the number 0.
     pub(super) serial_sent: u64,
+    /// The serial number of the last write that was answered.
     pub(super) serial_answered: u64,
     /// How often the unanswered writes have been proposed again.
     pub(super) round: u64,
+    /// Whether the next step must propose the unanswered writes again.
     pub(super) must_repeat: bool,
 
     pub(super) output: Vec<u8>,
-    /// When the requests arrived whose replies are in `output`.
+    /// The arrival time of each request whose reply is in `output`, for the latency statistics.
     pub(super) answered: Vec<Duration>,
+    /// Whether the driver has been woken since the connection's last step.
     pub(super) is_woken: bool,
 }
 
+/// The stage that a connection has reached.
 #[derive(Debug)]
 pub(super) enum Phase {
     /// The handshake has not begun.
     New,
     /// This command, which opens or moves a session, has been proposed.
     Joining(BytesMut),
+    /// The connection owns a session, and serves requests.
     Open,
-    /// It has a session that only this member knows, in read-only mode.
+    /// The connection has a session of read-only mode, which only this member knows.
     ReadOnly,
-    /// Its last request has begun, such as the end of its session.
+    /// The connection takes no more requests, for example after closeSession. It closes once the
+    /// pending requests are answered.
     Draining,
+    /// The connection only sends the rest of its output.
     Closed,
 }
 
-/// A request, without its length.
+/// The bytes of a request without their length prefix, and the time of their arrival.
 pub(super) struct Frame {
     pub(super) bytes: Bytes,
     pub(super) arrived: Duration,
@@ -114,25 +125,27 @@ pub(super) struct Pending {
     pub(super) work: Work,
 }
 
+/// What remains to be done for a pending request.
 pub(super) enum Work {
-    /// It has been proposed with these identities, or as a refusal with this error.
+    /// A write that has been proposed with these identities. If `refusal` is set, that error is
+    /// proposed in place of the request.
     Write { identities: Identities, refusal: Option<i32> },
-    /// It runs once all requests before it are answered.
+    /// A read that runs once all requests before it are answered.
     Read,
-    /// It has this reply already.
+    /// A finished reply that is sent once all requests before it are answered.
     Reply(Vec<u8>),
 }
 
-/// What the driver is finding out for a connection.
+/// The operation that the driver is carrying out for a connection. No request begins meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Waiting {
     /// A read barrier, which covers this many frames of the inbox.
     Barrier(usize),
+    /// A check that a majority of the servers in a reconfig is running.
     Quorum,
-    /// That Raft's members follow a reconfig. Its reply waits for that.
-    Members {
-        is_requested: bool,
-    },
+    /// A wait until Raft's members match an applied reconfig, which holds back the reply.
+    /// `is_requested` says whether a step has asked the driver for the wait yet.
+    Members { is_requested: bool },
 }
 
 impl std::fmt::Debug for Connection {
@@ -142,7 +155,8 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Frame {
-    /// The xid, and the rest. A frame that is too short has no request either.
+    /// Splits the frame into its xid and its request. A frame of under four bytes gives 0 and
+    /// nothing.
     pub(super) fn parts(&self) -> (i32, &[u8]) {
         self.bytes
             .split_first_chunk()
@@ -188,7 +202,7 @@ impl Connection {
         self.inbox.len() + self.pending.len()
     }
 
-    /// Whether it has neither a session nor a handshake under way.
+    /// Whether the connection has neither a session nor a handshake under way.
     pub(super) fn is_new(&self) -> bool {
         matches!(self.phase, Phase::New) && self.waiting.is_none()
     }
@@ -197,7 +211,8 @@ impl Connection {
         matches!(self.phase, Phase::Closed)
     }
 
-    /// The serial number of the oldest proposal that can be unanswered.
+    /// Returns the lowest serial number that has not been answered, which is 0 during the
+    /// handshake.
     pub(super) fn serial_unanswered(&self) -> u64 {
         if let Phase::Joining(_) = self.phase { 0 } else { self.serial_answered + 1 }
     }
@@ -206,7 +221,7 @@ impl Connection {
         Duration::from_millis(self.timeout_ms.unsigned_abs().into())
     }
 
-    /// Drops the requests. What is in `output` is still sent.
+    /// Closes the connection and drops its requests. The bytes in `output` are still sent.
     pub(super) fn close(&mut self) {
         self.phase = Phase::Closed;
         self.waiting = None;
@@ -215,19 +230,20 @@ impl Connection {
         self.pending.clear();
     }
 
-    /// Asks for a step, once.
+    /// Adds the driver's waker to `woken`, unless the driver has been woken since its last step.
     pub(super) fn wake(&mut self, woken: &mut Vec<Waker>) {
         if !std::mem::replace(&mut self.is_woken, true) {
             woken.push(self.client.waker.clone());
         }
     }
 
+    /// Removes the first frame of the inbox, which must not be empty.
     pub(super) fn take_from_inbox(&mut self) -> Frame {
         self.fresh = self.fresh.saturating_sub(1);
         self.inbox.pop_front().expect("the caller has seen the frame")
     }
 
-    /// Counts a request whose reply is now in `output`.
+    /// Updates the memory count and the statistics for a request whose reply is now in `output`.
     pub(super) fn finish(&mut self, frame: &Frame) {
         self.held_bytes = self.held_bytes.saturating_sub(frame.bytes.len());
         self.last_request = (frame.parts().0, frame.operation());
@@ -235,7 +251,8 @@ impl Connection {
         self.statistics.sent += 1;
     }
 
-    /// Whether more may be added to `output`. If not, the connection is closed.
+    /// Whether more may be added to `output`. Closes the connection and drops its output if that
+    /// has exceeded [`OUTPUT_BYTES_MAX`].
     pub(super) fn has_room(&mut self) -> bool {
         if self.output.len() > OUTPUT_BYTES_MAX {
             let client = self.client.address;
@@ -246,6 +263,7 @@ impl Connection {
         !self.is_closed()
     }
 
+    /// Queues the event of a watch, unless the connection is closed.
     pub(super) fn send_event(&mut self, kind: EventKind, path: &str, zxid: i64) {
         if self.has_room() {
             self.statistics.sent += 1;
@@ -258,7 +276,8 @@ impl Connection {
         }
     }
 
-    /// Answers the handshake. Without a session, the zeros tell the client that it has expired.
+    /// Queues the response to the handshake. If the connection has no session, the response has
+    /// zeros, which tell the client that its session has expired.
     pub(super) fn send_handshake(&mut self, password: &Password) {
         self.statistics.sent += 1;
         put_frame(&mut self.output, |out| {

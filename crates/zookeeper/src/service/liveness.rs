@@ -1,18 +1,30 @@
-//! Keeps the sessions of living clients, and ends the others.
+//! Keeps the sessions of live clients, and expires the others.
 //!
 //! Only the leader counts down each session's timeout, and it ends a session with a command. The
-//! members tell it which clients they have heard. Such a *touch* stays out of the log: a member
-//! sends its touches in one leader call, and the leader confirms its role before it accepts them. A
-//! new leader counts from the full timeout.
+//! members tell the leader which clients they have heard from. Such a report is a *touch*. Touches
+//! stay out of the log: a member sends many in one leader call, and the leader confirms its role
+//! before it accepts them. A new leader gives every session its full timeout again.
 //!
-//! A lock must not pass to another client while its holder still believes in it. Clients give up a
-//! connection after two thirds of the timeout without a byte from it. So a member sends to a client
-//! only within one third of the timeout after a confirmed touch has left (service invariant 3):
+//! A lock must not pass to another client while its holder still believes that it holds the lock.
+//! Clients give up a connection after two thirds of the timeout without a byte from the server. So
+//! a member sends to a client only within one third of the timeout after it sent a touch that the
+//! leader has confirmed (service invariant 3). That period is the connection's *lease*:
 //!
 //! ```text
 //!   touch sent       last byte to the client           client gives up
 //!   |----- 1/3 -----|--------------- 2/3 -------------|
 //!     |------------------ the leader's timeout ---------|  the session can expire
+//! ```
+//!
+//! For example, session S on server 2 has a timeout of 6 s, and owns the ephemeral node `/lock`:
+//!
+//! ```text
+//! 0.0 s   Server 2 sends a touch for S.
+//! 0.1 s   The leader sets the deadline of S to 6.1 s, and confirms the touch.
+//! 0.5 s   Server 2 is cut off from the leader, but still answers the client.
+//! 2.0 s   The lease ends, and server 2 sends nothing more to the client.
+//! 6.0 s   By now the client has heard nothing for 4 s, and stops relying on /lock.
+//! 6.1 s   The deadline passes. The leader expires S, which deletes /lock.
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,30 +41,35 @@ use crate::wire::Reader;
 /// The tag of the leader call with touches (`docs/internals/wire-format.md`).
 pub const TAG_TOUCHES: u8 = 8;
 
-/// The most touches in a call: half of what a leader call may carry.
+/// The most touches in one leader call. At 16 bytes each, they fill half of what a call may carry.
 const TOUCHES_MAX: usize = 8192;
 
-/// A round also takes the touches that are due within this time, so that rounds are few.
+/// A round also takes the touches that become due within this time, so that fewer calls are needed.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
 
-/// The pause after a round has failed, and before an expiry is proposed again.
+/// The pause before the touches of a failed round are sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The pause before an expiry is proposed again, if it has not been applied.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Until when a connection may send. All times are on the member's monotonic clock.
+/// The times that decide until when a connection may send to its client. All are on the member's
+/// monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     /// When the last confirmed touch was sent.
     confirmed: Duration,
-    /// When the last touch was sent. It is in flight if that is later than `confirmed`.
+    /// When the last touch was sent. That touch is in flight if this time is later than
+    /// `confirmed`.
     sent: Duration,
     /// When the client was last heard.
     heard: Duration,
+    /// Whether a touch for the connection is waiting in [`Touches`].
     is_scheduled: bool,
 }
 
 impl Lease {
-    /// The command that opens or moves the session is a touch, too.
+    /// Starts the lease at the handshake. The command that opens or moves a session restarts the
+    /// leader's countdown, so it counts as a confirmed touch.
     pub(super) fn begin(&mut self, now: Duration) {
         *self = Lease { confirmed: now, sent: now, heard: now, is_scheduled: false };
     }
@@ -61,10 +78,10 @@ impl Lease {
 /// The touches that this member has yet to send.
 #[derive(Debug, Default)]
 pub(super) struct Touches {
-    /// The session of each, by the time at which it is due. A touch outlasts its connection, so
-    /// that a client which has just lost that has the whole timeout to return.
+    /// The session to touch, by due time and connection. A touch is sent even if its connection has
+    /// closed, so that the client has the whole timeout to reconnect.
     due: BTreeMap<(Duration, ConnectionId), i64>,
-    /// The task that sends them.
+    /// The waker of the task that sends the touches.
     waker: Option<Waker>,
 }
 
@@ -76,7 +93,7 @@ pub struct TouchRound {
 }
 
 impl TouchRound {
-    /// The bytes for [`call_leader`](jangada::raw::Handle::call_leader).
+    /// Returns the bytes to pass to [`call_leader`](jangada::raw::Handle::call_leader).
     #[must_use]
     pub fn call(&self) -> Bytes {
         let mut call = vec![TAG_TOUCHES];
@@ -89,8 +106,9 @@ impl TouchRound {
 }
 
 impl Touches {
-    /// Notes that the client has sent something. A busy session is touched when half of its lease
-    /// has passed, so its replies never wait.
+    /// Records that the client has sent something, and schedules a touch. The touch is due half a
+    /// lease after the previous one, so a busy session's lease is renewed before its replies have
+    /// to wait.
     pub(super) fn heard(
         &mut self,
         id: ConnectionId,
@@ -103,8 +121,11 @@ impl Touches {
         self.schedule(id, connection, due, woken);
     }
 
-    /// Whether the connection may send now. If not, it asks for a touch, unless the client has been
-    /// silent for longer than between two pings. Events must not keep a dead client's session.
+    /// Whether the connection's lease allows it to send now.
+    ///
+    /// If the lease has ended, this schedules a touch, but only if the client was heard within half
+    /// of its timeout. A live client pings more often than that, and pending events must not keep
+    /// the session of a dead client alive.
     pub(super) fn may_send(
         &mut self,
         id: ConnectionId,
@@ -114,7 +135,8 @@ impl Touches {
     ) -> bool {
         let Lease { confirmed, sent, heard, .. } = &connection.lease;
         let timeout = connection.timeout();
-        // What a closed connection sends is followed by its end, which no client misunderstands.
+        // A session of read-only mode holds no locks. A closed connection ends right after its
+        // output, so its client is not misled either.
         if matches!(connection.phase, Phase::ReadOnly | Phase::Closed)
             || now < *confirmed + timeout / 3
         {
@@ -126,6 +148,8 @@ impl Touches {
         false
     }
 
+    /// Schedules a touch at `due`, unless one is waiting already or the connection has no
+    /// replicated session. Wakes the sending task if this touch is the earliest.
     fn schedule(
         &mut self,
         id: ConnectionId,
@@ -146,27 +170,31 @@ impl Touches {
     }
 }
 
-/// The leader's countdown of all sessions. It is not replicated.
+/// The deadlines of all sessions, which only the leader keeps. They are not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Countdown {
-    /// The term in which this member counts.
+    /// The term in which this member leads and keeps the deadlines; `None` if it does not.
     term: Option<u64>,
+    /// When each session expires, unless it is touched.
     deadlines: BTreeMap<i64, Duration>,
-    /// The same pairs, by time.
+    /// The contents of `deadlines`, ordered by time.
     queue: BTreeSet<(Duration, i64)>,
-    /// The sessions whose expiry has been proposed. No touch can save them.
+    /// The sessions whose expiry has been proposed. Their touches are refused, because the expiry
+    /// may commit at any moment.
     expiring: BTreeSet<i64>,
-    /// The sessions that have a new owner. Applying reads no clock, so they get their deadline with
-    /// the next call that does.
+    /// The sessions that have a new owner, and need a new deadline. Applying a command reads no
+    /// clock, so the next call of `lead` sets those deadlines.
     restarted: Vec<i64>,
 }
 
 impl Countdown {
+    /// Gives a session that was just opened or moved its full timeout, if this member leads.
     pub(super) fn restart(&mut self, session: i64) {
         self.forget(session);
         self.restarted.extend(self.term.map(|_| session));
     }
 
+    /// Drops a session's deadline, and the record that its expiry was proposed.
     pub(super) fn forget(&mut self, session: i64) {
         self.expiring.remove(&session);
         if let Some(deadline) = self.deadlines.remove(&session) {
@@ -174,7 +202,8 @@ impl Countdown {
         }
     }
 
-    /// Gives a deadline to the sessions that lack one: in a new term, to all.
+    /// Gives the full timeout to each session that has no deadline. In a new term, that is every
+    /// session.
     fn lead(&mut self, term: u64, state: &State, now: Duration) {
         if self.term != Some(term) {
             let restarted = state.sessions().keys().copied().collect();
@@ -196,11 +225,12 @@ impl Countdown {
 }
 
 impl Service {
-    /// The next touches to send. Send one round at a time, and report to [`Service::touched`].
+    /// Returns the next round of touches to send. Send one round at a time, and report the response
+    /// to [`Service::touched`].
     ///
     /// # Errors
-    /// None is due. The error tells when one will be, if that is known. `waker` is woken if one
-    /// becomes due earlier.
+    /// If no touch is due. The error has the time at which the next one is due, if any is
+    /// scheduled. `waker` is woken if an earlier touch is scheduled.
     pub fn next_touches(
         &mut self,
         now: Duration,
@@ -227,6 +257,10 @@ impl Service {
     }
 
     /// Takes the leader's response to a round, or `None` if the call has failed.
+    ///
+    /// A confirmed touch renews its connection's lease. A refused touch closes the connection,
+    /// because the session is expiring, has ended or has moved. The touches of a failed call are
+    /// sent again.
     pub fn touched(&mut self, round: TouchRound, response: Option<&[u8]>, now: Duration) {
         let response = response.filter(|verdicts| verdicts.len() == round.touches.len());
         for (place, (id, _)) in round.touches.into_iter().enumerate() {
@@ -234,7 +268,8 @@ impl Service {
             match response.map(|verdicts| verdicts[place] != 0) {
                 Some(true) => connection.lease.confirmed = round.sent,
                 Some(false) if matches!(connection.phase, Phase::Open) => connection.close(),
-                // Its own request may have ended the session, and it is about to get the reply.
+                // The client's own closeSession may have ended the session. Keep the connection, so
+                // that the client gets the reply.
                 Some(false) => {}
                 None => {
                     connection.lease.sent = connection.lease.confirmed;
@@ -247,8 +282,11 @@ impl Service {
         }
     }
 
-    /// Answers a call with touches: one byte for each, which is 1 if its session lives. The member
-    /// must lead in `term`, and have confirmed that with a read barrier since the call arrived.
+    /// Restarts the timeouts of the sessions in a leader call. Returns one byte for each touch: 1
+    /// if it is confirmed, and 0 if the session is expiring, has ended or has moved.
+    ///
+    /// The member must lead in `term`, and must have confirmed that with a read barrier since the
+    /// call arrived.
     pub fn accept_touches(&mut self, call: &[u8], term: u64, now: Duration) -> Bytes {
         self.countdown.lead(term, &self.state, now);
         let mut reader = Reader(call.get(1..).unwrap_or_default());
@@ -263,10 +301,12 @@ impl Service {
         verdicts.into()
     }
 
-    /// Returns the commands that end the sessions whose time is up. Call it several times a second.
-    /// `term` is the one in which this member leads and has applied an entry, if there is one.
+    /// Returns the commands that end the sessions whose deadlines have passed. Call this several
+    /// times a second.
+    ///
+    /// `term` is the term in which this member leads and has applied an entry, if there is one.
     /// Propose the commands [in that term](jangada::raw::Handle::propose_in_term), because a later
-    /// leader may accept touches again.
+    /// leader may confirm touches for these sessions again.
     pub fn expire(&mut self, term: Option<u64>, now: Duration) -> Vec<BytesMut> {
         if self.mode == super::Mode::ReadOnly {
             self.close_silent_readers(now);
@@ -286,7 +326,8 @@ impl Service {
         late.into_iter().map(expire).collect()
     }
 
-    /// No leader counts for the sessions of read-only mode.
+    /// Closes the connections of read-only mode whose clients have been silent for their whole
+    /// timeout. The leader does not know these sessions, so it cannot expire them.
     fn close_silent_readers(&mut self, now: Duration) {
         for connection in self.connections.values_mut() {
             if matches!(connection.phase, Phase::ReadOnly)

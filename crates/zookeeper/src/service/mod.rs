@@ -1,12 +1,14 @@
-//! What one member does for its clients, without sockets, clocks or consensus.
+//! Serves the clients of one member, without sockets, clocks or consensus.
 //!
 //! The [`Service`] holds the replicated state and the member's connections behind one lock. A
-//! driver feeds it frames, and carries out what each [`Step`] asks for. The simulator drives the
-//! same code.
+//! *driver* passes in the frames that clients send, and carries out what each [`Step`] asks for.
+//! The server has one driver, and the simulator has another for the same code.
 //!
 //! After each command, the service queues the command's events, then its reply, and then runs the
-//! reads that were waiting behind it. Running those at the end of the batch would be too late: they
-//! would see later writes of their own connection, and their watches would miss those.
+//! reads that were waiting behind the command. The end of the batch would be too late for those
+//! reads. For example, a client sends `setData /a 1`, `getData /a` with a watch, and
+//! `setData /a 2`, and both writes commit in one batch. The read must return 1, and its watch must
+//! fire for the second write.
 //!
 //! Invariants:
 //! 1. A connection's replies have the order of its requests, and each read sees exactly those of
@@ -60,7 +62,7 @@ pub struct Settings {
 }
 
 impl Default for Settings {
-    /// Those of ZooKeeper's sample configuration.
+    /// Returns the settings of ZooKeeper's sample configuration.
     fn default() -> Settings {
         Settings {
             session_timeout_ms: 4_000..=40_000,
@@ -72,16 +74,16 @@ impl Default for Settings {
     }
 }
 
-/// Which clients a member takes.
+/// Decides which clients a member accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// It expects to serve soon, and lets new clients wait.
+    /// The member expects to serve soon, and lets new clients wait.
     Starting,
-    /// All of them.
+    /// The member accepts all clients.
     Serving,
-    /// It has no quorum, and takes those that are content with reading.
+    /// The member has no leader, and accepts only clients that allow read-only mode.
     ReadOnly,
-    /// None. Its clients should try other members.
+    /// The member accepts no clients, so that they try other members.
     Down,
 }
 
@@ -92,11 +94,15 @@ pub struct Service {
     state: State,
     mode: Mode,
     connections: BTreeMap<ConnectionId, Connection>,
+    /// The ID of the newest connection.
     connection_last: ConnectionId,
     watches: Watches,
+    /// The touches that this member has to send to the leader.
     touches: Touches,
+    /// The deadlines of all sessions, while this member leads.
     countdown: Countdown,
     statistics: Statistics,
+    /// The buffers for applying a command, which are kept to avoid allocations.
     effects: Effects,
     /// The tasks to wake once the lock is released.
     woken: Vec<Waker>,
@@ -107,8 +113,8 @@ pub struct Service {
 pub struct Shared(Arc<Mutex<Service>>);
 
 impl Shared {
-    /// A service with an empty state. `entropy` must be random: the IDs of its connections count
-    /// up from there, and must differ from those of all other processes.
+    /// Creates a service with an empty state. `entropy` must be random, because the IDs of
+    /// connections count up from it, and must differ from those in all other processes.
     #[must_use]
     pub fn new(settings: Settings, entropy: u64) -> Shared {
         Shared(Arc::new(Mutex::new(Service {
@@ -126,7 +132,8 @@ impl Shared {
         })))
     }
 
-    /// Runs `act` under the lock, and then wakes the tasks that it has given work.
+    /// Runs `act` under the lock. After releasing the lock, wakes the tasks for which `act` has
+    /// produced work.
     ///
     /// # Panics
     /// If an earlier call has panicked.
@@ -140,8 +147,8 @@ impl Shared {
     }
 }
 
-/// The commands that give a new cluster an empty tree. Propose them in order, and with another
-/// `attempt` if the service does not [open](Service::is_open).
+/// Returns the commands that give a new cluster an empty tree. Propose them in order. If the
+/// service does not [open](Service::is_open), try again with another `attempt`.
 #[must_use]
 pub fn empty_tree(attempt: u64) -> Vec<bytes::BytesMut> {
     let mut commands = Vec::new();
@@ -165,8 +172,8 @@ impl Service {
         self.state.sessions().contains_key(&session)
     }
 
-    /// Changes the mode. The sessions of one mode are of no use in another, so their connections
-    /// close.
+    /// Changes the mode. A change closes all connections that have a session, because a session of
+    /// read-only mode is not valid in normal mode, and the other way round.
     pub fn set_mode(&mut self, mode: Mode) {
         if std::mem::replace(&mut self.mode, mode) != mode {
             self.close_sessions();
@@ -177,7 +184,7 @@ impl Service {
     /// of the whole tree and of the reply, by which the members compare their states.
     ///
     /// # Errors
-    /// If it is no command that a member proposes.
+    /// If `command` is malformed, which no member's proposal is.
     pub fn apply(&mut self, command: &[u8], index: u64, time_ms: u64) -> Result<u64, Malformed> {
         let mut effects = std::mem::take(&mut self.effects);
         let outcome = self.state.apply(Command::decode(command)?, index, time_ms, &mut effects)?;
@@ -238,7 +245,7 @@ impl Service {
             .for_each(|connection| connection.statistics = Statistics::default());
     }
 
-    /// Each watched path, with a session that watches it.
+    /// Returns each pair of a watched path and a session that watches it.
     pub(crate) fn watched(&self) -> impl Iterator<Item = (&str, i64)> {
         self.watches.all().filter_map(|(path, id)| Some((path, self.connections.get(&id)?.session)))
     }
@@ -248,15 +255,17 @@ impl Service {
         self.watches.counts()
     }
 
-    /// Takes the state of a snapshot, and returns the previous one. The watches have missed the
-    /// changes in between, so the clients must connect again and send their lists.
+    /// Installs the state from a snapshot, and returns the previous state. The watches have missed
+    /// the changes in between, so the connections are closed. Their clients then reconnect, and
+    /// learn of those changes through setWatches.
     pub(crate) fn replace_state(&mut self, state: State) -> State {
         self.close_sessions();
         self.countdown = Countdown::default();
         std::mem::replace(&mut self.state, state)
     }
 
-    /// Closes the connections that have a session or have asked for one, and lets the others try.
+    /// Closes the connections that have a session or have asked for one. Wakes the other
+    /// connections too, because their handshakes may be able to begin now.
     fn close_sessions(&mut self) {
         for connection in self.connections.values_mut() {
             if !connection.is_new() {
@@ -266,6 +275,7 @@ impl Service {
         }
     }
 
+    /// Closes a connection, if it is one of this member's.
     fn close(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.close();
@@ -273,7 +283,7 @@ impl Service {
         }
     }
 
-    /// Sends the events of a change: first that of its node, and then that of the parent.
+    /// Sends the events for a change: first the event of the node, and then that of its parent.
     fn announce(&mut self, Change { path, acl, kind, .. }: &Change) {
         let (own, parent) = match kind {
             ChangeKind::Created { parent } => (EventKind::Created, Some(parent)),
@@ -286,7 +296,8 @@ impl Service {
         }
     }
 
-    /// A watcher that may not read the node hears nothing, but its watch is used up all the same.
+    /// Sends an event to the connections that watch `path`. A watcher that may not read the node
+    /// gets no event, but its one-shot watch is removed all the same.
     fn fire(&mut self, kind: EventKind, path: &str, acl: &Acl) {
         for id in self.watches.trigger(kind, path) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
@@ -297,6 +308,8 @@ impl Service {
         }
     }
 
+    /// Combines the tree's digest with the zxid, the number of sessions and the result of the last
+    /// command. Members that have applied the same log get the same value.
     fn digest(&self, outcome: Outcome, reply: &[u8]) -> u64 {
         let mut facts = [0; 20];
         let mut out = &mut facts[..];

@@ -1,11 +1,23 @@
 //! Moves the requests of a connection from its inbox to its output.
 //!
-//! A write is proposed as soon as it arrives, without waiting for earlier ones. The state takes
+//! A write is proposed as soon as it arrives, without waiting for earlier ones. The state applies
 //! writes only in the order of their serial numbers, so a lost proposal stops all later ones. The
-//! driver reports when a proposal has [settled](Service::settled), one way or the other. If a write
-//! up to that one is still unanswered then, all unanswered writes are proposed again. The member
-//! applies every command itself, so it needs no stored replies, and its connections outlast a
-//! change of leader.
+//! driver reports when a proposal has [settled](Service::settled), whether it was applied or not.
+//! If a write up to that one is still unanswered then, all unanswered writes are proposed again. A
+//! read never enters the log, and waits in the queue behind the writes before it.
+//!
+//! For example, a client sends `create /a`, `getData /a` and `setData /a` at once:
+//!
+//! 1. The member proposes the create as write 1 and the setData as write 2, and queues the read
+//!    between them.
+//! 2. Write 1 is lost with a leader. Write 2 commits, but the state ignores it.
+//! 3. The driver reports that write 2 has settled. Write 2 is unanswered, so the member proposes
+//!    both writes again.
+//! 4. Write 1 is applied. The member answers the create, and then runs the read.
+//! 5. Write 2 is applied and answered. The state ignores any late copy of either write.
+//!
+//! The member applies every command itself and answers at that moment, so the state stores no
+//! replies, and connections outlast a change of leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +33,17 @@ use crate::ensemble::Ensemble;
 use crate::state::{Command, Content, Password, SessionWrite, State};
 use crate::wire::{Code, Connect, Malformed, Read, Request, Write, op, put_frame};
 
-/// The most requests of a connection that have begun, and the most bytes in both of its queues.
-/// Further ones wait in its socket. One connection can fill the log's batches with far fewer.
+/// The most requests in each of a connection's queues `inbox` and `pending`. Further requests wait
+/// in the socket. One connection can fill the log's batches with far fewer.
 const PENDING_MAX: usize = 4096;
+/// The bytes of unanswered requests at which a connection stops reading from its socket.
 const HELD_BYTES_MAX: usize = 8 << 20;
 
-/// Reads wait while this much output has not been taken.
+/// The size of unsent output at which further requests wait, so that a slow client holds little
+/// memory.
 const OUTPUT_BYTES_FULL: usize = 256 << 10;
 
-/// A buffer that is null.
+/// The body of a SASL reply without a token: a null buffer.
 const NO_TOKEN: [u8; 4] = (-1_i32).to_be_bytes();
 
 /// What a driver must do for a connection.
@@ -39,7 +53,7 @@ pub struct Step {
     /// [`propose_buffer`](jangada::raw::Handle::propose_buffer). Report the results of the first
     /// and of the last to [`Service::settled`].
     pub proposals: Vec<(Receipt, BytesMut)>,
-    /// What to find out, and to report to [`Service::waited`].
+    /// An operation to start, whose result must be reported to [`Service::waited`].
     pub wait: Option<Wait>,
     /// The bytes to send.
     pub output: Vec<u8>,
@@ -47,11 +61,11 @@ pub struct Step {
     pub wants_input: bool,
     /// Whether to close the connection, once the output is sent.
     pub is_closed: bool,
-    /// The memory of its unanswered requests, in bytes.
+    /// The memory of the connection's unanswered requests, in bytes.
     pub request_bytes: usize,
-    /// The memory of its watches, in bytes.
+    /// The memory of the connection's watches, in bytes.
     pub watch_bytes: usize,
-    /// The serial number of the oldest proposal that can be unanswered.
+    /// The lowest serial number that has not been answered.
     unanswered: u64,
 }
 
@@ -63,28 +77,30 @@ impl Step {
     }
 }
 
-/// Names a proposal.
+/// Identifies a proposal, so that the driver can report its result to [`Service::settled`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Receipt {
+    /// How often the connection had repeated its proposals when it made this one.
     round: u64,
     serial: u64,
 }
 
-/// A reason for which a proposal would fail again.
+/// A reason why a proposal has failed and would fail again, so that the client must get an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// The ensemble has no room for more data.
     NoSpace,
 }
 
-/// Something that a connection needs before it goes on.
+/// An operation that the driver must complete before a connection can continue.
 #[derive(Debug)]
 pub enum Wait {
     /// A [read barrier](jangada::raw::Handle::read_barrier).
     Barrier,
-    /// Whether a quorum of the servers of a reconfig runs.
+    /// A check that a majority of the participants in a reconfig's ensemble is running.
     Quorum(Quorum),
-    /// That Raft's members have followed a reconfig, as far as their servers run.
+    /// A wait until Raft's voters match the reconfig that was just applied, as far as its servers
+    /// are running.
     Members,
 }
 
@@ -101,14 +117,16 @@ impl Service {
         self.connection_last
     }
 
-    /// Removes a connection with its watches. Its session lives on until it expires.
+    /// Removes a connection and its watches. The session stays until it expires, so that the client
+    /// can resume it.
     pub fn disconnect(&mut self, id: ConnectionId) {
         self.connections.remove(&id);
         self.watches.remove_all(id);
     }
 
-    /// Takes the `frames` that have arrived, each without its length, and does all that is possible
-    /// now. It hands out output only if the driver `can_send`. `now` is a monotonic clock.
+    /// Takes the `frames` that have arrived, each without its length, and advances the connection
+    /// as far as is possible now. The step has output only if the driver `can_send`. `now` is the
+    /// time on a monotonic clock.
     ///
     /// # Panics
     /// If the connection was removed.
@@ -134,7 +152,8 @@ impl Service {
         let connection = self.connections.get_mut(&id).expect("it is connected");
         connection.is_woken = false;
         self.statistics.received += received;
-        // A client that waits for room in a full pipeline cannot ping, but its requests move.
+        // A request that begins also counts as a sign of life, because a client's pings cannot get
+        // through while its pipeline is full.
         if received + begun > 0 {
             self.touches.heard(id, connection, now, &mut self.woken);
         }
@@ -160,8 +179,11 @@ impl Service {
         step
     }
 
-    /// Reports that the proposal of a receipt was applied, has failed, or is in doubt. Take a step
-    /// afterwards.
+    /// Reports that the proposal with this receipt was applied, has failed, or is in doubt. Call
+    /// [`Service::step`] afterwards.
+    ///
+    /// If the proposal is still unanswered, the next step proposes all unanswered writes again.
+    /// After a `refusal`, the writes that need space are proposed as errors.
     pub fn settled(&mut self, id: ConnectionId, receipt: Receipt, refusal: Option<Refusal>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if receipt.round != connection.round || receipt.serial < connection.serial_unanswered() {
@@ -181,7 +203,8 @@ impl Service {
     }
 
     /// Reports that there is a new leader, so that all unanswered proposals are repeated at once.
-    /// The library would wait an election timeout before it says that they are in doubt.
+    /// Otherwise clients would wait for an election timeout, until the library reports the
+    /// proposals as in doubt.
     pub fn leader_changed(&mut self) {
         for connection in self.connections.values_mut() {
             if connection.serial_unanswered() <= connection.serial_sent {
@@ -191,19 +214,21 @@ impl Service {
         }
     }
 
-    /// Reports whether the last [`Wait`] has succeeded. Take a step afterwards.
+    /// Reports whether the last [`Wait`] has succeeded. Call [`Service::step`] afterwards.
     pub fn waited(&mut self, id: ConnectionId, has_succeeded: bool) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match connection.waiting.take() {
             Some(Waiting::Barrier(covered)) if has_succeeded => connection.fresh = covered,
-            // The protocol has no error for that. The client tries another member.
+            // The protocol has no error for a failed barrier. Closing the connection makes the
+            // client try another member.
             Some(Waiting::Barrier(_)) => connection.close(),
             Some(Waiting::Quorum) => connection.has_quorum = Some(has_succeeded),
             Some(Waiting::Members { .. }) | None => {}
         }
     }
 
-    /// A session now belongs to this connection, if that is one of this member's.
+    /// Completes the handshake of the connection that now owns `session`. Does nothing if the
+    /// connection is on another member.
     pub(super) fn attached(&mut self, id: ConnectionId, session: i64) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Phase::Joining(_) = connection.phase {
@@ -214,7 +239,8 @@ impl Service {
         }
     }
 
-    /// The oldest write of this connection has been applied, if that is one of this member's.
+    /// Answers the oldest write of a connection, and runs the reads that waited behind that write.
+    /// Does nothing if the connection is closed, or is on another member.
     pub(super) fn written(&mut self, id: ConnectionId, error: i32, body: &[u8]) {
         if let Some(mut pipeline) =
             self.pipeline(id).filter(|pipeline| !pipeline.connection.is_closed())
@@ -232,7 +258,7 @@ impl Service {
     }
 }
 
-/// A connection, with all that its requests need.
+/// One connection, together with the parts of the service that its requests need.
 struct Pipeline<'a> {
     id: ConnectionId,
     connection: &'a mut Connection,
@@ -242,14 +268,15 @@ struct Pipeline<'a> {
     watches: &'a mut Watches,
 }
 
-/// Whether the frame at the front of the inbox has left it.
+/// Whether the request at the front of the inbox has begun, or has to wait.
 enum Progress {
     Begun,
     Waits,
 }
 
 impl Pipeline<'_> {
-    /// Returns the number of the frames.
+    /// Appends frames to the inbox, and returns their number. A connection that is draining or
+    /// closed drops them.
     fn receive(&mut self, frames: impl IntoIterator<Item = Bytes>, arrived: Duration) -> u64 {
         let connection = &mut *self.connection;
         let mut count = 0;
@@ -308,7 +335,12 @@ impl Pipeline<'_> {
         Ok(begun)
     }
 
-    /// Handles the handshake.
+    /// Handles the first frame of a connection, by proposing a command that opens or resumes a
+    /// session.
+    ///
+    /// The handshake waits while the member is starting. The connection is closed if the member is
+    /// down, or if the client has seen a newer zxid than the member has. A client with an unknown
+    /// session or a wrong password is told that its session has expired.
     fn begin_handshake(
         &mut self,
         connect: &Connect<'_>,
@@ -320,7 +352,8 @@ impl Pipeline<'_> {
         let is_read_only = match mode {
             Mode::Starting => return Progress::Waits,
             Mode::Serving if !self.state.is_open() => return Progress::Waits,
-            // Whether a session exists, or a client is ahead, is certain only on a fresh state.
+            // A member that lags could take a valid session for expired, or refuse a client that is
+            // not really ahead. So a read barrier comes first.
             Mode::Serving if (connect.session != 0 || is_ahead) && !self.is_fresh(step) => {
                 return Progress::Waits;
             }
@@ -340,13 +373,14 @@ impl Pipeline<'_> {
         connection.knows_read_only = connect.accepts_read_only.is_some();
         connection.lease.begin(now);
 
-        // A first byte of 255 would make the ID look like a TTL.
+        // A session's ID begins with the server's ID, but never with 255. In the owner field of an
+        // ephemeral node, that byte would look like the mark of a TTL.
         let prefix = u8::try_from(self.settings.server % 255).expect("it is below 255");
         let session = connect.session;
         let password = connection.client.entropy[0];
         let known = self.state.sessions().get(&session);
         let command = match known {
-            // Without a quorum, nobody can say whether the session still lives.
+            // Without a leader, the member cannot tell whether the session has expired.
             Some(_) if is_read_only => None,
             Some(known) if known.password.ct_eq(connect.password).into() => {
                 Some(Command::Attach { session, previous: known.owner, owner, timeout_ms })
@@ -373,7 +407,8 @@ impl Pipeline<'_> {
         Progress::Begun
     }
 
-    /// Begins the request at the front of the inbox, unless it has to wait for the driver.
+    /// Begins the request at the front of the inbox, unless it has to wait for the driver. A write
+    /// is proposed. Any other request is answered as soon as the requests before it are.
     fn begin(&mut self, request: Request<'_>, step: &mut Step) -> Progress {
         let authentication = &self.settings.authentication;
         let connection = &mut *self.connection;
@@ -424,11 +459,16 @@ impl Pipeline<'_> {
         Progress::Begun
     }
 
+    /// Gives a write the next serial number, and proposes it.
+    ///
+    /// A reconfig first waits for the requests before it, and then for the driver to check that a
+    /// majority of the new ensemble is running. If a check fails, the error is proposed in its
+    /// place.
     fn begin_write(&mut self, write: &Write<'_>, step: &mut Step) -> Progress {
         let connection = &mut *self.connection;
         let mut refusal = None;
         if let Write::Reconfig(request) = write {
-            // The plan needs the state that the earlier writes leave.
+            // The checks of a reconfig must see the effects of the connection's earlier writes.
             if !connection.pending.is_empty() {
                 return Progress::Waits;
             }
@@ -457,7 +497,8 @@ impl Pipeline<'_> {
         Progress::Begun
     }
 
-    /// The command for a request; `None` if that is no write.
+    /// Encodes the command for a pending write, with its receipt; `None` if the request is no
+    /// write.
     fn command(
         &self,
         serial: u64,
@@ -474,8 +515,9 @@ impl Pipeline<'_> {
         Some((Receipt { round: self.connection.round, serial }, Command::Write(write).encode()))
     }
 
-    /// Whether the state has all writes that were complete when the front of the inbox arrived. If
-    /// that is not known, this asks for a barrier, which then serves the whole inbox.
+    /// Whether the state has all writes that were complete when the request at the front of the
+    /// inbox arrived. If no read barrier has shown that yet, this asks the driver for one. That
+    /// barrier then covers all frames that are in the inbox now.
     fn is_fresh(&mut self, step: &mut Step) -> bool {
         if self.connection.fresh == 0 {
             self.connection.waiting = Some(Waiting::Barrier(self.connection.inbox.len()));
@@ -484,7 +526,8 @@ impl Pipeline<'_> {
         self.connection.fresh > 0
     }
 
-    /// Answers the front of the inbox without a look at the tree, after the requests before it.
+    /// Answers the request at the front of the inbox with a fixed result. The reply is sent after
+    /// those of the earlier requests.
     fn reply(&mut self, zxid: i64, result: Result<&[u8], Code>) {
         self.reply_with(
             zxid,
@@ -493,6 +536,7 @@ impl Pipeline<'_> {
         );
     }
 
+    /// Works like `reply`, but can send both an error and a body.
     fn reply_with(&mut self, zxid: i64, error: i32, body: &[u8]) {
         let frame = self.connection.take_from_inbox();
         let mut reply = Vec::new();
@@ -501,11 +545,14 @@ impl Pipeline<'_> {
         self.advance();
     }
 
+    /// Works like `reply`, and closes the connection after the reply.
     fn reply_and_close(&mut self, zxid: i64, result: Result<&[u8], Code>) {
         self.connection.phase = Phase::Draining;
         self.reply(zxid, result);
     }
 
+    /// Queues the reply to the write at the front of `pending`. After a successful reconfig, the
+    /// output is held back until Raft's members have changed.
     fn answer_write(&mut self, error: i32, body: &[u8]) {
         let connection = &mut *self.connection;
         let Some(Pending { frame, work: Work::Write { .. } }) = connection.pending.pop_front()
@@ -520,8 +567,11 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Answers the requests at the front of `pending`, up to the next write. Reads wait for room in
-    /// the output only while no later write is on its way, since that could overtake them.
+    /// Answers the requests at the front of `pending`, up to the next write.
+    ///
+    /// Reads normally wait while the output is full. But if a later write has been proposed, they
+    /// run at once, because that write could be applied at any moment and they must not see its
+    /// effect.
     fn advance(&mut self) {
         let is_ready = |connection: &Connection| match connection.pending.front() {
             None | Some(Pending { work: Work::Write { .. }, .. }) => false,
@@ -556,6 +606,7 @@ impl Pipeline<'_> {
     }
 }
 
+/// Appends the frame of a reply that has the xid of `request`.
 fn put_answer(out: &mut Vec<u8>, request: &Frame, zxid: i64, error: i32, body: &[u8]) {
     put_frame(out, |out| {
         out.put_i32(request.parts().0);

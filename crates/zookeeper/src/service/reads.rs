@@ -1,4 +1,5 @@
-//! Answers reads from this member's state, and sets their watches in the same step.
+//! Answers reads from this member's state. A read sets its watch under the same lock, so no change
+//! can slip in between the two.
 
 use bytes::BufMut;
 
@@ -12,10 +13,10 @@ use crate::wire::{AclEntry, Code, Put, Read, WatchLists, op, put_acl, put_failed
 /// Limits the reply to a multiRead, whose request can name one large node many thousand times.
 const MULTI_BYTES_MAX: usize = 64 << 20;
 
-/// The zxid of the events that tell a client what it has missed.
+/// The zxid in an event that setWatches sends for a change which the client has missed.
 const MISSED_ZXID: i64 = -1;
 
-/// What a read of one connection needs.
+/// The parts of the service that are needed to answer a read of the connection `id`.
 pub(super) struct Reading<'a> {
     pub(super) id: ConnectionId,
     pub(super) state: &'a State,
@@ -24,6 +25,8 @@ pub(super) struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
+    /// Runs a read, and queues its reply on the connection. For setWatches, the events of missed
+    /// changes come before the reply.
     pub(super) fn answer(mut self, connection: &mut Connection, xid: i32, read: &Read<'_>) {
         if let Read::SetWatches(lists) = read {
             self.resume_watches(connection, lists);
@@ -34,6 +37,7 @@ impl<'a> Reading<'a> {
         put_reply(&mut connection.output, xid, zxid, |out| self.body(out, read, &caller, session));
     }
 
+    /// Runs a read, sets or removes its watch, and appends the body of the reply to `out`.
     fn body(
         &mut self,
         out: &mut Vec<u8>,
@@ -45,7 +49,8 @@ impl<'a> Reading<'a> {
             Read::Exists { path, .. } if path.contains('\0') => return Err(Code::BadArguments),
             Read::Exists { path, watch } => {
                 let node = self.readable(path, acl::READ, caller);
-                // Only this read can wait for a node that does not exist yet.
+                // Unlike getData, exists also sets its watch on a missing node, so that the client
+                // hears of its creation.
                 if *watch && !matches!(node, Err(Code::NoAuth)) {
                     self.watches.add(self.id, path, watches::DATA);
                 }
@@ -122,7 +127,8 @@ impl<'a> Reading<'a> {
         Ok(())
     }
 
-    /// Each part succeeds or fails by itself.
+    /// Runs the parts of a multiRead. Each part succeeds or fails by itself, but the whole request
+    /// fails if its reply grows too large.
     fn multi(
         &mut self,
         out: &mut Vec<u8>,
@@ -149,8 +155,15 @@ impl<'a> Reading<'a> {
         Ok(())
     }
 
-    /// Sets the watches of a client's previous connection, or fires those that have missed their
-    /// change. What persistent watches have missed is lost, as in ZooKeeper.
+    /// Handles setWatches, with which a client restores the watches of its previous connection. A
+    /// watch whose node has changed since the client's last zxid fires at once, and the others are
+    /// set.
+    ///
+    /// For example, a client has seen zxid 10, and watches the data of `/a`, `/b` and `/c`. While
+    /// it reconnects, `/a` is changed at zxid 12, and `/b` is deleted. The client gets
+    /// `DataChanged` for `/a` and `Deleted` for `/b`, and only the watch on `/c` is set again.
+    ///
+    /// As in ZooKeeper, persistent watches are set again without any events for missed changes.
     fn resume_watches(&mut self, connection: &mut Connection, lists: &WatchLists<'_>) {
         use EventKind::{ChildrenChanged, Created, DataChanged, Deleted};
         type Missed = fn(Option<&Node>, i64) -> Option<EventKind>;
@@ -182,6 +195,7 @@ impl<'a> Reading<'a> {
         }
     }
 
+    /// Returns the node at `path`, if it exists and the caller has one of the `permissions` on it.
     fn readable(
         &self,
         path: &str,
@@ -193,7 +207,8 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// An entry as it is shown to those who may not change it, and could try to guess the password.
+/// Replaces the password hash in a `digest` entry with `x`. Callers without the permission `ADMIN`
+/// get this form, because they could use the hash to guess the password.
 fn without_hash(entry: &AclEntry) -> AclEntry {
     match &*entry.scheme {
         "digest" => AclEntry { id: format!("{}:x", user_of(&entry.id)).into(), ..entry.clone() },
@@ -201,6 +216,7 @@ fn without_hash(entry: &AclEntry) -> AclEntry {
     }
 }
 
+/// Returns the user in an ID of the form `user:hash`.
 fn user_of(digest: &str) -> &str {
     digest.split_once(':').map_or(digest, |(user, _)| user)
 }

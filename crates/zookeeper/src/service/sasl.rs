@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use md5::{Digest, Md5};
 use subtle::ConstantTimeEq;
 
-/// The names that all of ZooKeeper's clients use.
+/// The realm that all of ZooKeeper's clients use.
 const REALM: &str = "zk-sasl-md5";
+/// The `digest-uri` that all of ZooKeeper's clients send.
 const URI: &str = "zookeeper/zk-sasl-md5";
 
 /// The longest response (RFC 2831, section 2.1.2).
 const RESPONSE_BYTES_MAX: usize = 4096;
 
-/// How far a connection has come. It has one attempt, so its nonce is used once.
+/// The stage of a connection's SASL exchange. A connection has only one attempt, so that its nonce
+/// is used only once.
 #[derive(Debug, Default)]
 pub(super) enum Exchange {
     #[default]
@@ -24,6 +26,7 @@ pub(super) enum Exchange {
     Over,
 }
 
+/// The result of one step of the exchange.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Progress {
     Challenge(String),
@@ -32,6 +35,8 @@ pub(super) enum Progress {
 }
 
 impl Exchange {
+    /// Processes the client's next token. The first token is answered with the challenge, and the
+    /// second must be the response to that challenge.
     pub(super) fn step(
         &mut self,
         token: &[u8],
@@ -54,7 +59,8 @@ impl Exchange {
     }
 }
 
-/// Checks a client's response (section 2.1.2.1).
+/// Checks a client's response (RFC 2831, section 2.1.2.1). Returns `None` if the response is
+/// malformed, belongs to another exchange, or has an unknown user or a wrong password.
 fn verify(
     token: &[u8],
     nonce: &str,
@@ -90,7 +96,8 @@ fn verify(
         .then(|| Progress::Authenticated { user: user.to_owned(), proof })
 }
 
-/// Reads `name=value,name="value"`. `None` if it is malformed, or has a name twice.
+/// Parses a list such as `name=value,name="value"`. Returns `None` if the list is malformed, or has
+/// a name twice.
 fn directives(text: &str) -> Option<BTreeMap<String, String>> {
     let mut fields = BTreeMap::new();
     let mut letters = text.chars().peekable();
@@ -114,7 +121,8 @@ fn directives(text: &str) -> Option<BTreeMap<String, String>> {
     Some(fields)
 }
 
-/// The RFC hashes a text in ISO 8859-1 if that has all its characters, and otherwise in UTF-8.
+/// Encodes `text` for hashing as the RFC demands: in ISO 8859-1 if that has all its characters, and
+/// otherwise in UTF-8.
 fn latin1_if_possible(text: &str) -> Vec<u8> {
     text.chars().map(u8::try_from).collect::<Result<_, _>>().unwrap_or_else(|_| text.into())
 }

@@ -5,19 +5,20 @@ use std::time::Duration;
 /// Counts of one connection, or of the whole member, since the start or the last reset.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Statistics {
-    /// Frames from clients.
+    /// The number of frames received from clients.
     pub(crate) received: u64,
-    /// Replies and events.
+    /// The number of replies and events sent.
     pub(crate) sent: u64,
-    /// When the last of those went to the socket, on the monotonic clock.
+    /// When output last went to the socket, on the monotonic clock.
     pub(crate) sent_at: Duration,
-    /// The times from a request's arrival until its reply went to the socket.
+    /// The latency of the last request: the time from its arrival until its reply went to the
+    /// socket.
     pub(crate) latency_last: Duration,
     pub(crate) latency_min: Duration,
     pub(crate) latency_max: Duration,
     latency_sum: Duration,
     replies: u64,
-    /// The part of a connection's `sent` that the member's total has.
+    /// How much of a connection's `sent` has been added to the member's total.
     sent_counted: u64,
 }
 
@@ -26,8 +27,9 @@ impl Statistics {
         1000.0 * self.latency_sum.as_secs_f64() / self.replies.max(1) as f64
     }
 
-    /// Counts the output that a connection hands to its socket, here and in its `own` statistics.
-    /// `arrivals` are those of the requests that it answers.
+    /// Records that a connection hands its output to the socket, both in the member's statistics
+    /// and in the connection's `own`. `arrivals` are the arrival times of the requests that the
+    /// output answers.
     pub(super) fn take_sent(
         &mut self,
         own: &mut Statistics,

@@ -1,4 +1,5 @@
-//! Two members with one log, of which the test decides what it commits.
+//! Tests the service with two members that share one log. Each test decides which proposals commit,
+//! and in which order.
 
 use std::task::Waker;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use jangada::entry::HEADER_BYTES;
 use super::*;
 use crate::wire::{Code, Put, Reader, op, put_create};
 
+/// The timeout of every session in these tests.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
 struct Cluster {
@@ -34,6 +36,7 @@ impl Cluster {
         cluster
     }
 
+    /// Applies a command on both members, and checks that their digests agree.
     fn commit(&mut self, command: &BytesMut) {
         self.index += 1;
         let time_ms = self.now.as_millis() as u64;
@@ -51,7 +54,8 @@ impl Cluster {
             .with(|service| service.step(session.id, frames.to_vec(), true, self.now))
     }
 
-    /// Commits all that follows from the frames, and returns the output.
+    /// Sends the frames, commits every proposal and completes every wait that results, and returns
+    /// the connection's output.
     fn exchange(&mut self, session: &Session, mut frames: &[Bytes]) -> Vec<u8> {
         let mut output = Vec::new();
         loop {
@@ -68,6 +72,7 @@ impl Cluster {
         }
     }
 
+    /// Works like `exchange`, but returns the output as text.
     fn ask(&mut self, session: &Session, frames: &[Bytes]) -> String {
         describe(&self.exchange(session, frames))
     }
@@ -86,7 +91,8 @@ impl Cluster {
         session
     }
 
-    /// Sends the touches of the member 1 to the member 0, which leads in the term 1.
+    /// Sends the due touches of member 1 to member 0, which leads in term 1. Returns whether any
+    /// were due.
     fn touch(&self) -> bool {
         let Ok(round) =
             self.members[1].with(|service| service.next_touches(self.now, Waker::noop()))
@@ -111,7 +117,8 @@ impl Cluster {
     }
 }
 
-/// Each reply as its error or `ok`, with the data of a getData. Each event as its type and path.
+/// Turns output into one word per frame: `ok` or the error for a reply, `=DATA` for a getData, and
+/// the type and path for an event, as in `event3/a`.
 fn describe(output: &[u8]) -> String {
     let mut frames = Reader(output);
     let mut words = Vec::new();
@@ -132,7 +139,8 @@ fn describe(output: &[u8]) -> String {
     words.join(" ")
 }
 
-/// A request whose xid is its operation.
+/// Builds a request. Its xid is the number of its operation, so that `describe` can recognise the
+/// reply.
 fn request(operation: i32, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut frame = [operation.to_be_bytes(); 2].concat();
     body(&mut frame);

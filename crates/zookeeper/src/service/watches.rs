@@ -1,5 +1,11 @@
-//! The watches of this member's connections. They are not replicated: a client that connects again
-//! sends its lists.
+//! The watches of this member's connections. A watch asks for an event when a node changes.
+//!
+//! Watches are not replicated. A client that reconnects sends its watches again with setWatches
+//! (`reads.rs`).
+//!
+//! For example, connection A has a data watch on `/a/b`, B has a child watch on `/a`, and C has a
+//! recursive watch on `/`. When `/a/b` is deleted, A and C get `Deleted` for `/a/b`, and then B
+//! gets `ChildrenChanged` for `/a`. The watches of A and B are removed, and that of C stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,19 +14,20 @@ use smol_str::SmolStr;
 use super::connection::ConnectionId;
 use crate::tree;
 
-/// A set of the four kinds of watches.
+/// A set of kinds of watches, with one bit for each of the four constants below.
 pub(super) type Kinds = u8;
 
 /// Fires once, when the node is created, changed or deleted.
 pub(super) const DATA: Kinds = 1;
 /// Fires once, when a child is created or deleted, or the node is deleted.
 pub(super) const CHILDREN: Kinds = 2;
-/// Both of these, and stays.
+/// Fires for the events of both [`DATA`] and [`CHILDREN`], and is not removed by firing.
 pub(super) const PERSISTENT: Kinds = 4;
-/// As [`DATA`] for the node and all below it, and stays.
+/// Fires for the events of [`DATA`] on the node and on all nodes below it, and is not removed by
+/// firing.
 pub(super) const RECURSIVE: Kinds = 8;
 
-/// What a watch takes in memory besides its path, in both maps.
+/// The estimated memory of a watch in both maps, without its path.
 const WATCH_BYTES: usize = 256;
 
 /// What has happened to a node, with its number on the wire.
@@ -32,22 +39,25 @@ pub(super) enum EventKind {
     ChildrenChanged = 4,
 }
 
+/// All watches on this member, indexed by path and by connection.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     by_path: BTreeMap<SmolStr, BTreeMap<ConnectionId, Kinds>>,
-    /// The same pairs, so that the end of a connection needs no search.
+    /// The watched paths of each connection, so that its watches can be removed without a search.
     by_connection: BTreeMap<ConnectionId, WatchedPaths>,
-    /// How many of the watches are recursive. Without any, a change needs no look at its ancestors.
+    /// How many of the watches are recursive. While there are none, a change need not check the
+    /// ancestors of its node.
     recursive: usize,
 }
 
+/// The paths that one connection watches, and the estimated memory of those watches.
 #[derive(Debug, Default)]
 struct WatchedPaths {
     paths: BTreeSet<SmolStr>,
     bytes: usize,
 }
 
-/// The kinds that checkWatches and removeWatches mean by this number.
+/// Translates the watcher type in a checkWatches or removeWatches request; `None` if it is unknown.
 pub(super) fn kinds_of(number: i32) -> Option<Kinds> {
     let kinds = [CHILDREN, DATA, DATA | CHILDREN | PERSISTENT | RECURSIVE, PERSISTENT, RECURSIVE];
     kinds.get(usize::try_from(number).ok()?.checked_sub(1)?).copied()
@@ -62,17 +72,18 @@ impl Watches {
         self.by_path.iter().flat_map(|(path, watchers)| watchers.keys().map(|id| (&**path, *id)))
     }
 
-    /// The numbers of connections, of paths, and of pairs of both.
+    /// Returns the numbers of watching connections, of watched paths, and of pairs of the two.
     pub(super) fn counts(&self) -> [usize; 3] {
         let pairs = self.by_connection.values().map(|own| own.paths.len()).sum();
         [self.by_connection.len(), self.by_path.len(), pairs]
     }
 
-    /// About the memory of a connection's watches.
+    /// Returns the estimated memory of a connection's watches, in bytes.
     pub(super) fn bytes_of(&self, id: ConnectionId) -> usize {
         self.by_connection.get(&id).map_or(0, |own| own.bytes)
     }
 
+    /// Whether the connection has a watch of any of these `kinds` on `path`.
     pub(super) fn has(&self, id: ConnectionId, path: &str, kinds: Kinds) -> bool {
         self.by_path
             .get(path)
@@ -92,6 +103,8 @@ impl Watches {
         *kinds |= kind;
     }
 
+    /// Removes a connection's watches of the kinds `removed` on `path`, and any map entries that
+    /// become empty.
     pub(super) fn remove(&mut self, id: ConnectionId, path: &str, removed: Kinds) {
         let Some(watchers) = self.by_path.get_mut(path) else { return };
         let Some(kinds) = watchers.get_mut(&id) else { return };
@@ -119,7 +132,8 @@ impl Watches {
         }
     }
 
-    /// The connections that hear of an event, each once. Their one-shot watches for it are used up.
+    /// Returns the connections that must be told of an event at `path`, each once, and removes the
+    /// one-shot watches that the event fires.
     pub(super) fn trigger(&mut self, event: EventKind, path: &str) -> Vec<ConnectionId> {
         let (one_shot, lasting) = match event {
             EventKind::Created | EventKind::DataChanged => (DATA, PERSISTENT | RECURSIVE),
@@ -139,6 +153,7 @@ impl Watches {
         ids
     }
 
+    /// Returns the connections that have a watch of any of these `kinds` on exactly `path`.
     fn watchers(&self, path: &str, kinds: Kinds) -> impl Iterator<Item = ConnectionId> + use<'_> {
         let all = self.by_path.get(path).into_iter().flatten();
         all.filter(move |(_, own)| *own & kinds != 0).map(|(id, _)| *id)

@@ -11,47 +11,28 @@ use crate::wire::{Malformed, Put, Reader, Request};
 /// The secret with which a client resumes its session.
 pub(crate) type Password = [u8; 16];
 
-/// Names a connection in the whole cluster, and for all time.
+/// The ID of a connection, which is unique across all members and restarts.
 pub(crate) type Owner = u64;
 
-/// A command. Each is safe to propose twice.
+/// A command in the log. Every command is safe to propose twice.
 #[derive(Debug)]
 pub(crate) enum Command<'a> {
-    /// Opens a session for a connection. The ID of the session begins with the byte `prefix`. A
-    /// repetition opens a second session, which nobody uses, and which expires.
-    Begin {
-        owner: Owner,
-        prefix: u8,
-        timeout_ms: i32,
-        password: Password,
-    },
+    /// Opens a session for a connection. The ID of the session begins with the byte `prefix`. If
+    /// the command is applied twice, the second session is never used, and expires.
+    Begin { owner: Owner, prefix: u8, timeout_ms: i32, password: Password },
     /// Moves a session to another connection, if it still belongs to the `previous` one.
-    Attach {
-        session: i64,
-        previous: Owner,
-        owner: Owner,
-        timeout_ms: i32,
-    },
+    Attach { session: i64, previous: Owner, owner: Owner, timeout_ms: i32 },
+    /// Applies a client's write, if it is the next one of its connection.
     Write(SessionWrite<'a>),
     /// Ends a session, unless it has moved to another connection.
-    Expire {
-        session: i64,
-        owner: Owner,
-    },
-    /// Deletes a container or a node with a TTL, if its time has come. A container that never had a
-    /// child goes after `unused_ms`, unless that is 0.
-    Collect {
-        path: Cow<'a, str>,
-        unused_ms: i64,
-    },
-    /// Replaces the ensemble with the one in the servers' files.
+    Expire { session: i64, owner: Owner },
+    /// Deletes a container or a node with a TTL, if it is still due. A container that never had a
+    /// child is due after `unused_ms`, and never if that is 0.
+    Collect { path: Cow<'a, str>, unused_ms: i64 },
+    /// Replaces the ensemble with this text, which a majority of the voters has in its files.
     Declare(Cow<'a, str>),
     /// A part of the tree with which the cluster begins. Part 0 starts an attempt afresh.
-    Load {
-        attempt: u64,
-        number: u64,
-        part: Part<'a>,
-    },
+    Load { attempt: u64, number: u64, part: Part<'a> },
 }
 
 /// A client's write, in the order of its connection.
@@ -65,27 +46,31 @@ pub(crate) struct SessionWrite<'a> {
     pub(crate) content: Content<'a>,
 }
 
+/// The payload of a client's write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Content<'a> {
-    /// The request as it came, after its xid.
+    /// The bytes of the request as the client sent them, without the xid.
     Request(&'a [u8]),
-    /// The error with which the member has refused the request. It takes the request's place in the
-    /// order, so the request cannot take effect later, even if it was proposed before.
+    /// The error with which the member has refused the request. The refusal goes through the log
+    /// under the request's serial number, so that an earlier proposal of the request cannot take
+    /// effect after the client has seen the error.
     Refusal(i32),
 }
 
+/// A part of the first tree.
 #[derive(Debug)]
 pub(crate) enum Part<'a> {
     /// Path, data, ACL and Stat of some nodes, parents first.
     Nodes(&'a [u8]),
     /// ID, timeout and password of some sessions.
     Sessions(&'a [u8]),
-    /// The end. All later zxids are above `base`.
+    /// Completes the tree. `digest` is the tree's expected digest, and all later zxids are above
+    /// `base`.
     Last { base: i64, digest: u64, ensemble: Cow<'a, str> },
 }
 
 impl<'a> Command<'a> {
-    /// The command in a buffer for [`jangada::raw::Handle::propose_buffer`].
+    /// Encodes the command into a buffer for [`jangada::raw::Handle::propose_buffer`].
     pub(crate) fn encode(&self) -> BytesMut {
         let mut out = EntryBuilder::buffer(self.bytes_expected());
         match self {
@@ -177,18 +162,20 @@ impl<'a> Command<'a> {
         })
     }
 
-    /// Whether an ensemble without space must accept it, because it is needed to free some.
+    /// Whether an ensemble without space must still accept the command. Clients need sessions and
+    /// deletions in order to free space.
     pub(crate) fn is_essential(&self) -> bool {
         match self {
             Command::Write(SessionWrite { content: Content::Request(request), .. }) => {
-                matches!(Request::decode(request), Ok(Request::Write(write)) if write.only_removes())
+                let request = Request::decode(request);
+                matches!(request, Ok(Request::Write(write)) if write.only_removes())
             }
             Command::Load { .. } => false,
             _ => true,
         }
     }
 
-    /// Enough for the usual command, so that its buffer need not grow.
+    /// Estimates the encoded size, so that the buffer of a typical command need not grow.
     fn bytes_expected(&self) -> usize {
         64 + match self {
             Command::Write(SessionWrite { content: Content::Request(bytes), .. })

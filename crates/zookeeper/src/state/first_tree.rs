@@ -1,7 +1,9 @@
-//! How a cluster gets its first tree: an empty one, ZooKeeper's, or that of a backup.
+//! Transfers a cluster's first tree through the log: an empty tree, ZooKeeper's, or that of a
+//! backup.
 //!
-//! One member sends the tree through the log, in numbered parts. Clients wait until the last part,
-//! so a sender that fails has changed nothing that anyone has seen, and another can start afresh.
+//! One member sends the tree in numbered parts, because the tree may be far larger than an entry.
+//! No client is served before the last part. So if the sender fails halfway, nobody has seen its
+//! parts, and a new attempt can simply start again with part 0.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +14,17 @@ use crate::ensemble::Ensemble;
 use crate::tree::{Node, Stored, Tree};
 use crate::wire::{Malformed, Put, Reader, put_acl};
 
-/// The size of a part. Applying one takes about a millisecond, so heartbeats are not held up.
+/// The size at which a part is full. Applying a part takes about a millisecond, so heartbeats are
+/// not held up.
 const PART_BYTES: usize = 512 << 10;
 
-/// What a cluster begins with.
+/// The tree and the sessions with which a new cluster begins.
 #[derive(Debug)]
 pub(crate) struct FirstTree {
     pub(crate) tree: Tree,
     /// The timeout in milliseconds and the password of each session.
     pub(crate) sessions: BTreeMap<i64, (i32, Password)>,
-    /// All new zxids are above this one.
+    /// The base of the new cluster's zxids, which is above every zxid in the tree.
     pub(crate) base: i64,
 }
 
@@ -33,7 +36,8 @@ impl FirstTree {
         FirstTree { tree, sessions: BTreeMap::new(), base }
     }
 
-    /// Passes the commands of one attempt to `propose`, in order, until that fails.
+    /// Splits the tree into commands, and passes them to `propose` in order. Stops at the first
+    /// error. `attempt` tells these commands from those of other attempts.
     pub(crate) fn send<E>(
         &self,
         attempt: u64,
@@ -76,7 +80,8 @@ impl FirstTree {
 }
 
 impl State {
-    /// Takes a part if it is the next one of the present attempt, or the first of another.
+    /// Applies a part of the first tree. Part 0 discards whatever an earlier attempt has loaded.
+    /// Any other part is ignored unless it is the next one of the present attempt.
     pub(super) fn load(
         &mut self,
         attempt: u64,

@@ -1,10 +1,28 @@
-//! The replicated state: the tree, the sessions and the ensemble. It knows no connection, and reads
-//! no clock.
+//! The replicated state: the tree, the sessions and the ensemble. This module does no I/O, and
+//! reads no clock.
 //!
-//! Clients pipeline their writes, and rely on their order. The library promises none: one proposal
-//! may be lost with a leader while the next commits. So a session belongs to one connection, its
-//! *owner*, which numbers its writes. The state takes only the next number and ignores all others,
-//! and the owner proposes again whatever has no answer.
+//! Clients send writes without waiting for replies, and rely on their order. The library promises
+//! no order among proposals: one may be lost with a leader while the next commits. So a session
+//! belongs to one connection, its *owner*, which numbers its writes. The state applies only the
+//! write with the next number, and the owner proposes its unanswered writes again
+//! (`service/pipeline.rs`).
+//!
+//! A client that loses its connection can move its session to another one. Writes of the old
+//! connection may still be on their way, and must not take effect after those of the new one. For
+//! example, session S moves from connection A to connection B:
+//!
+//! ```text
+//! Write  { S, owner A, serial 1 }      applied
+//! Attach { S, previous A, owner B }    B owns S, and counts from 1 again
+//! Write  { S, owner A, serial 2 }      ignored, because A no longer owns S
+//! Expire { S, owner A }                ignored for the same reason
+//! Write  { S, owner B, serial 1 }      applied
+//! ```
+//!
+//! A *zxid* is the number by which ZooKeeper's clients order changes. A client must never go back
+//! in time, so new zxids lie above all zxids of the first tree. For example, after the import of
+//! a ZooKeeper in epoch 3 the base is `0x4_0000_0000`, and the command at index 18 has the zxid
+//! `0x4_0000_0012`. The zxids have gaps, because some entries change nothing.
 //!
 //! Invariants:
 //! 1. A write takes effect at most once, and only after all earlier ones of its connection.
@@ -32,7 +50,7 @@ use crate::tree::image::{Digest, Image};
 use crate::tree::{self, Lifetime, Node, Tree};
 use crate::wire::{Code, Malformed, Put, Reconfig, Request, Write};
 
-/// All that the members agree on.
+/// The state that every member builds by applying the log.
 #[derive(Debug)]
 pub(crate) struct State {
     tree: Tree,
@@ -43,56 +61,48 @@ pub(crate) struct State {
     zxid: i64,
 }
 
+/// Whether the cluster has its first tree yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// The first tree is on its way, and clients wait. `parts` of this attempt have arrived.
-    Loading {
-        attempt: u64,
-        parts: u64,
-    },
-    Open {
-        base: i64,
-    },
+    /// The first tree is on its way, and clients wait. `parts` counts the parts of the sender's
+    /// `attempt` that have been applied.
+    Loading { attempt: u64, parts: u64 },
+    /// The first tree is complete. A command's zxid is `base` plus its index in the log.
+    Open { base: i64 },
 }
 
+/// The replicated part of a client's session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Session {
     pub(crate) timeout_ms: i32,
     pub(crate) password: Password,
-    /// 0 for a session from ZooKeeper whose client has not returned yet.
+    /// The connection that owns the session; 0 for a session that was imported from ZooKeeper and
+    /// whose client has not reconnected yet.
     pub(crate) owner: Owner,
     /// How many writes of the owner have taken effect.
     writes: u64,
 }
 
-/// What the connections must learn of an applied command, besides its [`Effects`].
+/// Tells the service what an applied command means for the connections. Changes of nodes are
+/// reported separately, in [`Effects`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
+    /// No session is concerned, or the command was ignored.
     Nothing,
     /// The first tree is complete.
     Opened,
-    /// A session has a new owner. `previous` is 0 if it had none.
-    Attached {
-        session: i64,
-        owner: Owner,
-        previous: Owner,
-    },
+    /// A session was opened, or has moved to a new owner. `previous` is 0 if it had no owner.
+    Attached { session: i64, owner: Owner, previous: Owner },
     /// The session that this connection wanted has moved on, or has ended.
     NotAttached(Owner),
-    /// The next write of this connection has its reply: an error, or 0 and a body.
-    Written {
-        owner: Owner,
-        error: i32,
-    },
-    /// A session has ended: by a write of its owner, or by expiry.
-    Ended {
-        session: i64,
-        owner: Owner,
-        is_requested: bool,
-    },
+    /// The next write of the connection `owner` is done. If `error` is 0, the body of the reply is
+    /// in [`Effects`].
+    Written { owner: Owner, error: i32 },
+    /// A session has ended: at its client's request if `is_requested`, and otherwise by expiry.
+    Ended { session: i64, owner: Owner, is_requested: bool },
 }
 
-/// What a command has done. Its buffers are used again for the next command.
+/// The changes and the reply that a command has produced. The buffers are reused for each command.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     pub(crate) changes: Vec<Change>,
@@ -151,7 +161,7 @@ impl State {
         matches!(self.phase, Phase::Open { .. })
     }
 
-    /// The tree and the sessions as they are now.
+    /// Returns a view of the present tree and sessions, which later commands do not change.
     pub(crate) fn image(&self) -> Image {
         Image {
             root: Arc::clone(self.tree.root()),
@@ -217,6 +227,7 @@ impl State {
         Ok(outcome)
     }
 
+    /// Whether the session exists and belongs to the connection `owner`.
     pub(crate) fn is_owner(&self, session: i64, owner: Owner) -> bool {
         self.sessions.get(&session).is_some_and(|session| session.owner == owner)
     }
@@ -233,7 +244,8 @@ impl State {
         self.tree.collectable().iter().map(|path| &**path).filter(is_due)
     }
 
-    /// The ensemble that a reconfig asks for, if the caller may have it.
+    /// Checks a reconfig against the present state and the caller's permissions, and returns the
+    /// ensemble that it asks for. Changes nothing.
     pub(crate) fn plan_reconfig(
         &self,
         request: &Reconfig<'_>,
@@ -257,10 +269,11 @@ impl State {
         Ok(next)
     }
 
-    /// The ID is made from the zxid, so that it is never used again.
+    /// Opens a session. Its ID is the byte `prefix` followed by the low 56 bits of `zxid`, so that
+    /// no later session gets the same ID.
     fn begin(&mut self, prefix: u8, zxid: i64, new: Session) -> Outcome {
         let mut session = i64::from(prefix) << 56 | zxid & ((1 << 56) - 1);
-        // Only a session from ZooKeeper can have it already.
+        // Only a session that was imported from ZooKeeper can have this ID already.
         while self.sessions.contains_key(&session) {
             session = session.wrapping_add(1);
         }
@@ -268,6 +281,8 @@ impl State {
         Outcome::Attached { session, owner: new.owner, previous: 0 }
     }
 
+    /// Moves a session to the connection `owner`, if `previous` still owns it. The condition keeps
+    /// a delayed command from taking the session away from a newer connection.
     fn attach(&mut self, session: i64, previous: Owner, owner: Owner, timeout_ms: i32) -> Outcome {
         match self.sessions.get_mut(&session) {
             // A repetition must not reset the count of writes (state invariant 1).
@@ -280,6 +295,9 @@ impl State {
         }
     }
 
+    /// Applies a client's write if it comes from the session's owner and has the next serial
+    /// number, and otherwise ignores it (state invariants 1 and 2). A write that fails uses up its
+    /// number too.
     fn write(
         &mut self,
         write: &SessionWrite<'_>,
@@ -321,6 +339,7 @@ impl State {
         Transaction::new(&mut self.tree, now, effects).remove_all(paths.iter().map(|path| &**path));
     }
 
+    /// Applies a reconfig, and replies with the new data and Stat of `/zookeeper/config`.
     fn reconfig(
         &mut self,
         request: &Reconfig<'_>,
@@ -336,6 +355,7 @@ impl State {
         Ok(())
     }
 
+    /// Replaces the ensemble, and writes its text to `/zookeeper/config`, unless nothing changes.
     fn set_ensemble(&mut self, ensemble: Ensemble, now: Moment, effects: &mut Effects) {
         if ensemble != *self.ensemble {
             Transaction::new(&mut self.tree, now, effects).write_config_node(&ensemble.to_string());
@@ -344,7 +364,7 @@ impl State {
     }
 }
 
-/// When a command takes effect.
+/// The zxid and the time at which a command takes effect.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
     zxid: i64,
@@ -352,6 +372,8 @@ struct Moment {
     time_ms: i64,
 }
 
+/// Whether `node` is a container or a TTL node that should be deleted at `time_ms`. A container
+/// that never had a child is due only after `unused_ms`, and never if that is 0.
 fn is_due_for_collection(node: &Node, time_ms: i64, unused_ms: i64) -> bool {
     let age_ms = time_ms.saturating_sub(node.stored.mtime);
     node.child_count() == 0

@@ -1,5 +1,6 @@
-//! The state in Raft's snapshots: a header with what only Jangada knows, and then the tree in
-//! ZooKeeper's own format.
+//! Writes and reads the state for Raft's snapshots. A snapshot begins with a header that holds what
+//! ZooKeeper's format has no place for, such as the sessions' owners. The tree follows in
+//! ZooKeeper's format.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::wire::{Malformed, Put, Reader, put_frame};
 const VERSION: i32 = 1;
 
 impl State {
-    /// The state as it is now, for another thread to write. Only the sessions are copied.
+    /// Captures the present state, so that another thread can write it out. The sessions are
+    /// copied, but the tree is shared.
     pub(crate) fn view(&self) -> View {
         let mut header = Vec::new();
         let image = self.image();
@@ -26,7 +28,7 @@ impl State {
         })
     }
 
-    /// Reads what a view has written.
+    /// Reads a snapshot that [`State::view`] has produced, and verifies the tree's digest.
     pub(crate) fn read(input: &mut dyn Read) -> io::Result<State> {
         let mut length = [0; 4];
         let mut header = Vec::new();
@@ -41,6 +43,7 @@ impl State {
         Ok(state)
     }
 
+    /// Appends the header: the zxid, the phase, the ensemble and the sessions.
     fn put_header(&self, out: &mut Vec<u8>) {
         out.put_i32(VERSION);
         out.put_i64(self.zxid);
@@ -62,6 +65,7 @@ impl State {
         }
     }
 
+    /// Decodes the header into a state whose tree is still empty.
     fn decode_header(mut reader: Reader<'_>) -> Result<State, Malformed> {
         if reader.i32()? != VERSION {
             return Err(Malformed);

@@ -1,9 +1,21 @@
-//! Carries out the writes of clients, with ZooKeeper's checks in ZooKeeper's order.
+//! Carries out the writes of clients. The checks are ZooKeeper's and run in ZooKeeper's order, so
+//! that a request with several faults gets the same error.
 //!
-//! An operation checks everything before it changes anything. A multi needs more, because its later
-//! parts see the earlier ones and can still fail. So each step is recorded as a [`Change`] with
-//! what it has replaced. The list is undone after a failure. After a success, it updates the quotas
-//! and fires the watches.
+//! A single operation checks everything before it changes anything. A multi cannot do so, because
+//! its later parts must see the effects of the earlier ones, and can still fail. So each step is
+//! recorded as a [`Change`], together with what the step has replaced. For example:
+//!
+//! ```text
+//! part                change that is recorded                 result in the reply
+//! setData /a "2"      DataSet, with the old data and Stat     0
+//! delete  /a/old      Deleted, with the node                  0
+//! delete  /missing    none, because the part fails            NoNode
+//! create  /b          none, because the part never runs       RuntimeInconsistency
+//! ```
+//!
+//! After the failure, the changes are undone in reverse order: `/a/old` is put back, and `/a` gets
+//! its old data. Quotas and watches see only the changes that remain at the end, so a failed multi
+//! counts for no quota and fires no watch.
 
 use std::borrow::Cow;
 use std::mem::replace;
@@ -21,9 +33,10 @@ use crate::wire::{AclEntry, Code, Create, Operation, Put, op, put_failed_part};
 #[derive(Debug)]
 pub(crate) struct Change {
     pub(crate) path: SmolStr,
-    /// The node's ACL, which decides who may hear of the change.
+    /// The node's ACL, which decides which watchers are told of the change.
     pub(crate) acl: Acl,
     pub(crate) kind: ChangeKind,
+    /// The change in nodes and bytes, for the quota above the node.
     usage: Usage,
 }
 
@@ -42,7 +55,7 @@ pub(crate) struct Parent {
     stored: Stored,
 }
 
-/// The changes under one zxid.
+/// Changes the tree under one zxid, and records the changes and the reply in `effects`.
 pub(super) struct Transaction<'a> {
     tree: &'a mut Tree,
     now: Moment,
@@ -58,6 +71,7 @@ impl<'a> Transaction<'a> {
         Transaction { tree, now, effects }
     }
 
+    /// Runs one operation that is not part of a multi.
     pub(super) fn single(
         mut self,
         operation: &Operation<'_>,
@@ -69,14 +83,16 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Runs all operations or none. A failure shows only in the results of the parts.
+    /// Runs all operations or none. If an operation fails, the multi itself still succeeds, and the
+    /// client finds the error in the results of the parts.
     pub(super) fn multi(
         mut self,
         operations: &[Operation<'_>],
         session: i64,
         caller: &Caller<'_>,
     ) -> Result<(), Code> {
-        // ZooKeeper cannot even decode such a multi.
+        // ZooKeeper fails to decode a multi with an unknown create mode, so the whole request gets
+        // an error.
         if operations
             .iter()
             .any(|operation| matches!(operation, Operation::Create(Create { mode: ..0 | 7.., .. })))
@@ -104,7 +120,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Sets an ACL, which fires no watch.
+    /// Replaces a node's ACL. As in ZooKeeper, this fires no watch.
     pub(super) fn set_acl(
         self,
         path: &str,
@@ -125,13 +141,14 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Deletes leaves whose time has come, without any check.
+    /// Deletes ephemeral nodes, containers or TTL nodes, without checking ACLs or versions. The
+    /// nodes must exist, and have no children.
     pub(super) fn remove_all<'p>(mut self, paths: impl IntoIterator<Item = &'p str>) {
         paths.into_iter().for_each(|path| self.remove(path));
         self.commit();
     }
 
-    /// Writes the text of the ensemble into its node, whose version is always -1.
+    /// Writes the text of the ensemble to `/zookeeper/config`, and sets that node's version to -1.
     pub(super) fn write_config_node(mut self, text: &str) {
         self.replace_data(tree::CONFIG, Some(text.as_bytes()), -1);
     }
@@ -157,6 +174,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Creates a node, and appends its final path to the reply. The name of a sequential node ends
+    /// with the number of children that its parent has ever had, as in `/locks/lock-0000000007`.
     fn create(
         &mut self,
         create: &Create<'_>,
@@ -198,6 +217,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Deletes a node that has no children. The ACL of the parent decides who may do so.
     fn delete(&mut self, path: &str, version: i32, caller: &Caller<'_>) -> Result<(), Code> {
         if tree::BUILT_IN.contains(&path) {
             return Err(Code::BadArguments);
@@ -212,6 +232,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Checks the permission, the quota and the version, and then replaces a node's data.
     fn set_data(
         &mut self,
         path: &str,
@@ -228,6 +249,8 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Sets the data and the version of an existing node without any check, and records the change.
+    /// Returns the new Stat.
     fn replace_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> crate::wire::Stat {
         let Moment { zxid: mzxid, time_ms: mtime } = self.now;
         let replace = |node: &mut Node| {
@@ -248,6 +271,7 @@ impl<'a> Transaction<'a> {
         self.tree.modify(path, replace).expect("the node exists")
     }
 
+    /// Removes an existing node without any check, and records the change.
     fn remove(&mut self, path: &str) {
         let node = self.tree.remove(path).expect("the node exists");
         let acl = Arc::clone(&node.acl);
@@ -256,7 +280,8 @@ impl<'a> Transaction<'a> {
         self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
     }
 
-    /// Records in the parent of `path` that its children have changed, and that `created` are new.
+    /// Updates the parent of `path` after a change of its children: sets its `pzxid`, and adds
+    /// `created` to its count of created children. Returns the parent as it was before.
     fn update_parent(&mut self, path: &str, created: i32) -> Parent {
         let note = |parent: &mut Node| {
             let stored = parent.stored;
@@ -269,7 +294,7 @@ impl<'a> Transaction<'a> {
             .expect("the parent exists")
     }
 
-    /// A node on which the caller has the `permission`.
+    /// Returns the node at `path`, if it exists and the caller has the `permission` on it.
     fn permitted(&self, path: &str, permission: i32, caller: &Caller<'_>) -> Result<&Node, Code> {
         let node = self.tree.get(path).ok_or(Code::NoNode)?;
         caller.check(&node.acl, permission).map(|()| node)
@@ -279,7 +304,8 @@ impl<'a> Transaction<'a> {
         if caller.rules.enforces_quotas { quota::check(self.tree, path, usage) } else { Ok(()) }
     }
 
-    /// Updates the quotas. A new one counts its whole subtree, so it comes after the differences.
+    /// Adds the recorded changes to the quotas. A quota that this transaction has created is
+    /// initialised last, because counting its subtree already includes the other changes.
     fn commit(self) {
         for Change { path, usage, .. } in &self.effects.changes {
             if *usage != Usage::default() {
@@ -293,6 +319,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Reverts the recorded changes, newest first, and leaves the list empty.
     fn undo(&mut self) {
         while let Some(Change { path, kind, .. }) = self.effects.changes.pop() {
             let parent = match kind {
@@ -321,8 +348,9 @@ enum Naming {
     Sequential,
 }
 
-/// Interprets a create. As in ZooKeeper, its operation decides whether the node is a container or
-/// has a TTL, and its mode only has to fit.
+/// Returns the lifetime and the naming that a create asks for. As in ZooKeeper, the operation
+/// decides whether the node is a container or has a TTL. The mode must have a TTL exactly if the
+/// operation is `CREATE_TTL`.
 fn mode_of(
     create: &Create<'_>,
     session: i64,
@@ -371,8 +399,9 @@ fn check_path(path: &str) -> Result<(), Code> {
     if tree::is_valid_path(path) { Ok(()) } else { Err(Code::BadArguments) }
 }
 
-/// The version after a change, if the client has expected the present one, or -1 for any. When the
-/// count wraps around it skips -1, which no client could ask for.
+/// Returns the version that follows `present`. Fails unless `expected` is `present` or -1, which
+/// stands for any version. A version that wraps around skips -1, because a client could not ask for
+/// exactly that version.
 fn next_version(present: i32, expected: i32) -> Result<i32, Code> {
     match present.wrapping_add(1) {
         _ if expected != -1 && expected != present => Err(Code::BadVersion),

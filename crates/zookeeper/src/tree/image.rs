@@ -22,6 +22,7 @@ use super::{Node, Stored, Tree};
 use crate::acl::{self, Acl};
 use crate::wire::{Malformed, Put, Reader, put_acl};
 
+/// The first bytes of a snapshot: `ZKSN` and the format's version.
 const MAGIC: [u8; 8] = *b"ZKSN\0\0\0\x02";
 
 /// The version of the digest that [`Node::digest`] computes.
@@ -30,13 +31,13 @@ pub(crate) const DIGEST_VERSION: i32 = 2;
 /// The number that stands for the ACL which allows everything to everybody.
 const OPEN_ACL: i64 = -1;
 
-/// How much is read or written at a time.
+/// How many bytes are read or written at a time, so that a whole snapshot is never in memory.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// Limits one record, and so the memory that a damaged length can claim.
+/// Limits the size of one record, so that a damaged length cannot use up the memory.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
-/// A tree at one moment, which later writes do not change.
+/// A view of the tree and the sessions at one zxid, which later writes do not change.
 #[derive(Debug)]
 pub(crate) struct Image {
     pub(crate) root: Arc<Node>,
@@ -45,14 +46,14 @@ pub(crate) struct Image {
     pub(crate) digest: Digest,
 }
 
-/// What the tree's digest was after some transaction.
+/// The tree's digest right after the transaction `zxid`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Digest {
     pub(crate) zxid: i64,
     pub(crate) value: u64,
 }
 
-/// What a snapshot holds.
+/// The content of a snapshot that has been read.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) tree: Tree,
@@ -62,6 +63,7 @@ pub(crate) struct Loaded {
 }
 
 impl Image {
+    /// Writes the image as a snapshot that ZooKeeper can load.
     pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut sink = Sink { out, block: MAGIC.to_vec(), adler: Adler32::new() };
         sink.block.put_i64(-1);
@@ -70,7 +72,8 @@ impl Image {
             sink.block.put_i64(*id);
             sink.block.put_i32(*timeout_ms);
         }
-        // Equal ACLs are one allocation, so their addresses tell them apart.
+        // Number the distinct ACLs. Nodes with equal ACLs share one allocation, so comparing
+        // addresses is enough.
         let mut numbers = BTreeMap::new();
         let mut acls = Vec::new();
         self.root.walk("", |_, node| {
@@ -114,7 +117,9 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
         let (number, entries) = source.record(|reader| Ok((reader.i64()?, reader.acl()?)))?;
         acls.insert(number, tree.share(entries));
     }
-    // A fuzzy snapshot can name an ACL that is newer than its table. The log then brings the ACL.
+    // ZooKeeper writes the table of ACLs first and does not stop writes, so a node can refer to an
+    // ACL that the table lacks. Such a node gets an empty ACL until the replay of the log sets the
+    // right one.
     let unknown = Acl::default();
     let mut restore = |reader: &mut Reader<'_>| {
         let path = reader.string()?;
@@ -140,7 +145,7 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     Ok(Loaded { tree, sessions: sessions.into_iter().collect(), digest })
 }
 
-/// Collects records into blocks, and sums those up.
+/// Buffers records into blocks, and keeps the checksum of all bytes that it has written.
 struct Sink<'a> {
     out: &'a mut dyn Write,
     block: Vec<u8>,
@@ -155,6 +160,7 @@ impl Sink<'_> {
         Ok(())
     }
 
+    /// Writes the checksum of all bytes so far, followed by the string `/`.
     fn seal(&mut self) -> io::Result<()> {
         self.flush()?;
         self.block.put_u64(self.adler.finish().into());
@@ -163,13 +169,13 @@ impl Sink<'_> {
     }
 }
 
-/// Decodes records from a stream, of which it holds about one block.
+/// Decodes records from a stream, and keeps only about one block of the stream in memory.
 pub(crate) struct Source<'a> {
     input: &'a mut dyn Read,
     block: Vec<u8>,
-    /// How much of the block is decoded.
+    /// How many bytes at the front of `block` have been decoded.
     taken: usize,
-    /// The sum of all bytes before the block.
+    /// The checksum of all bytes before `block`.
     adler: Adler32,
 }
 
@@ -178,8 +184,8 @@ impl<'a> Source<'a> {
         Source { input, block: Vec::new(), taken: 0, adler: Adler32::new() }
     }
 
-    /// Decodes the next record. Its length is not known beforehand, so `decode` is called again
-    /// with more bytes if it fails. It must have no effect then.
+    /// Decodes the next record. A record's length is not known beforehand, so if `decode` fails, it
+    /// is called again with more bytes. `decode` must therefore have no side effect when it fails.
     pub(crate) fn record<T>(
         &mut self,
         mut decode: impl FnMut(&mut Reader<'_>) -> Result<T, Malformed>,
@@ -203,6 +209,7 @@ impl<'a> Source<'a> {
         Ok(self.taken == self.block.len() && self.read_more()? == 0)
     }
 
+    /// Reads a seal, and compares it with the checksum of all bytes before it.
     fn check_seal(&mut self) -> io::Result<()> {
         self.drop_taken();
         let expected = u64::from(self.adler.finish());
@@ -214,13 +221,15 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// At least doubles what is undecoded, so that a long record is decoded only a few times.
+    /// Reads more input, and returns the number of new bytes. Each call tries to at least double
+    /// the undecoded bytes, so that a long record needs only a few attempts.
     fn read_more(&mut self) -> io::Result<usize> {
         self.drop_taken();
         let wanted = BLOCK_BYTES.max(self.block.len());
         self.input.take(wanted as u64).read_to_end(&mut self.block)
     }
 
+    /// Adds the decoded bytes to the checksum, and removes them from `block`.
     fn drop_taken(&mut self) {
         self.adler.write(&self.block[..self.taken]);
         self.block.drain(..std::mem::take(&mut self.taken));

@@ -1,11 +1,13 @@
-//! The tree of nodes, in memory. It checks neither ACLs nor versions.
+//! The tree of nodes, in memory. The tree checks neither ACLs nor versions; its callers do.
 //!
-//! A snapshot must not stop writes, nor double the memory. So each node is in an `Arc`, and a view
-//! of the tree is one more reference to its root. A write copies those nodes on its path that a
-//! view still shares, and changes the others in place.
+//! Taking a snapshot must neither stop writes nor double the memory. So each node is in an `Arc`,
+//! and a *view* of the tree is just one more reference to the root. A write copies the nodes on its
+//! path that a view still shares, and changes the others in place. For example, the first write to
+//! `/a/b` during a snapshot copies `/`, `/a` and `/a/b`, while `/c` stays shared.
 //!
 //! Invariant: the totals and the two indexes describe exactly the nodes in the tree. Only
-//! [`Tree::insert`], [`Tree::remove`] and [`Tree::modify`] change it, and they keep that so.
+//! [`Tree::insert`], [`Tree::remove`] and [`Tree::modify`] change nodes, and each of them updates
+//! the totals and the indexes.
 
 pub(crate) mod image;
 mod node;
@@ -20,35 +22,38 @@ use smol_str::SmolStr;
 use crate::acl::{self, Acl};
 use crate::wire::{AclEntry, Malformed};
 
-/// The node that shows the ensemble.
+/// The path of the node whose data is the text of the ensemble.
 pub(crate) const CONFIG: &str = "/zookeeper/config";
 
 /// The nodes that every tree has, parents first. None can be deleted.
 pub(crate) const BUILT_IN: [&str; 4] = ["/", "/zookeeper", quota::ROOT, CONFIG];
 
-/// What a node takes in memory besides its path and data, by measurement.
+/// The measured memory of a node, without its path and data.
 const NODE_BYTES: u64 = 192;
 
-/// ACLs that no node has any more are dropped once the table has this many, or has doubled.
+/// The smallest size at which the table of ACLs is swept for those that no node uses. The next
+/// sweep happens when the table has doubled, so sweeping takes constant time per new ACL on
+/// average.
 const ACLS_SWEPT_MIN: usize = 64;
 
-/// The nodes, and what must be known about them without a walk.
+/// All nodes, with indexes that answer common questions without a walk of the tree.
 #[derive(Debug)]
 pub(crate) struct Tree {
     root: Arc<Node>,
     index: Index,
-    /// Each distinct ACL once. A million nodes usually have a handful.
+    /// One shared copy of each distinct ACL. A million nodes usually have only a handful.
     acls: BTreeSet<Acl>,
+    /// The size of `acls` at which unused ACLs are dropped next.
     acls_swept_at: usize,
 }
 
-/// What follows from the nodes.
+/// The totals and the lists of paths that are derived from the nodes.
 #[derive(Debug, Default)]
 struct Index {
     totals: Totals,
     /// The paths of each session's ephemeral nodes.
     ephemerals: BTreeMap<i64, BTreeSet<SmolStr>>,
-    /// The paths of containers, and of nodes with a TTL.
+    /// The paths of containers and of nodes with a TTL, which the leader deletes when they are due.
     collectable: BTreeSet<SmolStr>,
 }
 
@@ -56,14 +61,15 @@ struct Index {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) nodes: u64,
-    /// The bytes of their paths and data.
+    /// The bytes of all paths and data.
     pub(crate) bytes: u64,
-    /// ZooKeeper's digest: the sum of a CRC-32 of each. Members compare it after every command.
+    /// ZooKeeper's digest of the tree: the sum of each node's CRC-32. Members compare the digest
+    /// after every command.
     pub(crate) digest: u64,
 }
 
 impl Totals {
-    /// About the memory that the nodes take, in bytes.
+    /// Estimates the memory that the nodes take, in bytes.
     pub(crate) fn memory_bytes(self) -> u64 {
         self.bytes + self.nodes * NODE_BYTES
     }
@@ -128,7 +134,8 @@ impl Tree {
         }
     }
 
-    /// Adds a node from a snapshot, in which the root's path is empty and parents come first.
+    /// Adds a node from a snapshot. An empty path stands for the root, whose content is replaced.
+    /// Fails if the path is taken or has no parent yet, or if the root is not persistent.
     pub(crate) fn restore(&mut self, path: &str, node: Node) -> Result<(), Malformed> {
         if !path.is_empty() {
             return if self.insert(path, Arc::new(node)) { Ok(()) } else { Err(Malformed) };
@@ -144,7 +151,7 @@ impl Tree {
         Ok(())
     }
 
-    /// The root, whose clone is a view that later writes do not change.
+    /// Returns the root. A clone of the `Arc` is a view that later writes do not change.
     pub(crate) fn root(&self) -> &Arc<Node> {
         &self.root
     }
@@ -185,7 +192,8 @@ impl Tree {
         Some(node)
     }
 
-    /// Changes a node's data, ACL or Stat, but not its lifetime. `None` if it does not exist.
+    /// Lets `change` alter a node's data, ACL or Stat; returns `None` if the node does not exist.
+    /// `change` must not alter the node's lifetime, because only the totals are updated.
     pub(crate) fn modify<T>(
         &mut self,
         path: &str,
@@ -199,7 +207,7 @@ impl Tree {
         Some(result)
     }
 
-    /// The shared copy of an ACL.
+    /// Returns the shared copy of the ACL with these entries, and creates it if there is none.
     pub(crate) fn share(&mut self, entries: Vec<AclEntry>) -> Acl {
         if let Some(known) = self.acls.get(&entries) {
             return Arc::clone(known);
@@ -222,22 +230,25 @@ pub(crate) fn parent_of(path: &str) -> Option<&str> {
 /// Whether a node may have this path: it is absolute, has no empty or relative name, and has only
 /// characters that Java's `PathUtils` accepts.
 pub(crate) fn is_valid_path(path: &str) -> bool {
-    let is_allowed = |character| matches!(character, ' '..='~' | '\u{a0}'..='\u{d7ff}' | '\u{f900}'..='\u{ffef}');
+    let is_allowed =
+        |letter| matches!(letter, ' '..='~' | '\u{a0}'..='\u{d7ff}' | '\u{f900}'..='\u{ffef}');
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.chars().all(is_allowed);
     path.starts_with('/') && names(path).is_some_and(|mut names| names.all(is_name))
 }
 
-/// The names from the root down to a node; `None` if the path is not absolute.
+/// Returns the names from the root down to a node, such as `a` and `b` for `/a/b`; `None` if the
+/// path is not absolute.
 fn names(path: &str) -> Option<impl Iterator<Item = &str>> {
     let mut names = if path == "/" { "" } else { path }.split('/');
     (names.next() == Some("")).then_some(names)
 }
 
-/// The parent's path and the node's name. The root has neither.
+/// Splits a path into the parent's path and the node's name; `None` for the root.
 fn split(path: &str) -> Option<(&str, &str)> {
     path.rsplit_once('/').filter(|(parent, name)| *parent != "/" && !name.is_empty())
 }
 
+/// Returns a node for writing, after copying each node on its path that a view shares.
 fn find_mut<'a>(root: &'a mut Arc<Node>, path: &str) -> Option<&'a mut Node> {
     names(path)?.try_fold(Arc::make_mut(root), Node::child_mut)
 }

@@ -13,8 +13,9 @@ use crate::wire::{Malformed, Reader, Stat};
 /// The longest TTL in milliseconds, which fills the low 40 bits of [`Stored::owner`].
 pub(crate) const TTL_MS_MAX: i64 = (1 << 40) - 1;
 
-/// The high bits of [`Stored::owner`] for a node with a TTL, and the whole of it for a container.
+/// The high bits of [`Stored::owner`] for a node with a TTL.
 const TTL_MARK: i64 = -1 << 56;
+/// The value of [`Stored::owner`] for a container.
 const CONTAINER_MARK: i64 = i64::MIN;
 
 type Children = BTreeMap<SmolStr, Arc<Node>>;
@@ -22,12 +23,12 @@ type Children = BTreeMap<SmolStr, Arc<Node>>;
 /// A node. Cloning it copies its data and the list of its children, but no child.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    /// Null and empty data are distinct. It is a copy, since a slice would keep a whole buffer of
-    /// the log alive.
+    /// The node's data; `None` is null, which clients can tell from empty data. The bytes are
+    /// copied from the command, because a slice would keep a whole buffer of the log alive.
     pub(crate) data: Option<Box<[u8]>>,
     pub(crate) acl: Acl,
     pub(crate) stored: Stored,
-    /// Boxed, because most nodes are leaves.
+    /// The children by name. The map is boxed to keep leaves small, because most nodes are leaves.
     children: Option<Box<Children>>,
 }
 
@@ -47,16 +48,17 @@ pub(crate) struct Stored {
     pub(crate) pzxid: i64,
 }
 
-/// When a node is deleted without a request.
+/// Decides when the server deletes a node without a client's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
-    /// Never.
+    /// The server never deletes the node.
     Persistent,
-    /// When this session ends.
+    /// The node is deleted when the session with this ID ends.
     Ephemeral(i64),
-    /// Once it has had a child, and has none.
+    /// The node is deleted after its last child has been deleted.
     Container,
-    /// Once it has no child, and its data has not changed for this many milliseconds.
+    /// The node is deleted once it has no child, and its data has not changed for this many
+    /// milliseconds.
     Ttl(i64),
 }
 
@@ -78,7 +80,7 @@ impl Node {
         self.children.iter().flat_map(|children| children.iter())
     }
 
-    /// The names of the children, from this one on.
+    /// Returns the names of the children in order, starting at the name `first`.
     pub(crate) fn children_from(&self, first: &str) -> impl Iterator<Item = &SmolStr> {
         let range = (Bound::Included(first), Bound::Unbounded);
         self.children
@@ -91,7 +93,7 @@ impl Node {
         self.children.as_ref()?.get(name).map(|child| &**child)
     }
 
-    /// A child that no view shares. It is copied if one does.
+    /// Returns a child for writing, after copying the child if a view shares it.
     pub(super) fn child_mut(&mut self, name: &str) -> Option<&mut Node> {
         self.children.as_mut()?.get_mut(name).map(Arc::make_mut)
     }
@@ -106,6 +108,7 @@ impl Node {
         child
     }
 
+    /// Returns the node's Stat as clients see it.
     pub(crate) fn stat(&self) -> Stat {
         let Stored { czxid, mzxid, ctime, mtime, version, created, aversion, pzxid, .. } =
             self.stored;
@@ -118,7 +121,8 @@ impl Node {
             ctime,
             mtime,
             version,
-            // Each child that is gone was both created and deleted.
+            // `cversion` counts creations and deletions. The deletions are the children that were
+            // created, less those that are still there.
             cversion: created.wrapping_mul(2).wrapping_sub(num_children),
             aversion,
             ephemeral_owner: match self.stored.lifetime() {
@@ -131,8 +135,8 @@ impl Node {
         }
     }
 
-    /// This node's term in the tree's digest, as ZooKeeper computes it (version 2). Nodes below
-    /// `/zookeeper` do not count, because its servers change them without a transaction.
+    /// Returns this node's summand in the tree's digest, as ZooKeeper computes it (version 2).
+    /// Nodes below `/zookeeper` do not count, because ZooKeeper changes them without a transaction.
     pub(super) fn digest(&self, path: &str) -> u64 {
         if path.starts_with("/zookeeper/") {
             return 0;
@@ -154,8 +158,9 @@ impl Node {
         crc.finalize().into()
     }
 
-    /// Calls `visit` for this node, whose path is `path`, and for all below it, parents first. The
-    /// root's path is empty here. Clients decide how deep the tree is, so this does not recurse.
+    /// Calls `visit` for this node, whose path is `path`, and for all nodes below it, parents
+    /// first. For the root, pass an empty path. The walk does not recurse, because clients can make
+    /// the tree deep enough to overflow the stack.
     pub(crate) fn try_walk<E>(
         &self,
         path: &str,
@@ -203,10 +208,10 @@ impl Drop for Node {
 }
 
 impl Stored {
-    /// The size of its encoding.
+    /// The size of an encoded `Stored`.
     pub(super) const BYTES: usize = 60;
 
-    /// That of a new node.
+    /// Returns the fields of a node that is created at `zxid` and `time_ms`.
     pub(crate) fn new(zxid: i64, time_ms: i64, lifetime: Lifetime) -> Stored {
         let owner = match lifetime {
             Lifetime::Persistent => 0,
@@ -220,6 +225,7 @@ impl Stored {
         Stored { czxid, mzxid, pzxid, ctime: time_ms, mtime: time_ms, owner, ..Stored::default() }
     }
 
+    /// Decodes the lifetime from `owner`.
     pub(crate) fn lifetime(&self) -> Lifetime {
         match self.owner {
             0 => Lifetime::Persistent,

@@ -1,8 +1,10 @@
-//! Quotas, which clients set by creating nodes.
+//! Quotas, which limit the number of nodes and bytes in a subtree. Clients set them by creating
+//! nodes.
 //!
 //! The quota of `/a` consists of two nodes below `/zookeeper/quota/a`. A client writes the limits
-//! into one, and the server keeps the present usage in the other. Only the nearest quota above a
-//! node counts for it.
+//! into `zookeeper_limits`, and the server keeps the present usage in `zookeeper_stats`. A change
+//! counts only for the nearest quota: if both `/a` and `/a/b` have one, a write to `/a/b/c` is
+//! checked and counted for `/a/b` alone.
 
 use super::{Node, Tree, names};
 use crate::wire::Code;
@@ -10,7 +12,9 @@ use crate::wire::Code;
 /// The parent of all quotas.
 pub(crate) const ROOT: &str = "/zookeeper/quota";
 
+/// The name of the node that holds a quota's limits.
 const LIMITS: &str = "zookeeper_limits";
+/// The name of the node that holds a quota's present usage.
 const USAGE: &str = "zookeeper_stats";
 
 /// A number of nodes and of bytes of their data, or a change of both.
@@ -21,13 +25,15 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// The change when data of one size takes the place of another; `None` is no node.
+    /// Returns the change in usage when a node's data goes from `before` to `after` bytes. `None`
+    /// means that the node does not exist.
     pub(crate) fn between(before: Option<usize>, after: Option<usize>) -> Usage {
         let bytes = |size: Option<usize>| size.unwrap_or(0) as i64;
         let count = i64::from(after.is_some()) - i64::from(before.is_some());
         Usage { count, bytes: bytes(after) - bytes(before) }
     }
 
+    /// Parses the usage that a node `zookeeper_stats` holds.
     fn of(node: &Node) -> Usage {
         Usage { count: field(node, "count"), bytes: field(node, "bytes") }
     }
@@ -52,7 +58,8 @@ pub(crate) fn check(tree: &Tree, path: &str, change: Usage) -> Result<(), Code> 
     Ok(())
 }
 
-/// Counts a change at `path`. As in ZooKeeper, that raises no version and fires no watch.
+/// Adds a change at `path` to the usage of the nearest quota. As in ZooKeeper, the update raises no
+/// version and fires no watch.
 pub(crate) fn count(tree: &mut Tree, path: &str, change: Usage) {
     let Some((limited, quota)) = nearest(tree, path) else { return };
     if let Some(usage) = quota.child(USAGE).map(Usage::of) {
@@ -60,7 +67,8 @@ pub(crate) fn count(tree: &mut Tree, path: &str, change: Usage) {
     }
 }
 
-/// If `path` is the usage of a quota, counts the subtree that it is for.
+/// Initialises a quota's usage by counting its whole subtree, if `path` is the quota's node
+/// `zookeeper_stats`. Does nothing for any other path.
 pub(crate) fn start(tree: &mut Tree, path: &str) {
     let limited =
         path.strip_prefix(ROOT).and_then(|rest| rest.strip_suffix(USAGE)?.strip_suffix('/'));
@@ -81,7 +89,8 @@ pub(crate) fn restart_all(tree: &mut Tree) {
     paths.iter().for_each(|path| start(tree, path));
 }
 
-/// The longest part of `path` that has limits, and the parent of those.
+/// Finds the longest prefix of `path` that has limits. Returns the prefix and its quota's node,
+/// such as `/a` and the node `/zookeeper/quota/a`.
 fn nearest<'t, 'p>(tree: &'t Tree, path: &'p str) -> Option<(&'p str, &'t Node)> {
     let mut quota = tree.get(ROOT)?;
     let mut length = 0;
@@ -89,7 +98,7 @@ fn nearest<'t, 'p>(tree: &'t Tree, path: &'p str) -> Option<(&'p str, &'t Node)>
     for name in names(path)? {
         let Some(child) = quota.child(name) else { break };
         quota = child;
-        length = length + 1 + name.len();
+        length += 1 + name.len();
         if quota.child(LIMITS).is_some() {
             found = Some((&path[..length], quota));
         }
@@ -97,6 +106,7 @@ fn nearest<'t, 'p>(tree: &'t Tree, path: &'p str) -> Option<(&'p str, &'t Node)>
     found
 }
 
+/// Stores the usage of the subtree `limited` in its quota.
 fn write(tree: &mut Tree, limited: &str, Usage { count, bytes }: Usage) {
     let text = format!("count={count},bytes={bytes}");
     tree.modify(&format!("{ROOT}{limited}/{USAGE}"), |node| {
@@ -104,7 +114,8 @@ fn write(tree: &mut Tree, limited: &str, Usage { count, bytes }: Usage) {
     });
 }
 
-/// A number from data such as `count=-1,bytes=-1=;countHardLimit=3`; -1 if it is not there.
+/// Parses the number called `name` from a node's data, such as
+/// `count=-1,bytes=-1=;countHardLimit=3`. Returns -1 if the number is missing.
 fn field(node: &Node, name: &str) -> i64 {
     let text = std::str::from_utf8(node.data.as_deref().unwrap_or_default()).unwrap_or_default();
     let mut values =

@@ -67,7 +67,7 @@ pub enum Code {
     NewConfigNoQuorum = -13,
     /// The node, or the parent of a new one, does not exist.
     NoNode = -101,
-    /// The ACL does not permit it.
+    /// The ACL does not permit the operation.
     NoAuth = -102,
     /// The node has another version.
     BadVersion = -103,
@@ -96,13 +96,13 @@ pub enum Code {
 /// What a client learns about a node besides its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stat {
-    /// The zxid of the node's creation.
+    /// The zxid at which the node was created.
     pub czxid: i64,
-    /// The zxid of the last change of its data.
+    /// The zxid at which the node's data was last changed.
     pub mzxid: i64,
-    /// The time of its creation, in Unix milliseconds.
+    /// When the node was created, in Unix milliseconds.
     pub ctime: i64,
-    /// The time of the last change of its data, in Unix milliseconds.
+    /// When the node's data was last changed, in Unix milliseconds.
     pub mtime: i64,
     /// How often its data has changed.
     pub version: i32,
@@ -110,7 +110,7 @@ pub struct Stat {
     pub cversion: i32,
     /// How often its ACL has changed.
     pub aversion: i32,
-    /// The session with which it ends; 0 for all other nodes.
+    /// The session that owns the node if the node is ephemeral, and otherwise 0.
     pub ephemeral_owner: i64,
     /// The bytes of its data.
     pub data_length: i32,
@@ -144,34 +144,34 @@ impl From<Malformed> for std::io::Error {
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next `N` bytes.
+    /// Reads the next `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let (first, rest) = self.0.split_first_chunk().ok_or(Malformed)?;
         self.0 = rest;
         Ok(*first)
     }
 
-    /// An `int`.
+    /// Reads an `int`.
     pub fn i32(&mut self) -> Result<i32, Malformed> {
         self.array().map(i32::from_be_bytes)
     }
 
-    /// A `long`.
+    /// Reads a `long`.
     pub fn i64(&mut self) -> Result<i64, Malformed> {
         self.array().map(i64::from_be_bytes)
     }
 
-    /// A `long` without a sign.
+    /// Reads a `long` as an unsigned number.
     pub fn u64(&mut self) -> Result<u64, Malformed> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A `boolean`: any byte but 0 is true.
+    /// Reads a `boolean`, for which any byte but 0 is true.
     pub fn bool(&mut self) -> Result<bool, Malformed> {
         self.array().map(|[byte]| byte != 0)
     }
 
-    /// A `buffer`; `None` for null.
+    /// Reads a `buffer`; `None` for null.
     pub fn buffer(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
         match self.length()? {
             Some(length) => self.0.split_off(..length).map(Some).ok_or(Malformed),
@@ -179,13 +179,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A `ustring`. Null counts as empty, because several clients send it for that. As in Java,
-    /// invalid UTF-8 becomes U+FFFD, which no path may contain.
+    /// Reads a `ustring`. Null counts as empty, because several clients send null for an empty
+    /// string. As in Java, invalid UTF-8 becomes U+FFFD, which no path may contain.
     pub fn string(&mut self) -> Result<Cow<'a, str>, Malformed> {
         Ok(String::from_utf8_lossy(self.buffer()?.unwrap_or_default()))
     }
 
-    /// A `vector`, whose items `item` decodes. Null counts as empty.
+    /// Reads a `vector`, and decodes each of its items with `item`. Null counts as empty.
     pub fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
@@ -193,7 +193,7 @@ impl<'a> Reader<'a> {
         (0..self.length()?.unwrap_or(0)).map(|_| item(self)).collect()
     }
 
-    /// A [`Stat`].
+    /// Reads a [`Stat`].
     pub fn stat(&mut self) -> Result<Stat, Malformed> {
         Ok(Stat {
             czxid: self.i64()?,
@@ -221,6 +221,7 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Reads the length of a buffer or a list; `None` for null.
     fn length(&mut self) -> Result<Option<usize>, Malformed> {
         match self.i32()? {
             -1 => Ok(None),
@@ -231,27 +232,27 @@ impl<'a> Reader<'a> {
 
 /// Encodes the fields that [`BufMut`] lacks.
 pub trait Put: BufMut {
-    /// The length of a buffer or a list.
+    /// Appends the length of a buffer or a list.
     ///
     /// # Panics
-    /// If it exceeds an `i32`. The limit on frames rules that out.
+    /// If the length exceeds an `i32`, which the limit on frames rules out.
     fn put_length(&mut self, length: usize) {
         self.put_i32(i32::try_from(length).expect("no field is larger than a frame"));
     }
 
-    /// A `buffer`, or null.
+    /// Appends a `buffer`; `None` is null.
     fn put_buffer(&mut self, bytes: Option<&[u8]>) {
         let Some(bytes) = bytes else { return self.put_i32(-1) };
         self.put_length(bytes.len());
         self.put_slice(bytes);
     }
 
-    /// A `ustring`.
+    /// Appends a `ustring`.
     fn put_string(&mut self, text: &str) {
         self.put_buffer(Some(text.as_bytes()));
     }
 
-    /// A [`Stat`].
+    /// Appends a [`Stat`].
     fn put_stat(&mut self, stat: &Stat) {
         for number in [stat.czxid, stat.mzxid, stat.ctime, stat.mtime] {
             self.put_i64(number);
@@ -265,14 +266,14 @@ pub trait Put: BufMut {
         self.put_i64(stat.pzxid);
     }
 
-    /// The header of one part of a multi: its operation, and its error or 0.
+    /// Appends the header of one part of a multi: the part's operation, and its error or 0.
     fn put_part(&mut self, operation: i32, error: i32) {
         self.put_i32(operation);
         self.put_u8(0);
         self.put_i32(error);
     }
 
-    /// The header that ends a multi.
+    /// Appends the header that ends a multi.
     fn put_end_of_parts(&mut self) {
         self.put_i32(-1);
         self.put_u8(1);
@@ -291,8 +292,8 @@ pub(crate) fn put_acl(out: &mut impl BufMut, acl: &[AclEntry]) {
     }
 }
 
-/// The body of a client's create, with the ACL that allows everything to everybody. `mode` is the
-/// number of ZooKeeper's `CreateMode`.
+/// Appends the body of a client's create request, with the ACL that allows everything to everybody.
+/// `mode` is the number of ZooKeeper's `CreateMode`.
 pub fn put_create(out: &mut impl BufMut, path: &str, data: &[u8], mode: i32) {
     out.put_string(path);
     out.put_buffer(Some(data));
@@ -300,13 +301,13 @@ pub fn put_create(out: &mut impl BufMut, path: &str, data: &[u8], mode: i32) {
     out.put_i32(mode);
 }
 
-/// The result of a failed part of a multi, which repeats the error in its body.
+/// Appends the result of a failed part of a multi, which has the error in its header and its body.
 pub(crate) fn put_failed_part(out: &mut impl BufMut, error: i32) {
     out.put_part(op::ERROR, error);
     out.put_i32(error);
 }
 
-/// Appends a frame with what `content` writes.
+/// Appends a frame: a length, followed by the bytes that `content` writes.
 pub fn put_frame(out: &mut Vec<u8>, content: impl FnOnce(&mut Vec<u8>)) {
     let begin = out.len();
     out.put_i32(0);
@@ -315,7 +316,8 @@ pub fn put_frame(out: &mut Vec<u8>, content: impl FnOnce(&mut Vec<u8>)) {
     (&mut out[begin..]).put_length(length);
 }
 
-/// Appends the frame of a reply. If `body` fails, the reply has its error, and no body.
+/// Appends the frame of a reply. If `body` fails, its output is dropped, and the reply has only the
+/// error.
 pub(crate) fn put_reply(
     out: &mut Vec<u8>,
     xid: i32,

@@ -7,9 +7,10 @@ use super::{AclEntry, Malformed, Reader, op};
 /// The first frame of a connection, which opens or resumes a session.
 #[derive(Debug)]
 pub(crate) struct Connect<'a> {
+    /// The highest zxid that the client has seen. A member with an older state must not serve it.
     pub(crate) last_zxid_seen: i64,
     pub(crate) timeout_ms: i32,
-    /// 0 for a new session.
+    /// The session to resume, or 0 for a new session.
     pub(crate) session: i64,
     pub(crate) password: &'a [u8],
     /// Whether the client accepts a member in read-only mode. Old clients leave the field out, and
@@ -17,7 +18,8 @@ pub(crate) struct Connect<'a> {
     pub(crate) accepts_read_only: Option<bool>,
 }
 
-/// Any later frame, after its xid.
+/// Any frame after the first. The frame begins with an *xid*, the number by which the client
+/// matches the reply, and which is not part of this type.
 #[derive(Debug)]
 pub(crate) enum Request<'a> {
     Write(Write<'a>),
@@ -37,7 +39,7 @@ pub(crate) enum Write<'a> {
     CloseSession,
 }
 
-/// What can be a part of a multi.
+/// A write or a check that can be a part of a multi.
 #[derive(Debug)]
 pub(crate) enum Operation<'a> {
     Create(Create<'a>),
@@ -48,24 +50,27 @@ pub(crate) enum Operation<'a> {
 
 #[derive(Debug)]
 pub(crate) struct Create<'a> {
-    /// Which of the four operations for it the client has used.
+    /// The operation that the client used: `CREATE`, `CREATE2`, `CREATE_CONTAINER` or `CREATE_TTL`.
     pub(crate) operation: i32,
     pub(crate) path: Cow<'a, str>,
     pub(crate) data: Option<&'a [u8]>,
     pub(crate) acl: Vec<AclEntry>,
     /// The number of ZooKeeper's `CreateMode`.
     pub(crate) mode: i32,
-    /// -1 for none.
+    /// The TTL in milliseconds, or -1 if the operation has none.
     pub(crate) ttl_ms: i64,
 }
 
-/// A change of the ensemble. The lists are separated by commas.
+/// A request to change the ensemble. The items of each list are separated by commas.
 #[derive(Debug)]
 pub(crate) struct Reconfig<'a> {
+    /// The lines `server.N=...` to add or replace.
     pub(crate) joining: Cow<'a, str>,
+    /// The IDs of the servers to remove.
     pub(crate) leaving: Cow<'a, str>,
     /// All servers of the new ensemble. If there are any, the other two lists do not count.
     pub(crate) members: Cow<'a, str>,
+    /// The version that the present ensemble must have, or -1 for any.
     pub(crate) version: i64,
 }
 
@@ -136,6 +141,8 @@ impl<'a> Request<'a> {
 }
 
 impl<'a> Write<'a> {
+    /// Decodes the body of a write; `None` if `operation` is not one. A check counts only in a
+    /// multi.
     fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Write<'a>>, Malformed> {
         Ok(Some(match operation {
             op::MULTI => Write::Multi(parts(reader, Operation::decode)?),
@@ -154,7 +161,7 @@ impl<'a> Write<'a> {
         }))
     }
 
-    /// Whether it adds no data, so that an ensemble without space can accept it.
+    /// Whether the write stores no client's data, so that an ensemble without space can accept it.
     pub(crate) fn only_removes(&self) -> bool {
         let removes = |operation: &Operation<'_>| {
             matches!(operation, Operation::Delete { .. } | Operation::Check { .. })
@@ -233,7 +240,7 @@ impl<'a> Read<'a> {
         }))
     }
 
-    /// A part of a multiRead, which leaves no watch whatever its flag says.
+    /// Decodes a part of a multiRead. Such a part sets no watch, whatever its flag says.
     fn decode_part(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Read<'a>>, Malformed> {
         let path = reader.string()?;
         let _watch = reader.bool()?;
@@ -245,7 +252,8 @@ impl<'a> Read<'a> {
     }
 }
 
-/// Decodes the parts of a multi. One that `part` does not know makes it malformed.
+/// Decodes the parts of a multi with `part`. The multi is malformed if `part` returns `None`, which
+/// means that the operation is not allowed there.
 fn parts<'a, T>(
     reader: &mut Reader<'a>,
     part: impl Fn(i32, &mut Reader<'a>) -> Result<Option<T>, Malformed>,
