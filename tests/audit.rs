@@ -120,7 +120,7 @@ fn changes_are_recorded_with_their_user_and_without_values_or_secrets() {
         ];
         let mut rest = lines.iter();
         for line in &expected {
-            assert!(rest.any(|it| it == line), "{line} is not in its place in {text}");
+            assert!(rest.any(|actual| actual == line), "{line} is not in its place in {text}");
         }
         assert_eq!(lines.iter().filter(|line| line["action"] == "put").count(), 1);
     });
@@ -184,8 +184,9 @@ fn every_method_records_each_refusal_once() {
                 let mut raw = Raw::open(&address).await;
                 let path = format!("/{}/{}", row.service, row.name);
                 assert!(raw.call(1, &path, &raw::message(message.len() as u32, message)).await);
-                let is_last =
-                    |it: &raw::Frame| it.kind == raw::HEADERS && it.flags & raw::END_STREAM != 0;
+                let is_last = |frame: &raw::Frame| {
+                    frame.kind == raw::HEADERS && frame.flags & raw::END_STREAM != 0
+                };
                 let fields = raw.until(is_last).await.expect("the call ends").fields.concat();
                 let fields = fields.replace("%20", " ");
                 if refusals.iter().any(|refusal| fields.contains(refusal.text())) {
@@ -231,8 +232,8 @@ fn a_watcher_that_loses_its_permission_is_recorded() {
         let is_refusal = |line: &Value| line["result"] == "refused";
         let line = until(async || read(&cluster.home().join(FILE)).into_iter().find(is_refusal));
         let line = line.await;
-        let shown = [&line["user"], &line["method"], &line["request"]];
-        assert_eq!(shown, ["ada", "Watch", "key:\"k\""]);
+        let actual = [&line["user"], &line["method"], &line["request"]];
+        assert_eq!(actual, ["ada", "Watch", "key:\"k\""]);
     });
 }
 

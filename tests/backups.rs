@@ -48,8 +48,10 @@ async fn header(cluster: &Cluster) -> ResponseHeader {
 /// Writes a key, and waits until a backup holds it. Returns its revision.
 async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
     let revision = until(async || cluster.client(member).put_key(key, "1").await.ok()).await;
-    until(async || backups(cluster).pop().filter(|it| it["revision"].as_i64() >= Some(revision)))
-        .await;
+    until(async || {
+        backups(cluster).pop().filter(|backup| backup["revision"].as_i64() >= Some(revision))
+    })
+    .await;
     revision
 }
 
@@ -65,7 +67,8 @@ fn backups_are_taken_by_each_leader_pruned_and_retried_after_a_failure() {
 
         // A leader continues the series once a receipt names a member that it knows.
         until(async || {
-            let url = backups(&cluster).into_iter().rfind(|it| it["cluster_id"].is_u64())?;
+            let url =
+                backups(&cluster).into_iter().rfind(|backup| backup["cluster_id"].is_u64())?;
             let file = format!("{}.sha256", url["url"].as_str()?.strip_prefix("file://")?);
             let receipt = std::fs::read_to_string(file).ok()?;
             (receipt.split_once("witnesses:")?.1.split_whitespace().count() == 3).then_some(())

@@ -48,7 +48,7 @@ fn without_a_leader_waiting_writes_fail_together() {
         }
         assert!(puts.join_all().await.iter().all(Result::is_err));
         let proposed = cluster.metric(member, "etcd_server_proposals_failed_total").await;
-        assert!(proposed.is_some_and(|it| it < 40), "each took its turn and its own timeout");
+        assert!(proposed.is_some_and(|count| count < 40), "each took its turn and its own timeout");
     });
 }
 

@@ -40,7 +40,8 @@ fn status_fails_for_an_unstarted_member_and_without_a_leader() {
         until(async || told(&format!("{status} --cluster")).contains("not started").then_some(()))
             .await;
         cluster.kill(1).await;
-        until(async || cluster.client(0).status().await.ok().filter(|it| it.leader == 0)).await;
+        until(async || cluster.client(0).status().await.ok().filter(|status| status.leader == 0))
+            .await;
         let told = told(&format!("{status},{}", url.trim_start_matches("http://")));
         assert!(told.contains("have no leader") && told.contains("are one member"), "{told}");
     });
@@ -315,7 +316,8 @@ fn clients_move_away_from_a_member_with_a_full_disk() {
             .await;
         watch.logged("afterwards").await;
 
-        let succeeds = |line: &str| client(line).output().ok().filter(|it| it.status.success());
+        let succeeds =
+            |line: &str| client(line).output().ok().filter(|output| output.status.success());
         let lease = until(async || succeeds("lease grant 600")).await;
         let renew = format!("lease keep-alive --once {}", String::from_utf8_lossy(&lease.stdout));
         let line = format!("{} --endpoints {}", renew.trim(), cluster.members[0].client_url);

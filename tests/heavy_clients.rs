@@ -43,10 +43,12 @@ async fn next_watch_response(raw: &mut Raw) -> pb::WatchResponse {
 /// The labels of the limits that have acted, apart from the turns of busy connections.
 async fn limits_that_acted(target: &Target) -> Vec<String> {
     let metrics = get_http(&target.address, "/metrics").await.unwrap();
-    let samples = metrics.lines().filter_map(|it| it.strip_prefix("jangada_client_limited_total"));
+    let samples =
+        metrics.lines().filter_map(|line| line.strip_prefix("jangada_client_limited_total"));
     let samples: Vec<_> = samples.filter_map(|sample| sample.split_once(' ')).collect();
     assert!(!samples.is_empty());
-    let acted = samples.into_iter().filter(|(it, count)| *count != "0" && !it.contains("threads"));
+    let acted =
+        samples.into_iter().filter(|(labels, count)| *count != "0" && !labels.contains("threads"));
     acted.map(|(labels, _)| labels.to_owned()).collect()
 }
 
@@ -161,7 +163,7 @@ fn a_stream_takes_70_000_watchers() {
     run(LIMIT, async {
         let mut target = Target::with_client_memory(AMPLE_BYTES).await;
         let mut raw = Raw::open(&target.address).await;
-        assert!(create_watchers(&mut raw, 70_000).await.iter().all(|it| !it.canceled));
+        assert!(create_watchers(&mut raw, 70_000).await.iter().all(|response| !response.canceled));
         target.client.put_key("k69999", "1").await.unwrap();
         assert_eq!(next_watch_response(&mut raw).await.watch_id, 69_999);
     });

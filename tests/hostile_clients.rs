@@ -232,7 +232,9 @@ fn watches_that_stall_at_different_revisions_keep_within_the_memory_for_response
         let mut received = Vec::new();
         while received.len() < revisions.len() {
             let events = next_watch_response(&mut honest).await.events;
-            received.extend(events.into_iter().map(|it| it.kv.expect("it is a put").mod_revision));
+            received.extend(
+                events.into_iter().map(|event| event.kv.expect("it is a put").mod_revision),
+            );
         }
         assert_eq!(received, revisions);
         assert!(deaf.until(|_| false).await.is_none(), "the hoarder loses its connection");
@@ -258,7 +260,7 @@ fn watchers_receive_a_revision_that_exceeds_the_memory_for_responses() {
         assert!(raw.call(1, WATCH, &watch_from(revision, true)).await);
         assert!(next_watch_response(&mut raw).await.created);
         let events = next_watch_response(&mut raw).await.events;
-        let previous = events.into_iter().map(|it| it.prev_kv.expect("it was requested").key);
+        let previous = events.into_iter().map(|event| event.prev_kv.expect("it was requested").key);
         assert_eq!(previous.collect::<Vec<_>>(), keys.collect::<Vec<_>>());
 
         // The conversion to JSON must not wait for the memory that its own events hold.

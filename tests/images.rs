@@ -70,7 +70,7 @@ async fn lead(cluster: &Cluster, member: usize) {
 
 async fn is_healthy(cluster: &Cluster, member: usize) -> bool {
     let address = cluster.members[member].client_url.trim_start_matches("http://");
-    get_http(address, "/health").await.is_some_and(|it| it.contains("\"health\":\"true\""))
+    get_http(address, "/health").await.is_some_and(|body| body.contains("\"health\":\"true\""))
 }
 
 /// Whether a member that has just started reports that it waits, before it is ever healthy.

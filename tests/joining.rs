@@ -21,7 +21,8 @@ pub(crate) async fn settled(cluster: &Cluster, count: usize) -> BTreeMap<String,
     until(async || {
         let members = cluster.client(0).member_list().await.ok()?.members;
         let are_voters = members.iter().all(|member| !member.is_learner);
-        let ids: BTreeMap<_, _> = members.into_iter().map(|it| (it.name, it.id)).collect();
+        let ids: BTreeMap<_, _> =
+            members.into_iter().map(|member| (member.name, member.id)).collect();
         let names = cluster.members[..count].iter().map(|member| &member.name);
         (are_voters && ids.keys().eq(names)).then_some(ids)
     })
@@ -32,7 +33,7 @@ pub(crate) async fn settled(cluster: &Cluster, count: usize) -> BTreeMap<String,
 async fn waits_because(cluster: &Cluster, member: usize, reason: &str) {
     let address = cluster.members[member].client_url.trim_start_matches("http://");
     let answer =
-        until(async || get_http(address, "/readyz").await.filter(|it| it.contains(reason)));
+        until(async || get_http(address, "/readyz").await.filter(|body| body.contains(reason)));
     assert!(answer.await.starts_with("HTTP/1.1 503"));
     assert!(get_http(address, "/livez").await.expect("it lives").starts_with("HTTP/1.1 200"));
 }

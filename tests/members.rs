@@ -483,7 +483,8 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
 }
 
 fn everyone(cluster: &Cluster) -> String {
-    let members = cluster.members.iter().map(|it| format!("{}={}", it.name, it.peer_url));
+    let members =
+        cluster.members.iter().map(|member| format!("{}={}", member.name, member.peer_url));
     members.collect::<Vec<_>>().join(",")
 }
 
@@ -829,7 +830,7 @@ fn followers_that_cannot_append_to_deleted_logs_still_save_a_snapshot() {
                 .put_key("small", "")
                 .await
                 .err()
-                .filter(|it| it.message().contains("disk"))
+                .filter(|status| status.message().contains("disk"))
         })
         .await;
         let file = cluster.home().join("saved.db");

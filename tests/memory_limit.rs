@@ -160,15 +160,15 @@ fn a_small_member_freezes_nobody_and_stops_with_what_it_needs() {
                 break;
             }
         }
-        let sentence = "not enough memory: the index of keys needs about";
-        cluster.process(0).logged(sentence).await;
+        let description = "not enough memory: the index of keys needs about";
+        cluster.process(0).logged(description).await;
         assert!(!cluster.process(0).ended().await.success());
         until(async || client.put_key("afterwards", "v").await.ok()).await;
 
         // It stops again, be it while it loads its store or while it catches up.
         cluster.start_with(0, SMALL);
         assert!(!cluster.process(0).ended().await.success());
-        assert!(cluster.process(0).tail().contains(sentence));
+        assert!(cluster.process(0).tail().contains(description));
 
         cluster.start_with(0, &["--memory-limit=512MiB"]);
         cluster.ready(0).await;

@@ -49,7 +49,7 @@ fn a_frozen_member_is_named_by_the_status_and_is_not_active_in_the_metrics() {
         until(async || {
             let metrics = get_http(url.trim_start_matches("http://"), "/metrics").await?;
             let mut peers =
-                metrics.lines().filter(|it| it.starts_with("etcd_network_active_peers"));
+                metrics.lines().filter(|line| line.starts_with("etcd_network_active_peers"));
             peers.any(|line| line.ends_with(&inactive)).then_some(())
         })
         .await;

@@ -51,7 +51,7 @@ fn every_fault_is_listed_with_a_description() {
     let told = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success());
     for error in jangada_sim::faults::FAULTS {
-        assert!(told.contains(error.name()) && told.contains(error.sentence()), "{told}");
+        assert!(told.contains(error.name()) && told.contains(error.description()), "{told}");
     }
 }
 

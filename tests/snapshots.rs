@@ -116,18 +116,18 @@ fn a_real_etcd_starts_from_our_snapshot() {
             let snapshot = ours.home().join(format!("of-{}.db", etcd.version));
             let endpoint = format!("--endpoints={}", ours.members[1].client_url);
             output(etcdctl(program), &[&endpoint, "snapshot", "save", text(&snapshot)]);
-            let told = numbers(jangada(), "--output=json", &snapshot);
-            let mut shown = numbers(third_party::restorer(etcd), "--write-out=json", &snapshot);
+            let actual = numbers(jangada(), "--output=json", &snapshot);
+            let mut expected = numbers(third_party::restorer(etcd), "--write-out=json", &snapshot);
             // From 3.6 on, etcdutl shows the version, and counts only the keys that exist.
-            if let Some(version) = shown.as_object_mut().and_then(|all| all.remove("version")) {
+            if let Some(version) = expected.as_object_mut().and_then(|all| all.remove("version")) {
                 assert_eq!(version, "3.6.0");
-                shown["totalKey"] = told["totalKey"].clone();
+                expected["totalKey"] = actual["totalKey"].clone();
             }
-            assert_eq!(told, shown);
+            assert_eq!(actual, expected);
             let (file, entry) =
                 (std::fs::read(&snapshot).expect("it is saved"), b"storageVersion3.6.0");
             assert!(file.windows(entry.len()).any(|bytes| bytes == entry));
-            assert_eq!(told["revision"], newest);
+            assert_eq!(actual["revision"], newest);
             let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).prepare();
             restore(third_party::restorer(etcd), &snapshot, &theirs, 0, &[]);
             theirs.start_all().await;

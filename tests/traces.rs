@@ -59,13 +59,17 @@ impl Collector {
 
     fn spans(&self) -> Vec<Span> {
         let received = self.0.lock().unwrap().clone();
-        received.into_iter().flat_map(|it| it.scope_spans).flat_map(|it| it.spans).collect()
+        received
+            .into_iter()
+            .flat_map(|resource| resource.scope_spans)
+            .flat_map(|scope| scope.spans)
+            .collect()
     }
 
     /// Waits for the span of the call in `trace`. Returns its name, and then those of its parts.
     async fn names_in(&self, trace: u128) -> Vec<String> {
-        let is_call = |it: &Span| {
-            it.trace_id == trace.to_be_bytes() && it.parent_span_id == PARENT.to_be_bytes()
+        let is_call = |span: &Span| {
+            span.trace_id == trace.to_be_bytes() && span.parent_span_id == PARENT.to_be_bytes()
         };
         let call = until(async || self.spans().into_iter().find(is_call)).await;
         let parts = self.spans().into_iter().filter(|span| span.parent_span_id == call.span_id);

@@ -25,7 +25,9 @@ fn commands_in(help: &str) -> BTreeSet<&str> {
 fn flags_in(help: &str) -> BTreeSet<(&str, Option<&str>)> {
     let lines = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
     let flags = lines.filter_map(|line| line.trim_start().split_once("  "));
-    flags.map(|(flag, about)| (flag, about.rsplit_once(" (default ").map(|it| it.1))).collect()
+    flags
+        .map(|(flag, about)| (flag, about.rsplit_once(" (default ").map(|parts| parts.1)))
+        .collect()
 }
 
 /// Returns the number of commands and flags that it has compared.

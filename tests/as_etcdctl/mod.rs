@@ -31,7 +31,7 @@ fn links_in(home: &Path) -> PathBuf {
 
 /// The directory with the real etcdctl and etcdutl 3.7, and the server of that version.
 fn originals() -> (PathBuf, Etcd) {
-    let newest = |found: Vec<Etcd>| found.into_iter().find(|it| it.version.starts_with("3.7."));
+    let newest = |found: Vec<Etcd>| found.into_iter().find(|etcd| etcd.version.starts_with("3.7."));
     let etcdctl = newest(third_party::etcdctls()).expect("etcdctl 3.7 is in the PATH");
     let etcd = newest(third_party::etcds()).expect("etcd 3.7 is in the PATH");
     (etcdctl.path.parent().expect("a program is in a directory").to_owned(), etcd)

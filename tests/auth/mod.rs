@@ -98,8 +98,8 @@ fn a_member_that_joins_and_a_member_that_lost_its_store_know_the_users() {
         let mut asker = Asker::new(&cluster.members[joined].client_url);
         let allowed = Request::of("get-stale a");
         until(async || {
-            let shown = asker.clone().ask(&allowed, Some(&token)).await.ok()?;
-            (!shown.contains("kvs: []")).then_some(())
+            let response = asker.clone().ask(&allowed, Some(&token)).await.ok()?;
+            (!response.contains("kvs: []")).then_some(())
         })
         .await;
         let refused = asker.ask(&Request::of("get-stale d"), Some(&token)).await;

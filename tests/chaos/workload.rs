@@ -128,7 +128,8 @@ impl Workload {
         let from = self.shared.now();
         until(|| {
             let history = self.shared.history.lock().expect("no client panics while it holds this");
-            let newer = history.operations.iter().rev().take_while(|it| from <= it.invoked);
+            let newer =
+                history.operations.iter().rev().take_while(|operation| from <= operation.invoked);
             let done = newer.filter(|operation| operation.changed_at().is_some()).count();
             std::future::ready((count <= done).then_some(()))
         })

@@ -16,7 +16,11 @@ async fn web_server(head: &Arc<Mutex<String>>) -> String {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut lines = BufReader::new(stream).lines();
-            while lines.next_line().await.is_ok_and(|line| line.is_some_and(|it| !it.is_empty())) {}
+            while lines
+                .next_line()
+                .await
+                .is_ok_and(|line| line.is_some_and(|line| !line.is_empty()))
+            {}
             let head = head.lock().expect("nothing panics").clone();
             let response = format!("HTTP/1.1 {head}\r\ncontent-length: 7\r\n\r\nprivate");
             drop(lines.into_inner().write_all(response.as_bytes()).await);

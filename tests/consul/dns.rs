@@ -53,12 +53,16 @@ pub(super) async fn dig(
         offer.expect("there is room");
     }
     let response = exchange(consul, query.as_slice(), over).await;
-    let sections = [response.answer(), response.additional()].map(|it| it.expect("it is valid"));
-    let records =
-        sections.into_iter().flat_map(|it| it.limit_to::<AllRecordData<_, ParsedName<_>>>());
+    let sections =
+        [response.answer(), response.additional()].map(|section| section.expect("it is valid"));
+    let records = sections
+        .into_iter()
+        .flat_map(|section| section.limit_to::<AllRecordData<_, ParsedName<_>>>());
     let records = records.map(|record| record.expect("it is valid"));
-    let mut texts: Vec<String> =
-        records.filter(|it| it.rtype() != Rtype::OPT).map(|it| it.data().to_string()).collect();
+    let mut texts: Vec<String> = records
+        .filter(|record| record.rtype() != Rtype::OPT)
+        .map(|record| record.data().to_string())
+        .collect();
     texts.sort();
     (response.header().rcode(), texts)
 }

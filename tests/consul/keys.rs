@@ -37,7 +37,10 @@ fn concurrent_writers_of_one_key_all_succeed_and_only_one_cas_does() {
         let put_all =
             |path| join_all((0..64).map(|value| consul.put(path, value)).collect::<Vec<_>>());
         assert!(put_all("kv/plain").await.iter().all(|result| *result == true));
-        assert_eq!(put_all("kv/once?cas=0").await.iter().filter(|it| **it == true).count(), 1);
+        assert_eq!(
+            put_all("kv/once?cas=0").await.iter().filter(|answer| **answer == true).count(),
+            1
+        );
     });
 }
 
@@ -100,7 +103,7 @@ fn a_blocking_query_learns_that_a_restore_has_taken_its_key_back() {
         let snapshot = |arguments: &[&str], flags: &[String]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
             let output = command.arg("snapshot").args(arguments).arg(&backup).args(flags).output();
-            assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
+            assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
         };
         consul.put("kv/a", "old").await;
         consul.register("a", json!({"TTL": "1h", "Status": "passing"})).await;

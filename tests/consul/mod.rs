@@ -105,7 +105,7 @@ impl Consul {
 
 fn index_of(response: &Answered) -> u64 {
     let index =
-        response.headers.get("x-consul-index").and_then(|it| it.to_str().ok()?.parse().ok());
+        response.headers.get("x-consul-index").and_then(|value| value.to_str().ok()?.parse().ok());
     index.unwrap_or_else(|| panic!("{response:?} has no index"))
 }
 

@@ -87,9 +87,11 @@ fn a_token_allows_what_the_roles_of_its_user_do_until_it_is_deleted() {
         let read_log = || std::fs::read_to_string(cluster.home().join("audit")).ok();
         let log = until(async || read_log().filter(|log| log.contains("ACL not found"))).await;
         let lines: Vec<Value> =
-            log.lines().filter_map(|it| serde_json::from_str(it).ok()).collect();
+            log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         let has = |name, text, result| {
-            lines.iter().any(|it| it["user"] == "ada" && it[name] == text && it["result"] == result)
+            lines
+                .iter()
+                .any(|line| line["user"] == "ada" && line[name] == text && line["result"] == result)
         };
         assert!(has("key", "/consul/kv/app/a", "ok"), "{log}");
         assert!(has("method", "GET /v1/kv/other/a", "refused"), "{log}");

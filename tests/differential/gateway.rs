@@ -89,7 +89,7 @@ fn strip(value: &mut Value) {
 
 pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Http, ours: &mut Http) {
     let mut generator = Generator::new(seed);
-    let mut met: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut differences: BTreeMap<&str, usize> = BTreeMap::new();
     let mut refusals = 0;
     for position in 0..REQUESTS {
         let request = generator.next();
@@ -114,7 +114,7 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Http, ours: &
         let mut known =
             known.filter(|known| (known.explains)(version, &request, &answer, &found.2));
         match known.next() {
-            Some(known) => *met.entry(known.name).or_default() += 1,
+            Some(known) => *differences.entry(known.name).or_default() += 1,
             None => panic!(
                 "seed {seed}, request {position} over the gateway: {}\netcd {version} answers: \
                  {status} {}\nJangada answers: {} {}",
@@ -125,6 +125,9 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Http, ours: &
             ),
         }
     }
-    println!("etcd {version}: {REQUESTS} requests over the gateway, {refusals} refused, {met:?}");
+    println!(
+        "etcd {version}: {REQUESTS} requests over the gateway, {refusals} refused, \
+         {differences:?}"
+    );
     assert!(refusals > REQUESTS / 50, "bad requests must be among them: {refusals}");
 }

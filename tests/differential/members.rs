@@ -128,7 +128,7 @@ impl<'c> Recorder<'c> {
         let text = refusal_or(answer, |added| {
             let member = added.member.as_ref().expect("the new member is named");
             let revision = added.header.expect("it has a header").revision;
-            format!("{} among {}, revision {revision}", shown(member), all(&added.members))
+            format!("{} among {}, revision {revision}", describe(member), all(&added.members))
         });
         self.note_change(&format!("add {urls:?}, learner {is_learner}"), &text).await;
         id
@@ -188,20 +188,20 @@ impl<'c> Recorder<'c> {
     }
 }
 
-fn refusal_or<T>(answer: Result<T, Status>, shown: impl FnOnce(T) -> String) -> String {
+fn refusal_or<T>(answer: Result<T, Status>, describe_answer: impl FnOnce(T) -> String) -> String {
     match answer {
-        Ok(answer) => shown(answer),
+        Ok(answer) => describe_answer(answer),
         Err(status) => format!("refused, {:?}: {}", status.code(), status.message()),
     }
 }
 
-fn shown(member: &Member) -> String {
+fn describe(member: &Member) -> String {
     let Member { name, peer_ur_ls, is_learner, .. } = member;
     format!("{name:?} at {peer_ur_ls:?}, learner {is_learner}")
 }
 
 fn all(members: &[Member]) -> String {
-    let mut members: Vec<String> = members.iter().map(shown).collect();
+    let mut members: Vec<String> = members.iter().map(describe).collect();
     members.sort();
     format!("[{}]", members.join("; "))
 }

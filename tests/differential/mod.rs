@@ -50,7 +50,7 @@ async fn reference(etcd: &Etcd) -> (Cluster, Client) {
 
 async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client) {
     let mut generator = Generator::new(seed);
-    let mut met: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut differences: BTreeMap<&str, usize> = BTreeMap::new();
     let mut refused: BTreeMap<String, usize> = BTreeMap::new();
     for position in 0..REQUESTS {
         let request = generator.next();
@@ -82,7 +82,7 @@ async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client)
             .iter()
             .find(|known| (known.explains)(&etcd.version, &request, &expected, &found));
         match known {
-            Some(known) => *met.entry(known.name).or_default() += 1,
+            Some(known) => *differences.entry(known.name).or_default() += 1,
             None => panic!(
                 "seed {seed}, request {position}: {}\netcd {} answers: {}\nJangada answers: {}",
                 shorten(&request),
@@ -95,7 +95,12 @@ async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client)
     compare_past(&generator, theirs, ours).await;
     println!("etcd {}: {REQUESTS} requests, refusals: {refused:#?}", etcd.version);
     for known in &table::DIFFERENCES {
-        println!("{} times {}: {}", met.get(known.name).unwrap_or(&0), known.name, known.reason);
+        println!(
+            "{} times {}: {}",
+            differences.get(known.name).unwrap_or(&0),
+            known.name,
+            known.reason
+        );
     }
     assert!(refused.len() >= 10, "bad requests must be among them: {refused:?}");
 }

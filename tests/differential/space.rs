@@ -58,8 +58,8 @@ impl Side {
     async fn alarms(&mut self, action: pb::alarm_request::AlarmAction) -> String {
         let (action, alarm) = (action.into(), pb::AlarmType::Nospace.into());
         let request = pb::AlarmRequest { action, member_id: MEMBER, alarm };
-        let shown = |answer: pb::AlarmResponse| format!("{:?}", answer.alarms);
-        self.kv.alarm(request).await.map_or_else(|status| refused(&status), shown)
+        let describe = |answer: pb::AlarmResponse| format!("{:?}", answer.alarms);
+        self.kv.alarm(request).await.map_or_else(|status| refused(&status), describe)
     }
 
     async fn lease(&mut self, request: Lease) -> String {

@@ -166,7 +166,10 @@ impl Side {
             let response = responses.message().await.unwrap().unwrap();
             let header = response.header.unwrap().revision;
             let first = response.events.first().map(revision).expect(&at);
-            assert!(response.events.iter().all(|it| revision(it) <= header), "old header, {at}");
+            assert!(
+                response.events.iter().all(|event| revision(event) <= header),
+                "old header, {at}"
+            );
             match fragmented {
                 // etcd's client gives the joined fragments the header of the first.
                 Some(first_header) => assert_eq!(header, first_header, "{at}"),
@@ -196,7 +199,9 @@ impl Side {
     async fn check_snapshot(&self) {
         let mut client = MaintenanceClient::new(self.channel.clone());
         let responses = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
-        let sizes = responses.map(Result::unwrap).map(|it| (it.blob.len(), it.remaining_bytes));
+        let sizes = responses
+            .map(Result::unwrap)
+            .map(|response| (response.blob.len(), response.remaining_bytes));
         let mut sizes: Vec<(usize, u64)> = sizes.collect().await;
         assert_eq!(sizes.pop(), Some((CHECKSUM_BYTES, 0)), "{}", self.name);
         let mut left: usize = sizes.iter().map(|(bytes, _)| bytes).sum();

@@ -123,7 +123,7 @@ impl Side {
         }
         let events = self.events.entry(id).or_default();
         for event in &response.events {
-            events.push(shown(event));
+            events.push(describe(event));
         }
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let first = response.events.first().map_or(0, revision);
@@ -151,8 +151,8 @@ impl Side {
     }
 
     fn is_ended(&self, id: i64) -> bool {
-        let of_it = format!("{id}: ");
-        let last = self.said.iter().rfind(|said| said.starts_with(&of_it));
+        let line_start = format!("{id}: ");
+        let last = self.said.iter().rfind(|said| said.starts_with(&line_start));
         last.is_some_and(|said| said.contains("created false canceled true"))
     }
 
@@ -223,7 +223,7 @@ fn refused(status: &Status) -> String {
     format!("refused: {:?} {}", status.code(), status.message())
 }
 
-fn shown(event: &Event) -> String {
+fn describe(event: &Event) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let kv = |kv: &KeyValue| {
         let KeyValue { create_revision, mod_revision, version, lease, .. } = kv;
@@ -450,8 +450,8 @@ async fn compact(generator: &mut Generator, theirs: &mut Side, ours: &mut Side, 
             continue;
         }
         generator.ended_unseen += 1;
-        let of_it = format!("{id}: created false canceled true compacted {revision} ");
-        let ended = theirs.said.iter().rposition(|said| said.starts_with(&of_it));
+        let line_start = format!("{id}: created false canceled true compacted {revision} ");
+        let ended = theirs.said.iter().rposition(|said| said.starts_with(&line_start));
         theirs.said.remove(ended.expect("it was ended for this compaction"));
         theirs.cancel_quietly(id).await;
         ours.cancel_quietly(id).await;

@@ -103,7 +103,7 @@ pub(crate) async fn watch(program: &Etcd, theirs: &Cluster, ours: &Cluster) {
         cluster.client(0).compact(compaction).await.expect("a healthy cluster");
         let mut ended = start(program, cluster, "w/a|--rev=2", WATCHES.len());
         ended.ended().await;
-        let sentence = "required revision has been compacted";
-        assert!(ended.log().contains(sentence), "{}", ended.log());
+        let description = "required revision has been compacted";
+        assert!(ended.log().contains(description), "{}", ended.log());
     }
 }

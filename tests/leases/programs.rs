@@ -50,11 +50,11 @@ fn etcdctl_grants_renews_shows_and_revokes_leases() {
             let id = granted.split_whitespace().nth(1).expect("lease ID granted ...").to_owned();
             assert_eq!(granted, format!("lease {id} granted with TTL(600s)"));
             assert_eq!(ctl(&["put", "a", "1", &format!("--lease={id}")]), "OK");
-            let shown = ctl(&["lease", "timetolive", &id, "--keys"]);
+            let printed = ctl(&["lease", "timetolive", &id, "--keys"]);
             assert!(
-                shown.starts_with(&format!("lease {id} granted with TTL(600s), remaining("))
-                    && shown.ends_with("attached keys([a])"),
-                "{shown}"
+                printed.starts_with(&format!("lease {id} granted with TTL(600s), remaining("))
+                    && printed.ends_with("attached keys([a])"),
+                "{printed}"
             );
             assert_eq!(ctl(&["lease", "list"]), format!("found 1 leases\n{id}"));
             let renewed = ctl(&["lease", "keep-alive", "--once", &id]);
@@ -118,10 +118,10 @@ fn jangada_grants_renews_shows_and_revokes_leases() {
         let id = run(&["lease", "grant", "600"]);
         assert_eq!(id.len(), 16, "{id}");
         run(&["put", "a", "1", "--lease", &id]);
-        let shown = run(&["lease", "timetolive", &id, "--keys"]);
-        assert!(shown.ends_with(" of 600 s remain\na"), "{shown}");
-        let shown = run(&["lease", "timetolive", &id, "-o", "json"]);
-        assert!(shown.contains("\"granted-ttl\":600") && !shown.contains("keys"), "{shown}");
+        let printed = run(&["lease", "timetolive", &id, "--keys"]);
+        assert!(printed.ends_with(" of 600 s remain\na"), "{printed}");
+        let printed = run(&["lease", "timetolive", &id, "-o", "json"]);
+        assert!(printed.contains("\"granted-ttl\":600") && !printed.contains("keys"), "{printed}");
         assert_eq!(run(&["lease", "list"]), id);
         let renewed = run(&["lease", "keep-alive", "--once", &id]);
         assert_eq!(renewed, format!("{id} renewed for 600 s"));

@@ -8,7 +8,7 @@ use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::etcdserverpb::Member;
 use tonic::Code;
 
-use super::{Operator, Role, SMALL, Standing, TOKEN_SECONDS, patiently};
+use super::{Operator, Role, SMALL, ServerState, TOKEN_SECONDS, patiently};
 use crate::support::ports::free_port;
 use crate::support::until;
 use crate::support::users::{disable, enable, login, read_with, users};
@@ -83,13 +83,13 @@ impl Operator {
     /// A disk's copy may run only while a quorum knows the member (`docs/operating/recovery.md`).
     fn may(&self, action: Action) -> bool {
         let count = self.members.len();
-        let learns = self.members.values().any(|standing| standing.role == Role::Learner);
+        let learns = self.members.values().any(|state| state.role == Role::Learner);
         match action {
-            Action::Kill | Action::PowerCut => self.members.values().any(|it| it.runs),
-            Action::Start => self.members.values().any(|it| !it.runs),
+            Action::Kill | Action::PowerCut => self.members.values().any(|state| state.runs),
+            Action::Start => self.members.values().any(|state| !state.runs),
             Action::Restart | Action::Move | Action::MoveAll => true,
             Action::FillDisk => {
-                let runs = self.members.get(&SMALL).is_some_and(|it| it.runs);
+                let runs = self.members.get(&SMALL).is_some_and(|state| state.runs);
                 self.disk.is_some() && runs && !self.is_full
             }
             Action::FreeDisk => self.is_full,
@@ -106,7 +106,7 @@ impl Operator {
 
     /// The server adds a voter only if the serving members remain a quorum.
     fn can_grow(&self) -> bool {
-        let voters = self.members.values().filter(|it| it.role != Role::Learner).count();
+        let voters = self.members.values().filter(|state| state.role != Role::Learner).count();
         self.members.len() < MEMBERS_MAX && voters + 1 < 2 * self.serving().len()
     }
 
@@ -121,16 +121,16 @@ impl Operator {
         let member = self.any(|_| true);
         match action {
             Action::Kill => {
-                let member = self.any(|it| it.runs);
+                let member = self.any(|state| state.runs);
                 self.end(member).await;
             }
             Action::PowerCut => {
-                for member in self.all(|it| it.runs) {
+                for member in self.all(|state| state.runs) {
                     self.kill(member).await;
                 }
             }
             Action::Start => {
-                let down = self.all(|it| !it.runs);
+                let down = self.all(|state| !state.runs);
                 let all = self.rng.bool();
                 let count = if all { down.len() } else { 1 };
                 down.into_iter().take(count).for_each(|member| self.start(member));
@@ -167,19 +167,20 @@ impl Operator {
         }
     }
 
-    fn all(&mut self, is: impl Fn(&Standing) -> bool) -> Vec<usize> {
-        let members = self.members.iter().filter(|(_, standing)| is(standing));
+    fn all(&mut self, is: impl Fn(&ServerState) -> bool) -> Vec<usize> {
+        let members = self.members.iter().filter(|(_, state)| is(state));
         let mut members: Vec<usize> = members.map(|(member, _)| *member).collect();
         self.rng.shuffle(&mut members);
         members
     }
 
-    fn any(&mut self, is: impl Fn(&Standing) -> bool) -> usize {
+    fn any(&mut self, is: impl Fn(&ServerState) -> bool) -> usize {
         self.all(is)[0]
     }
 
     fn other_than(&mut self, but: usize) -> usize {
-        let others: Vec<usize> = self.serving().into_iter().filter(|it| *it != but).collect();
+        let others: Vec<usize> =
+            self.serving().into_iter().filter(|member| *member != but).collect();
         self.rng.choice(others).expect("the cluster serves")
     }
 
@@ -357,7 +358,7 @@ impl Operator {
             true => self.cluster.members[member].name.clone(),
             false => format!("{listed:x}"),
         };
-        let pair = |it: &Member| format!("{}={}", name(it.id), it.peer_ur_ls.join(","));
+        let pair = |member: &Member| format!("{}={}", name(member.id), member.peer_ur_ls.join(","));
         let initial = listed.iter().map(pair).collect::<Vec<_>>().join(",");
         self.admit(member, id, role);
         self.start_among(member, &initial);
@@ -367,7 +368,7 @@ impl Operator {
     }
 
     async fn promote(&mut self) {
-        let learner = self.any(|it| it.role == Role::Learner);
+        let learner = self.any(|state| state.role == Role::Learner);
         self.tell(format_args!("promote member {learner}"));
         if !self.members[&learner].runs {
             self.start(learner);
@@ -396,7 +397,9 @@ impl Operator {
             let refusals = [ApiError::Unhealthy, ApiError::MemberNotEnoughStarted];
             match status.code() {
                 Code::NotFound => Some(None),
-                _ if refusals.iter().any(|it| it.text() == status.message()) => Some(Some(status)),
+                _ if refusals.iter().any(|refusal| refusal.text() == status.message()) => {
+                    Some(Some(status))
+                }
                 _ => None,
             }
         });
@@ -423,12 +426,12 @@ impl Operator {
     }
 
     async fn left(&mut self, member: usize) {
-        let standing = self.members.remove(&member).expect("it was a member");
+        let state = self.members.remove(&member).expect("it was a member");
         self.clients.forget(member);
         if member == SMALL {
             self.free_disk();
         }
-        if standing.runs {
+        if state.runs {
             let ended = self.cluster.process(member).ended();
             patiently(format!("member {member} notices that it was removed"), ended).await;
         }
@@ -516,8 +519,8 @@ impl Operator {
         }
         for member in self.all(|_| true) {
             let id = patiently(format!("member {member} answers"), self.cluster.id(member)).await;
-            let standing = self.members.get_mut(&member).expect("it is a member");
-            (standing.id, standing.role) = (id, Role::Voter);
+            let state = self.members.get_mut(&member).expect("it is a member");
+            (state.id, state.role) = (id, Role::Voter);
         }
         drop(quiet);
     }

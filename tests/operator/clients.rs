@@ -58,7 +58,7 @@ impl Shared {
     }
 
     /// Returns whether the revision belongs to the member's present data.
-    fn has_shown(&self, member: usize, data: u32, revision: i64) -> bool {
+    fn record_revision(&self, member: usize, data: u32, revision: i64) -> bool {
         let mut members = self.members();
         let known = members.get_mut(&member).filter(|known| known.data == data);
         known.map(|known| known.revision = known.revision.max(revision)).is_some()
@@ -123,7 +123,9 @@ impl Clients {
 
     pub(crate) fn has_served(&self, member: usize, since: Instant) -> bool {
         let members = self.shared.members();
-        members.get(&member).is_some_and(|it| it.acknowledged.is_some_and(|asked| since <= asked))
+        members
+            .get(&member)
+            .is_some_and(|known| known.acknowledged.is_some_and(|asked| since <= asked))
     }
 
     pub(crate) async fn quiet(&self) -> OwnedRwLockWriteGuard<()> {
@@ -174,7 +176,7 @@ impl Writer {
             drop(quiet);
             match answer {
                 Ok(Ok(answer)) => {
-                    self.shared.has_shown(member, data, revision(&answer.header));
+                    self.shared.record_revision(member, data, revision(&answer.header));
                     self.judge(member, asked, floor, answer);
                 }
                 Ok(Err(status)) => judge_refusal(&self.shared, member, &status),
@@ -231,7 +233,7 @@ impl Writer {
     }
 
     fn judge(&mut self, member: usize, asked: Instant, floor: i64, answer: TxnResponse) {
-        let shown = revision(&answer.header);
+        let actual = revision(&answer.header);
         if let Some(acknowledged) = self.acknowledged
             && !answer.succeeded
         {
@@ -241,13 +243,13 @@ impl Writer {
                  {answer:?}"
             ));
         }
-        if shown < floor || answer.succeeded && shown == floor {
+        if actual < floor || answer.succeeded && actual == floor {
             return self.shared.fault(format!(
-                "member {member} answers a write with revision {shown} after revision {floor}"
+                "member {member} answers a write with revision {actual} after revision {floor}"
             ));
         }
         self.acknowledged = Some(self.last);
-        self.shared.revision.fetch_max(shown, Ordering::SeqCst);
+        self.shared.revision.fetch_max(actual, Ordering::SeqCst);
         if let Some(known) = self.shared.members().get_mut(&member) {
             known.acknowledged = Some(asked);
         }
@@ -271,7 +273,10 @@ async fn read(shared: Arc<Shared>, member: usize) {
     let mut connected: Option<(String, Client)> = None;
     for turn in 0_u64.. {
         sleep(PAUSE).await;
-        let known = shared.members().get(&member).map(|it| (it.url.clone(), it.revision, it.data));
+        let known = shared
+            .members()
+            .get(&member)
+            .map(|known| (known.url.clone(), known.revision, known.data));
         let Some((url, floor, data)) = known else { return };
         let client = match connected.take() {
             Some((of, client)) if of == url => client,
@@ -287,8 +292,8 @@ async fn read(shared: Arc<Shared>, member: usize) {
             client.range(request).await.map(|answer| revision(&answer.header))
         };
         match timeout(HANGS, local).await {
-            Ok(Ok(shown)) if shared.has_shown(member, data, shown) && shown < floor => {
-                shared.fault(format!("member {member} shows revision {shown} after {floor}"));
+            Ok(Ok(actual)) if shared.record_revision(member, data, actual) && actual < floor => {
+                shared.fault(format!("member {member} shows revision {actual} after {floor}"));
             }
             Ok(Ok(_)) => {}
             Ok(Err(status)) => judge_refusal(&shared, member, &status),

@@ -80,7 +80,7 @@ enum Role {
     Learner,
 }
 
-struct Standing {
+struct ServerState {
     id: u64,
     role: Role,
     runs: bool,
@@ -90,7 +90,7 @@ struct Operator {
     rng: Rng,
     began: Instant,
     clients: Clients,
-    members: BTreeMap<usize, Standing>,
+    members: BTreeMap<usize, ServerState>,
     cluster: Cluster,
     /// `None` if mounting is not allowed. Dropped after `cluster`.
     disk: Option<SmallDisk>,
@@ -136,12 +136,12 @@ impl Operator {
     }
 
     fn admit(&mut self, member: usize, id: u64, role: Role) {
-        self.members.insert(member, Standing { id, role, runs: true });
+        self.members.insert(member, ServerState { id, role, runs: true });
         self.clients.ask(member, &self.cluster.members[member].client_url);
     }
 
     fn running(&self) -> Vec<usize> {
-        let running = self.members.iter().filter(|(_, standing)| standing.runs);
+        let running = self.members.iter().filter(|(_, state)| state.runs);
         running.map(|(member, _)| *member).collect()
     }
 
@@ -159,8 +159,7 @@ impl Operator {
     /// First counts only the certain voters, then also the awaited ones.
     fn are_quorum(&self, members: &[usize]) -> [bool; 2] {
         [&[Role::Voter][..], &[Role::Voter, Role::Awaited]].map(|voting| {
-            let voters =
-                self.members.iter().filter(|(_, standing)| voting.contains(&standing.role));
+            let voters = self.members.iter().filter(|(_, state)| voting.contains(&state.role));
             let voters: Vec<usize> = voters.map(|(member, _)| *member).collect();
             voters.len() < 2 * voters.iter().filter(|voter| members.contains(voter)).count()
         })
@@ -171,7 +170,7 @@ impl Operator {
     }
 
     fn is_whole(&self) -> bool {
-        let is_voter = |standing: &Standing| standing.role == Role::Voter;
+        let is_voter = |state: &ServerState| state.role == Role::Voter;
         self.members.values().all(is_voter) && self.healthy().len() == self.members.len()
     }
 
@@ -183,12 +182,15 @@ impl Operator {
             if let Some(fault) = self.clients.fault() {
                 panic!("{fault}");
             }
-            for (member, standing) in &self.members {
+            for (member, state) in &self.members {
                 let runs = self.cluster.is_running(*member);
-                assert_eq!(runs, standing.runs, "member {member} runs, and whether it should");
+                assert_eq!(runs, state.runs, "member {member} runs, and whether it should");
             }
-            let waits: Vec<usize> =
-                due.iter().copied().filter(|it| !self.clients.has_served(*it, since)).collect();
+            let waits: Vec<usize> = due
+                .iter()
+                .copied()
+                .filter(|member| !self.clients.has_served(*member, since))
+                .collect();
             if !serves || waits.is_empty() {
                 break;
             }

@@ -662,7 +662,7 @@ fn spread(mut values: Vec<f64>) -> String {
 
 async fn measure_failover(browser: &Browser, cluster: &mut Cluster) {
     const KILLS: usize = 9;
-    let (mut elected, mut shown) = (Vec::new(), Vec::new());
+    let (mut elected, mut displayed) = (Vec::new(), Vec::new());
     for _ in 0..KILLS {
         let leader = cluster.leader().await;
         let own = (leader + 1) % 3;
@@ -694,14 +694,14 @@ async fn measure_failover(browser: &Browser, cluster: &mut Cluster) {
         };
         let (in_status, on_page) = tokio::join!(in_status, on_page);
         elected.push(in_status.as_secs_f64() * 1e3);
-        shown.push(on_page.as_secs_f64() * 1e3);
+        displayed.push(on_page.as_secs_f64() * 1e3);
         cluster.process(leader).ended().await;
         cluster.start(leader);
         cluster.ready(leader).await;
     }
     println!("\nMilliseconds after SIGKILL of the leader; median and range of {KILLS} kills");
     println!("  a follower's status names a new leader {}", spread(elected));
-    println!("  its page shows both old and new leader {}", spread(shown));
+    println!("  its page shows both old and new leader {}", spread(displayed));
 }
 
 async fn measure_cost(browser: &Browser, cluster: &mut Cluster, period: Duration) {

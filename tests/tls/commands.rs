@@ -46,7 +46,7 @@ fn secured(members: &mut Members, ours: &Authority) -> Access {
     Access { trusted: ours.file.clone(), own: Some(ours.issue("client", &["client.test"])) }
 }
 
-fn standing(program: &Etcd, members: &Members, access: &Access, words: &[&str]) -> Process {
+fn start_etcdctl(program: &Etcd, members: &Members, access: &Access, words: &[&str]) -> Process {
     let mut command = Command::new(&program.path);
     command
         .env("ETCDCTL_API", "3")
@@ -80,10 +80,11 @@ fn etcdctl_does_everything_over_tls_with_a_certificate() {
                 let is_right = output.status.success() && printed.contains(expected);
                 assert!(is_right, "etcdctl {} {line}: {printed}", program.version);
             }
-            let mut watching = standing(program, &members, &access, &["watch", "w", "--rev=3"]);
+            let mut watching =
+                start_etcdctl(program, &members, &access, &["watch", "w", "--rev=3"]);
             access.put(&endpoint, "w", "seen over TLS").await;
             watching.logged("seen over TLS").await;
-            let mut leading = standing(program, &members, &access, &["elect", "e", "leads"]);
+            let mut leading = start_etcdctl(program, &members, &access, &["elect", "e", "leads"]);
             leading.logged("leads").await;
         }
     });

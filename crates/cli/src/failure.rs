@@ -36,9 +36,9 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Usage(sentence)
-            | Failure::Failed(sentence)
-            | Failure::Unanswered(sentence) => f.write_str(sentence),
+            Failure::Usage(description)
+            | Failure::Failed(description)
+            | Failure::Unanswered(description) => f.write_str(description),
             Failure::Unread | Failure::AlreadyReported | Failure::Command(_) => Ok(()),
         }
     }

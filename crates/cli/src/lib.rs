@@ -55,8 +55,8 @@ pub fn main_with<E: Extension>() -> ExitCode {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))
             {
                 // Some of the server's errors begin with the program's name, as etcd's do.
-                let sentence = failure.to_string();
-                tell!("{}: {}", name_of(&program), sentence.trim_start_matches("jangada: "));
+                let description = failure.to_string();
+                tell!("{}: {}", name_of(&program), description.trim_start_matches("jangada: "));
             }
             ExitCode::from(failure.exit_status())
         }

@@ -122,7 +122,7 @@ const CELL_BYTES_MAX: usize = 1024;
 
 fn cell(bytes: &[u8]) -> String {
     match bytes.split_at_checked(CELL_BYTES_MAX) {
-        Some((shown, [_, ..])) => format!("{}... ({} bytes)", shown.escape_ascii(), bytes.len()),
+        Some((head, [_, ..])) => format!("{}... ({} bytes)", head.escape_ascii(), bytes.len()),
         _ => bytes.escape_ascii().to_string(),
     }
 }

@@ -146,10 +146,11 @@ impl Environment {
             let script = format!("for file; do . \"$file\" >&2; done; printf '%s\\0' {words}");
             let mut shell = Command::new("bash");
             shell.args(["-c", &script, "bash"]).args(&files).stderr(Stdio::inherit());
-            let printed = shell.output().map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+            let printed =
+                shell.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
             let printed: Vec<_> = printed
                 .iter()
-                .flat_map(|it| it.split_terminator('\0'))
+                .flat_map(|text| text.split_terminator('\0'))
                 .map(str::to_owned)
                 .collect();
             values = printed.try_into().map_err(|_| {
@@ -189,7 +190,7 @@ fn start(path: &Path, config: &Config, pid_file: &Path, log: &Path) -> Result<()
     }
     let address = plain_address(config).filter(|address| TcpStream::connect(address).is_err());
     let spawn = || {
-        [log, pid_file].iter().filter_map(|it| it.parent()).try_for_each(fs::create_dir_all)?;
+        [log, pid_file].iter().filter_map(|path| path.parent()).try_for_each(fs::create_dir_all)?;
         let output = fs::File::options().create(true).append(true).open(log)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.arg0("jangada").arg("zookeeper").arg(path).process_group(0).stdin(Stdio::null());

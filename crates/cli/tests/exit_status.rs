@@ -9,11 +9,11 @@ fn jangada(words: &[&str]) -> Output {
     crate::jangada().args(words).output().expect("the binary runs")
 }
 
-fn fails(words: &[&str], status: i32, sentence: &str) {
+fn fails(words: &[&str], status: i32, description: &str) {
     let output = jangada(words);
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "{words:?}: {said}");
-    assert!(said.contains(sentence), "{words:?}: {said}");
+    assert!(said.contains(description), "{words:?}: {said}");
     assert_eq!(output.stdout, b"", "{words:?}");
 }
 

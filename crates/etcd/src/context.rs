@@ -105,7 +105,7 @@ impl<B: MemberApi> Context<B> {
 
     /// The name of the call's user, if authentication is enabled and this member can confirm it.
     pub(crate) fn user_name(&self, credentials: Credentials<'_>) -> Option<String> {
-        self.guard.known_user(&self.api, credentials).map(|it| it.user)
+        self.guard.known_user(&self.api, credentials).map(|caller| caller.user)
     }
 
     fn user_of_token(&self, credentials: Credentials<'_>) -> Option<Arc<str>> {

@@ -105,7 +105,7 @@ fn the_leaders_application_responds_to_calls_from_any_member() {
 fn a_response_waits_for_the_connection_to_a_caller_that_has_just_started() {
     let mut harness = Harness::leader();
     let response = PeerMessage::LeaderCallResponse { boot_id: 5, number: 6, outcome: Ok(answer()) };
-    let sent = |harness: &Harness| harness.sent_to(TWO).filter(|it| **it == response).count();
+    let sent = |harness: &Harness| harness.sent_to(TWO).filter(|sent| **sent == response).count();
     harness.step([Event::NotAnswered { peer: TWO, response: response.clone() }]);
     harness.step([Event::ConnectionUp(THREE)]);
     assert_eq!(sent(&harness), 0);

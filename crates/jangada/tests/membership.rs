@@ -198,8 +198,11 @@ fn a_member_that_lost_its_data_directory_stops_and_says_what_to_do() {
     std::fs::remove_dir_all(directory.path().join("member-3")).unwrap();
     let wiped = start(NodeId(3), &members, directory.path()).unwrap().stopped().wait();
     let NodeExit::Ended(error) = wiped else { panic!("it goes on") };
-    let sentence = error.to_string();
-    assert!(sentence.contains("remove member 3, add this host as a new member"), "{sentence}");
-    assert!(!sentence.contains("jangada member"), "an application has no such command");
+    let description = error.to_string();
+    assert!(
+        description.contains("remove member 3, add this host as a new member"),
+        "{description}"
+    );
+    assert!(!description.contains("jangada member"), "an application has no such command");
     propose(&one.expect("one"), b"after");
 }

@@ -67,8 +67,8 @@ fn a_log_of_another_cluster_is_refused_and_left_alone() {
     let Err(error) = Node::start(other, Journal::default()).wait() else {
         panic!("it must be refused")
     };
-    let sentence = error.to_string();
-    assert!(sentence.contains("belongs to member 1 of cluster 0"), "{sentence}");
+    let description = error.to_string();
+    assert!(description.contains("belongs to member 1 of cluster 0"), "{description}");
 
     let same = Config::new(NodeId(1), members[..1].iter().cloned(), &log);
     let node = Node::start(same, Journal::default()).wait().expect("the log is as it was");

@@ -146,8 +146,8 @@ fn attack(config: TransportConfig, refusal: &str) {
         let sink = {
             let (observed, news) = (Rc::clone(&observed), Rc::clone(&news));
             Rc::new(move |event| {
-                if let TransportEvent::Refused { sentence, .. } = event {
-                    observed.borrow_mut().push_str(&sentence);
+                if let TransportEvent::Refused { description, .. } = event {
+                    observed.borrow_mut().push_str(&description);
                 }
                 news.notify_one();
             })

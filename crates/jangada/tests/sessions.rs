@@ -232,7 +232,8 @@ fn a_command_that_fails_for_good_aborts_all_later_ones() {
     ];
     for (length, (command, error)) in (1..).zip(failures) {
         let session = open(&cluster);
-        let [before, failed, after] = [Push(1), command, Push(3)].map(|it| session.propose(it));
+        let [before, failed, after] =
+            [Push(1), command, Push(3)].map(|command| session.propose(command));
         let aborted = Err(SessionError::Aborted { failed_serial: 2, in_doubt: false });
         assert_eq!([after.wait(), failed.wait(), before.wait()], [aborted, Err(error), Ok(length)]);
         assert_eq!(session.propose(Push(4)).wait(), aborted);

@@ -189,7 +189,8 @@ async fn secure(
         }
         let accepting = handshakes.accept_here(stream, remote);
         let (stream, certificate) = slot.share().in_turns(accepting).await?;
-        let common_name = certificate.and_then(|it| identify(it, remote, handshakes, slot));
+        let common_name =
+            certificate.and_then(|certificate| identify(certificate, remote, handshakes, slot));
         let client = Client { transport: Transport::Tls, common_name, ..plain };
         Ok((Stream::Tls(Box::new(stream)), client))
     };

@@ -120,8 +120,8 @@ impl Credentials {
             Greeting::Newcomer(challenge) => challenge,
         };
         let [first, second] = words_of(&random()?);
-        let [ticket, cluster, member] =
-            admission.map_or([0; 3], |it| [it.ticket, it.cluster, it.member.0]);
+        let [ticket, cluster, member] = admission
+            .map_or([0; 3], |admission| [admission.ticket, admission.cluster, admission.member.0]);
         let mut said = transcript(address, &challenge);
         stream
             .write_all(&self.sign(&mut said, [VERSION, first, second, ticket, cluster, member]))?;
@@ -149,13 +149,13 @@ impl Credentials {
     ) -> io::Result<Admission> {
         let (admitted, mut admissions) = mpsc::channel(1);
         let introduce = Box::new(introduce);
-        let door = Rc::new(Door { credentials: self.clone(), introduce, admitted });
+        let listener = Rc::new(Listener { credentials: self.clone(), introduce, admitted });
         let mut tasks = JoinSet::new();
-        for listener in listeners {
-            let (listener, is_secured) = listener.into_async()?;
-            tasks.spawn_local(Rc::clone(&door).listen(listener, is_secured));
+        for socket in listeners {
+            let (socket, is_secured) = socket.into_async()?;
+            tasks.spawn_local(Rc::clone(&listener).listen(socket, is_secured));
         }
-        let admission = admissions.recv().await.expect("the door holds the sender");
+        let admission = admissions.recv().await.expect("the listener holds the sender");
         // The transport is about to accept on the same sockets.
         tasks.shutdown().await;
         Ok(admission)
@@ -178,17 +178,17 @@ impl Credentials {
 }
 
 /// The newcomer's side of all conversations.
-struct Door {
+struct Listener {
     credentials: Credentials,
     introduce: Box<dyn Fn() -> (Newcomer, Vec<String>)>,
     admitted: mpsc::Sender<Admission>,
 }
 
-impl Door {
-    async fn listen(self: Rc<Door>, listener: TcpListener, is_secured: bool) {
+impl Listener {
+    async fn listen(self: Rc<Listener>, socket: TcpListener, is_secured: bool) {
         let (mut visitors, mut order) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
         loop {
-            let Ok((stream, remote)) = listener.accept().await else {
+            let Ok((stream, remote)) = socket.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
@@ -197,12 +197,11 @@ impl Door {
             if order.len() == VISITORS_MAX {
                 order.pop_front().inspect(AbortHandle::abort);
             }
-            let door = Rc::clone(&self);
+            let listener = Rc::clone(&self);
             order.push_back(visitors.spawn_local(async move {
                 // The visitor reports a failure, and tries again.
-                let _ =
-                    tokio::time::timeout(VISIT_TIMEOUT, door.answer(stream, remote, is_secured))
-                        .await;
+                let answering = listener.answer(stream, remote, is_secured);
+                let _ = tokio::time::timeout(VISIT_TIMEOUT, answering).await;
             }));
         }
     }
@@ -256,9 +255,9 @@ fn random() -> io::Result<Challenge> {
 }
 
 fn unproven() -> io::Error {
-    let sentence = "a server without data waits there, but it has another cluster secret, or does \
-                    not declare itself at this address";
-    io::Error::new(ErrorKind::PermissionDenied, sentence)
+    let description = "a server without data waits there, but it has another cluster secret, or \
+                       does not declare itself at this address";
+    io::Error::new(ErrorKind::PermissionDenied, description)
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use bytes::{BufMut, BytesMut};
 use jangada_net::ConnectionClass;
 use jangada_net::handshake::{
-    Advertised, Hello, Identity, Known, MAGIC, PeerIdentity, RECORD_BYTES_MAX, RecordError,
-    Refusal, RefusalCode, Reply, SENTENCE_BYTES_MAX, check_hello, check_welcome, common_version,
+    Advertised, DESCRIPTION_BYTES_MAX, Hello, Identity, Known, MAGIC, PeerIdentity,
+    RECORD_BYTES_MAX, RecordError, Refusal, RefusalCode, Reply, check_hello, check_welcome,
+    common_version,
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing};
 use jangada_raft::NodeId;
@@ -66,33 +67,33 @@ fn outcome(
 fn every_refusal_reaches_both_sides() {
     type ChangeIdentity = fn(&mut Identity);
     type ChangeHello = fn(&mut Hello);
-    let (met, unknown) = (Known::Member(Some(1001)), RefusalCode::UnknownMember);
+    let (member, unknown) = (Known::Member(Some(1001)), RefusalCode::UnknownMember);
     let fork = Known::ClonedDirectory { here: address(1), other: address(2) };
     let cases: [(ChangeIdentity, ChangeHello, Known, Result<u16, RefusalCode>); 24] = [
-        (|_| {}, |_| {}, met, Ok(5)),
+        (|_| {}, |_| {}, member, Ok(5)),
         (|_| {}, |_| {}, Known::Member(None), Ok(5)),
-        (|_| {}, |hello| hello.to_incarnation = Some(1002), met, Ok(5)),
-        (|own| own.newest = 4, |_| {}, met, Ok(4)),
-        (|own| (own.oldest, own.newest) = (1, 3), |_| {}, met, Ok(3)),
-        (|own| (own.oldest, own.newest) = (5, 9), |_| {}, met, Ok(5)),
-        (|own| (own.oldest, own.newest) = (6, 9), |_| {}, met, Err(RefusalCode::Version)),
-        (|own| (own.oldest, own.newest) = (1, 2), |_| {}, met, Err(RefusalCode::Version)),
-        (|own| (own.oldest, own.newest) = (5, 4), |_| {}, met, Err(RefusalCode::Version)),
-        (|own| own.cluster = 9, |_| {}, met, Err(RefusalCode::Cluster)),
-        (|own| own.member = NodeId(2), |_| {}, met, Err(RefusalCode::OwnId)),
-        (|_| {}, |hello| hello.to = NodeId(3), met, Err(RefusalCode::WrongMember)),
+        (|_| {}, |hello| hello.to_incarnation = Some(1002), member, Ok(5)),
+        (|own| own.newest = 4, |_| {}, member, Ok(4)),
+        (|own| (own.oldest, own.newest) = (1, 3), |_| {}, member, Ok(3)),
+        (|own| (own.oldest, own.newest) = (5, 9), |_| {}, member, Ok(5)),
+        (|own| (own.oldest, own.newest) = (6, 9), |_| {}, member, Err(RefusalCode::Version)),
+        (|own| (own.oldest, own.newest) = (1, 2), |_| {}, member, Err(RefusalCode::Version)),
+        (|own| (own.oldest, own.newest) = (5, 4), |_| {}, member, Err(RefusalCode::Version)),
+        (|own| own.cluster = 9, |_| {}, member, Err(RefusalCode::Cluster)),
+        (|own| own.member = NodeId(2), |_| {}, member, Err(RefusalCode::OwnId)),
+        (|_| {}, |hello| hello.to = NodeId(3), member, Err(RefusalCode::WrongMember)),
         (|_| {}, |_| {}, Known::Stranger, Err(RefusalCode::UnknownMember)),
         (|_| {}, |_| {}, Known::Removed, Err(RefusalCode::Removed)),
         (|_| {}, |_| {}, Known::Guest(None), Err(RefusalCode::UnknownMember)),
         (|_| {}, |hello| hello.addresses = vec!["a:1".into()], Known::Guest(None), Ok(5)),
         (|_| {}, |hello| hello.addresses = vec!["a:1".into()], Known::Stranger, Err(unknown)),
-        (|_| {}, |hello| hello.level = 9, met, Ok(5)),
-        (|own| own.incarnation = 7, |_| {}, met, Err(RefusalCode::Wiped)),
-        (|own| own.boots = 7, |_| {}, met, Ok(5)),
+        (|_| {}, |hello| hello.level = 9, member, Ok(5)),
+        (|own| own.incarnation = 7, |_| {}, member, Err(RefusalCode::Wiped)),
+        (|own| own.boots = 7, |_| {}, member, Ok(5)),
         (|_| {}, |_| {}, fork, Err(RefusalCode::ClonedDirectory)),
         (|_| {}, |_| {}, Known::OlderImage(7), Err(RefusalCode::OlderImage { boots: 7 })),
-        (|_| {}, |hello| hello.to_incarnation = Some(7), met, Err(RefusalCode::Incarnation)),
-        (|_| {}, |hello| hello.class_number = 9, met, Err(RefusalCode::ConnectionClass)),
+        (|_| {}, |hello| hello.to_incarnation = Some(7), member, Err(RefusalCode::Incarnation)),
+        (|_| {}, |hello| hello.class_number = 9, member, Err(RefusalCode::ConnectionClass)),
     ];
     for (number, (dialer, hello, known, expected)) in cases.into_iter().enumerate() {
         assert_eq!(outcome(dialer, hello, known), (expected, expected), "case {number}");
@@ -125,9 +126,9 @@ fn every_rejection_names_the_member_and_the_remedy() {
     for (hello, known, words) in cases {
         let refusal = check_hello(&identity(0xB), &hello, |_| known).expect_err("it is refused");
         for word in words {
-            assert!(refusal.sentence.contains(word), "'{word}' in: {}", refusal.sentence);
+            assert!(refusal.description.contains(word), "'{word}' in: {}", refusal.description);
         }
-        assert!(refusal.sentence.len() <= SENTENCE_BYTES_MAX);
+        assert!(refusal.description.len() <= DESCRIPTION_BYTES_MAX);
     }
 }
 
@@ -198,11 +199,11 @@ fn lengthen(record: &[u8]) -> Vec<u8> {
 fn a_received_reason_cannot_forge_a_log_line() {
     let mut reply = identity(2).welcome(1);
     reply.code = 77;
-    reply.sentence = format!("one\nlevel=error \u{1b}[31m{}", "\u{fc}".repeat(600));
+    reply.description = format!("one\nlevel=error \u{1b}[31m{}", "\u{fc}".repeat(600));
     let mut bytes = BytesMut::from(&reply.encode()[..]);
     let arrived = Reply::decode(&mut bytes).expect("sound").expect("whole");
-    assert!(arrived.sentence.starts_with("one level=error  [31m"));
-    assert!(arrived.sentence.len() <= SENTENCE_BYTES_MAX);
+    assert!(arrived.description.starts_with("one level=error  [31m"));
+    assert!(arrived.description.len() <= DESCRIPTION_BYTES_MAX);
     let hello = identity(1).hello(NodeId(2), None, ConnectionClass::Control);
     let refusal = check_welcome(&identity(1), &hello, &arrived).expect_err("it is a refusal");
     assert_eq!(refusal.code, RefusalCode::Other);
@@ -230,7 +231,7 @@ fn malformed_handshake_records_get_specific_errors() {
     record[50] = 200;
     let crc = crc32c::crc32c(&record);
     record.put_u32_le(crc);
-    assert_eq!(Reply::decode(&mut BytesMut::from(&record[..])), Err(RecordError::Sentence));
+    assert_eq!(Reply::decode(&mut BytesMut::from(&record[..])), Err(RecordError::Description));
 }
 
 /// A hello contains as many addresses as it has room for, and nothing that could forge a log line.
@@ -262,8 +263,8 @@ fn the_bytes_are_the_documented_ones() {
          0200000000000000e903000000000000d107000000000000ea03000000000000\
          0000000000000000000000004e00d855"
     );
-    let sentence = "no".to_owned();
-    let refusal = Refusal { code: RefusalCode::Malformed, sentence };
+    let description = "no".to_owned();
+    let refusal = Refusal { code: RefusalCode::Malformed, description };
     assert_eq!(
         hex(&identity(2).refuse(&refusal).encode()),
         "6a616e676164610a42000800000003000500c100000000000000020000000000\

@@ -110,23 +110,25 @@ proptest! {
         while !rest.is_empty() {
             rest = read(&mut incoming, rest, piece);
             prop_assert!(incoming.buffer().capacity() <= 8 * RECORD_BYTES_MAX);
-            let (reply, sentence) = match incoming.check_hello(known) {
+            let (reply, description) = match incoming.check_hello(known) {
                 Ok(None | Some(HandshakeOutcome::Challenge { .. })) => continue,
                 Ok(Some(HandshakeOutcome::Welcome { peer_identity, .. })) => {
                     prop_assert_eq!(peer_identity.member, NodeId(3), "guests alone have nothing to prove");
                     return hear(&mut incoming, rest, piece);
                 }
-                Ok(Some(HandshakeOutcome::Refused { reply, refusal, .. })) => (reply, refusal.sentence),
+                Ok(Some(HandshakeOutcome::Refused { reply, refusal, .. })) => {
+                    (reply, refusal.description)
+                }
                 Ok(Some(HandshakeOutcome::Probe { reply })) => (reply, "the member's ID".to_owned()),
                 Ok(Some(HandshakeOutcome::MemberListRequest { .. })) => return Ok(()),
                 Err(refusal) => {
-                    prop_assert!(!refusal.sentence.is_empty());
+                    prop_assert!(!refusal.description.is_empty());
                     return Ok(());
                 }
             };
             let reply = Reply::decode(&mut BytesMut::from(&reply[..]));
             let reply = reply.expect("a sound reply").expect("a whole reply");
-            prop_assert!(!sentence.is_empty() && !reply.sentence.is_empty());
+            prop_assert!(!description.is_empty() && !reply.description.is_empty());
             prop_assert_eq!((reply.incarnation, reply.boot_id), (0, 0), "only members receive these");
             return Ok(());
         }
@@ -176,7 +178,7 @@ fn hear(incoming: &mut Incoming, bytes: &[u8], piece: usize) -> Result<(), TestC
             Ok(None) => rest = read(incoming, rest, piece),
             Err(error) => {
                 let (refusal, _) = incoming.reject_message(error);
-                prop_assert!(refusal.sentence.contains("closes a connection"), "{refusal}");
+                prop_assert!(refusal.description.contains("closes a connection"), "{refusal}");
                 return Ok(());
             }
         }
@@ -335,7 +337,7 @@ fn the_rejection_of_a_message_reaches_the_dialer() {
     let (ours, reply) = incoming.reject_message(error);
     let theirs = outgoing.receive(&reply).expect_err("it is a farewell");
     assert_eq!(ours, theirs);
-    assert!(ours.sentence.contains("member 2 closes a connection of member 1"), "{ours}");
+    assert!(ours.description.contains("member 2 closes a connection of member 1"), "{ours}");
 }
 
 #[test]

@@ -76,11 +76,11 @@ prop_compose! {
         code in 0..17_u8,
         (version, member) in (0..3_u16, 1..4_u64),
         incarnation in select(vec![1001, 1002, 7]),
-        sentence in select(vec!["", "go away\n", "\u{1b}[31m"]),
+        description in select(vec!["", "go away\n", "\u{1b}[31m"]),
     ) -> Vec<u8> {
-        let sentence = sentence.to_owned();
+        let description = description.to_owned();
         let welcome = identity(member).welcome(version);
-        Reply { code, incarnation, sentence, ..welcome }.encode().to_vec()
+        Reply { code, incarnation, description, ..welcome }.encode().to_vec()
     }
 }
 

@@ -114,7 +114,9 @@ impl Tracer {
         }
         let names = [("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)];
         span.set_attributes(names.map(|(name, value)| KeyValue::new(name, value)));
-        span.set_attributes(remote.map(|it| KeyValue::new("client.address", it.ip().to_string())));
+        span.set_attributes(
+            remote.map(|remote| KeyValue::new("client.address", remote.ip().to_string())),
+        );
         let (tracer, context) = (tracer.clone(), parent.with_span(span));
         Some(Trace { tracer, context, covered_until: Cell::new(began) })
     }

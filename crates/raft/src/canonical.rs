@@ -75,7 +75,8 @@ impl Role {
                 let peers = renamed_keys(&leader.peers, name);
                 let departing = renamed_keys(&leader.departing, name);
                 let transfer = leader.transfer;
-                let transfer = transfer.map(|it| Transfer { to: name(it.to), ..it });
+                let transfer =
+                    transfer.map(|transfer| Transfer { to: name(transfer.to), ..transfer });
                 Role::Leader(Leader { peers, departing, transfer, ..leader.clone() })
             }
         }

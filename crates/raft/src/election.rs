@@ -194,14 +194,14 @@ impl Raft {
         request: &PreVoteRequest,
         out: &mut Vec<Output>,
     ) {
-        let standing =
+        let term_permits =
             self.term() < request.term || (self.term() == request.term && self.may_vote_for(from));
         let sticky = self.withholds_votes();
         if sticky {
             mark!(stickiness_withholds_pre_vote);
         }
         let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();
-        let granted = standing && !sticky && up_to_date;
+        let granted = term_permits && !sticky && up_to_date;
         let term = if granted { request.term } else { self.term() };
         let message = Message::PreVoteResponse(PreVoteResponse { term, granted });
         out.push(Output::Send { to: from, message });

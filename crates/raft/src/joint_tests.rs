@@ -28,7 +28,9 @@ fn quorums_overlap(one: &Configuration, other: &Configuration) -> bool {
         all().filter(|set| of.is_quorum(|id| set.contains(&id))).collect()
     };
     let others = quorums(other);
-    quorums(one).iter().all(|set| others.iter().all(|it| it.iter().any(|id| set.contains(id))))
+    quorums(one)
+        .iter()
+        .all(|set| others.iter().all(|other| other.iter().any(|id| set.contains(id))))
 }
 
 fn settled(of: &MemberChange) -> Configuration {
@@ -40,7 +42,9 @@ fn settled(of: &MemberChange) -> Configuration {
 fn every_change_arrives_by_steps_whose_quorums_overlap() {
     let mut overlapping = std::collections::BTreeMap::new();
     let mut overlap = |one: &Configuration, other: &Configuration| {
-        let halves = |it: &Configuration| (it.voters.clone(), it.outgoing.clone());
+        let halves = |configuration: &Configuration| {
+            (configuration.voters.clone(), configuration.outgoing.clone())
+        };
         let key = (halves(one), halves(other));
         *overlapping.entry(key).or_insert_with(|| quorums_overlap(one, other))
     };

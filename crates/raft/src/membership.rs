@@ -163,14 +163,21 @@ impl Membership {
     /// Whether each configuration follows from the previous one. Any configuration may follow an
     /// empty one, which belongs to a member that did not know any.
     pub(crate) fn is_consistent(&self) -> bool {
-        let all = || std::iter::once(&self.base).chain(self.logged.iter().map(|(_, it)| it));
+        let all = || {
+            std::iter::once(&self.base)
+                .chain(self.logged.iter().map(|(_, configuration)| configuration))
+        };
         all()
             .zip(all().skip(1))
             .all(|(one, next)| one.voters.is_empty() || joint::follows(one, next))
     }
 
     pub(crate) fn map(&self, renamed: impl Fn(&Configuration) -> Configuration) -> Membership {
-        let logged = self.logged.iter().map(|(index, it)| (*index, renamed(it))).collect();
+        let logged = self
+            .logged
+            .iter()
+            .map(|(index, configuration)| (*index, renamed(configuration)))
+            .collect();
         Membership { base: renamed(&self.base), logged }
     }
 }

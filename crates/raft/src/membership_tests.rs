@@ -43,7 +43,7 @@ fn walk(plain: &Plain, membership: &Membership, depth: u64, seen: &mut u64) {
             plain.entries.push(configuration.clone());
             let mut membership = membership.clone();
             let before = membership.current().clone();
-            let appended = configuration.map(|it| (Index(after + 1), it));
+            let appended = configuration.map(|configuration| (Index(after + 1), configuration));
             let stray = (Index(after + 2), numbered(0));
             let changed = membership.splice(
                 Index(after),

@@ -110,10 +110,10 @@ mutants:
   seen: "etcd, camunda #57386"
   edits:
   - file: crates/raft/src/election.rs
-    before: let granted = standing && !sticky && up_to_date;
+    before: let granted = term_permits && !sticky && up_to_date;
     after: |
       let is_voter = self.configuration().is_voter(self.id);
-      let granted = standing && !sticky && up_to_date && is_voter;
+      let granted = term_permits && !sticky && up_to_date && is_voter;
   - file: crates/raft/src/election.rs
     before: let granted = self.may_vote_for(from) && up_to_date;
     after: |
@@ -560,10 +560,10 @@ mutants:
   - file: crates/raft/src/election.rs
     before: |
       let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();
-      let granted = standing
+      let granted = term_permits
     after: |
       let up_to_date = self.log.is_up_to_date(request.last);
-      let granted = standing
+      let granted = term_permits
   - file: crates/raft/src/election.rs
     before: |
       let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();

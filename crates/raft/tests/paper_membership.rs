@@ -80,7 +80,7 @@ fn section_6_log_entries_are_replicated_to_all_servers_in_both_configurations() 
     cluster.flush(NodeId(1));
     let receivers: Vec<u64> = (2..=5)
         .filter(|to| {
-            cluster.network.get(&(NodeId(1), NodeId(*to))).is_some_and(|it| !it.is_empty())
+            cluster.network.get(&(NodeId(1), NodeId(*to))).is_some_and(|queue| !queue.is_empty())
         })
         .collect();
     assert_eq!(receivers, [2, 4, 5], "3 is cut off, and the leader sends to it all the same");

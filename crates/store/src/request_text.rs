@@ -117,10 +117,10 @@ fn transaction(text: &mut String, transaction: &TxnRequest) {
 }
 
 fn keys(text: &mut String, key: &[u8], range_end: &[u8]) {
-    let shown = |key: &[u8]| key[..key.len().min(TEXT_BYTES_MAX)].escape_ascii().to_string();
-    push(text, format_args!("key:\"{}\"", shown(key)));
+    let escaped = |key: &[u8]| key[..key.len().min(TEXT_BYTES_MAX)].escape_ascii().to_string();
+    push(text, format_args!("key:\"{}\"", escaped(key)));
     if !range_end.is_empty() {
-        push(text, format_args!(" range_end:\"{}\"", shown(range_end)));
+        push(text, format_args!(" range_end:\"{}\"", escaped(range_end)));
     }
 }
 

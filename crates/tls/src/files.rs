@@ -37,7 +37,7 @@ impl KeyPair {
         };
         let completed = with_public_key(&key, &own.public_key().subject_public_key.data);
         let load = |key| provider.key_provider.load_private_key(key);
-        let key = load(key).or_else(|error| completed.and_then(|it| load(it).ok()).ok_or(error));
+        let key = load(key).or_else(|error| completed.and_then(|key| load(key).ok()).ok_or(error));
         let key = key.map_err(|error| self.refused(&error))?;
         if key.public_key().is_some_and(|public| *public != *own.public_key().raw) {
             return Err(self.refused(&InconsistentKeys::KeyMismatch.into()));

@@ -80,15 +80,17 @@ fn pkcs12(bytes: &[u8], password: &str) -> Result<KeyStore, String> {
 
     let decoded = p12_keystore::KeyStore::from_pkcs12(bytes, password, Pkcs12ImportPolicy::Strict);
     let decoded = decoded.map_err(|error| error.to_string())?;
-    let certificate = |it: &p12_keystore::Certificate| CertificateDer::from(it.as_der().to_vec());
+    let certificate = |certificate: &p12_keystore::Certificate| {
+        CertificateDer::from(certificate.as_der().to_vec())
+    };
     let mut store = KeyStore::default();
     for (_, entry) in decoded.entries() {
         match entry {
-            KeyStoreEntry::PrivateKeyChain(it) => {
-                let chain = it.certs().iter().map(certificate).collect();
-                store.add_key(chain, Some(it.key().as_der().to_vec()));
+            KeyStoreEntry::PrivateKeyChain(key_chain) => {
+                let chain = key_chain.certs().iter().map(certificate).collect();
+                store.add_key(chain, Some(key_chain.key().as_der().to_vec()));
             }
-            KeyStoreEntry::Certificate(it) => store.trusted.push(certificate(it)),
+            KeyStoreEntry::Certificate(trusted) => store.trusted.push(certificate(trusted)),
             KeyStoreEntry::Secret(_) => {}
         }
     }

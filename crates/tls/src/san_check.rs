@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(check(&[], &[local]).await, Ok(()));
         assert_eq!(check(&["localhost"], &[]).await, Ok(()));
         let elsewhere: IpAddr = [10, 1, 2, 3].into();
-        let sentence = check(&[], &[elsewhere]).await.expect_err("it lives elsewhere");
-        assert!(sentence.contains("\"127.0.0.1\" does not match any of"), "{sentence}");
+        let description = check(&[], &[elsewhere]).await.expect_err("it lives elsewhere");
+        assert!(description.contains("\"127.0.0.1\" does not match any of"), "{description}");
     }
 }

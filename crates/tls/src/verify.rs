@@ -40,8 +40,8 @@ impl AllowedNames {
     /// listeners log the error at a limited rate.
     pub(crate) fn check(&self, presented: &CertificateDer<'_>) -> Result<(), Error> {
         let AllowedNames { common_names, host_names } = self;
-        let refuse = |sentence: String| {
-            let error: Box<dyn std::error::Error + Send + Sync> = sentence.into();
+        let refuse = |description: String| {
+            let error: Box<dyn std::error::Error + Send + Sync> = description.into();
             Err(CertificateError::Other(OtherError(error.into())).into())
         };
         if !common_names.is_empty() {

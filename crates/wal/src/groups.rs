@@ -233,7 +233,8 @@ impl Groups {
                 self.tombstones.insert(group, Tombstone { member, is_deleted });
                 continue;
             }
-            if kind == SectionKind::Reset && self.get(group).is_none_or(|it| it.member.id != member)
+            if kind == SectionKind::Reset
+                && self.get(group).is_none_or(|log| log.member.id != member)
             {
                 let new = MemberLog::new(MemberState::new(group, member), LogState::default());
                 self.tombstones.remove(&group);

@@ -230,7 +230,8 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
         let finding = match finding {
             Finding::Corruption(corruption) => {
                 let later = later.get_or_insert_with(|| Replacements::read(disk, &numbers));
-                let is_dropped = later.as_ref().is_ok_and(|it| it.drop_all(&place, &corruption));
+                let is_dropped =
+                    later.as_ref().is_ok_and(|later| later.drop_all(&place, &corruption));
                 if is_dropped { Finding::Dropped(corruption) } else { finding }
             }
             other => other,
@@ -340,13 +341,21 @@ impl Replacements {
     /// Whether later sections replace all that a corruption at `place` may affect.
     fn drop_all(&self, place: &Place, corruption: &Corruption) -> bool {
         let later = |group: u64| {
-            self.0.get(&group).into_iter().flatten().filter(|it| it.ordinal > place.ordinal)
+            self.0
+                .get(&group)
+                .into_iter()
+                .flatten()
+                .filter(|replacement| replacement.ordinal > place.ordinal)
         };
-        let is_cut = |group, index| later(group).any(|it| it.last.is_none() && it.after <= index);
+        let is_cut = |group, index| {
+            later(group).any(|replacement| replacement.last.is_none() && replacement.after <= index)
+        };
         match corruption {
             Corruption::Entry { log_id: LogId { index, .. }, .. } => {
                 let (group, _) = place.sections.last().expect("an entry follows its section");
-                later(*group).any(|it| it.after < *index && it.last.is_none_or(|it| *index <= it))
+                later(*group).any(|replacement| {
+                    replacement.after < *index && replacement.last.is_none_or(|last| *index <= last)
+                })
             }
             Corruption::Mirror { .. } => {
                 place.sections.iter().all(|(group, after)| is_cut(*group, *after))

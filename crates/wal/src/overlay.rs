@@ -83,7 +83,7 @@ impl Overlay {
             return Err(OpenError::SegmentMissing { name });
         }
         let owner = |number| {
-            SegmentProbe::read(disk, number).map(|probe| probe.header.map(|it| it.identity))
+            SegmentProbe::read(disk, number).map(|probe| probe.header.map(|header| header.identity))
         };
         let copied = owner(self.copied)?;
         for number in self.newer_files.iter().filter_map(|name| segment_number(name)) {

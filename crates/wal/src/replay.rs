@@ -54,7 +54,9 @@ impl FoundSection {
         let (entries, mut at, mut from) = (&self.listed.entries, self.at, 0);
         while from < entries.len() {
             let answer = test(from);
-            let to = (from..entries.len()).find(|it| test(*it) != answer).unwrap_or(entries.len());
+            let to = (from..entries.len())
+                .find(|position| test(*position) != answer)
+                .unwrap_or(entries.len());
             visit(answer, self.index_of(from).previous(), at, &entries[from..to]);
             (at, from) = (at.plus(bytes_of(&entries[from..to])), to);
         }
@@ -212,7 +214,7 @@ impl Replay {
 
     /// The last entry that was read.
     pub(crate) fn last(&self) -> LogId {
-        self.fragments.last().map_or_else(LogId::default, |it| it.entries.last_log_id())
+        self.fragments.last().map_or_else(LogId::default, |fragment| fragment.entries.last_log_id())
     }
 
     /// Batches are lost at `lsn`, which may have had sections of this member.
@@ -269,7 +271,9 @@ impl Replay {
             (self.fragments, self.copies, gap) = (Vec::new(), Vec::new(), None);
         }
         self.copies.iter_mut().for_each(|copy| copy.truncate(after.index));
-        let Some(position) = self.fragments.iter().position(|it| it.entries.holds(after)) else {
+        let Some(position) =
+            self.fragments.iter().position(|fragment| fragment.entries.holds(after))
+        else {
             // The section may truncate the log to an entry that an earlier gap has taken.
             // Otherwise the entries before it were in released segments.
             if gap.is_none() {
@@ -346,7 +350,9 @@ pub(crate) fn is_only_voter<'a>(
     configurations: impl IntoIterator<Item = &'a Configuration>,
 ) -> bool {
     let all = configurations.into_iter();
-    let mut voters = all.flat_map(|it| it.voters.iter().chain(&it.outgoing)).peekable();
+    let mut voters = all
+        .flat_map(|configuration| configuration.voters.iter().chain(&configuration.outgoing))
+        .peekable();
     voters.peek().is_some() && voters.all(|voter| *voter == member)
 }
 

@@ -198,8 +198,9 @@ impl SegmentHeader {
             }
         }
         let Identity { group, member, .. } = self.identity;
-        let is_root =
-            |it: Section| it.kind.restates() && (it.group, it.member.0) == (group, member);
+        let is_root = |section: Section| {
+            section.kind.restates() && (section.group, section.member.0) == (group, member)
+        };
         self.sections().next().is_some_and(is_root) && self.chain.sequence < u64::MAX / 2
     }
 }

@@ -122,7 +122,7 @@ impl LogState {
         assert!(front.last_log_id() == self.base, "log invariant 2");
         let rest = std::mem::replace(self, front);
         let newest = self.term_starts.back().map(|start| start.term);
-        self.term_starts.extend(rest.term_starts.iter().filter(|it| Some(it.term) != newest));
+        self.term_starts.extend(rest.term_starts.iter().filter(|start| Some(start.term) != newest));
         self.last = rest.last;
         self.locations.append(rest.locations);
         self.configurations.extend(rest.configurations);
@@ -140,7 +140,8 @@ impl LogState {
         let last = Index(after.0 + entries.len() as u64);
         assert!(self.base.index <= after && last <= self.last, "log invariant 4");
         self.locations.replace(after, at, entries.map(|summary| summary.length));
-        while let Some(index) = self.first_faulty_from(after.next()).filter(|it| *it <= last) {
+        while let Some(index) = self.first_faulty_from(after.next()).filter(|index| *index <= last)
+        {
             self.faulty.remove(&index);
         }
     }

@@ -62,7 +62,7 @@ fn tombstones_and_votes_outlive_their_segments() {
     history.extend([Step::Large(GROUP); 4]);
     history.extend([Step::Persist(GROUP), Step::Reclaim]);
     let Subject { disk, wal, host } = Subject::after(&history);
-    let segments = disk.state().names().iter().filter(|it| it.starts_with("segment-")).count();
+    let segments = disk.state().names().iter().filter(|name| name.starts_with("segment-")).count();
     assert_eq!((segments, wal.rewritten_bytes()), (1, 0));
     let tombstone = Tombstone { member: NodeId(1 << 32 | 1), is_deleted: false };
     assert_eq!(wal.tombstone(B), Some(tombstone));

@@ -206,7 +206,8 @@ fn the_log_continues_after_its_spare_files_were_deleted() {
         if index % 50 == 0 {
             wal.purge(log_id(index - 20, 1), &configuration()).expect("it is a sound log");
         }
-        for name in disk.list().expect("it exists").iter().filter(|it| it.starts_with("spare-")) {
+        for name in disk.list().expect("it exists").iter().filter(|name| name.starts_with("spare-"))
+        {
             disk.remove(name).expect("it was listed");
         }
         if let Some(job) = wal.preallocation() {

@@ -154,7 +154,8 @@ impl<S: Range> Agent<S> {
         (self.round_began, self.is_report_due) = (Some(self.now), true);
         let root = self.root.clone();
         self.start(Work::ReadDirectory, async move {
-            let copy = root.read_at(ReadLevel::AtLeast(Index(0)), |it, _| Arc::new(it.clone()));
+            let copy = root
+                .read_at(ReadLevel::AtLeast(Index(0)), |directory, _| Arc::new(directory.clone()));
             copy.await.ok().map(Outcome::Directory)
         });
 

@@ -63,8 +63,9 @@ impl Default for Settings {
 /// replaces lost replicas, splits ranges, transfers leadership and moves replicas.
 pub fn plan(directory: &Directory, settings: &Settings) -> Vec<(GroupId, Action)> {
     let mut planner = Planner { directory, settings, loads: loads(directory), actions: Vec::new() };
-    let reported = directory.ranges.values().filter(|it| directory.is_recent(it.reported_in));
-    let (mut free, busy): (Vec<&Entry>, Vec<_>) = reported.partition(|it| it.action.is_none());
+    let reported = directory.ranges.values().filter(|entry| directory.is_recent(entry.reported_in));
+    let (mut free, busy): (Vec<&Entry>, Vec<_>) =
+        reported.partition(|entry| entry.action.is_none());
     let room = (settings.actions_per_host * planner.loads.len()).saturating_sub(busy.len());
 
     for rule in [Planner::repair, Planner::split] {

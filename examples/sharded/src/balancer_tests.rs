@@ -111,8 +111,9 @@ fn every_round_with_moves_evens_out_the_loads_until_the_balancer_rests() {
         let mut random = fastrand::Rng::with_seed(seed);
         let requests: Vec<u64> = (0..random.u32(1..16)).map(|_| 1 << random.u32(..12)).collect();
         let mut cluster = Cluster::new(random.u64(3..8), &requests);
-        let squares =
-            |it: &Cluster| loads(&it.directory).values().map(|load| load * load).sum::<u64>();
+        let squares = |cluster: &Cluster| {
+            loads(&cluster.directory).values().map(|load| load * load).sum::<u64>()
+        };
         let mut quiet_rounds = 0;
         while quiet_rounds <= SETTINGS.pause_rounds + 1 {
             let before = squares(&cluster);

@@ -150,10 +150,11 @@ impl<S: Range> Router<S> {
             .ok_or_else(|| unavailable("this host does not know the key's range yet"))?;
         let own = self.groups.host_id();
         let is_reachable = |host: &NodeId| {
-            *host != own && self.groups.hosts().iter().any(|it| it.id == *host && it.is_up)
+            *host != own && self.groups.hosts().iter().any(|known| known.id == *host && known.is_up)
         };
         let status = self.groups.status(group).ok();
-        let status = status.filter(|it| it.state == GroupState::Running && it.hosts.contains(&own));
+        let status = status
+            .filter(|status| status.state == GroupState::Running && status.hosts.contains(&own));
         let other = match &status {
             Some(status) => status.leader.filter(is_reachable),
             None => hinted.into_iter().map(NodeId).find(is_reachable),

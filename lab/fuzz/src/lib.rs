@@ -54,7 +54,7 @@ pub const TARGETS: [Target; 12] = [
 ];
 
 /// A few times the size of a libFuzzer input, because an error may quote it.
-const SENTENCE_BYTES_MAX: usize = 16 << 10;
+const DESCRIPTION_BYTES_MAX: usize = 16 << 10;
 
 /// Checks that an error reads as a sentence, whatever the input was.
 ///
@@ -63,5 +63,5 @@ const SENTENCE_BYTES_MAX: usize = 16 << 10;
 pub fn check_error_message(error: &dyn std::fmt::Display) {
     let text = error.to_string();
     assert!(text.contains(' '), "an error is a sentence: {text:?}");
-    assert!(text.len() <= SENTENCE_BYTES_MAX, "an error fits a line of the log: {}", text.len());
+    assert!(text.len() <= DESCRIPTION_BYTES_MAX, "an error fits a line of the log: {}", text.len());
 }

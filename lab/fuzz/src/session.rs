@@ -6,8 +6,8 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_net::handshake::{
-    Advertised, Hello, Identity, Known, NEWEST_VERSION, OLDEST_VERSION, PeerKey, RECORD_BYTES_MAX,
-    RefusalCode, Reply, SENTENCE_BYTES_MAX,
+    Advertised, DESCRIPTION_BYTES_MAX, Hello, Identity, Known, NEWEST_VERSION, OLDEST_VERSION,
+    PeerKey, RECORD_BYTES_MAX, RefusalCode, Reply,
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing, PushError, READ_BYTES};
 use jangada_net::{ConnectionClass, MemberList, PeerMessage, wire};
@@ -85,14 +85,14 @@ fn records(data: &[u8]) {
     let mut bytes = BytesMut::from(data);
     match Reply::decode(&mut bytes) {
         Ok(Some(reply)) => {
-            assert!(!reply.sentence.contains(|c: char| c.is_control()), "a line stays a line");
+            assert!(!reply.description.contains(|c: char| c.is_control()), "a line stays a line");
             // One invalid byte can become a replacement character of three bytes.
-            assert!(reply.sentence.len() <= 3 * SENTENCE_BYTES_MAX);
-            let cut = Reply { sentence: String::new(), ..reply.clone() };
+            assert!(reply.description.len() <= 3 * DESCRIPTION_BYTES_MAX);
+            let cut = Reply { description: String::new(), ..reply.clone() };
             let mut again = BytesMut::from(&reply.encode()[..]);
             let second = Reply::decode(&mut again).expect("it is sound").expect("it is whole");
-            assert!(reply.sentence.starts_with(&second.sentence) && again.is_empty());
-            assert_eq!(Reply { sentence: String::new(), ..second }, cut);
+            assert!(reply.description.starts_with(&second.description) && again.is_empty());
+            assert_eq!(Reply { description: String::new(), ..second }, cut);
         }
         Ok(None) => assert!(bytes == data && data.len() < RECORD_BYTES_MAX, "it may be incomplete"),
         Err(error) => check_error_message(&error),
@@ -136,7 +136,10 @@ fn accept(us: &Identity, data: &[u8]) {
                     let reply = Reply::decode(&mut reply).expect("ours is sound");
                     let reply = reply.expect("ours is whole");
                     assert_eq!(RefusalCode::of_reply(&reply), refusal.code);
-                    assert_eq!(reply.sentence, refusal.sentence, "both sides have the sentence");
+                    assert_eq!(
+                        reply.description, refusal.description,
+                        "both sides have the sentence"
+                    );
                 }
                 Ok(Some(HandshakeOutcome::Probe { reply })) => {
                     let mut reply = BytesMut::from(&reply[..]);
@@ -228,9 +231,9 @@ fn dialled(data: &[u8]) {
                     assert!(peer_identity.as_ref().is_none_or(fits), "handshake invariant 3");
                 }
                 Err(refusal) => {
-                    // The sentence may come from the stranger.
-                    let line = !refusal.sentence.contains(|c: char| c.is_control());
-                    assert!(line && !refusal.sentence.is_empty(), "a line stays a line");
+                    // The description may come from the stranger.
+                    let line = !refusal.description.contains(|c: char| c.is_control());
+                    assert!(line && !refusal.description.is_empty(), "a line stays a line");
                     break;
                 }
             }
@@ -373,7 +376,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let welcome = identity(2).welcome(NEWEST_VERSION).encode();
     let refusal = Reply {
         code: RefusalCode::Version.number(),
-        sentence: "member 1 and member 2 have no version in common".to_owned(),
+        description: "member 1 and member 2 have no version in common".to_owned(),
         ..Reply::decode(&mut BytesMut::from(&welcome[..]))
             .expect("ours is sound")
             .expect("ours is whole")

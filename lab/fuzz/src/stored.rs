@@ -195,12 +195,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut applied_state = AppliedState::default();
     let log_id = jangada_raft::LogId { index: jangada_raft::Index(1), term: jangada_raft::Term(3) };
     applied_state.chain(log_id, 1000, 42);
-    let mut met = PeerIncarnations::default();
-    met.insert(jangada_raft::NodeId(2), 98);
-    met.insert(jangada_raft::NodeId(7), 99);
+    let mut incarnations = PeerIncarnations::default();
+    incarnations.insert(jangada_raft::NodeId(2), 98);
+    incarnations.insert(jangada_raft::NodeId(7), 99);
     seeds.push([&[4][..], &applied_state.encode()].concat());
     let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
-    let metadata = MemberMetadata { peer_incarnations: met, quarantine, ..Default::default() };
+    let metadata =
+        MemberMetadata { peer_incarnations: incarnations, quarantine, ..Default::default() };
     seeds.push([&[4][..], &metadata.encode()].concat());
     let own_state = OwnState {
         peer_keys: [(jangada_raft::NodeId(2), jangada_net::handshake::PublicKey([3; 32]))].into(),

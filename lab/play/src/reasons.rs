@@ -41,12 +41,13 @@ use Level::{Decision, Detail, Routine, Violation};
 /// The reasons of a step, in the order of its decisions.
 pub(crate) fn explain(step: &Step) -> Vec<Reason> {
     let Step { before, input, outputs, after, .. } = step;
-    let mut it = Explanation { me: before.id(), before, input, outputs, after, reasons: vec![] };
-    it.input();
-    it.campaign();
-    outputs.iter().for_each(|output| it.output(output));
-    it.configuration();
-    it.reasons
+    let mut explanation =
+        Explanation { me: before.id(), before, input, outputs, after, reasons: vec![] };
+    explanation.input();
+    explanation.campaign();
+    outputs.iter().for_each(|output| explanation.output(output));
+    explanation.configuration();
+    explanation.reasons
 }
 
 /// Collects the reasons of one step, from its input, its outputs and the states around it.
@@ -61,9 +62,9 @@ struct Explanation<'a> {
 
 /// Adds a sentence whose subject is the member.
 macro_rules! say {
-    ($it:ident, $level:expr, $rule:expr, $($text:tt)*) => {{
-        let text = format!("{} {}", $it.me, format_args!($($text)*));
-        $it.reasons.push(Reason { level: $level, text, rule: Some($rule) })
+    ($explanation:ident, $level:expr, $rule:expr, $($text:tt)*) => {{
+        let text = format!("{} {}", $explanation.me, format_args!($($text)*));
+        $explanation.reasons.push(Reason { level: $level, text, rule: Some($rule) })
     }};
 }
 
@@ -255,7 +256,10 @@ impl<'a> Explanation<'a> {
     }
 
     fn pre_vote(&mut self, from: NodeId, term: Term, last: LogId) {
-        let is_grant = |it: &Message| matches!(it, Message::PreVoteResponse(it) if it.granted);
+        let is_grant = |message: &Message| match message {
+            Message::PreVoteResponse(response) => response.granted,
+            _ => false,
+        };
         if self.sent().any(is_grant) {
             return say!(
                 self,
@@ -284,8 +288,12 @@ impl<'a> Explanation<'a> {
 
     /// Explains a vote or its refusal. Reports a violation if the facts contradict the decision.
     fn vote(&mut self, from: NodeId, term: Term, last: LogId) {
-        let is_grant = |it: &Message| matches!(it, Message::VoteResponse(it) if it.granted);
-        let is_sent = |it: &Output| matches!(it, Output::Send { message, .. } if is_grant(message));
+        let is_grant = |message: &Message| match message {
+            Message::VoteResponse(response) => response.granted,
+            _ => false,
+        };
+        let is_sent =
+            |output: &Output| matches!(output, Output::Send { message, .. } if is_grant(message));
         match (self.sent().any(is_grant), self.objection(from, term, last)) {
             (true, None) => say!(
                 self,
@@ -583,7 +591,9 @@ impl<'a> Explanation<'a> {
             [before, after].iter().any(|raft| raft.match_index(id).is_some_and(|at| at >= index))
         };
         let configurations = [before.configuration(), after.configuration()];
-        let Some(counted) = configurations.into_iter().find(|it| it.is_quorum(holds)) else {
+        let Some(counted) =
+            configurations.into_iter().find(|configuration| configuration.is_quorum(holds))
+        else {
             return say!(self, Violation, rules::COMMIT, "commits {new} without a majority.");
         };
         if let Some(term) = after.term_at(index).filter(|term| *term < after.term()) {
@@ -609,8 +619,10 @@ impl<'a> Explanation<'a> {
     }
 
     fn reads_ready(&mut self, round: u64, index: Index) {
-        let is_of_round =
-            |it: &Message| matches!(it, Message::Heartbeat(it) if it.round.0 == round);
+        let is_of_round = |message: &Message| match message {
+            Message::Heartbeat(heartbeat) => heartbeat.round.0 == round,
+            _ => false,
+        };
         let is_new = self.before.open_read_rounds() == 0 && self.sent().any(is_of_round);
         if is_new && !self.after.configuration().is_quorum(|id| id == self.me) {
             return say!(

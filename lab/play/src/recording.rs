@@ -248,14 +248,21 @@ impl Recording {
         })
     }
 
-    fn send(&mut self, at: u64, link: (NodeId, NodeId), it: Payload, due: Option<u64>, fate: Fate) {
+    fn send(
+        &mut self,
+        at: u64,
+        link: (NodeId, NodeId),
+        payload: Payload,
+        due: Option<u64>,
+        fate: Fate,
+    ) {
         let number = self.recorder.dropped_flights + self.flights.len();
         self.flights.push_back(Flight {
             from: Id(link.0),
             to: Id(link.1),
-            kind: kind(&it),
-            text: describe(&it),
-            entries: match &it {
+            kind: kind(&payload),
+            text: describe(&payload),
+            entries: match &payload {
                 Payload::Raft(Message::AppendRequest(request)) => last_terms(&request.range),
                 _ => Vec::new(),
             },
@@ -270,7 +277,7 @@ impl Recording {
             if due.is_none() && in_flight.len() == UNCONFIRMED_MAX {
                 in_flight.pop_front();
             }
-            in_flight.push_back((number, it));
+            in_flight.push_back((number, payload));
         }
     }
 
@@ -279,15 +286,15 @@ impl Recording {
     fn receive(&mut self, at: u64, link: (NodeId, NodeId), message: &Message) {
         let Some(in_flight) = self.recorder.in_flight.get(&link) else { return };
         let is_reported = self.flights.back().is_some_and(|flight| flight.due.is_some());
-        let is_it = |(_, sent): &(_, _)| matches!(sent, Payload::Raft(it) if it == message);
-        if !is_reported && let Some(position) = in_flight.iter().rposition(is_it) {
+        let is_same = |(_, sent): &(_, _)| matches!(sent, Payload::Raft(raft) if raft == message);
+        if !is_reported && let Some(position) = in_flight.iter().rposition(is_same) {
             self.land(at, link, position, Fate::Received);
         }
     }
 
     fn land(&mut self, at: u64, link: (NodeId, NodeId), position: usize, fate: Fate) {
         let in_flight = self.recorder.in_flight.get_mut(&link);
-        let Some((number, _)) = in_flight.and_then(|it| it.remove(position)) else { return };
+        let Some((number, _)) = in_flight.and_then(|queue| queue.remove(position)) else { return };
         if let Some(kept) = number.checked_sub(self.recorder.dropped_flights) {
             (self.flights[kept].end, self.flights[kept].fate) = (Some(at), fate);
         }
@@ -409,7 +416,9 @@ impl Member {
             outgoing: ids(&configuration.outgoing),
             learners: ids(&configuration.learners),
             pending: ids(&configuration.pending_voters),
-            configurations: configurations.map(|(index, it)| (index.0, it.to_string())).collect(),
+            configurations: configurations
+                .map(|(index, configuration)| (index.0, configuration.to_string()))
+                .collect(),
             matches: peers.filter_map(|id| Some((Id(id), raft.match_index(id)?.0))).collect(),
             recovering: raft.recovering().is_some(),
         }

@@ -135,7 +135,8 @@ impl Run {
     fn check(&self, condition: &Condition, since: usize) -> Result<(), String> {
         let (holds, instead) = match condition {
             Condition::Said(text) => {
-                let holds = self.recording.reasons_since(since).any(|it| it.text.contains(text));
+                let holds =
+                    self.recording.reasons_since(since).any(|reason| reason.text.contains(text));
                 (holds, "no event has said that".to_owned())
             }
             Condition::Down(id) => (self.sandbox.raft(*id).is_none(), format!("{id} runs")),
@@ -154,19 +155,23 @@ fn limit(most: u64, unit: &str) -> String {
 
 /// Whether the member has the property, and a sentence about what it has.
 fn has(raft: &Raft, property: &Property) -> (bool, String) {
-    let number = |wanted: &u64, it: u64| (*wanted == it, format!("it is {it}"));
+    let number = |wanted: &u64, actual: u64| (*wanted == actual, format!("it is {actual}"));
     match property {
         Property::Role(role) => (raft.role() == *role, format!("it is {}", raft.role())),
         Property::Term(term) => number(term, raft.term().0),
         Property::Commit(index) => number(index, raft.commit_index().0),
         Property::Durable(index) => number(index, raft.durable_index().0),
         Property::Log(terms) => {
-            let log: Vec<u64> = (1..).map_while(|it| Some(raft.term_at(Index(it))?.0)).collect();
+            let log: Vec<u64> =
+                (1..).map_while(|index| Some(raft.term_at(Index(index))?.0)).collect();
             (log == *terms, format!("it is {log:?}"))
         }
         Property::Voters(voters) => {
-            let it = raft.configuration();
-            (it.voters == *voters && !it.is_joint(), format!("it is {it}, not {}", set(voters)))
+            let configuration = raft.configuration();
+            (
+                configuration.voters == *voters && !configuration.is_joint(),
+                format!("it is {configuration}, not {}", set(voters)),
+            )
         }
     }
 }

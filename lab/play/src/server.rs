@@ -175,7 +175,8 @@ fn get(path: &str, opened: Option<Bytes>) -> Option<(&'static str, Bytes)> {
 /// A site that points its own name at 127.0.0.1 (DNS rebinding) shows that name in `Host`. Any
 /// other site shows its name in `Origin`. The port is not checked, so that a tunnel can forward it.
 fn is_from_the_page(request: &Request<Incoming>) -> bool {
-    let value = |name: HeaderName| request.headers().get(name).map(|it| it.to_str().unwrap_or(""));
+    let value =
+        |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     let host = value(header::HOST).unwrap_or_default();
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     ["127.0.0.1", "localhost", "[::1]"].contains(&name)

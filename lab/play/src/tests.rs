@@ -128,7 +128,8 @@ fn the_cause_of_each_refusal_is_confirmed_by_the_module() {
     let mut confirmed = BTreeSet::new();
     for step in (0..12).flat_map(|seed| steps(&random_script(seed))) {
         let Input::Receive { from, message } = step.input.clone() else { continue };
-        let Some(reason) = explain(&step).into_iter().find(|it| it.text.contains(" vote for "))
+        let Some(reason) =
+            explain(&step).into_iter().find(|reason| reason.text.contains(" vote for "))
         else {
             continue;
         };
@@ -147,8 +148,8 @@ fn the_cause_of_each_refusal_is_confirmed_by_the_module() {
             raft.step(Input::Receive { from, message }, &mut outputs);
             outputs.iter().any(|output| match output {
                 Output::Send { message, .. } | Output::SendAfter { message, .. } => {
-                    matches!(message, Message::PreVoteResponse(it) if it.granted)
-                        || matches!(message, Message::VoteResponse(it) if it.granted)
+                    matches!(message, Message::PreVoteResponse(response) if response.granted)
+                        || matches!(message, Message::VoteResponse(response) if response.granted)
                 }
                 _ => false,
             })
@@ -183,10 +184,11 @@ fn steps(script: &str) -> Vec<Step> {
             _ => {}
         }
     }
-    let steps = sandbox.take_observations().into_iter().filter_map(|(_, it)| match it {
-        Observation::Step(step) => Some(*step),
-        _ => None,
-    });
+    let steps =
+        sandbox.take_observations().into_iter().filter_map(|(_, observation)| match observation {
+            Observation::Step(step) => Some(*step),
+            _ => None,
+        });
     steps.collect()
 }
 
@@ -210,7 +212,8 @@ fn a_lost_message_breaks_its_connection_and_no_other() {
          wait 16; expect 2 log 1; expect 3 log 1 1 1; expect said 2 answers the heartbeat; \
          wait 15; expect 2 log 1 1 1",
     );
-    let lost: Vec<_> = recording.flights.iter().filter(|it| it.fate == Fate::Lost).collect();
+    let lost: Vec<_> =
+        recording.flights.iter().filter(|flight| flight.fate == Fate::Lost).collect();
     let text = format!("{lost:?}");
     assert!(
         lost.len() == 2 && text.contains("1/1 + [2/1]") && text.contains("2/1 + [3/1]"),
@@ -231,7 +234,7 @@ fn a_broken_connection_needs_both_directions_to_return() {
 fn followers_notice_a_killed_leader_but_not_a_power_loss() {
     let notices = |fault| {
         let recording = passes(LED, &format!("{fault} 1; wait 300"));
-        recording.reasons_since(0).filter(|it| it.rule == Some(rules::PEER_DOWN)).count()
+        recording.reasons_since(0).filter(|reason| reason.rule == Some(rules::PEER_DOWN)).count()
     };
     assert_eq!((notices("kill"), notices("power-off")), (2, 0));
 }
@@ -329,7 +332,10 @@ fn an_invalid_story_reports_the_line_and_the_cause() {
         ("timers manual\nwait 120000\nwait 1", "line 3: wait 1: a story has at most 120 s"),
     ] {
         let result = text.parse::<Script>().and_then(|script| script.run().check());
-        assert!(result.as_ref().is_err_and(|it| it.contains(error)), "{error}: {result:?}");
+        assert!(
+            result.as_ref().is_err_and(|message| message.contains(error)),
+            "{error}: {result:?}"
+        );
     }
 }
 
@@ -344,14 +350,19 @@ fn a_long_run_keeps_its_newest_frames_and_the_state_before_them() {
 
 #[test]
 fn seeds_of_the_simulator_are_recorded_without_false_alarms() {
-    for (world, seed) in SCENARIOS.into_iter().flat_map(|world| (0..3).map(move |it| (world, it))) {
+    for (world, seed) in
+        SCENARIOS.into_iter().flat_map(|world| (0..3).map(move |seed| (world, seed)))
+    {
         let seed = jangada_sim::Seed::Number(seed);
         let plan = Plan { seed, duration_us: 1_500_000, ..Plan::default() };
         let recording = record_seed("", world, &plan);
         assert_eq!(recording.check(), Ok(()), "{} {}", world.name(), plan.seed);
-        let commits = |it: &&Reason| it.rule == Some(rules::COMMIT);
+        let commits = |reason: &&Reason| reason.rule == Some(rules::COMMIT);
         assert!(
-            recording.reasons_since(0).find(commits).is_some_and(|it| it.level == Level::Decision)
+            recording
+                .reasons_since(0)
+                .find(commits)
+                .is_some_and(|reason| reason.level == Level::Decision)
         );
         assert!(recording.flights.iter().any(|flight| flight.fate == Fate::Received));
     }

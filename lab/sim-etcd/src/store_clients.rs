@@ -627,7 +627,7 @@ impl Clients<StoreApplication> for StoreClients {
         let has_corrupt_engine = |member| {
             world.ledger().corruptions(member).iter().any(|found| found.part == Part::Engine)
         };
-        let mut members = world.standing_members();
+        let mut members = world.expected_members();
         // The history is read from the first.
         members.sort_by_key(|member| has_corrupt_engine(*member));
         for member in members {

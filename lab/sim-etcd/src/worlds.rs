@@ -151,7 +151,8 @@ impl Scenario for JoiningScenario {
     fn rates(&self, plan: &Plan) -> FaultRates {
         use Fault::{AddressChanged, BackupRestored, ClusterForced, DiskRolledBack, MemberCloned};
         let others = [AddressChanged, BackupRestored, ClusterForced, DiskRolledBack, MemberCloned];
-        let rates = others.into_iter().fold(OperatorScenario.rates(plan), |it, of| it.with(of, 0));
+        let rates =
+            others.into_iter().fold(OperatorScenario.rates(plan), |rates, of| rates.with(of, 0));
         let parts = rates.of(Fault::MembershipRequested).max(DECLARING_PARTS_MIN);
         rates.with(Fault::MembershipRequested, parts)
     }

@@ -112,8 +112,8 @@ fn every_request_is_answered_as_the_model_answers_it() {
     for feature in FEATURES.iter().copied() {
         let answered = coverage.of_feature(feature, Outcome::Ok);
         let asked: u64 = Outcome::all().map(|o| coverage.of_feature(feature, o)).sum();
-        let met = if feature.can_succeed() { answered } else { asked };
-        assert!(met > 0, "{} was never met", feature.name());
+        let count = if feature.can_succeed() { answered } else { asked };
+        assert!(count > 0, "{} was never met", feature.name());
     }
     for outcome in OUTCOMES {
         assert!(coverage.of_outcome(outcome) > 0, "no request came to: {}", outcome.name());

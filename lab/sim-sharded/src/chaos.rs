@@ -325,7 +325,7 @@ impl World {
         let boots_min = self.boots_min(host);
         let mut peers = self.servers.iter().filter(|server| server.id != host);
         boots_min > 0
-            && peers.all(|peer| peer.peer_boots.get(&host).is_some_and(|met| *met > boots_min))
+            && peers.all(|peer| peer.peer_boots.get(&host).is_some_and(|count| *count > boots_min))
     }
 
     pub(crate) fn roll_back(&mut self, host: NodeId) {

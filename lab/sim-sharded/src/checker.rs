@@ -317,7 +317,8 @@ impl Checker {
             CommandEffect::Served(key) if index > record.write_index => {
                 record.write_index = index;
                 let former = self.servers_of_keys.insert(key.clone(), group).unwrap_or(group);
-                if !std::iter::successors(Some(group), |it| self.parent(*it)).any(|it| it == former)
+                if !std::iter::successors(Some(group), |child| self.parent(*child))
+                    .any(|ancestor| ancestor == former)
                 {
                     let seen = format!("it writes {key} at #{index}, after {} did", Name(former));
                     self.fail(Some(group), "no key is served by two groups", seen);
@@ -431,8 +432,9 @@ impl GroupRecord {
         }
         self.changed_at = applied.changed_at();
         let configuration = applied.membership.configuration();
-        let hosts =
-            |members: &[NodeId]| members.iter().map(|it| host_of(*it).0).collect::<Vec<_>>();
+        let hosts = |members: &[NodeId]| {
+            members.iter().map(|member| host_of(*member).0).collect::<Vec<_>>()
+        };
         journal.note(
             place,
             format_args!(

@@ -33,7 +33,7 @@ const HOPS_MAX: u32 = 4;
 const SCAN_ROWS_MAX: usize = 3;
 
 /// How many operations before and after the one that fits no order a report shows.
-const SHOWN_OPERATIONS: usize = 8;
+const REPORTED_OPERATIONS: usize = 8;
 
 pub(crate) fn key(number: u64) -> String {
     format!("k{number:02}")
@@ -303,10 +303,13 @@ impl World {
                 }
                 search::Verdict::NotLinearizable { stuck_at } => stuck_at,
             };
-            let middle = positions.iter().position(|it| *it == stuck_at).unwrap_or(positions.len());
-            let shown = positions.iter().skip(middle.saturating_sub(SHOWN_OPERATIONS));
+            let middle = positions
+                .iter()
+                .position(|position| *position == stuck_at)
+                .unwrap_or(positions.len());
+            let reported = positions.iter().skip(middle.saturating_sub(REPORTED_OPERATIONS));
             let mut seen = "no order of a key's operations gets past the one marked:".to_owned();
-            for position in shown.take(2 * SHOWN_OPERATIONS) {
+            for position in reported.take(2 * REPORTED_OPERATIONS) {
                 seen += &self.clients.describe(*position);
                 seen += if *position == stuck_at { "  <--" } else { "" };
             }

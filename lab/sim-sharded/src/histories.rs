@@ -76,7 +76,7 @@ pub fn host_whose_snapshot_skips_a_split_gets_both_groups() -> Result<(), String
         let new = world.split(old)?;
         let past_split = world.applied(A, old);
         let is_purged = |world: &World| {
-            world.servers[A].status(old).is_some_and(|it| it.last_purged.index > past_split)
+            world.servers[A].status(old).is_some_and(|status| status.last_purged.index > past_split)
         };
         for _ in 0..WRITES_MAX {
             if !is_purged(world) {
@@ -406,12 +406,14 @@ impl World {
 
     /// The last entry that a member has applied; 0 if it does not run.
     fn applied(&self, host: NodeId, group: GroupId) -> Index {
-        self.servers[host].status(group).map_or(Index(0), |it| it.applied_state.applied.index)
+        self.servers[host]
+            .status(group)
+            .map_or(Index(0), |status| status.applied_state.applied.index)
     }
 
-    fn raft<T>(&self, host: NodeId, group: GroupId, look: impl Fn(&Raft) -> T) -> Option<T> {
+    fn raft<T>(&self, host: NodeId, group: GroupId, read: impl Fn(&Raft) -> T) -> Option<T> {
         let threads = &self.servers[host].process.as_ref()?.threads;
-        threads.iter().find_map(|thread| thread.host.borrow().raft(group).map(&look))
+        threads.iter().find_map(|thread| thread.host.borrow().raft(group).map(&read))
     }
 
     fn has_tombstone(&self, host: NodeId, group: GroupId) -> bool {

@@ -110,10 +110,10 @@ impl Journal {
     }
 
     /// The lines about hosts and the network, and those about the groups that `is_shown` selects.
-    pub(crate) fn timeline(&self, is_shown: impl Fn(GroupId) -> bool) -> Vec<Line> {
+    pub(crate) fn timeline(&self, is_selected: impl Fn(GroupId) -> bool) -> Vec<Line> {
         let mut timeline = Timeline::new(true);
         for entry in self.entries.iter().flatten() {
-            if !entry.is_detail && entry.group.is_none_or(&is_shown) {
+            if !entry.is_detail && entry.group.is_none_or(&is_selected) {
                 timeline.record(entry.at_us, Who::World, format_args!("{}", entry.text));
             }
         }

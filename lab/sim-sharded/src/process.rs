@@ -61,7 +61,7 @@ pub(crate) struct Server {
     pub(crate) groups_disk: SimDisk,
     pub(crate) clocks: Clocks,
     /// Counts the ended processes, so that events for an earlier one are dropped.
-    pub(crate) life: u64,
+    pub(crate) boot: u64,
     pub(crate) process: Option<Process>,
     /// Whether a script keeps the host down.
     pub(crate) stays_down: bool,
@@ -118,7 +118,7 @@ impl Server {
             log_disk: SimDisk::new(),
             groups_disk: SimDisk::new(),
             clocks: Clocks::default(),
-            life: 0,
+            boot: 0,
             process: None,
             stays_down: false,
             paused_until_us: 0,
@@ -246,7 +246,7 @@ impl World {
 
     fn end_use_of_disks(&mut self, host: NodeId, death: Death) {
         let World { servers, injector, chaos, faults, .. } = self;
-        servers[host].life += 1;
+        servers[host].boot += 1;
         for disk in servers[host].disks() {
             match death {
                 Death::Killed => disk.kill_process(),
@@ -270,7 +270,7 @@ impl World {
 
     /// Opens the log, counts the start, and creates the root member and the host.
     fn open(&mut self, host: NodeId) -> Result<Process, Box<dyn Error>> {
-        let boot_id = (host.0 << 32) + self.servers[host].life + 1;
+        let boot_id = (host.0 << 32) + self.servers[host].boot + 1;
         let choices = &mut self.setup.choices.apart(boot_id);
         let now_us = self.now_us();
         self.servers[host].clocks.start(now_us, choices.below(1 << 40));

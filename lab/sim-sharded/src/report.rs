@@ -66,19 +66,19 @@ impl World {
     }
 
     fn failure(&self, group: Option<GroupId>, invariant: String, reason: &str) -> Failure {
-        let is_shown = |other| group.is_none_or(|group| self.checker.are_related(group, other));
-        let describe = |is_shown: &dyn Fn(GroupId) -> bool| {
-            caught(|| self.describe(is_shown)).unwrap_or_else(|panic| panic.message)
+        let is_selected = |other| group.is_none_or(|group| self.checker.are_related(group, other));
+        let describe = |is_selected: &dyn Fn(GroupId) -> bool| {
+            caught(|| self.describe(is_selected)).unwrap_or_else(|panic| panic.message)
         };
         let members = describe(&|_| true);
         let mut lines = self.journal.lines();
         lines.extend(members.lines().map(str::to_owned));
         Failure {
             invariant,
-            reason: format!("{reason}\n{}", describe(&is_shown).trim_end()),
+            reason: format!("{reason}\n{}", describe(&is_selected).trim_end()),
             simulated_us: self.now_us(),
             members,
-            timeline: self.journal.timeline(is_shown),
+            timeline: self.journal.timeline(is_selected),
             lines,
             faults: self.faults.clone(),
             struck: self.injector.struck().clone(),
@@ -86,7 +86,7 @@ impl World {
     }
 
     /// The settings of the run, and the members and tombstones of the selected groups on each host.
-    fn describe(&self, is_shown: &dyn Fn(GroupId) -> bool) -> String {
+    fn describe(&self, is_selected: &dyn Fn(GroupId) -> bool) -> String {
         let mut text = format!("  {}\n", self.setup);
         for server in self.servers.iter() {
             let host = server.id;
@@ -105,14 +105,15 @@ impl World {
             let root = Place { group: GroupId::ROOT, member: host };
             let root = (root, MemberState::Running, server.status(GroupId::ROOT));
             for (place, state, status) in std::iter::once(root).chain(server.members()) {
-                if is_shown(place.group) {
-                    let state = status.map_or_else(|| format!("{state:?}"), |it| describe(&it));
+                if is_selected(place.group) {
+                    let state =
+                        status.map_or_else(|| format!("{state:?}"), |status| describe(&status));
                     text += &format!("    {}: {state}\n", name(place));
                 }
             }
             for (place, is_deleted) in hosted.tombstones {
                 // Without a group to look at, hundreds of tombstones would hide the members.
-                if is_shown(place.group) && !is_shown(GroupId::ROOT) {
+                if is_selected(place.group) && !is_selected(GroupId::ROOT) {
                     let why = if is_deleted { "deleted" } else { "removed" };
                     text += &format!("    {}: {why}\n", name(place));
                 }
@@ -129,7 +130,7 @@ fn name(Place { group, member }: Place) -> String {
 
 fn describe(status: &Status) -> String {
     let Status { soft_state, commit, last, applied_state, configuration, .. } = status;
-    let hosts = |members: &[_]| members.iter().map(|it| host_of(*it).0).collect::<Vec<_>>();
+    let hosts = |members: &[_]| members.iter().map(|member| host_of(*member).0).collect::<Vec<_>>();
     let mut text = format!(
         "{:?} in term {}, leader {:?}, log #{}..#{last}, commit #{commit}, applied #{}, saved #{}, \
          voters {:?}",

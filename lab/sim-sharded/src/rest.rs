@@ -28,8 +28,8 @@ const SETTLE_US: u64 = 120_000_000;
 /// For how long nothing may change. It is twice the balancer's pause.
 const QUIET_US: u64 = 4_000_000;
 
-/// The interval between two looks at the cluster.
-const LOOK_US: u64 = 500_000;
+/// The interval between two polls of the cluster.
+const POLL_INTERVAL_US: u64 = 500_000;
 
 /// A member that has failed is moved away, which needs a quorum. If one is still there after this
 /// time, the operator restarts its host.
@@ -71,7 +71,8 @@ impl Server {
         let mut members = Vec::new();
         for thread in self.process.iter().flat_map(|process| &process.threads) {
             let host = thread.host.borrow();
-            let hosted = host.members().into_iter().filter(|(it, _)| it.group != GroupId::ROOT);
+            let hosted =
+                host.members().into_iter().filter(|(place, _)| place.group != GroupId::ROOT);
             members.extend(hosted.map(|(place, state)| (place, state, host.status(place.group))));
         }
         members
@@ -101,12 +102,12 @@ impl World {
         let (mut leader_after_us, mut quiet_since_us, mut changes) = (None, calm_us, 0);
         let mut last_unrest = None;
         while self.now_us() < calm_us + SETTLE_US {
-            self.run_for(LOOK_US)?;
+            self.run_for(POLL_INTERVAL_US)?;
             let elapsed_us = self.now_us() - calm_us;
             if leader_after_us.is_none() && self.are_all_ranges_led() {
                 leader_after_us = Some(elapsed_us);
             }
-            if elapsed_us % RESTART_AFTER_US < LOOK_US {
+            if elapsed_us % RESTART_AFTER_US < POLL_INTERVAL_US {
                 self.restart_hosts_with_failed_members();
             }
             let order = self.check_order();
@@ -142,7 +143,10 @@ impl World {
 
     fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let leads = |status: Status| status.soft_state.role == RoleKind::Leader;
-        self.servers.iter().find(|server| server.status(group).is_some_and(leads)).map(|it| it.id)
+        self.servers
+            .iter()
+            .find(|server| server.status(group).is_some_and(leads))
+            .map(|server| server.id)
     }
 
     fn are_all_ranges_led(&self) -> bool {
@@ -165,7 +169,8 @@ impl World {
         for server in self.servers.iter() {
             let host = server.id;
             let root = server.status(GroupId::ROOT);
-            let is_led = root.is_some_and(|it| it.soft_state.leader.is_some() && !it.is_recovering);
+            let is_led =
+                root.is_some_and(|root| root.soft_state.leader.is_some() && !root.is_recovering);
             require(is_led, WORK_FINISHES, Some(GroupId::ROOT), || {
                 format!("host {host} is down, is recovering or has no leader")
             })?;
@@ -220,7 +225,8 @@ impl World {
     fn check_logs(&self) -> Result<(), Unrest> {
         let bytes_max = self.setup.log_bytes_max + EXTRA_SEGMENTS * self.setup.segment_bytes;
         self.servers.iter().try_for_each(|server| {
-            let bytes = server.process.as_ref().map_or(0, |it| it.log.shared.wal().bytes());
+            let bytes =
+                server.process.as_ref().map_or(0, |process| process.log.shared.wal().bytes());
             require(bytes <= bytes_max, LOG_IS_BOUNDED, None, || {
                 format!("the log of host {} has {bytes} bytes", server.id)
             })
@@ -277,8 +283,9 @@ impl World {
         group: GroupId,
         request: Request,
     ) -> Result<Answer, Stopped> {
-        let snapshots =
-            |world: &World| world.servers[host].status(group).map(|it| it.snapshots_installed);
+        let snapshots = |world: &World| {
+            world.servers[host].status(group).map(|status| status.snapshots_installed)
+        };
         let before = snapshots(self);
         let first = self.ask(host, group, request.clone());
         let answer = self.wait("a request", &first)?;
@@ -329,7 +336,8 @@ fn check_files(
 ) -> Result<(), Unrest> {
     let prefixes: Vec<String> = members.iter().map(|(place, ..)| member_name(*place)).collect();
     // A host that has lost data keeps the files of members that its log no longer knows.
-    let has_lost = server.process.as_ref().is_some_and(|it| it.log.shared.groups().has_lost);
+    let has_lost =
+        server.process.as_ref().is_some_and(|process| process.log.shared.groups().has_lost);
     server.groups_disk.listing().into_iter().try_for_each(|(name, _)| {
         let mut rests = prefixes.iter().filter_map(|prefix| name.strip_prefix(prefix.as_str()));
         let is_owned = rests.any(|rest| !rest.starts_with(|next: char| next.is_ascii_digit()));

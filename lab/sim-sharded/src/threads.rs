@@ -103,8 +103,8 @@ impl World {
         }
         let at_us = due_us.saturating_add(self.delay_us(late_us));
         self.servers[host].running().threads[thread].deadline_us = Some(at_us);
-        let (life, event) = (self.servers[host].life, ProcessEvent::Deadline { thread, at_us });
-        self.queue.push(at_us, Event::Process { host, life, event });
+        let (boot, event) = (self.servers[host].boot, ProcessEvent::Deadline { thread, at_us });
+        self.queue.push(at_us, Event::Process { host, boot, event });
     }
 
     /// A host catches the panics of its hosted members, so a broken assertion shows only as a
@@ -171,8 +171,9 @@ impl HostIo for SimIo<'_> {
         self.world.raise_boot_count(self.host, boots);
     }
 
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
-        let seen = format!("host {} has met {peer} as {met:x}, and is shown {shown:x}", self.host);
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64) {
+        let seen =
+            format!("host {} has met {peer} as {expected:x}, and is shown {actual:x}", self.host);
         self.world.checker.fail(None, "a peer keeps its incarnation", seen);
     }
 

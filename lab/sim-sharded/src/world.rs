@@ -45,7 +45,7 @@ pub(crate) enum Event {
     /// It waits while the process is paused, and is dropped if the process has ended.
     Process {
         host: NodeId,
-        life: u64,
+        boot: u64,
         event: ProcessEvent,
     },
     Start(NodeId),
@@ -240,8 +240,8 @@ impl World {
 
     /// Schedules an event for a host's current process.
     pub(crate) fn schedule_on(&mut self, host: NodeId, after_us: (u64, u64), event: ProcessEvent) {
-        let life = self.servers[host].life;
-        self.schedule(after_us, Event::Process { host, life, event });
+        let boot = self.servers[host].boot;
+        self.schedule(after_us, Event::Process { host, boot, event });
     }
 
     /// Carries out the next event if it is due by `end_us`. Returns false if none is.
@@ -264,7 +264,7 @@ impl World {
     fn carry_out(&mut self, event: Event) {
         match event {
             Event::Network(event) => self.network_event(event),
-            Event::Process { host, life, event } => self.process_event(host, life, event),
+            Event::Process { host, boot, event } => self.process_event(host, boot, event),
             Event::Start(host) => self.start(host),
             Event::Period => self.run_period(),
             Event::Heal => self.heal(),
@@ -276,13 +276,13 @@ impl World {
         }
     }
 
-    fn process_event(&mut self, host: NodeId, life: u64, event: ProcessEvent) {
+    fn process_event(&mut self, host: NodeId, boot: u64, event: ProcessEvent) {
         let server = &self.servers[host];
-        if server.life != life {
+        if server.boot != boot {
             return;
         }
         if self.now_us() < server.paused_until_us {
-            return self.queue.push(server.paused_until_us, Event::Process { host, life, event });
+            return self.queue.push(server.paused_until_us, Event::Process { host, boot, event });
         }
         self.journal.chain(host.0);
         match event {

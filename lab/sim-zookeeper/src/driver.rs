@@ -260,7 +260,7 @@ impl Driver {
         for number in 0..self.users.len() {
             self.act(world, number);
         }
-        let standing = world.standing_members();
+        let standing = world.expected_members();
         let has_sessions =
             |host: &Host| standing.contains(&host.member) && !host.sessions.is_empty();
         self.is_idle = self.is_finished && !self.hosts.values().any(has_sessions);

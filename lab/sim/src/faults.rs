@@ -276,7 +276,7 @@ impl Fault {
 
     /// Describes the fault in a sentence.
     #[must_use]
-    pub fn sentence(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Fault::MessageLost => "a message is lost, and its connection breaks",
             Fault::MessageDuplicated => "a message arrives twice",

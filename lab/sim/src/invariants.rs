@@ -405,7 +405,8 @@ impl Invariants {
         past.origins.retain(|_, index| *index <= last);
         let newest = past.commands.iter().rev().flatten().next();
         *self = Invariants {
-            time_last: newest.map_or_else(Default::default, |it| (it.log_id.index, it.time_ms)),
+            time_last: newest
+                .map_or_else(Default::default, |command| (command.log_id.index, command.time_ms)),
             commands_seen: past.commands_seen,
             committed: past.committed,
             commands: past.commands,

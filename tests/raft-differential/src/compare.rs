@@ -50,7 +50,7 @@ pub fn compare<'a>(
         change(&mut links, action);
         for under in &mut both {
             under.act(schedule, action, &links);
-            under.look(schedule.members);
+            under.count_elections(schedule.members);
         }
         let [one, other] = &both;
         if schedule.kind == Kind::Determined {
@@ -140,7 +140,7 @@ impl Under<'_> {
         taken
     }
 
-    fn look(&mut self, members: u64) {
+    fn count_elections(&mut self, members: u64) {
         let leaders: BTreeSet<u64> =
             (1..=members).filter(|member| self.cluster.leads(*member)).collect();
         self.elections += leaders.difference(&self.leaders).count() as u64;
@@ -156,7 +156,7 @@ impl Under<'_> {
             self.cluster.settle(&links);
         }
         for attempt in 0..ROUNDS_MAX * members {
-            self.look(members);
+            self.count_elections(members);
             if self.leaders.len() == 1 {
                 break;
             }
@@ -201,7 +201,9 @@ impl Under<'_> {
             return Err(format!("{}: {command} was not proposed: {sequence:?}", self.name));
         }
         let acknowledged = self.cluster.acknowledged();
-        if let Some(lost) = acknowledged.iter().find(|it| sequence.binary_search(it).is_err()) {
+        if let Some(lost) =
+            acknowledged.iter().find(|command| sequence.binary_search(command).is_err())
+        {
             return Err(format!(
                 "{}: {lost} was acknowledged and is lost: {sequence:?}",
                 self.name

@@ -166,7 +166,8 @@ impl Client {
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Failure> {
         let (mut problems, mut refusal) = (Vec::new(), None);
-        let mut left: VecDeque<_> = self.endpoints.iter().map(|it| (it, true)).collect();
+        let mut left: VecDeque<_> =
+            self.endpoints.iter().map(|endpoint| (endpoint, true)).collect();
         while let Some((endpoint, may_defer)) = left.pop_front() {
             let sent = match self.reach(endpoint, left.len() + 1).await {
                 Ok((_, false)) if may_defer && !left.is_empty() => {

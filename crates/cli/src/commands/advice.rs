@@ -6,9 +6,9 @@ use crate::failure::Failure;
 
 pub(crate) fn add_to(failure: Failure) -> Failure {
     match failure {
-        Failure::Failed(sentence) => match ApiError::of_text(&sentence).and_then(advice) {
-            Some(advice) => Failure::Failed(format!("{sentence}: {advice}")),
-            None => Failure::Failed(sentence),
+        Failure::Failed(description) => match ApiError::of_text(&description).and_then(advice) {
+            Some(advice) => Failure::Failed(format!("{description}: {advice}")),
+            None => Failure::Failed(description),
         },
         other => other,
     }

@@ -26,7 +26,7 @@ pub(crate) fn run(options: &arguments::Client, cert: &Cert) -> Result<(), Failur
         CertCommand::Client { name } => authorities(LEAF_DAYS).client(name),
     };
     let issued = issued.map_err(|error| match error {
-        TlsError::Setting(sentence) => Failure::Usage(sentence),
+        TlsError::Setting(description) => Failure::Usage(description),
         error => Failure::Failed(error.to_string()),
     })?;
     let rows = issued.into_iter().map(|Issued { files, expires }| {

@@ -108,8 +108,8 @@ pub(crate) fn bytes_of(text: &OsStr) -> Bytes {
 pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest, Failure> {
     let value = match &put.value {
         Some(_) if put.ignore_value => {
-            let sentence = "a value and --ignore-value exclude each other; leave one out";
-            return Err(Failure::Usage(sentence.to_owned()));
+            let description = "a value and --ignore-value exclude each other; leave one out";
+            return Err(Failure::Usage(description.to_owned()));
         }
         Some(value) => bytes_of(value),
         None if put.ignore_value => Bytes::new(),
@@ -120,9 +120,9 @@ pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest
             })?;
             // `put KEY $VALUE` with an unset variable must not empty the key.
             if value.is_empty() {
-                let sentence = "there is no value: give it after the key or on standard input, or \
-                                write '' for an empty value";
-                return Err(Failure::Usage(sentence.to_owned()));
+                let description = "there is no value: give it after the key or on standard input, \
+                                   or write '' for an empty value";
+                return Err(Failure::Usage(description.to_owned()));
             }
             Bytes::from(value)
         }
@@ -140,8 +140,8 @@ pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest
 pub(crate) fn range_request(get: &Get) -> Result<RangeRequest, Failure> {
     let (key, range_end) = range(&get.key, get.range_end.as_deref(), get.prefix, get.from_key)?;
     if get.keys_only && (get.count_only || get.print_value_only) {
-        let sentence = "--keys-only excludes --count-only and --print-value-only; leave one out";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "--keys-only excludes --count-only and --print-value-only; leave one out";
+        return Err(Failure::Usage(description.to_owned()));
     }
     let order = match (get.order, get.sort_by) {
         (Some(Order::Ascend), _) | (None, Some(_)) => SortOrder::Ascend,
@@ -186,8 +186,8 @@ pub(crate) fn range(
     from_key: bool,
 ) -> Result<(Bytes, Bytes), Failure> {
     if usize::from(range_end.is_some()) + usize::from(prefix) + usize::from(from_key) > 1 {
-        let sentence = "a range end, --prefix and --from-key exclude one another; leave one out";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "a range end, --prefix and --from-key exclude one another; leave one out";
+        return Err(Failure::Usage(description.to_owned()));
     }
     let open = Bytes::from_static(&[0]);
     let first = if key.is_empty() && (prefix || from_key) { open.clone() } else { bytes_of(key) };

@@ -84,8 +84,8 @@ fn time_to_live(
     }))?;
     print_time_to_live(&remaining, format, keys)?;
     if remaining.ttl < 0 {
-        let sentence = "there is no such lease, or it has ended; make one with 'lease grant'";
-        return Err(Failure::Failed(sentence.to_owned()));
+        let description = "there is no such lease, or it has ended; make one with 'lease grant'";
+        return Err(Failure::Failed(description.to_owned()));
     }
     Ok(())
 }
@@ -183,8 +183,8 @@ async fn keep_alive(
         };
         (ends, is_reported) = (sent_at + Duration::from_secs(renewed.ttl.unsigned_abs()), false);
         if renewed.ttl <= 0 {
-            let sentence = "the lease has expired or was revoked";
-            return Err(Failure::Failed(sentence.to_owned()));
+            let description = "the lease has expired or was revoked";
+            return Err(Failure::Failed(description.to_owned()));
         }
         match format {
             Format::Json => output::print_json(&json!({

@@ -340,7 +340,7 @@ async fn listen(
     announce: Announce<'_>,
 ) -> Result<(), Failure> {
     let mut signals = Signals::open()?;
-    let shown = async {
+    let printing = async {
         let mut last = (Bytes::new(), 0);
         let mut has_connected = false;
         loop {
@@ -361,15 +361,15 @@ async fn listen(
                     Err(status) => return Err(failed(status)),
                 };
                 // After a reconnect, the stream begins with the current leader again.
-                let shown = (kv.key.clone(), kv.mod_revision);
-                if std::mem::replace(&mut last, shown.clone()) != shown {
+                let current = (kv.key.clone(), kv.mod_revision);
+                if std::mem::replace(&mut last, current.clone()) != current {
                     announce(&RangeResponse { header, kvs: vec![kv], more: false, count: 0 })?;
                 }
             }
         }
     };
     tokio::select! {
-        done = shown => done,
+        done = printing => done,
         _ = signals.next() => Ok(()),
     }
 }

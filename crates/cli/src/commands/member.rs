@@ -28,8 +28,8 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_remove(request).await?.into_inner())
             }))?;
-            let sentence = format!("Member {id:x} removed from");
-            print_change(format, &sentence, response.header, &response.members)
+            let description = format!("Member {id:x} removed from");
+            print_change(format, &description, response.header, &response.members)
         }
         MemberCommand::Promote(MemberRef { member }) => {
             let id = Client::block_on(find(&client, member))?;
@@ -37,8 +37,8 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_promote(request).await?.into_inner())
             }))?;
-            let sentence = format!("Member {id:x} promoted in");
-            print_change(format, &sentence, response.header, &response.members)
+            let description = format!("Member {id:x} promoted in");
+            print_change(format, &description, response.header, &response.members)
         }
         MemberCommand::Update(MemberUpdate { member, peer_urls }) => {
             let id = Client::block_on(find(&client, member))?;
@@ -46,8 +46,8 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_update(request.clone()).await?.into_inner())
             }))?;
-            let sentence = format!("Member {id:x} updated in");
-            print_change(format, &sentence, response.header, &response.members)
+            let description = format!("Member {id:x} updated in");
+            print_change(format, &description, response.header, &response.members)
         }
     }
 }
@@ -195,7 +195,7 @@ fn environment(add: &MemberAdd, member: &Member, members: &[Member]) -> String {
 
 fn print_change(
     format: Format,
-    sentence: &str,
+    description: &str,
     header: Option<ResponseHeader>,
     members: &[Member],
 ) -> Result<(), Failure> {
@@ -203,7 +203,7 @@ fn print_change(
         return Ok(output::print_json(&answer_json(header, members, Map::new()))?);
     }
     let cluster = header.map_or(0, |header| header.cluster_id);
-    Ok(writeln!(io::stdout().lock(), "{sentence} cluster {cluster:x}")?)
+    Ok(writeln!(io::stdout().lock(), "{description} cluster {cluster:x}")?)
 }
 
 /// Each URL has its own line, so that the table fits into 80 columns.

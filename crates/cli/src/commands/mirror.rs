@@ -42,8 +42,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<(), Failure> {
     if options.output == Some(Format::Table) {
-        let sentence = "counts are printed one by one, not as a table; use simple or json";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "counts are printed one by one, not as a table; use simple or json";
+        return Err(Failure::Usage(description.to_owned()));
     }
     let mut to = mirror.destination(options);
     to.login.complete(|prompt| prompt_password(prompt, "give it with --dest-password"))?;
@@ -128,12 +128,12 @@ impl Progress {
             return failure;
         }
         match (failure, self.next.get()) {
-            (Failure::Failed(sentence) | Failure::Unanswered(sentence), 0) => {
-                Failure::Failed(format!("{sentence}; the copy is not complete, so start again"))
+            (Failure::Failed(description) | Failure::Unanswered(description), 0) => {
+                Failure::Failed(format!("{description}; the copy is not complete, so start again"))
             }
-            (Failure::Failed(sentence) | Failure::Unanswered(sentence), next) => {
+            (Failure::Failed(description) | Failure::Unanswered(description), next) => {
                 Failure::Failed(format!(
-                    "{sentence}; everything before revision {next} is mirrored; continue with \
+                    "{description}; everything before revision {next} is mirrored; continue with \
                      --rev={next}"
                 ))
             }
@@ -274,7 +274,7 @@ impl Mirror<'_> {
             Ok(kv_client(channel).range(request.clone()).await?.into_inner())
         });
         response.await.map_err(|failure| match failure {
-            Failure::Failed(sentence) if sentence == ApiError::Compacted.text() => {
+            Failure::Failed(description) if description == ApiError::Compacted.text() => {
                 Failure::Failed(format!(
                     "the source was compacted beyond revision {} while it was copied",
                     request.revision
@@ -350,8 +350,8 @@ impl Mirror<'_> {
                 return Followed::Failed(failure);
             }
             if is_progress {
-                let shown = response.header.map_or(0, |header| header.revision);
-                self.progress.next.set(self.progress.next.get().max(shown + 1));
+                let reported = response.header.map_or(0, |header| header.revision);
+                self.progress.next.set(self.progress.next.get().max(reported + 1));
             }
         }
     }
@@ -424,8 +424,8 @@ impl Destination<'_> {
                         Ok(Err(status)) if is_repeatable(&status) => failed("destination", &status),
                         Ok(Err(status)) => return Err(failed("destination", &status)),
                         Err(_) => {
-                            let sentence = "the destination did not answer a write in time";
-                            return Err(Failure::Failed(sentence.to_owned()));
+                            let description = "the destination did not answer a write in time";
+                            return Err(Failure::Failed(description.to_owned()));
                         }
                     }
                 }
@@ -473,8 +473,8 @@ fn failed(side: &str, status: &Status) -> Failure {
 
 fn of(side: &str, failure: Failure) -> Failure {
     match failure {
-        Failure::Failed(sentence) | Failure::Unanswered(sentence) => {
-            Failure::Failed(format!("the {side}: {sentence}"))
+        Failure::Failed(description) | Failure::Unanswered(description) => {
+            Failure::Failed(format!("the {side}: {description}"))
         }
         failure => failure,
     }

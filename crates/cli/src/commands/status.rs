@@ -84,7 +84,7 @@ fn check_all_have_a_leader(rows: &[Answer]) -> Result<(), Failure> {
 async fn check_progress(client: &Client, rows: &[Answer], time: Duration) -> Result<(), Failure> {
     let statuses = rows.iter().filter_map(|(at, answer)| Some((at, answer.as_ref().ok()?)));
     let committed = statuses.clone().map(|(_, status)| status.raft_index).max().unwrap_or(0);
-    for (endpoint, status) in statuses.filter(|(_, it)| it.raft_applied_index < committed) {
+    for (endpoint, status) in statuses.filter(|(_, status)| status.raft_applied_index < committed) {
         let applied = status.raft_applied_index;
         let progress = async {
             while !ask(client, endpoint).await.1.is_ok_and(|now| applied < now.raft_applied_index) {

@@ -17,8 +17,8 @@ const TEXT_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure> {
     if txn.interactive == Some(true) {
-        let sentence = "there are no prompts; write the transaction to the standard input";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "there are no prompts; write the transaction to the standard input";
+        return Err(Failure::Usage(description.to_owned()));
     }
     let mut text = String::new();
     io::stdin().lock().take(TEXT_BYTES_MAX).read_to_string(&mut text).map_err(|error| {

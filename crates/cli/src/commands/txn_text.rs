@@ -133,8 +133,8 @@ fn parse_branch(lines: &[(usize, &str)]) -> Result<(Vec<Operation>, Vec<RequestO
 fn parse_operation(line: &str) -> Result<Operation, String> {
     let words = words(line).ok_or_else(|| format!("'{line}' has a quote that does not end"))?;
     Line::try_parse_from(words).map(|line| line.operation).map_err(|error| {
-        let text_shown = error.to_string();
-        let first = text_shown.lines().next().unwrap_or_default().trim_start_matches("error: ");
+        let rendered = error.to_string();
+        let first = rendered.lines().next().unwrap_or_default().trim_start_matches("error: ");
         format!("'{line}' is no operation ({first}); write put, get or del with their options")
     })
 }
@@ -256,10 +256,10 @@ mod tests {
     fn mistakes_name_their_line() {
         let check = |text: &str, line: usize, expect: &str| {
             let failure = parse(text).expect_err("a bad transaction");
-            let sentence = failure.to_string();
+            let description = failure.to_string();
             assert_eq!(failure.exit_status(), 2);
-            assert!(sentence.starts_with(&format!("line {line} of")), "{sentence}");
-            assert!(sentence.contains(expect), "{sentence}");
+            assert!(description.starts_with(&format!("line {line} of")), "{description}");
+            assert!(description.contains(expect), "{description}");
         };
         check("mod(key1) > \"0\"", 1, "is no compare");
         check("size(\"a\") = \"0\"", 1, "cannot be compared");
@@ -324,8 +324,8 @@ mod tests {
                     taken += 1;
                 }
                 Err(failure) => {
-                    let sentence = failure.to_string();
-                    assert!(sentence.starts_with("line "), "{text:?}: {sentence}");
+                    let description = failure.to_string();
+                    assert!(description.starts_with("line "), "{text:?}: {description}");
                     refused += 1;
                 }
             }

@@ -109,8 +109,10 @@ impl Relay {
         mut request: Request<Incoming>,
         upstream: &mut Option<Upstream>,
     ) -> Result<Response<Incoming>, (StatusCode, String)> {
-        let path =
-            request.uri().path_and_query().and_then(|it| it.as_str().strip_prefix(&self.secret));
+        let path = request
+            .uri()
+            .path_and_query()
+            .and_then(|path| path.as_str().strip_prefix(&self.secret));
         let path = path.filter(|path| *path == "/" || path.starts_with("/ui/"));
         *request.uri_mut() = path.and_then(|path| path.parse().ok()).ok_or_else(|| {
             (StatusCode::NOT_FOUND, "open the address that 'jangada ui' has printed".to_owned())

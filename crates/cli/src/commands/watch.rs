@@ -33,8 +33,8 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
         next: request.start_revision,
     };
     if watching.format == Format::Table {
-        let sentence = "events are printed one by one, not as a table; use simple or json";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "events are printed one by one, not as a table; use simple or json";
+        return Err(Failure::Usage(description.to_owned()));
     }
     Client::block_on(async {
         let (mut losses, mut reported) = (0, 0);
@@ -136,8 +136,8 @@ impl Watching<'_> {
                 Ok(None) => return Err(Broken::Lost),
                 Err(status) if is_loss(&status) => return Err(Broken::Lost),
                 Err(status) => {
-                    let sentence = format!("the watch was ended: {}", status.message());
-                    return Err(Broken::Failed(Failure::Failed(sentence)));
+                    let description = format!("the watch was ended: {}", status.message());
+                    return Err(Broken::Failed(Failure::Failed(description)));
                 }
             };
             if response.canceled {
@@ -175,8 +175,8 @@ impl Watching<'_> {
             // The header's revision may be later than the events: etcd's is, while a watcher
             // catches up.
             let last = response.events.last().and_then(|event| event.kv.as_ref());
-            let shown = last.map_or(revision, |kv| kv.mod_revision);
-            self.next = self.next.max(shown + 1);
+            let delivered = last.map_or(revision, |kv| kv.mod_revision);
+            self.next = self.next.max(delivered + 1);
         }
         if let Some(left) = &mut self.left {
             *left -= events.len() as u64;

@@ -160,8 +160,9 @@ pub(super) fn command_of(protocol: Protocol) -> &'static str {
 }
 
 fn zoo_cfg(member: &Member, plan: &Plan, data: &Path) -> String {
-    let line =
-        |(id, it): (u32, &Member)| format!("server.{id}={}:{}\n", it.peer(), it.election_port());
+    let line = |(id, member): (u32, &Member)| {
+        format!("server.{id}={}:{}\n", member.peer(), member.election_port())
+    };
     format!(
         "dataDir={}\ntickTime=2000\nclientPortAddress=127.0.0.1\nclientPort={}\n\
          admin.serverAddress=127.0.0.1\nadmin.serverPort={}\n4lw.commands.whitelist=*\n\

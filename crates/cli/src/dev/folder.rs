@@ -124,8 +124,8 @@ mod tests {
         fs::write(&precious, "data").expect("a writable folder");
         for fresh in [false, true] {
             let failure = Folder::prepare(home.path(), fresh, &plan(3));
-            let sentence = failure.expect_err("a foreign folder").to_string();
-            assert!(sentence.contains("was not made by 'jangada dev'"), "{sentence}");
+            let description = failure.expect_err("a foreign folder").to_string();
+            assert!(description.contains("was not made by 'jangada dev'"), "{description}");
         }
         assert!(precious.exists(), "dev invariant 1");
     }
@@ -170,8 +170,8 @@ mod tests {
         let failure = Folder::prepare(home.path(), true, &plan(3));
         drop(other.stdin.take());
         other.wait().expect("it ends with its input");
-        let sentence = failure.expect_err("the folder is in use").to_string();
-        assert!(sentence.contains("still uses this folder"), "{sentence}");
+        let description = failure.expect_err("the folder is in use").to_string();
+        assert!(description.contains("still uses this folder"), "{description}");
         assert!(home.path().join("kept").exists());
     }
 

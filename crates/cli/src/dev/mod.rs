@@ -144,9 +144,9 @@ impl Cluster {
             if let Some(wake) = signals.within(POLL_INTERVAL).await.filter(|wake| wake.is_end()) {
                 return Ok(wake);
             }
-            if let Some(sentence) = self.first_ended() {
+            if let Some(description) = self.first_ended() {
                 self.stop(signals).await?;
-                return Err(Failure::Failed(sentence));
+                return Err(Failure::Failed(description));
             }
         }
     }
@@ -186,8 +186,9 @@ impl Cluster {
                 (leader.map(|(endpoint, _)| endpoint), endpoints[0].clone())
             }
             Protocol::ZooKeeper => {
-                let leads =
-                    |it: &&String| zookeeper::mode_of(it).is_ok_and(|mode| mode != "follower");
+                let leads = |address: &&String| {
+                    zookeeper::mode_of(address).is_ok_and(|mode| mode != "follower")
+                };
                 (
                     endpoints.iter().find(leads).cloned(),
                     format!("127.0.0.1:{}", self.plan.members[0].admin_port()),

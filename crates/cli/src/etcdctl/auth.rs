@@ -86,16 +86,16 @@ struct Changed {
     header: Option<pb::ResponseHeader>,
 }
 
-/// Makes a change, and prints `sentence` or the header.
+/// Makes a change, and prints `description` or the header.
 fn change(
     line: &Line,
     method: Method,
     request: impl Message + Clone + 'static,
-    sentence: impl AsRef<[u8]>,
+    description: impl AsRef<[u8]>,
 ) -> Result<(), Exit> {
     let session = Session::open_patient(line)?;
     let Changed { header } = session.call(method, request)?;
-    session.print(&Report::Done { header, sentence: sentence.as_ref() })
+    session.print(&Report::Done { header, description: description.as_ref() })
 }
 
 /// Gives the user root its role, if that is all that is missing.
@@ -171,8 +171,8 @@ fn new_password(line: &Line, name: &str) -> Result<String, Exit> {
 
 fn delete_user(line: &Line) -> Result<(), Exit> {
     let [name] = line.exactly("user delete command requires user name as its argument")?;
-    let sentence = format!("User {name} deleted");
-    change(line, Method::UserDelete, pb::AuthUserDeleteRequest { name }, sentence)
+    let description = format!("User {name} deleted");
+    change(line, Method::UserDelete, pb::AuthUserDeleteRequest { name }, description)
 }
 
 fn get_user(line: &Line) -> Result<(), Exit> {
@@ -198,27 +198,27 @@ fn list_users(line: &Line) -> Result<(), Exit> {
 fn grant_role(line: &Line) -> Result<(), Exit> {
     let [user, role] =
         line.exactly("user grant command requires user name and role name as its argument")?;
-    let sentence = format!("Role {role} is granted to user {user}");
-    change(line, Method::UserGrantRole, pb::AuthUserGrantRoleRequest { user, role }, sentence)
+    let description = format!("Role {role} is granted to user {user}");
+    change(line, Method::UserGrantRole, pb::AuthUserGrantRoleRequest { user, role }, description)
 }
 
 fn revoke_role(line: &Line) -> Result<(), Exit> {
     let [name, role] =
         line.exactly("user revoke-role requires user name and role name as its argument")?;
-    let sentence = format!("Role {role} is revoked from user {name}");
-    change(line, Method::UserRevokeRole, pb::AuthUserRevokeRoleRequest { name, role }, sentence)
+    let description = format!("Role {role} is revoked from user {name}");
+    change(line, Method::UserRevokeRole, pb::AuthUserRevokeRoleRequest { name, role }, description)
 }
 
 fn add_role(line: &Line) -> Result<(), Exit> {
     let [name] = line.exactly("role add command requires role name as its argument")?;
-    let sentence = format!("Role {name} created");
-    change(line, Method::RoleAdd, pb::AuthRoleAddRequest { name }, sentence)
+    let description = format!("Role {name} created");
+    change(line, Method::RoleAdd, pb::AuthRoleAddRequest { name }, description)
 }
 
 fn delete_role(line: &Line) -> Result<(), Exit> {
     let [role] = line.exactly("role delete command requires role name as its argument")?;
-    let sentence = format!("Role {role} deleted");
-    change(line, Method::RoleDelete, pb::AuthRoleDeleteRequest { role }, sentence)
+    let description = format!("Role {role} deleted");
+    change(line, Method::RoleDelete, pb::AuthRoleDeleteRequest { role }, description)
 }
 
 fn get_role(line: &Line) -> Result<(), Exit> {
@@ -248,10 +248,10 @@ fn grant_permission(line: &Line) -> Result<(), Exit> {
     let kind = permission::Type::from_str_name(&kind.to_uppercase())
         .ok_or_else(|| Exit::bad_arguments(format!("invalid permission type: {kind}")))?;
     let (key, range_end) = permitted_range(line, key, rest)?;
-    let sentence = format!("Role {name} updated");
+    let description = format!("Role {name} updated");
     let perm = Some(Permission { perm_type: kind.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name, perm };
-    change(line, Method::RoleGrantPermission, request, sentence)
+    change(line, Method::RoleGrantPermission, request, description)
 }
 
 fn revoke_permission(line: &Line) -> Result<(), Exit> {
@@ -265,11 +265,11 @@ fn revoke_permission(line: &Line) -> Result<(), Exit> {
         [] => [b"key ", first.as_bytes()].concat(),
         end => [&b"range "[..], &range_text(first.as_bytes(), end)].concat(),
     };
-    let sentence =
+    let description =
         [b"Permission of ", &keys[..], b" is revoked from role ", role.as_bytes()].concat();
     let role = role.to_string_lossy().into_owned();
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    change(line, Method::RoleRevokePermission, request, sentence)
+    change(line, Method::RoleRevokePermission, request, description)
 }
 
 /// As in etcdctl, the empty key stands for the lowest one, and a range end after it is ignored.

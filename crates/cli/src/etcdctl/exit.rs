@@ -111,8 +111,10 @@ impl From<Status> for Exit {
 impl From<Failure> for Exit {
     fn from(failure: Failure) -> Exit {
         match failure {
-            Failure::Usage(sentence) => Exit::bad_arguments(sentence),
-            Failure::Failed(sentence) | Failure::Unanswered(sentence) => Exit::error(sentence),
+            Failure::Usage(description) => Exit::bad_arguments(description),
+            Failure::Failed(description) | Failure::Unanswered(description) => {
+                Exit::error(description)
+            }
             Failure::AlreadyReported => Exit::already_reported(),
             Failure::Unread => Exit { status: BROKEN_PIPE, message: None },
             Failure::Command(status) => Exit { status, message: None },

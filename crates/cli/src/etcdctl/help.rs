@@ -31,7 +31,7 @@ pub(super) fn misuse(path: &Path, problem: &str) -> Exit {
 
 fn usage(path: &Path) -> String {
     let (command, groups) = path.split_last().expect("a path begins with the program");
-    let words = path.iter().map(|it| it.name).chain([command.operands, "[flags]"]);
+    let words = path.iter().map(|command| command.name).chain([command.operands, "[flags]"]);
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
     let mut text = format!("Usage:\n  {}\n", words.join(" "));
     if !command.commands().is_empty() {

@@ -53,8 +53,8 @@ fn revoke(line: &Line) -> Result<(), Exit> {
     let pb::LeaseRevokeResponse { header } = session
         .call(Method::LeaseRevoke, pb::LeaseRevokeRequest { id })
         .map_err(|exit| exit.while_trying("revoke lease"))?;
-    let sentence = format!("lease {} revoked", lease_text(id));
-    session.print(&Report::Done { header, sentence: sentence.as_bytes() })
+    let description = format!("lease {} revoked", lease_text(id));
+    session.print(&Report::Done { header, description: description.as_bytes() })
 }
 
 fn time_to_live(line: &Line) -> Result<(), Exit> {

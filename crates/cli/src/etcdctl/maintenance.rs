@@ -100,7 +100,8 @@ async fn health_of(session: &Session, endpoint: String) -> Health {
     let read: Result<pb::RangeResponse, _> = member.unary(Method::Range, request).await;
     let took = Some(begin.elapsed());
     // A refusal of this user has been through consensus, too.
-    if let Some(exit) = read.err().filter(|it| it.text() != ApiError::PermissionDenied.text()) {
+    if let Some(exit) = read.err().filter(|error| error.text() != ApiError::PermissionDenied.text())
+    {
         let took = took.filter(|_| exit.status != BAD_CONNECTION);
         return Health { endpoint, took, error: exit.text().to_owned() };
     }

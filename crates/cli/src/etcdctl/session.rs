@@ -449,7 +449,8 @@ fn transport(line: &Line) -> Transport {
     let timer = |name| Some(line.duration(name)).filter(|time| !time.is_zero());
     Transport {
         dial_timeout: timer("dial-timeout").unwrap_or(UNLIMITED),
-        keep_alive_time: timer("keepalive-time").map(|it| it.max(Transport::KEEP_ALIVE_TIME_MIN)),
+        keep_alive_time: timer("keepalive-time")
+            .map(|time| time.max(Transport::KEEP_ALIVE_TIME_MIN)),
         keep_alive_timeout: timer("keepalive-timeout").unwrap_or(CONNECT_TIMEOUT),
     }
 }

@@ -63,10 +63,11 @@ impl Command {
     fn command_called(&self, word: &OsStr) -> Option<&'static Command> {
         let word = word.to_str()?;
         let commands = self.commands().iter();
-        let candidates: Vec<_> = commands.filter(|it| it.name.starts_with(word)).collect();
+        let candidates: Vec<_> =
+            commands.filter(|command| command.name.starts_with(word)).collect();
         match candidates[..] {
             [only] => Some(only),
-            _ => candidates.into_iter().find(|it| it.name == word),
+            _ => candidates.into_iter().find(|command| command.name == word),
         }
     }
 }
@@ -323,7 +324,8 @@ impl Line {
         let words = flags.filter_map(|flag| self.spelled_for_clap(flag)).chain(more);
         let words = words.chain(["--".into()]).chain(self.operands.clone());
         let command = T::augment_args(clap::Command::new(self.command().name).no_binary_name(true));
-        let parsed = command.try_get_matches_from(words).and_then(|it| T::from_arg_matches(&it));
+        let parsed =
+            command.try_get_matches_from(words).and_then(|matches| T::from_arg_matches(&matches));
         parsed.map_err(|error| {
             let text = error.to_string();
             let problem = text.split("\n\n").next().unwrap_or_default();

@@ -194,7 +194,8 @@ impl Watcher<'_> {
             is_open.then_some((RequestUnion::ProgressRequest(pb::WatchProgressRequest {}), asked))
         });
         let all = stream::iter([create]).chain(progress);
-        let mut request = Request::new(all.map(|it| pb::WatchRequest { request_union: Some(it) }));
+        let mut request =
+            Request::new(all.map(|request| pb::WatchRequest { request_union: Some(request) }));
         // A member without a leader may be cut off, and would then stay silent for ever.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         request
@@ -262,7 +263,8 @@ impl Watcher<'_> {
                 Ok(status) => status_of_child(status).text().to_owned(),
                 Err(error) => failure_to_run(program, &error),
             };
-            let words: Vec<_> = self.program.iter().map(|it| go::quote(it.as_bytes())).collect();
+            let words: Vec<_> =
+                self.program.iter().map(|word| go::quote(word.as_bytes())).collect();
             tell!("command [{}] error ({problem})", words.join(" "));
             return Err(Exit::already_reported());
         }

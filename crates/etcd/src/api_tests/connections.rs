@@ -72,13 +72,13 @@ async fn the_error_for_an_unknown_method_names_it() {
             "unknown service grpc.reflection.v1.ServerReflection",
         ),
     ];
-    for (path, sentence) in cases {
+    for (path, description) in cases {
         grpc.ready().await.expect("the connection stands");
         let codec = tonic_prost::ProstCodec::<pb::StatusRequest, pb::StatusResponse>::default();
         let path = path.parse().expect("the path is one");
         let request = tonic::Request::new(pb::StatusRequest {});
         let status = grpc.unary(request, path, codec).await.expect_err("it is unknown");
-        assert_eq!((status.code(), status.message()), (Code::Unimplemented, sentence));
+        assert_eq!((status.code(), status.message()), (Code::Unimplemented, description));
     }
 }
 

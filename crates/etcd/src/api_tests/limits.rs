@@ -98,7 +98,7 @@ async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
     let options = Options { value_cache_bytes: 0, ..Options::DEFAULT };
     let mut machine = WriteHandle::open(Some(storage), options).expect("it is new");
     let mut writer = machine.take_writer().expect("it has an engine");
-    let server = Server::serving(Fake::of(machine), Settings::default(), |it| it).await;
+    let server = Server::serving(Fake::of(machine), Settings::default(), |service| service).await;
     for at in 0..200 {
         let (key, value) = (format!("key {at}").into(), vec![7; 64 << 10].into());
         server.fake.apply(&Command::Put(PutRequest { key, value, ..PutRequest::default() }));

@@ -192,8 +192,8 @@ impl Action {
     pub(crate) fn of_members(change: &Change) -> Action {
         // A URL with a user is invalid, and may hold a password.
         let text = |urls: &[String]| {
-            let shown = urls.iter().map(|url| if url.contains('@') { "invalid" } else { url });
-            Text::of(shown.collect::<Vec<&str>>().join(",").as_bytes())
+            let redacted = urls.iter().map(|url| if url.contains('@') { "invalid" } else { url });
+            Text::of(redacted.collect::<Vec<&str>>().join(",").as_bytes())
         };
         match change {
             Change::Add { id, peer_urls, role } => Action::MemberAdd {
@@ -251,8 +251,8 @@ impl Text {
 
 impl Display for Text {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (shown, rest) = self.0.split_at(self.0.len().min(TEXT_BYTES_MAX));
-        for chunk in shown.utf8_chunks() {
+        let (head, rest) = self.0.split_at(self.0.len().min(TEXT_BYTES_MAX));
+        for chunk in head.utf8_chunks() {
             let mut valid = chunk.valid();
             while let Some((at, special)) = valid.match_indices(is_special).next() {
                 f.write_str(&valid[..at])?;
@@ -291,13 +291,13 @@ mod tests {
 
     #[test]
     fn different_keys_are_shown_differently_up_to_a_length() {
-        let shown = |key: &[u8]| Text::of(key).to_string();
-        assert_eq!(shown("/s\u{e3}o".as_bytes()), "/s\u{e3}o");
-        assert_eq!(shown(b"a\xffb"), r"a\xffb");
-        assert_eq!(shown(br"a\xffb"), r"a\\xffb");
-        assert_eq!(shown("a\u{2028}b".as_bytes()), r"a\xe2\x80\xa8b");
+        let escaped = |key: &[u8]| Text::of(key).to_string();
+        assert_eq!(escaped("/s\u{e3}o".as_bytes()), "/s\u{e3}o");
+        assert_eq!(escaped(b"a\xffb"), r"a\xffb");
+        assert_eq!(escaped(br"a\xffb"), r"a\\xffb");
+        assert_eq!(escaped("a\u{2028}b".as_bytes()), r"a\xe2\x80\xa8b");
         let longest = "k".repeat(TEXT_BYTES_MAX);
-        assert_eq!(shown(longest.as_bytes()), longest);
-        assert_eq!(shown(longest.repeat(2).as_bytes()), longest + r"\...");
+        assert_eq!(escaped(longest.as_bytes()), longest);
+        assert_eq!(escaped(longest.repeat(2).as_bytes()), longest + r"\...");
     }
 }

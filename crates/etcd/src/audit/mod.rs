@@ -62,7 +62,7 @@ impl AuditedChange {
         put: &PutRequest,
     ) -> Result<AuditedChange, ApiError> {
         let Some(log) = &context.audit_log else { return Ok(AuditedChange(None)) };
-        let user = || user.map(|it| it.user.clone());
+        let user = || user.map(|caller| caller.user.clone());
         AuditedChange::begin(context, log, user, Plan::of_put(log.prefixes(), put))
     }
 
@@ -73,7 +73,9 @@ impl AuditedChange {
     ) -> Result<AuditedChange, ApiError> {
         let Some(log) = &context.audit_log else { return Ok(AuditedChange(None)) };
         let user = || match command {
-            Command::Authenticated(it, _) if !it.is_anonymous() => Some(it.user.clone()),
+            Command::Authenticated(caller, _) if !caller.is_anonymous() => {
+                Some(caller.user.clone())
+            }
             _ => None,
         };
         AuditedChange::begin(context, log, user, Plan::of_command(log.prefixes(), command))

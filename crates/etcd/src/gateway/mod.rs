@@ -48,8 +48,9 @@ pub(crate) async fn answer<B: MemberApi>(
         return errors.not_found();
     };
     if !http_common::origin_may_call(&request, &context.settings.cors) {
-        let sentence = "the page is of an origin that --cors does not name; add the origin to it";
-        return http_common::text(StatusCode::FORBIDDEN, sentence);
+        let description =
+            "the page is of an origin that --cors does not name; add the origin to it";
+        return http_common::text(StatusCode::FORBIDDEN, description);
     }
     if websocket::is_upgrade_request(request.headers()) {
         return websocket::open(context, method, request);

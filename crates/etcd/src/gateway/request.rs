@@ -334,10 +334,10 @@ impl Body for JsonMessages {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         if let Err(status) = ready!(self.poll_message(context)) {
             self.is_over = true;
-            let sentence = status.message().to_owned();
+            let description = status.message().to_owned();
             self.refusal.set(status);
             return Poll::Ready(
-                (self.on_invalid == OnInvalid::Cancel).then(|| Err(sentence.into())),
+                (self.on_invalid == OnInvalid::Cancel).then(|| Err(description.into())),
             );
         }
         Poll::Ready(self.ready.take().map(|message| Ok(Frame::data(message))))

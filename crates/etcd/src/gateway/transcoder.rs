@@ -175,7 +175,7 @@ mod tests {
             succeeded: true,
             responses: responses
                 .into_iter()
-                .map(|it| pb::ResponseOp { response: Some(it) })
+                .map(|answer| pb::ResponseOp { response: Some(answer) })
                 .collect(),
         };
         let delete = pb::DeleteRangeResponse { header, deleted: 4, prev_kvs: kvs() };

@@ -203,8 +203,8 @@ pub(super) fn response<B: MemberApi>(
                 None => return Ok::<_, BodyError>(None),
                 Some(Ok(piece)) => {
                     if plain == 0 {
-                        let length =
-                            framing::message_bytes(&piece).filter(|it| *it > COMPRESSED_BYTES_MAX);
+                        let length = framing::message_bytes(&piece)
+                            .filter(|bytes| *bytes > COMPRESSED_BYTES_MAX);
                         plain = length.map_or(0, |length| PREFIX_BYTES + length);
                     }
                     if plain == 0 {

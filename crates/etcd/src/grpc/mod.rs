@@ -72,7 +72,7 @@ pub(crate) async fn answer<B: MemberApi>(
 ) -> Response<Body> {
     let method = match Method::of_path(path) {
         Ok(method) => method,
-        Err(sentence) => return framing::failure(Status::unimplemented(sentence)),
+        Err(description) => return framing::failure(Status::unimplemented(description)),
     };
     let call = Call::begin(&context.metrics, method);
     // The JSON gateway passes metadata on, but never compresses.
@@ -238,7 +238,9 @@ async fn unary_traced<B: MemberApi>(
     let call = unary(context, method, credentials, message);
     let Some(trace) = trace else { return call.await };
     trace
-        .run(call, |answered| answered.as_ref().err().map(|it| (it.code() as i32, it.message())))
+        .run(call, |answered| {
+            answered.as_ref().err().map(|status| (status.code() as i32, status.message()))
+        })
         .await
 }
 

@@ -237,8 +237,8 @@ mod tests {
             password: "secret".to_owned(),
             ..pb::AuthUserAddRequest::default()
         };
-        let shown = describe(Method::UserAdd, &request.encode_to_vec().into());
-        assert_eq!(shown.text, "name:\"ada\"");
+        let described = describe(Method::UserAdd, &request.encode_to_vec().into());
+        assert_eq!(described.text, "name:\"ada\"");
         let login = pb::AuthenticateRequest { name: "secret".to_owned(), password: String::new() };
         assert_eq!(describe(Method::Authenticate, &login.encode_to_vec().into()).text, "");
     }

@@ -36,9 +36,9 @@ pub(crate) async fn answer<B: MemberApi>(
 ) -> Response<Body> {
     let settings = &context.settings;
     if !host_is_allowed(&request, transport, &settings.host_whitelist) {
-        let sentence = "the request is for a host that --host-whitelist does not name; add the \
-                        host to it, or ask by a name that it has";
-        return text(StatusCode::MISDIRECTED_REQUEST, sentence).map(Body::Http);
+        let description = "the request is for a host that --host-whitelist does not name; add the \
+                           host to it, or ask by a name that it has";
+        return text(StatusCode::MISDIRECTED_REQUEST, description).map(Body::Http);
     }
     let origin = allowed_origin(&request, &settings.cors);
     let mut response = if request.method() == Method::OPTIONS {

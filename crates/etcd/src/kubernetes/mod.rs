@@ -124,7 +124,7 @@ impl Decoder {
         if depth > DEPTH_MAX {
             return None;
         }
-        let (found, known, mut shown) = (self.split(bytes)?, fields_of(name), Vec::new());
+        let (found, known, mut decoded) = (self.split(bytes)?, fields_of(name), Vec::new());
         for field in &known {
             let Some(wire) = last(&found, field.number) else { continue };
             let wires = all(&found, field.number);
@@ -139,17 +139,17 @@ impl Decoder {
                 ),
             };
             match node {
-                Node::Object(fields) if field.name.is_empty() => shown.extend(fields),
+                Node::Object(fields) if field.name.is_empty() => decoded.extend(fields),
                 Node::Plain(Value::Null) => {}
-                node => shown.push((field.name.to_owned(), node)),
+                node => decoded.push((field.name.to_owned(), node)),
             }
         }
         for (number, wire) in found {
             if known.iter().all(|field| field.number != number) {
-                shown.push((format!("#{number}"), self.unknown(wire, depth)));
+                decoded.push((format!("#{number}"), self.unknown(wire, depth)));
             }
         }
-        Some(shown)
+        Some(decoded)
     }
 
     fn entry(&mut self, kind: &str, wire: Wire<'_>, depth: usize) -> Option<(String, Node)> {

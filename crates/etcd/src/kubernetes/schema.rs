@@ -51,5 +51,10 @@ pub(super) fn fields_of(message: &str) -> Vec<Field> {
         };
         Some(Field { number: number.parse().ok()?, name, shape, kind })
     };
-    MESSAGES.get(message).into_iter().flat_map(|it| it.split(' ')).filter_map(field).collect()
+    MESSAGES
+        .get(message)
+        .into_iter()
+        .flat_map(|fields| fields.split(' '))
+        .filter_map(field)
+        .collect()
 }

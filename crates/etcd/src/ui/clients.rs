@@ -26,7 +26,8 @@ pub(super) async fn clients<B: MemberApi>(
     context.api.store().read().permit(&user, Access::Root).map_err(ApiError::from)?;
     let limiter = context.share.limiter().cloned();
     let incidents = limiter.as_ref().map(Limiter::incidents).unwrap_or_default();
-    let mut clients = context.compute(|| limiter.map(|it| it.clients())).await.unwrap_or_default();
+    let mut clients =
+        context.compute(|| limiter.map(|limiter| limiter.clients())).await.unwrap_or_default();
     let count = clients.len();
     clients.sort_by_key(|client| Reverse(client.requests));
     let clients = clients.iter().take(LISTED_MAX).map(|client| {

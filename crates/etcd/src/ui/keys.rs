@@ -50,7 +50,8 @@ fn walk(
     while let Some(first) = next.take() {
         let store = store.read();
         let reads_all = is_permitted(&store, user, Access::Read(&[0], &[0]))?;
-        let mut outlines = store.outlines(&first).take_while(|it| it.key().starts_with(prefix));
+        let mut outlines =
+            store.outlines(&first).take_while(|outline| outline.key().starts_with(prefix));
         for outline in outlines.by_ref().take(SLICE_KEYS) {
             let is_readable =
                 reads_all || is_permitted(&store, user, Access::Read(outline.key(), &[]))?;
@@ -136,10 +137,12 @@ struct Rankings {
 
 impl Rankings {
     fn end_group(&mut self) {
-        let weights: [fn(&Figures) -> usize; 2] = [|it| it.bytes + it.older_bytes, |it| it.changes];
+        let weights: [fn(&Figures) -> usize; 2] =
+            [|figures| figures.bytes + figures.older_bytes, |figures| figures.changes];
         for (ranking, weight) in [&mut self.largest, &mut self.busiest].into_iter().zip(weights) {
             let own = weight(&self.group.1);
-            let place = ranking.partition_point(|(_, it)| Reverse(weight(it)) <= Reverse(own));
+            let place =
+                ranking.partition_point(|(_, figures)| Reverse(weight(figures)) <= Reverse(own));
             if own > 0 && place < RANKED_MAX {
                 ranking.truncate(RANKED_MAX - 1);
                 ranking.insert(place, self.group.clone());

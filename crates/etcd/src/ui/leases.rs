@@ -157,7 +157,7 @@ fn queue_of(name: &[u8]) -> RangeRequest {
 /// the same lease, which often does.
 fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     let suffix = format!("/{}", lease_id_text(kv.lease));
-    let is_shown = |key: &&Bytes| {
+    let is_visible = |key: &&Bytes| {
         **key != kv.key
             && !key.ends_with(suffix.as_bytes())
             && store.permit(user, Access::Read(key, &[])).is_ok()
@@ -168,7 +168,7 @@ fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
         "value": encode_truncated(&kv.value),
         "create_revision": kv.create_revision,
         "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
-        "other_key": others.find(is_shown).map(|key| encode_truncated(key)),
+        "other_key": others.find(is_visible).map(|key| encode_truncated(key)),
     })
 }
 

@@ -88,8 +88,8 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<HttpBody
         return not_found();
     }
     if !request.headers().contains_key(PAGE_HEADER) {
-        let sentence = "this path is for the member's own page; programs use /v3/ and /metrics";
-        return text(StatusCode::FORBIDDEN, sentence);
+        let description = "this path is for the member's own page; programs use /v3/ and /metrics";
+        return text(StatusCode::FORBIDDEN, description);
     }
     if let Some(method) = method {
         if let Err(status) = permit(context.settings.ui, method) {
@@ -122,7 +122,7 @@ async fn answer_summary<B: MemberApi>(
         ("search", Ok(filter)) => keys::search(context, credentials, filter.needle()).await,
         ("usage", Ok(prefix)) => keys::usage(context, credentials, prefix.needle()).await,
         ("clients", _) => clients::clients(context, credentials).await,
-        (_, Ok(key)) => match name.strip_prefix("object/").and_then(|it| it.parse().ok()) {
+        (_, Ok(key)) => match name.strip_prefix("object/").and_then(|number| number.parse().ok()) {
             Some(revision) => keys::object(context, credentials, key.needle(), revision).await,
             None => return not_found(),
         },
@@ -157,8 +157,8 @@ fn filter(query: Option<&str>) -> Result<Finder<'static>, Status> {
     let query = Some(query).filter(|query| query.len() <= FILTER_BYTES_MAX.div_ceil(3) * 4);
     let text = query.and_then(|query| BASE64_STANDARD.decode(query).ok());
     text.map(|text| Finder::new(&text).into_owned()).ok_or_else(|| {
-        let sentence =
+        let description =
             format!("the search text must be at most {FILTER_BYTES_MAX} bytes in base64");
-        Status::invalid_argument(sentence)
+        Status::invalid_argument(description)
     })
 }

@@ -74,7 +74,7 @@ pub trait Io {
 
     /// Reports that a peer shows another incarnation ID than it first did, and is ignored from now
     /// on: [`Effect::IncarnationMismatch`]. The member's status does not show this.
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64);
     /// Reports a change of role, term or leader: [`Effect::SoftStateChanged`].
     fn changed(&mut self, _soft_state: SoftState) {}
     /// Reports a step in this member's recovery: [`Effect::Recovery`].

@@ -135,8 +135,8 @@ fn carry_out<M: StateMachine>(
             Effect::Abort { stalled_us } => process.io().abort(stalled_us),
 
             Effect::SoftStateChanged(soft_state) => process.io().changed(soft_state),
-            Effect::IncarnationMismatch { peer, met, shown } => {
-                process.io().incarnation_mismatch(peer, met, shown);
+            Effect::IncarnationMismatch { peer, expected, actual } => {
+                process.io().incarnation_mismatch(peer, expected, actual);
             }
             Effect::Recovery(report) => process.io().recovery(report),
             Effect::Quarantined(quarantine) => process.io().quarantined(quarantine),

@@ -77,13 +77,14 @@ impl<R: Read> OpenBackup<R> {
             return Err(RestoreError::Version { backup: Versions::decode(old.version), own });
         }
         if kind_of(machine.snapshots()) != Some(kind) {
-            let sentence = "it is from a state machine with another kind of snapshots".to_owned();
-            return Err(RestoreError::StateMachine(SnapshotError::Invalid(sentence)));
+            let description =
+                "it is from a state machine with another kind of snapshots".to_owned();
+            return Err(RestoreError::StateMachine(SnapshotError::Invalid(description)));
         }
         // Such a state is whole, and lacks the command that makes it one of the halves.
         if old.pending_split().is_some() {
-            let sentence = "it was written in the middle of a split; use another backup";
-            return Err(RestoreError::Backup(io::Error::other(sentence)));
+            let description = "it was written in the middle of a split; use another backup";
+            return Err(RestoreError::Backup(io::Error::other(description)));
         }
         Ok(OpenBackup { stream, old })
     }

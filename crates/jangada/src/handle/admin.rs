@@ -163,7 +163,8 @@ impl<M: StateMachine> Handle<M> {
         to: Option<NodeId>,
     ) -> ResponseFuture<Result<NodeId, TransferError>> {
         let naming = self.naming();
-        let member = |shown| self.with_status(|status| naming.member(shown, &status.configuration));
+        let member =
+            |public_id| self.with_status(|status| naming.member(public_id, &status.configuration));
         self.request_transfer(to.map(member), naming)
     }
 

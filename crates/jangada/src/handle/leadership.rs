@@ -78,8 +78,9 @@ impl<M: StateMachine> LeadershipWatch<M> {
         let LeadershipWatch { handle, place, seen } = self;
         let naming = handle.naming();
         Changed::new(poll_fn(move |context| {
-            let find =
-                |now: &Status| Some(Leadership::of(now, naming)).filter(|it| Some(*it) != *seen);
+            let find = |now: &Status| {
+                Some(Leadership::of(now, naming)).filter(|leadership| Some(*leadership) != *seen)
+            };
             let next = ready!(handle.poll_status(*place, context, find));
             *seen = next.filter(|_| !handle.is_stopped());
             Poll::Ready(*seen)

@@ -427,5 +427,7 @@ fn is_same(one: &str, other: &str) -> bool {
 /// Whether `address` has the host and the port that the built-in transport needs.
 pub(crate) fn is_dialable(address: &str) -> bool {
     let parts = jangada_net::host_port(address).rsplit_once(':');
-    parts.is_some_and(|(host, port)| !host.is_empty() && port.parse().is_ok_and(|it: u16| it > 0))
+    parts.is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse().is_ok_and(|port: u16| port > 0)
+    })
 }

@@ -381,10 +381,10 @@ impl<M: StateMachine> Handle<M> {
         self.with_status(Status::clone)
     }
 
-    /// Reads the status without copying it. The member waits until `look` returns, and stops if it
+    /// Reads the status without copying it. The member waits until `read` returns, and stops if it
     /// panics.
-    pub fn with_status<T>(&self, look: impl FnOnce(&Status) -> T) -> T {
-        look(&lock(&self.shared.inner).status)
+    pub fn with_status<T>(&self, read: impl FnOnce(&Status) -> T) -> T {
+        read(&lock(&self.shared.inner).status)
     }
 
     /// Queues an admin request or a leader call under a new request ID.

@@ -27,10 +27,12 @@ impl Naming {
         }
     }
 
-    /// The member that is shown as `shown`. If there is none, the ID is left for the leader to
+    /// The member that is shown as `public_id`. If there is none, the ID is left for the leader to
     /// refuse.
-    pub(crate) fn member(self, shown: NodeId, configuration: &Configuration) -> NodeId {
-        members_of(configuration).find(|member| self.show(*member) == shown).unwrap_or(shown)
+    pub(crate) fn member(self, public_id: NodeId, configuration: &Configuration) -> NodeId {
+        members_of(configuration)
+            .find(|member| self.show(*member) == public_id)
+            .unwrap_or(public_id)
     }
 }
 

@@ -73,7 +73,7 @@ impl<M: StateMachine> Handle<M> {
     /// # let cluster = LocalCluster::start(1, Options::default(), |_| Journal::default())?;
     /// # let (handle, threads) = (&cluster.handles()[0], NonZeroUsize::MIN);
     ///
-    /// let readers = handle.readers(ReaderKind::PointInTime, threads, |it| it.0.clone())?;
+    /// let readers = handle.readers(ReaderKind::PointInTime, threads, |state| state.0.clone())?;
     /// handle.propose(b"first").wait()?;
     /// let lines = readers.read_at(ReadLevel::Linearizable, |lines, _| lines.len());
     /// assert_eq!(lines.wait()?, 1);

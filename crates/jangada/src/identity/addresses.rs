@@ -74,10 +74,12 @@ pub struct OwnAddresses {
 /// Whether both lists name the same hosts and ports, and agree on which of them are secured.
 fn is_same(one: &[String], other: &[String]) -> bool {
     let is_among = |address: &str, all: &[String]| {
-        all.iter()
-            .any(|it| host_port(it) == host_port(address) && is_secured(it) == is_secured(address))
+        all.iter().any(|other| {
+            host_port(other) == host_port(address) && is_secured(other) == is_secured(address)
+        })
     };
-    one.iter().all(|it| is_among(it, other)) && other.iter().all(|it| is_among(it, one))
+    one.iter().all(|address| is_among(address, other))
+        && other.iter().all(|address| is_among(address, one))
 }
 
 /// Whether the lists have a host and port in common.
@@ -184,7 +186,8 @@ impl OwnAddresses {
         let OwnAddresses { advertised, overruled, .. } = self;
         // A new member that has not received its own addition is listed where it first started.
         let first = self.unconfirmed.first().filter(|_| self.listed.is_empty());
-        let first: Option<Vec<String>> = first.map(|it| it.split(',').map(Into::into).collect());
+        let first: Option<Vec<String>> =
+            first.map(|list| list.split(',').map(Into::into).collect());
         let listed = first.as_ref().unwrap_or(&self.listed);
         let is_moved = !advertised.is_empty()
             && !listed.is_empty()

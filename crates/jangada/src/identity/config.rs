@@ -229,9 +229,9 @@ impl Config {
             }
         }
         if self.transport.is_some() && (self.security.is_some() || !self.listeners.is_empty()) {
-            let sentence = "a custom transport secures and accepts its own connections; unset \
-                            `security` and `listeners`";
-            return Err(sentence.to_owned());
+            let description = "a custom transport secures and accepts its own connections; unset \
+                               `security` and `listeners`";
+            return Err(description.to_owned());
         }
         // Forcing rewrites the built-in log, and probes the other members over TCP.
         if self.force_new_cluster && (self.log_store.is_some() || self.transport.is_some()) {
@@ -249,9 +249,9 @@ impl Config {
     /// Checks what a host with further groups needs in addition, and returns their directory.
     pub(crate) fn check_for_groups(&self) -> Result<PathBuf, String> {
         if self.log_store.is_some() {
-            let sentence = "a `log_store` holds the log of one group only; unset it, so that the \
-                            groups can share the built-in log";
-            return Err(sentence.to_owned());
+            let description = "a `log_store` holds the log of one group only; unset it, so that \
+                               the groups can share the built-in log";
+            return Err(description.to_owned());
         }
         if self.group != 0 {
             return Err(format!(

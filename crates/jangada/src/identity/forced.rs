@@ -122,7 +122,7 @@ impl Others<'_> {
             known.addresses.values().flatten().chain(&self.seeds).cloned().collect();
         all.sort_unstable();
         all.dedup();
-        for address in all.into_iter().filter(|it| !ours.contains(&host_port(it))) {
+        for address in all.into_iter().filter(|address| !ours.contains(&host_port(address))) {
             match presence(&address, self.security, PROBE_TIMEOUT) {
                 Presence::Member(cluster) if cluster == identity.cluster => {
                     return Err(ForceError::OthersRun { address });

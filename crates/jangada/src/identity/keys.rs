@@ -37,11 +37,11 @@ pub(crate) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     let mut bytes = vec![0; usize::try_from(length).expect("the length is within its limit")];
     file.read_at(0, &mut bytes)?;
     PeerKey::from_pkcs8(&bytes).ok_or_else(|| {
-        let sentence = format!(
+        let description = format!(
             "the file {NAME} holds no key; put it back from a copy of this directory, or remove \
              this member from the cluster and add it again with an empty data directory"
         );
-        io::Error::new(ErrorKind::InvalidData, sentence)
+        io::Error::new(ErrorKind::InvalidData, description)
     })
 }
 

@@ -271,8 +271,8 @@ fn encode(sequence: u64, state: &OwnState) -> io::Result<Vec<u8>> {
     let state = state.encode();
     let length = HEADER_BYTES + state.len();
     if length > RECORD_BYTES_MAX {
-        let sentence = "this member's own state is too large; give it fewer addresses";
-        return Err(io::Error::new(ErrorKind::InvalidInput, sentence));
+        let description = "this member's own state is too large; give it fewer addresses";
+        return Err(io::Error::new(ErrorKind::InvalidInput, description));
     }
     let mut checked = Vec::new();
     checked.put_u32_le(u32::try_from(length).expect("the length is within its limit"));

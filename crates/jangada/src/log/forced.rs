@@ -57,7 +57,8 @@ pub(super) fn force_hosted<D: Disk>(
 
 /// The member's metadata, if it can continue alone.
 fn check(recovered: &Recovered, applied: Index) -> Result<MemberMetadata, String> {
-    let metadata = MemberMetadata::decode(&recovered.metadata).map_err(|it| it.to_string())?;
+    let metadata =
+        MemberMetadata::decode(&recovered.metadata).map_err(|error| error.to_string())?;
     let reason = if metadata.quarantine.is_some() {
         "this member's state differed from what a majority of the members had"
     } else if !recovered.faulty.is_empty() {

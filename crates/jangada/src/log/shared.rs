@@ -83,7 +83,9 @@ impl<D: Disk> SharedLog<D> {
         let tombstones = self.wal.tombstones();
         HostedGroups {
             members: self.wal.members().map(|(group, member)| place(group, member)).collect(),
-            tombstones: tombstones.map(|(at, it)| (place(at, it.member), it.is_deleted)).collect(),
+            tombstones: tombstones
+                .map(|(at, tombstone)| (place(at, tombstone.member), tombstone.is_deleted))
+                .collect(),
             has_lost: self.wal.has_lost(),
         }
     }
@@ -194,7 +196,7 @@ impl<D: Disk> SharedLog<D> {
         responses: &mut Vec<LogResponse>,
     ) -> Result<(), WalError> {
         let is_single =
-            |request: &LogRequest| matches!(request, LogRequest::Write(it) if it.len() == 1);
+            |request: &LogRequest| matches!(request, LogRequest::Write(all) if all.len() == 1);
         let (mut served, mut writes) = (0, 0);
         // A host with one group has one write at a time, and is spared the merging.
         if requests.len() > 1 || !requests.iter().all(is_single) {
@@ -289,7 +291,10 @@ impl<D: Disk> SharedLog<D> {
         };
         let is_new = group != self.wal.identity().group
             && self.wal.group(group).is_none_or(|log| log.member() < member)
-            && self.wal.tombstone(group).is_none_or(|it| it.member < member && !it.is_deleted);
+            && self
+                .wal
+                .tombstone(group)
+                .is_none_or(|tombstone| tombstone.member < member && !tombstone.is_deleted);
         // A member that the log has forgotten may still have its state machine.
         let start = match origin == Origin::Founder || last_applied.applied.index > Index(0) {
             true => Box::new(last_applied.clone()),
@@ -302,7 +307,7 @@ impl<D: Disk> SharedLog<D> {
     fn removal(&self, place: Place, is_deleted: bool) -> Option<Change<'static>> {
         let group = place.group.0;
         let (living, old) =
-            (self.wal.group(group).map(|it| it.member()), self.wal.tombstone(group));
+            (self.wal.group(group).map(|log| log.member()), self.wal.tombstone(group));
         if !is_deleted && living.is_some_and(|living| living > place.member) {
             return None;
         }

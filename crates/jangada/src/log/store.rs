@@ -166,11 +166,11 @@ impl Record {
 }
 
 fn invalid(what: String) -> io::Error {
-    let sentence = format!(
+    let description = format!(
         "the log store is inconsistent: {what}; check that its writes are atomic and durable, then \
          remove this member and add it again with an empty store"
     );
-    io::Error::new(ErrorKind::InvalidData, sentence)
+    io::Error::new(ErrorKind::InvalidData, description)
 }
 
 fn read_entry(store: &mut dyn LogStore, index: u64) -> io::Result<Entry> {

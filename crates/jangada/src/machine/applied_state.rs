@@ -305,19 +305,19 @@ fn word(body: &[u8], at: usize) -> u64 {
 /// must not count: it has forgotten its votes and acknowledgements.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerIncarnations {
-    met: BTreeMap<NodeId, u64>,
+    by_peer: BTreeMap<NodeId, u64>,
 }
 
 impl PeerIncarnations {
     /// The incarnation ID that `peer` first reported.
     #[must_use]
     pub fn of(&self, peer: NodeId) -> Option<u64> {
-        self.met.get(&peer).copied()
+        self.by_peer.get(&peer).copied()
     }
 
     /// Forgets removed peers.
     pub fn forget(&mut self, removed: &[NodeId]) {
-        self.met.retain(|peer, _| !removed.contains(peer));
+        self.by_peer.retain(|peer, _| !removed.contains(peer));
     }
 
     /// Records the incarnation ID of a new peer.
@@ -325,19 +325,22 @@ impl PeerIncarnations {
     /// # Panics
     /// If the peer has reported a different incarnation.
     pub fn insert(&mut self, peer: NodeId, incarnation: u64) {
-        let before = self.met.insert(peer, incarnation);
-        assert!(before.is_none_or(|met| met == incarnation), "a peer keeps its incarnation");
+        let before = self.by_peer.insert(peer, incarnation);
+        assert!(
+            before.is_none_or(|expected| expected == incarnation),
+            "a peer keeps its incarnation"
+        );
     }
 
     /// All peers, ordered by member ID.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
-        self.met.iter().map(|(peer, incarnation)| (*peer, *incarnation))
+        self.by_peer.iter().map(|(peer, incarnation)| (*peer, *incarnation))
     }
 
     /// Encodes the incarnations, as the end of the member's metadata.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(self.met.len() * 16);
-        for (peer, incarnation) in &self.met {
+        let mut bytes = BytesMut::with_capacity(self.by_peer.len() * 16);
+        for (peer, incarnation) in &self.by_peer {
             bytes.put_u64_le(peer.0);
             bytes.put_u64_le(*incarnation);
         }
@@ -349,15 +352,15 @@ impl PeerIncarnations {
         if !body.len().is_multiple_of(16) {
             return Err(MetadataError::Length(body.len()));
         }
-        let mut met = BTreeMap::new();
+        let mut by_peer = BTreeMap::new();
         for at in 0..body.len() / 16 {
             let (peer, incarnation) = (NodeId(word(body, at * 2)), word(body, at * 2 + 1));
-            if met.last_key_value().is_some_and(|(before, _)| peer <= *before) {
+            if by_peer.last_key_value().is_some_and(|(before, _)| peer <= *before) {
                 return Err(MetadataError::Order);
             }
-            met.insert(peer, incarnation);
+            by_peer.insert(peer, incarnation);
         }
-        Ok(PeerIncarnations { met })
+        Ok(PeerIncarnations { by_peer })
     }
 }
 
@@ -377,10 +380,10 @@ mod tests {
         assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state.clone()));
         applied_state.group_mut().changed_at = Index(1);
         assert_eq!(AppliedState::decode(&applied_state.encode()), Ok(applied_state));
-        let mut met = PeerIncarnations::default();
-        met.insert(NodeId(7), 99);
-        met.insert(NodeId(2), 98);
-        assert_eq!(PeerIncarnations::decode(&met.encode()), Ok(met));
+        let mut incarnations = PeerIncarnations::default();
+        incarnations.insert(NodeId(7), 99);
+        incarnations.insert(NodeId(2), 98);
+        assert_eq!(PeerIncarnations::decode(&incarnations.encode()), Ok(incarnations));
         assert_eq!(PeerIncarnations::decode(&[]), Ok(PeerIncarnations::default()));
     }
 
@@ -405,7 +408,7 @@ mod tests {
             membership = membership.followed_by(Configuration::of_voters([member(generation)]));
         }
         assert!(!membership.removed().contains(&member(1)));
-        let removed = [1, 199, 200, 201].map(|it| membership.has_removed(member(it)));
+        let removed = [1, 199, 200, 201].map(|number| membership.has_removed(member(number)));
         assert_eq!((removed, membership.generation_max()), ([true, true, false, false], 200));
     }
 
@@ -442,9 +445,9 @@ mod tests {
 
     #[test]
     fn a_peer_that_occurs_twice_is_rejected() {
-        let mut met = PeerIncarnations::default();
-        met.insert(NodeId(7), 99);
-        let once = met.encode();
+        let mut incarnations = PeerIncarnations::default();
+        incarnations.insert(NodeId(7), 99);
+        let once = incarnations.encode();
         let twice = [&once[..], &once[..8], &98_u64.to_le_bytes()].concat();
         assert_eq!(PeerIncarnations::decode(&twice), Err(MetadataError::Order));
     }

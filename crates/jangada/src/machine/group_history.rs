@@ -134,7 +134,8 @@ mod tests {
         let split = Split { based_on: Index(3), new_group: 9, version: 2, left: b"l", right: b"r" };
         let payload = split.encode().expect("it is small");
         let pending = GroupHistory::of_split(7, Index(5), &payload).expect("it is valid");
-        let sides = pending.pending_split.as_ref().map(|it| [it.command_of(7), it.command_of(9)]);
+        let sides =
+            pending.pending_split.as_ref().map(|split| [split.command_of(7), split.command_of(9)]);
         assert_eq!(sides, Some([(&b"l"[..], 2), (&b"r"[..], 2)]));
         let deleted = GroupHistory { pending_split: None, is_deleted: true, ..pending.clone() };
         for history in [GroupHistory::default(), pending, deleted] {

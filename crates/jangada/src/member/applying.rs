@@ -97,7 +97,10 @@ impl<M: StateMachine> Member<M> {
         }
         if self.applier.is_busy() {
             // A busy state machine cannot be polled, and a past deadline would make the loop spin.
-            self.applying.write_stall.iter_mut().for_each(|it| it.asked_us = self.now.monotonic_us);
+            self.applying
+                .write_stall
+                .iter_mut()
+                .for_each(|stall| stall.asked_us = self.now.monotonic_us);
             return;
         }
         if applied == commit || self.applier.is_write_stalled() {

@@ -153,7 +153,7 @@ mod tests {
     fn a_member_gets_most_of_what_the_others_have_left_but_never_all() {
         let [mut first, mut second, third] = three();
         first.set(Resource::Held, 800);
-        assert_eq!([&first, &second].map(|it| it.allowance(Resource::Held)), [800, 160]);
+        assert_eq!([&first, &second].map(|budget| budget.allowance(Resource::Held)), [800, 160]);
         second.set(Resource::Held, 160);
         assert_eq!(third.allowance(Resource::Held), 32);
         first.set(Resource::Held, 340);

@@ -201,7 +201,7 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn shown(connections: &Connections) -> Vec<(u64, u64)> {
+    fn reported(connections: &Connections) -> Vec<(u64, u64)> {
         connections.connected().iter().map(|(peer, since)| (peer.0, *since)).collect()
     }
 
@@ -211,11 +211,11 @@ mod tests {
         connections.up(A, 5);
         connections.up(B, 7);
         connections.tick(90_000, false, TIMEOUT);
-        assert_eq!(shown(&connections), [(1, 5), (2, 7)], "followers send one another nothing");
+        assert_eq!(reported(&connections), [(1, 5), (2, 7)], "followers send one another nothing");
         connections.down(A);
-        assert_eq!(shown(&connections), [(2, 7)]);
+        assert_eq!(reported(&connections), [(2, 7)]);
         connections.up(A, 95_000);
-        assert_eq!(shown(&connections), [(1, 95_000), (2, 7)]);
+        assert_eq!(reported(&connections), [(1, 95_000), (2, 7)]);
     }
 
     #[test]
@@ -225,16 +225,16 @@ mod tests {
         connections.up(B, 7);
         connections.heard(A, 9000);
         connections.tick(9000, true, TIMEOUT);
-        assert_eq!(shown(&connections), [], "no heartbeat of the new leader is answered yet");
+        assert_eq!(reported(&connections), [], "no heartbeat of the new leader is answered yet");
         connections.heard(A, 9010);
         connections.heard(B, 9500);
         connections.tick(9990, true, TIMEOUT);
-        assert_eq!(shown(&connections), [(1, 5), (2, 7)], "an election breaks no connection");
+        assert_eq!(reported(&connections), [(1, 5), (2, 7)], "an election breaks no connection");
         connections.tick(10_010, true, TIMEOUT);
-        assert_eq!(shown(&connections), [(2, 7)], "A hangs");
+        assert_eq!(reported(&connections), [(2, 7)], "A hangs");
         connections.up(A, 10_100);
-        assert_eq!(shown(&connections), [(2, 7)], "it has to answer first");
+        assert_eq!(reported(&connections), [(2, 7)], "it has to answer first");
         connections.heard(A, 10_200);
-        assert_eq!(shown(&connections), [(1, 10_100), (2, 7)]);
+        assert_eq!(reported(&connections), [(1, 10_100), (2, 7)]);
     }
 }

@@ -299,9 +299,9 @@ pub enum Effect<R> {
         /// The peer.
         peer: NodeId,
         /// The incarnation ID that it first reported.
-        met: u64,
+        expected: u64,
         /// The incarnation ID that it reports now.
-        shown: u64,
+        actual: u64,
     },
     /// The result of a membership change.
     ChangeAnswered {

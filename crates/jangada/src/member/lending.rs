@@ -225,7 +225,8 @@ impl<M: StateMachine> ApplierSlot<M> {
 
     /// Whether a task that is requested now finds only a state that may be persisted.
     pub(super) fn may_persist(&self) -> bool {
-        let is_safe = |it: &Applier<M>| it.applied() <= self.persistable.max(it.persistable());
+        let is_safe =
+            |applier: &Applier<M>| applier.applied() <= self.persistable.max(applier.persistable());
         !self.is_busy() && self.here().is_some_and(is_safe)
     }
 }

@@ -71,7 +71,9 @@ impl MemberMetadata {
         bytes.put_u16_le(VERSION);
         bytes.put_u16_le(flags);
         bytes.put_u32_le(self.boots_min);
-        let quarantine = self.quarantine.map_or([0; 3], |it| [it.index.0, it.own, it.others]);
+        let quarantine = self
+            .quarantine
+            .map_or([0; 3], |quarantine| [quarantine.index.0, quarantine.own, quarantine.others]);
         quarantine.into_iter().for_each(|word| bytes.put_u64_le(word));
         bytes.put_u16_le(u16::try_from(self.peer_boots.len()).expect("a member has few peers"));
         for (peer, boot) in &self.peer_boots {
@@ -101,7 +103,7 @@ impl MemberMetadata {
         let (flags, boots_min) = (head.get_u16_le(), head.get_u32_le());
         let (index, own, others) = (Index(head.get_u64_le()), head.get_u64_le(), head.get_u64_le());
         let split = rest.split_at_checked(usize::from(head.get_u16_le()) * BOOT_BYTES);
-        let (mut boots, met) = split.ok_or(truncated)?;
+        let (mut boots, incarnations) = split.ok_or(truncated)?;
         let mut peer_boots = BTreeMap::new();
         while boots.has_remaining() {
             let peer = NodeId(boots.get_u64_le());
@@ -109,7 +111,7 @@ impl MemberMetadata {
                 .insert(peer, Boot { count: boots.get_u32_le(), boot_id: boots.get_u64_le() });
         }
         let metadata = MemberMetadata {
-            peer_incarnations: PeerIncarnations::decode(met)?,
+            peer_incarnations: PeerIncarnations::decode(incarnations)?,
             quarantine: (flags & QUARANTINED != 0).then_some(Quarantine { index, own, others }),
             is_rolled_back: flags & ROLLED_BACK != 0,
             boots_min,

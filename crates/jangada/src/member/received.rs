@@ -61,15 +61,15 @@ impl<M: StateMachine> Member<M> {
     /// peer.
     pub(super) fn check_incarnation(&mut self, peer: NodeId, incarnation: u64) {
         match self.identities.known.of(peer) {
-            Some(met) if met == incarnation => {
+            Some(expected) if expected == incarnation => {
                 self.identities.mismatched.remove(&peer);
             }
-            Some(met) => {
+            Some(expected) => {
                 if self.identities.mismatched.insert(peer) {
                     self.effects.push(Effect::IncarnationMismatch {
                         peer,
-                        met,
-                        shown: incarnation,
+                        expected,
+                        actual: incarnation,
                     });
                 }
             }
@@ -212,7 +212,7 @@ impl<M: StateMachine> Member<M> {
     ) -> bool {
         let index = index.min(range.last);
         // Terms never fall along a log.
-        let differs = |own| range.term_at(index).map_or(range.prev.term < own, |it| it != own);
+        let differs = |own| range.term_at(index).map_or(range.prev.term < own, |term| term != own);
         self.raft.term_at(index).is_some_and(differs)
     }
 

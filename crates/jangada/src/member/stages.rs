@@ -66,7 +66,7 @@ impl Observations {
     }
 
     pub(super) fn submitted(&self, sequence: u64) {
-        self.0.get(&sequence).inspect(|it| it.observer.tell(Stage::Submitted));
+        self.0.get(&sequence).inspect(|observation| observation.observer.tell(Stage::Submitted));
     }
 
     /// Reports an entry that enters the log, if it was proposed in the process `boot_id`.

@@ -307,9 +307,10 @@ fn recovered<M: StateMachine>(
         return Ok((AppliedState::decode(&saved.record)?, saver));
     }
     if saved.is_some() && machine.snapshots() == SnapshotSupport::Streamed {
-        let sentence = "it is durable, but this member's directory holds the snapshot of a state \
-                        machine in memory; start the member with the kind that it had before";
-        return Err(StartError::Storage(sentence.to_owned()));
+        let description = "it is durable, but this member's directory holds the snapshot of a \
+                           state machine in memory; start the member with the kind that it had \
+                           before";
+        return Err(StartError::Storage(description.to_owned()));
     }
     let applied_state = match machine.recovered() {
         Some(bytes) => AppliedState::decode(&bytes)?,

@@ -93,13 +93,14 @@ impl OpenedHost {
         };
         let spent_seeds = record.state().spent_seeds;
         let fresh_seeds = Some(self.transport.seeds.clone()).filter(|seeds| *seeds != spent_seeds);
-        let (met, boots) = (&self.peer_incarnations, &self.peer_boots);
-        let transport = Transport::start(self.transport, self.carrier, &options, met, boots, sink)
-            .map_err(NodeError::System)?;
+        let (incarnations, boots) = (&self.peer_incarnations, &self.peer_boots);
+        let transport =
+            Transport::start(self.transport, self.carrier, &options, incarnations, boots, sink)
+                .map_err(NodeError::System)?;
         transport.set_spent_seeds(spent_seeds);
         let offline = Offline { log, workers: pool.workers() };
         let others =
-            self.others.into_iter().map(|it| event_threads::start(it, clock, offline.clone()));
+            self.others.into_iter().map(|host| event_threads::start(host, clock, offline.clone()));
         let others = others.collect::<Result<Vec<_>, _>>().map_err(NodeError::System)?;
         let corrector = tokio::task::spawn_local(corrector);
         let mut io = Network {
@@ -352,9 +353,9 @@ fn transport_event(
         // to its successor.
         TransportEvent::Refused { peer: Some(peer), is_outgoing: true, .. }
             if has_removed(peer) => {}
-        TransportEvent::Refused { peer, sentence, .. } => {
+        TransportEvent::Refused { peer, description, .. } => {
             let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
-            tracing::warn!(peer, "{sentence}");
+            tracing::warn!(peer, "{description}");
         }
     }
 }
@@ -410,11 +411,11 @@ impl HostIo for Network {
         tracing::info!(term = soft_state.term.0, role = ?soft_state.role, leader, "raft state changed");
     }
 
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64) {
         tracing::warn!(
             peer = %peer,
-            met = format!("{met:x}"),
-            shown = format!("{shown:x}"),
+            met = format!("{expected:x}"),
+            shown = format!("{actual:x}"),
             "the peer's data directory is not the one this member has met before; the peer's \
              messages are ignored until it is removed and added as a new member"
         );

@@ -322,7 +322,7 @@ impl<M: StateMachine> LocalNode<M> {
                 self.works.push_back((at, work));
                 continue;
             }
-            match work.step().unwrap_or_else(|sentence| panic!("{sentence}")) {
+            match work.step().unwrap_or_else(|description| panic!("{description}")) {
                 StepResult::Done => self.driver.push(Event::SnapshotWorked(work)),
                 StepResult::More => self.works.push_back((now_us, work)),
                 StepResult::Wait(microseconds) => {

@@ -538,7 +538,8 @@ fn is_foreign_state(
 ) -> Result<bool, OpenError> {
     let (present, removed) =
         (applied_state.membership.configuration(), applied_state.membership.removed());
-    let knows = |id: NodeId| members_of(present).any(|it| it == id) || removed.contains(&id);
+    let knows =
+        |id: NodeId| members_of(present).any(|member| member == id) || removed.contains(&id);
     // Spares most starts a second scan of the log.
     if present.voters.is_empty() || knows(own) {
         return Ok(false);

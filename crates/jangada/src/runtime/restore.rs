@@ -68,9 +68,9 @@ fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDi
     config.check().map_err(RestoreError::Config)?;
     let is_member = config.members.iter().any(|member| member.id == config.id);
     if !is_member || config.initial_cluster_state != InitialClusterState::Bootstrap {
-        let sentence = "list all members of the new cluster, including this one, as for a first \
-                        start";
-        return Err(RestoreError::Config(sentence.to_owned()));
+        let description = "list all members of the new cluster, including this one, as for a first \
+                           start";
+        return Err(RestoreError::Config(description.to_owned()));
     }
     let disk = match &config.log_disk {
         Some(disk) => disk.clone(),

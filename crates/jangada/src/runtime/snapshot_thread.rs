@@ -118,7 +118,10 @@ impl SnapshotThread {
             let span = tracing::debug_span!(
                 target: "jangada::snapshot", "transfer_snapshot", %peer, transfer, step
             );
-            match span.in_scope(|| work.step()).unwrap_or_else(|sentence| abort_with(&sentence)) {
+            match span
+                .in_scope(|| work.step())
+                .unwrap_or_else(|description| abort_with(&description))
+            {
                 StepResult::Done => self.mailbox.push(HostEvent::Root(Event::SnapshotWorked(work))),
                 StepResult::More => self.works.push_back((Instant::now(), work)),
                 StepResult::Wait(microseconds) => {

@@ -38,7 +38,9 @@ impl Transport {
         match carrier {
             TransportSource::Tcp(listeners) => {
                 let tcp = jangada_net::Transport::start(config, listeners, sink)?;
-                incarnations.iter().for_each(|(peer, met)| tcp.expect_incarnation(peer, Some(met)));
+                incarnations
+                    .iter()
+                    .for_each(|(peer, expected)| tcp.expect_incarnation(peer, Some(expected)));
                 boots.iter().for_each(|(peer, boot)| tcp.remember_boot(*peer, *boot));
                 Ok(Transport::Tcp(tcp))
             }
@@ -47,7 +49,9 @@ impl Transport {
                 // The longest election timeout: a peer that is down must not shorten it.
                 let silence = Duration::from_micros(2 * options.election_timeout_us);
                 let custom = CustomTransport::start(config, carrier, interval, silence, sink)?;
-                incarnations.iter().for_each(|(peer, met)| custom.expect_incarnation(peer, met));
+                incarnations
+                    .iter()
+                    .for_each(|(peer, expected)| custom.expect_incarnation(peer, expected));
                 Ok(Transport::Custom(custom))
             }
         }
@@ -117,9 +121,9 @@ impl Transport {
         }
     }
 
-    pub(super) fn end(&self, sentence: String) {
+    pub(super) fn end(&self, description: String) {
         if let Transport::Tcp(tcp) = self {
-            tcp.end(sentence);
+            tcp.end(description);
         }
     }
 }

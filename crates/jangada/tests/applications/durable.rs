@@ -125,7 +125,8 @@ fn a_batch_stores_only_the_sessions_that_it_has_changed() {
     let cluster = Cluster::of(1);
     let node = start_with(None, &cluster);
     let [used, idle, closed] = [(); 3].map(|()| session(&node));
-    let last_keys = || node.handle().read(|it| it.last_keys.clone()).wait().expect("a read");
+    let last_keys =
+        || node.handle().read(|machine| machine.last_keys.clone()).wait().expect("a read");
     assert_eq!(used.propose("a".into()).wait(), Ok(1));
     assert_eq!(last_keys(), [used.id().0, 0]);
     assert_eq!(node.handle().propose("b".into()).wait(), Ok(2));

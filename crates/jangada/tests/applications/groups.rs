@@ -157,7 +157,7 @@ fn many_concurrent_creates_all_succeed() {
     let cluster = Cluster::new();
     let hosts = start_all::<InMemory>(&cluster, 3);
     let creating: Vec<_> = (0..200).map(|_| hosts[0].groups.create(&ids(&[1, 2, 3]))).collect();
-    let mut created: Vec<_> = creating.into_iter().map(|it| it.wait().unwrap()).collect();
+    let mut created: Vec<_> = creating.into_iter().map(|pending| pending.wait().unwrap()).collect();
     created.sort_unstable();
     let listed = hosts[0].groups.list();
     assert_eq!(listed.iter().map(|group| group.id).collect::<Vec<_>>(), created);
@@ -433,7 +433,8 @@ fn a_move_that_waits_excludes_a_split_and_is_replaced_or_withdrawn() {
     let await_joining = |count| {
         until("the joining host", || {
             let listed = host.groups.list();
-            (listed.iter().filter(|it| it.joining == ids(&[3])).count() == count).then_some(())
+            (listed.iter().filter(|group| group.joining == ids(&[3])).count() == count)
+                .then_some(())
         });
     };
     let replaced = host.groups.set_hosts(id, &ids(&[1, 3]));
@@ -572,7 +573,7 @@ fn a_host_that_returns_gets_its_share_of_the_leaders() {
     let created = [(); 12].map(|()| hosts[0].create(&[1, 2, 3]));
     drop(hosts.pop());
     let await_leaders = |hosts: &[Host<InMemory>], each| {
-        until("balanced leaders", || hosts.iter().all(|it| it.leaders() >= each).then_some(()));
+        until("balanced leaders", || hosts.iter().all(|host| host.leaders() >= each).then_some(()));
     };
     await_leaders(&hosts, 4);
     assert_eq!(created.map(|id| hosts[0].add(id, 1)), [1; 12]);

@@ -93,7 +93,7 @@ fn variable(name: &str) -> String {
 }
 
 fn keys() -> u64 {
-    let megabytes = env::var("JANGADA_STATE_MEGABYTES").map_or(Ok(200), |it| it.parse::<u64>());
+    let megabytes = env::var("JANGADA_STATE_MEGABYTES").map_or(Ok(200), |text| text.parse::<u64>());
     (megabytes.expect("a number of megabytes") * 1_000_000 / VALUE_BYTES).max(HOT_KEYS)
 }
 

@@ -52,7 +52,8 @@ struct Cluster {
 impl Cluster {
     fn of(founders: u64) -> Cluster {
         let listeners = [(); 5].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = listeners.each_ref().map(|it| it.local_addr().unwrap().to_string());
+        let addresses =
+            listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
         Cluster { founders, addresses, folder: tempfile::tempdir().unwrap() }
     }
 

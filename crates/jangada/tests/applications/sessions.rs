@@ -39,7 +39,7 @@ fn pipelined_commands_are_applied_once_and_in_order_when_the_leader_stops() {
     let cluster = Cluster::new();
     let nodes = cluster.start_all::<OnDisk>();
     let mut handles: Vec<_> = nodes.iter().map(|node| node.handle().clone()).collect();
-    let leader = until("a leader", || handles.iter().position(|it| it.status().is_leader));
+    let leader = until("a leader", || handles.iter().position(|handle| handle.status().is_leader));
     handles.rotate_left(leader);
     let session = Session::open(handles.clone()).wait().expect("a healthy cluster");
 

@@ -53,7 +53,7 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) running: BTreeMap<u64, Process<M>>,
     pub(crate) options: Options,
     now_us: u64,
-    lives: u64,
+    boots: u64,
     sent: VecDeque<(u64, u64, PeerMessage)>,
     /// Pairs (from, to) that lose snapshot messages.
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
@@ -91,7 +91,7 @@ impl<M: Remembers> Cluster<M> {
             running: BTreeMap::new(),
             options,
             now_us: 0,
-            lives: 0,
+            boots: 0,
             sent: VecDeque::new(),
             no_snapshots: BTreeSet::new(),
             loses: |_| false,
@@ -109,7 +109,7 @@ impl<M: Remembers> Cluster<M> {
     }
 
     pub(crate) fn start(&mut self, id: u64) -> Result<(), StartError> {
-        self.lives += 1;
+        self.boots += 1;
         let disks = self.disks[&id].clone();
         let all = Configuration::of_voters(self.disks.keys().copied().map(NodeId));
         let machine = M::open(disks.machine);
@@ -121,7 +121,7 @@ impl<M: Remembers> Cluster<M> {
         let log_options = jangada::wal::Options {
             segment_bytes_min: 4096,
             segment_bytes_max: 4096,
-            seed: Some(self.lives),
+            seed: Some(self.boots),
             ..jangada::wal::Options::default()
         };
         let opened = if Wal::exists(&disks.log).expect("a sound disk") {
@@ -139,7 +139,7 @@ impl<M: Remembers> Cluster<M> {
         let start = MemberStart {
             id: NodeId(id),
             group: GROUP,
-            boot_id: self.lives,
+            boot_id: self.boots,
             hard_state: recovered.hard_state,
             configuration: recovered.base_configuration,
             configurations: recovered.configurations,
@@ -151,7 +151,7 @@ impl<M: Remembers> Cluster<M> {
             recovering: recovered.recovering,
             saved,
             options: self.options,
-            seed: self.lives,
+            seed: self.boots,
         };
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let driver = Driver::new(Member::new(now, start, machine)?);

@@ -82,7 +82,9 @@ fn the_old_group_applies_reads_and_changes_nothing_until_the_new_one_has_committ
     world.pass(2_000_000);
     let reads = |world: &World<Whole>| {
         let responses = world.responses.iter();
-        responses.filter(|(_, it)| matches!(it, Response::Read { outcome: Ok(()), .. })).count()
+        responses
+            .filter(|(_, response)| matches!(response, Response::Read { outcome: Ok(()), .. }))
+            .count()
     };
     assert_eq!(reads(&world), 0);
     for host in 1..=3 {

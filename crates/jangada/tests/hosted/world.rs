@@ -349,7 +349,8 @@ impl<M: Remembers> World<M> {
     fn step_quietly(&mut self, key: Key, received: Option<(NodeId, jangada::raft::Message)>) {
         let (now, mut sent) = (self.now(), Vec::new());
         let member = self.running.get_mut(&key).expect("it runs").member_mut();
-        let result = member.step_quietly(now, received, &mut |to, it| sent.push((to, it)));
+        let result =
+            member.step_quietly(now, received, &mut |to, message| sent.push((to, message)));
         self.current = key;
         sent.into_iter().for_each(|(to, message)| self.send(to, message));
         match result {

@@ -43,7 +43,9 @@ impl StateMachine for Numbers {
 
     fn view(&self) -> View {
         let numbers = self.0.clone();
-        View::new(move |out| numbers.iter().try_for_each(|it| out.write_all(&it.to_le_bytes())))
+        View::new(move |out| {
+            numbers.iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))
+        })
     }
 
     fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {

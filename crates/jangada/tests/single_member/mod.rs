@@ -61,7 +61,7 @@ impl StateMachine for Journal {
 
     fn poll_prefetch(&mut self, entries: &[Entry], _: &Waker) -> Poll<usize> {
         let cold_from = *self.cold_from.lock().expect("nothing panics under the lock");
-        let is_cold = |entry: &Entry| cold_from.is_some_and(|it| it <= entry.log_id().index);
+        let is_cold = |entry: &Entry| cold_from.is_some_and(|from| from <= entry.log_id().index);
         match entries.iter().position(is_cold) {
             Some(0) => Poll::Pending,
             cold => Poll::Ready(cold.unwrap_or(entries.len())),

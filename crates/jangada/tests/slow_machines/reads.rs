@@ -98,8 +98,10 @@ fn the_leadership_watch_reports_a_higher_fencing_token_for_each_leader() {
         assert!(token_last < token);
         token_last = token;
         let other = &watches[(at + 1) % 3];
-        until("the others follow", || other.current().is_some_and(|it| it.leader == Some(id)));
-        assert_eq!(other.current().and_then(|it| it.fencing_token()), None);
+        until("the others follow", || {
+            other.current().is_some_and(|leadership| leadership.leader == Some(id))
+        });
+        assert_eq!(other.current().and_then(|leadership| leadership.fencing_token()), None);
     }
     drop(cluster);
     assert_eq!((watches[0].current(), watches[0].changed().wait()), (None, None));
@@ -189,11 +191,12 @@ fn all_futures_can_move_to_another_thread() {
 
     let members = LocalMembers::open(1, options(), |_| Unshared(0.into())).unwrap();
     let handle = members.handles()[0].clone();
-    let readers = handle.readers(ReaderKind::PointInTime, NonZeroUsize::MIN, |it| it.0.clone());
+    let readers =
+        handle.readers(ReaderKind::PointInTime, NonZeroUsize::MIN, |machine| machine.0.clone());
     let readers = readers.expect("a thread");
     is_send(async { readers.read_at(Local, |cell, _| cell.get()).await });
     is_send(handle.propose(b"a"));
-    is_send(handle.read(|it| it.0.get()));
+    is_send(handle.read(|machine| machine.0.get()));
     is_send(handle.read_barrier());
     is_send(handle.change_members(MemberChange::default()));
     is_send(handle.transfer_leadership(None));

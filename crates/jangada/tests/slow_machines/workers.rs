@@ -105,7 +105,8 @@ fn a_view_that_is_being_written_delays_neither_writes_nor_a_transfer() {
 fn a_live_reader_serves_reads_that_do_not_need_the_batch_in_progress() {
     let cluster = Cluster::start(options());
     let (leader, gate) = (cluster.handle(0), &cluster.gates[0]);
-    let readers = leader.readers(ReaderKind::Live, NonZeroUsize::MIN, |it| it.count.clone());
+    let readers =
+        leader.readers(ReaderKind::Live, NonZeroUsize::MIN, |counter| counter.count.clone());
     let readers = readers.expect("a thread");
     let read = |level| readers.read_at(level, |count, _| count.load(Ordering::SeqCst));
     let before = read(Linearizable).wait().unwrap();
@@ -155,7 +156,10 @@ fn a_panic_on_the_worker_stops_the_member_and_stopped_has_its_message() {
     assert_eq!(handle.propose(b"panic").wait(), Err(ProposeError::Stopped));
     assert_eq!(handle.read(Counter::count).wait(), Err(ReadError::Stopped));
     let exit = node.stopped().wait();
-    assert!(matches!(&exit, NodeExit::Panicked(it) if it == "the counter is broken"), "{exit:?}");
+    assert!(
+        matches!(&exit, NodeExit::Panicked(message) if message == "the counter is broken"),
+        "{exit:?}"
+    );
     // The others stop too, or by the same panic.
     for at in 1..3 {
         let stopped = cluster.take(at).stop().wait();

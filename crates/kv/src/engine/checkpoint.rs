@@ -89,8 +89,9 @@ impl CheckpointFiles {
     pub(super) fn open(folder: Arc<dyn Folder>, names: &[String]) -> io::Result<CheckpointFiles> {
         let mut state = State::default();
         for name in names {
-            let number = name.strip_prefix(PREFIX).and_then(|it| u64::from_str_radix(it, 16).ok());
-            let Some(number) = number.filter(|it| name_of(*it) == *name) else { continue };
+            let number =
+                name.strip_prefix(PREFIX).and_then(|hex| u64::from_str_radix(hex, 16).ok());
+            let Some(number) = number.filter(|number| name_of(*number) == *name) else { continue };
             let handle: Arc<dyn StorageBackend> = folder.open(name)?.into();
             state.files.insert(number, File { bytes: handle.len()?, handle });
             state.last_number = state.last_number.max(number);

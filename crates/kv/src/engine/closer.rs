@@ -48,7 +48,7 @@ impl LastHandle {
     /// Takes the file if it has no name left. Any other file is closed at once, since it may be
     /// locked.
     fn take_if_removed(&mut self) -> Option<Arc<File>> {
-        self.0.take_if(|file| file.metadata().is_ok_and(|it| it.nlink() == 0))
+        self.0.take_if(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0))
     }
 }
 

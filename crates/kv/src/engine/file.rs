@@ -114,7 +114,8 @@ impl Folder for OpenFolder {
     }
 
     fn has_room_for(&self, bytes: u64) -> bool {
-        let free = rustix::fs::fstatvfs(&self.0).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
+        let free = rustix::fs::fstatvfs(&self.0)
+            .map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
         free.is_ok_and(|free| free >= bytes + RESERVE_BYTES)
     }
 

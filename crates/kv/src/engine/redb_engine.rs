@@ -494,8 +494,9 @@ impl Snapshot for RedbSnapshot {
                 record.ok_or_else(|| EngineError::Meta("no record is noted".to_owned()))?;
             let commits = required(META_COMMITS)?;
             let stored = table.get(META_CHECKPOINT).map_err(storage_error)?;
-            let (checkpoint, row_bytes) =
-                stored.and_then(|it| Checkpoint::decode(unsealed(it.value())?, commits)).unzip();
+            let (checkpoint, row_bytes) = stored
+                .and_then(|stored| Checkpoint::decode(unsealed(stored.value())?, commits))
+                .unzip();
             let mut meta = Meta {
                 commits,
                 checkpoint,
@@ -724,10 +725,11 @@ impl Transaction for RedbTransaction {
             insert(&mut table, META_REVISION, &meta.revision.to_le_bytes())?;
             insert(&mut table, META_ROWS, &meta.stats.rows.to_le_bytes())?;
             insert(&mut table, META_ROWS_SUM, &meta.stats.sum.to_le_bytes())?;
-            let checkpoint = meta.checkpoint.map(|it| it.encode(meta.commits, meta.row_bytes));
+            let checkpoint =
+                meta.checkpoint.map(|checkpoint| checkpoint.encode(meta.commits, meta.row_bytes));
             insert_or_remove(&mut table, META_CHECKPOINT, checkpoint.map(seal))?;
-            let [scheduled, finished] =
-                [meta.compact_scheduled, meta.compact_finished].map(|it| it.map(i64::to_le_bytes));
+            let [scheduled, finished] = [meta.compact_scheduled, meta.compact_finished]
+                .map(|revision| revision.map(i64::to_le_bytes));
             insert_or_remove(&mut table, META_SCHEDULED, scheduled)?;
             insert_or_remove(&mut table, META_FINISHED, finished)
         })

@@ -289,7 +289,8 @@ impl ValueLog {
     ) -> Result<Arc<ValueLog>, EngineError> {
         let (names, mut segments) = (folder.list().map_err(io_error)?, BTreeMap::new());
         for name in &names {
-            let number = u64::from_str_radix(name, 16).ok().filter(|it| name_of(*it) == *name);
+            let number =
+                u64::from_str_radix(name, 16).ok().filter(|number| name_of(*number) == *name);
             let Some(number) = number else { continue };
             let file = folder.open(name).map_err(io_error)?;
             let bytes = file.len().map_err(io_error)?.into();

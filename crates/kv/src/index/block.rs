@@ -55,7 +55,9 @@ impl Block {
         for record in records.take(BLOCK_KEYS) {
             let key = *taken.insert(record.key());
             versions.clear();
-            versions.extend(record.version_ids().take_while(|it| it.revision.main <= revision));
+            versions.extend(
+                record.version_ids().take_while(|version| version.revision.main <= revision),
+            );
             let Some(&newest) = versions.last() else { continue };
             first.get_or_insert(key);
             let prefix = shared(std::mem::replace(&mut previous, key), key);

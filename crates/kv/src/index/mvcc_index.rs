@@ -95,7 +95,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
 
     /// An index of a checkpoint's blocks, which must ascend.
     pub(crate) fn of_blocks(blocks: Vec<Block>) -> MvccIndex<MAX> {
-        let separators: Vec<Box<[u8]>> = blocks.iter().map(|it| it.first_key[..].into()).collect();
+        let separators: Vec<Box<[u8]>> =
+            blocks.iter().map(|block| block.first_key[..].into()).collect();
         let separator_hints = Hints::of(separators.iter().skip(1).map(|separator| &**separator));
         let counted = blocks.iter().map(|block| block.summary.footprint as i64).sum();
         let footprint = Footprint { counted, correction: Arc::default() };
@@ -134,7 +135,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
 
     /// The records of all decoded chunks. They include every key with a lease (invariant 5).
     pub(crate) fn decoded(&self) -> impl Iterator<Item = &KeyIndex> {
-        self.chunks.iter().filter_map(|chunk| chunk.keys.if_decoded()).flat_map(|it| &it.records)
+        self.chunks
+            .iter()
+            .filter_map(|chunk| chunk.keys.if_decoded())
+            .flat_map(|keys| &keys.records)
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
@@ -313,7 +317,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
         let parts = (start.chunk..)
             .zip(chunks)
-            .map(|(at, it)| bounds_in_chunk(it.keys.len_max(), at, start, end));
+            .map(|(at, chunk)| bounds_in_chunk(chunk.keys.len_max(), at, start, end));
         parts.map(|(from, to)| (to - from) as u64).sum()
     }
 
@@ -559,14 +563,14 @@ mod tests {
         ]
     }
 
-    type Lives = BTreeMap<Bytes, Vec<(i64, bool)>>;
+    type Histories = BTreeMap<Bytes, Vec<(i64, bool)>>;
 
-    fn count(lives: &Lives, from: &Bytes, to: &Bytes, revision: i64) -> u64 {
-        let inside = lives.range(from.clone()..to.clone());
-        let lives_then = |changes: &Vec<(i64, bool)>| {
+    fn count(histories: &Histories, from: &Bytes, to: &Bytes, revision: i64) -> u64 {
+        let inside = histories.range(from.clone()..to.clone());
+        let is_live_then = |changes: &Vec<(i64, bool)>| {
             changes.iter().rev().find(|(main, _)| *main <= revision).is_some_and(|(_, live)| *live)
         };
-        inside.filter(|(_, changes)| lives_then(changes)).count() as u64
+        inside.filter(|(_, changes)| is_live_then(changes)).count() as u64
     }
 
     fn change(keys: &mut MvccIndex<4>, key: &Bytes, main: i64, tombstone: bool) {
@@ -639,13 +643,14 @@ mod tests {
             steps in vec(step(), 1..150),
             probes in vec((key(), key(), 0i64..150), 4),
         ) {
-            let (mut keys, mut lives, mut main, mut swept) = (MvccIndex::<4>::new(), Lives::new(), 0, 0);
+            let (mut keys, mut histories) = (MvccIndex::<4>::new(), Histories::new());
+            let (mut main, mut swept) = (0, 0);
             for step in steps {
                 main += 1;
                 match step {
                     Step::Put(key) => {
                         change(&mut keys, &key, main, false);
-                        lives.entry(key).or_default().push((main, true));
+                        histories.entry(key).or_default().push((main, true));
                     }
                     Step::Delete(from, to) => {
                         let bounds = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
@@ -654,7 +659,8 @@ mod tests {
                         keys.for_each(bounds, |record| {
                             if record.is_live() {
                                 record.delete(version_id);
-                                let changes = lives.get_mut(record.key()).expect("the model has it too");
+                                let changes =
+                                    histories.get_mut(record.key()).expect("the model has it too");
                                 changes.push((main, false));
                             }
                         });
@@ -681,12 +687,12 @@ mod tests {
                 }
                 keys.assert_invariants();
             }
-            prop_assert_eq!(keys.live(), count(&lives, &Bytes::new(), &"z".into(), main));
+            prop_assert_eq!(keys.live(), count(&histories, &Bytes::new(), &"z".into(), main));
             for (a, b, revision) in probes {
                 let (from, to) = (a.clone().min(b.clone()), a.max(b));
                 let revision = revision.clamp(swept, main.max(swept));
                 let bounds = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
-                let expected = count(&lives, &from, &to, revision);
+                let expected = count(&histories, &from, &to, revision);
                 prop_assert_eq!(keys.count(bounds, Revision::end_of(revision)), expected);
                 let live = |record: &&KeyIndex| record.find(Revision::end_of(revision)).is_some();
                 prop_assert_eq!(keys.range(bounds).filter(live).count() as u64, expected);

@@ -119,7 +119,9 @@ impl EngineWriter {
     pub(crate) fn remove_unused_checkpoints(&self) {
         let writing = self.checkpointer.writing.as_ref().map(|writing| writing.file.checkpoint);
         let used = [self.durable.checkpoint, self.next.checkpoint, writing];
-        self.log.checkpoints.retain(|number| used.iter().flatten().any(|it| it.number == number));
+        self.log
+            .checkpoints
+            .retain(|number| used.iter().flatten().any(|checkpoint| checkpoint.number == number));
     }
 
     /// Whether the store has so few rows that a start can read them all.
@@ -143,7 +145,8 @@ impl EngineWriter {
         if is_compacting || self.is_small() || self.is_closed || self.checkpointer.is_paused {
             return false;
         }
-        let paid_rows = self.next.checkpoint.map_or(0, |it| it.bytes / BYTES_PER_ROW);
+        let paid_rows =
+            self.next.checkpoint.map_or(0, |checkpoint| checkpoint.bytes / BYTES_PER_ROW);
         self.checkpointer.changed_rows >= self.options.checkpoint_rows.max(paid_rows).max(1)
             || self.is_checkpoint_overtaken()
     }
@@ -186,7 +189,8 @@ impl EngineWriter {
     /// The next commit names the file that was written, or none.
     fn publish_checkpoint(&mut self) -> Result<(), EngineError> {
         self.open()?;
-        self.next.checkpoint = self.checkpointer.writing.take().map(|it| it.file.checkpoint);
+        self.next.checkpoint =
+            self.checkpointer.writing.take().map(|writing| writing.file.checkpoint);
         Ok(())
     }
 }

@@ -250,7 +250,7 @@ impl Defragmenter {
     }
 
     pub(crate) fn note_removed(&mut self, rows: &[RowKey], bytes: u64) {
-        let deletions = rows.iter().filter(|it| it.as_bytes().len() > ROW_KEY_BYTES).count();
+        let deletions = rows.iter().filter(|row| row.as_bytes().len() > ROW_KEY_BYTES).count();
         self.removed.deletions += deletions as u64;
         self.removed.values += (rows.len() - deletions) as u64;
         self.removed.bytes += bytes;

@@ -122,8 +122,8 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let mut members: BTreeMap<u64, MemberAttributes> = BTreeMap::new();
     let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
     let mut alarms: BTreeSet<Alarm> = BTreeSet::new();
-    members.extend(meta.members.drain(..).map(|it| (it.id, it)));
-    leases.extend(meta.leases.drain(..).map(|it| (it.uid.id, it)));
+    members.extend(meta.members.drain(..).map(|member| (member.id, member)));
+    leases.extend(meta.leases.drain(..).map(|lease| (lease.uid.id, lease)));
     alarms.extend(meta.alarms.drain(..));
     for change in batches.iter().flat_map(|batch| &batch.metadata_changes) {
         match change {

@@ -144,6 +144,7 @@ impl ReadGuard<'_> {
 }
 
 fn weigh<'a>(records: impl Iterator<Item = &'a KeyIndex>, with_values: bool) -> u64 {
-    let bytes = |it: &KeyIndex| it.key().len() + if with_values { it.value_bytes() } else { 0 };
+    let bytes =
+        |index: &KeyIndex| index.key().len() + if with_values { index.value_bytes() } else { 0 };
     records.map(|record| bytes(record) as u64 / COPIED_BYTES).sum()
 }

@@ -32,7 +32,7 @@ impl<'a> KeyOutline<'a> {
     /// takes time in proportion to the result.
     #[must_use]
     pub fn changes_after(self, revision: i64) -> usize {
-        self.0.version_ids().rev().take_while(|it| revision < it.revision.main).count()
+        self.0.version_ids().rev().take_while(|version| revision < version.revision.main).count()
     }
 }
 

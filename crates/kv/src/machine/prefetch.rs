@@ -116,7 +116,8 @@ impl WriteHandle {
             }
             return PrefetchPlan::Read(Prefetch { bytes: *bytes, held_bytes_max, ..prefetch });
         }
-        let waits = commands.find(|it| cold_rows(store, it, false).is_none_or(|it| !it.is_empty()));
+        let waits = commands
+            .find(|command| cold_rows(store, command, false).is_none_or(|rows| !rows.is_empty()));
         waits.map_or(PrefetchPlan::Ready, |command| PrefetchPlan::ReadyBefore(command.index))
     }
 
@@ -152,8 +153,10 @@ impl ReadHandle {
     /// Brings the compared values into the system's cache, since a comparison holds the lock.
     pub(super) fn prefetch_compared(&self, compares: &[Compare]) {
         let guard = self.read();
-        let of_values = compares.iter().filter(|it| matches!(it.target, CompareTarget::Value(_)));
-        let rows = of_values.flat_map(|it| guard.store().cold_rows_in(&it.key, &it.range_end));
+        let of_values =
+            compares.iter().filter(|compare| matches!(compare.target, CompareTarget::Value(_)));
+        let rows = of_values
+            .flat_map(|compare| guard.store().cold_rows_in(&compare.key, &compare.range_end));
         let prefetch = Prefetch::new(self, guard.store(), rows.take(PREDICTED_ROWS_MAX).collect());
         drop(guard);
         drop(prefetch.map(Prefetch::run));

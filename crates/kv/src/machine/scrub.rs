@@ -111,7 +111,7 @@ impl Scrub {
     /// Checks the next rows in a new snapshot, and the totals after the last.
     fn walk(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
         let guard = self.reader.read();
-        let snapshot = guard.store().history().engine().map(|it| it.snapshot());
+        let snapshot = guard.store().history().engine().map(|engine| engine.snapshot());
         let generation = guard.store().generation;
         drop(guard);
         let Some(snapshot) = snapshot.transpose()? else { return Ok(Scrubbed::Nothing) };

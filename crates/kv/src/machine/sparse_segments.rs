@@ -34,7 +34,7 @@ impl SparseSegments {
     /// copy frees only these.
     pub(super) fn sparsest(&self) -> SparseSegments {
         let mut segments: Vec<_> = self.0.clone().into_iter().collect();
-        segments.sort_by_key(|(_, it)| it.row_bytes * 1000 / it.garbage_bytes);
+        segments.sort_by_key(|(_, segment)| segment.row_bytes * 1000 / segment.garbage_bytes);
         let (mut sparsest, mut left_bytes) = (BTreeMap::new(), self.garbage_bytes().div_ceil(2));
         for (number, segment) in segments {
             if left_bytes == 0 {

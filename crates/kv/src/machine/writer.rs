@@ -391,8 +391,10 @@ impl EngineWriter {
         for batch in waiting.take_while(|batch| batch.applied <= log_durable) {
             ready.bytes += batch.bytes();
             ready.weight += self.weight(batch);
-            ready.has_compaction |=
-                batch.metadata_changes.iter().any(|it| matches!(it, MetadataChange::Compacted(_)));
+            ready.has_compaction |= batch
+                .metadata_changes
+                .iter()
+                .any(|change| matches!(change, MetadataChange::Compacted(_)));
             ready.first.get_or_insert_with(|| Arc::clone(batch));
         }
         ready

@@ -258,7 +258,9 @@ impl Batch {
         } else if let Ok(copy) = self.copies.binary_search_by_key(&revision, |copy| copy.revision) {
             Row::Copy(&self.copies[copy])
         } else {
-            Row::Sealed(&self.large_rows[self.large_rows.partition_point(|(it, _)| *it < at)].1)
+            Row::Sealed(
+                &self.large_rows[self.large_rows.partition_point(|(position, _)| *position < at)].1,
+            )
         };
         (RowKey::new(revision, tombstone), row)
     }

@@ -48,7 +48,8 @@ impl History {
                 Lookup::Here(content.expect("history invariant 1").clone())
             }
             History::Engine { .. } => {
-                let content = self.waiting_batch(revision).and_then(|it| it.content(revision));
+                let content =
+                    self.waiting_batch(revision).and_then(|batch| batch.content(revision));
                 content.map_or(Lookup::Engine, Lookup::Here)
             }
         }

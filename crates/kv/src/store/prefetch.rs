@@ -70,7 +70,8 @@ impl ValueReads {
         // If the key that is read is also the only one compared, a write that changes the
         // condition leaves the value in memory.
         let is_only_one_compared = |read: ValueRead<'_>| {
-            let is_of_key = |it: &Compare| it.key == read.key && it.range_end.is_empty();
+            let is_of_key =
+                |compare: &Compare| compare.key == read.key && compare.range_end.is_empty();
             read.range_end.is_empty() && txn.compare.iter().all(is_of_key)
         };
         if reads.peek().is_none() {
@@ -87,7 +88,8 @@ impl Store {
     /// Adds the keys whose values a transaction would read from the engine if it ran now. It
     /// neither scans intervals nor waits for the disk.
     pub(crate) fn cold_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
-        let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_cold_rows(it);
+        let is_open =
+            |compare: &Compare| !compare.range_end.is_empty() || self.compares_cold_rows(compare);
         self.visit_value_reads(txn, &is_open, &mut |ValueRead { key, .. }| {
             if self.cold_rows_in(key, &[]).next().is_some() {
                 keys.push(key.clone());
@@ -121,7 +123,11 @@ impl Store {
             Command::Txn(txn) => match ValueReads::of(txn) {
                 ValueReads::None => {}
                 ValueReads::Dependent if !is_first => return None,
-                _ => self.visit_value_reads(txn, &|it| self.compares_cold_rows(it), &mut add),
+                _ => self.visit_value_reads(
+                    txn,
+                    &|compare| self.compares_cold_rows(compare),
+                    &mut add,
+                ),
             },
             _ => {}
         }

@@ -137,7 +137,9 @@ impl Sweep {
         while self.pending.len() < SLICE_ROWS
             && let Some(oldest) = self.forgotten.pop_oldest()
         {
-            self.pending.extend(oldest.iter().map(|it| RowKey::new(it.revision, it.tombstone)));
+            self.pending.extend(
+                oldest.iter().map(|version| RowKey::new(version.revision, version.tombstone)),
+            );
         }
     }
 }

@@ -238,7 +238,8 @@ impl Round {
             // A deletion's row lacks the revision, which the event needs.
             return Ok(self.copy(RowView { key, main: change.main, ..RowView::default() }));
         }
-        if let Some(row) = store.closed_batch(change.main).and_then(|it| it.whole_row(change)) {
+        if let Some(row) = store.closed_batch(change.main).and_then(|batch| batch.whole_row(change))
+        {
             return Ok(self.copy(row));
         }
         if change.main < store.compact_revision() {
@@ -254,7 +255,9 @@ impl Round {
 
     /// As in etcd, the previous value is the one before the whole revision.
     fn find_prev_kv(&mut self, store: &Store, key: &[u8], change: Revision) -> Option<Source> {
-        if let Some(kept) = store.closed_batch(change.main).and_then(|it| it.replaced_by(change)) {
+        if let Some(kept) =
+            store.closed_batch(change.main).and_then(|batch| batch.replaced_by(change))
+        {
             return Some(self.copy_content(key, kept.revision, &kept.content));
         }
         // Invariant 2.
@@ -330,7 +333,8 @@ impl Round {
     }
 
     fn encode(&self, planned: &[Planned]) -> Result<Run, EngineError> {
-        let fields: Vec<_> = planned.iter().map(|it| self.fields(it)).collect::<Result<_, _>>()?;
+        let fields: Vec<_> =
+            planned.iter().map(|change| self.fields(change)).collect::<Result<_, _>>()?;
         let length = fields.iter().map(|fields| field_bytes(fields.bytes())).sum();
         let (mut bytes, mut events) =
             (Vec::with_capacity(length), Vec::with_capacity(fields.len()));

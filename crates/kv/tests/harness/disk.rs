@@ -152,7 +152,11 @@ impl Folder for Values {
 
     fn read_ahead(&self, name: &str, offset: u64, bytes: u64) {
         let mut values = self.lock();
-        if values.files.get(name).is_some_and(|it| offset + bytes <= lock(it).bytes.len() as u64) {
+        if values
+            .files
+            .get(name)
+            .is_some_and(|file| offset + bytes <= lock(file).bytes.len() as u64)
+        {
             values.announced.push(offset);
         }
     }
@@ -167,7 +171,7 @@ impl StorageBackend for ValueFile {
         let mut values = self.0.values.lock();
         values.reads += 1;
         values.read_bytes += out.len();
-        if let Some(at) = values.announced.iter().position(|it| *it == offset) {
+        if let Some(at) = values.announced.iter().position(|announced| *announced == offset) {
             values.announced.swap_remove(at);
             values.announced_reads += 1;
         }

@@ -167,7 +167,9 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
                         assert!(in_memory.is_none_or(|in_memory| in_memory == reply));
                         if let Ok(CommandResponse::Deferred(deferred)) = &reply.result {
                             assert!(
-                                deferred.read_in_memory(&reader).is_none_or(|it| it == expected)
+                                deferred
+                                    .read_in_memory(&reader)
+                                    .is_none_or(|result| result == expected)
                             );
                         }
                         let Reply { revision, result } = reply.complete(&reader);

@@ -50,7 +50,7 @@ fn restarted(subject: &Subject, disk: &Disk) -> Subject {
     }
     assert_eq!(list(&restarted, true), list(subject, true));
     assert!(list(&restarted, false) == list(subject, false));
-    let hash = |it: &Subject| it.machine.reader().hash_kv(0);
+    let hash = |subject: &Subject| subject.machine.reader().hash_kv(0);
     assert_eq!(hash(&restarted), hash(subject));
     restarted
 }
@@ -71,7 +71,7 @@ fn a_start_reads_only_the_rows_after_the_checkpoint() {
     let restarted = restarted(&subject, &directory.file());
     assert_eq!(restarted.machine.rows_read_at_start(), 400);
     assert_eq!(restarted.machine.lost_checkpoint(), None);
-    let [before, after] = [&subject, &restarted].map(|it| it.machine.reader());
+    let [before, after] = [&subject, &restarted].map(|subject| subject.machine.reader());
     assert_eq!(after.read().size_in_use(), before.read().size_in_use());
     assert_eq!(before.read().size(), directory.file().size());
     assert!(!after.read().is_cold(b"key 19"), "short values stay in memory");
@@ -110,7 +110,7 @@ fn a_crash_at_any_step_of_a_checkpoint_or_a_compaction_changes_nothing() {
         let mut restarted = restarted(&subject, &disk);
         assert!(restarted.machine.rows_read_at_start() < KEYS / 3);
         restarted.settle();
-        let size = |it: &Subject| it.machine.reader().read().size_in_use();
+        let size = |subject: &Subject| subject.machine.reader().read().size_in_use();
         assert_eq!(size(&restarted), size(&subject), "the compaction removes the same rows");
     }
 }
@@ -174,7 +174,7 @@ fn a_checkpoint_survives_a_defragmentation_but_not_a_snapshot_or_the_loss_of_mos
     subject.settle();
     let restarted = restarted(&sender, &directory.file()).machine;
     assert_eq!(restarted.rows_read_at_start(), 0);
-    let size = |it: &WriteHandle| it.reader().read().size_in_use();
+    let size = |store: &WriteHandle| store.reader().read().size_in_use();
     assert_eq!(size(&restarted), size(&sender.machine));
     (0..400).for_each(|at| subject.delete(&format!("key {at}")));
     subject.compact(subject.revision());
@@ -212,7 +212,9 @@ fn the_scrub_finds_a_wrong_index_and_the_next_start_rebuilds_it() {
     // XOR with the polynomial of CRC-32C keeps the checksum, like an error before it was computed.
     let disk = directory.file().crashed();
     let file = disk.values.lock().files[name].clone();
-    let at = lock(&file).bytes.windows(19).position(|it| it == [19; 19]).expect("it is short") + 4;
+    let at =
+        lock(&file).bytes.windows(19).position(|window| window == [19; 19]).expect("it is short")
+            + 4;
     (at..)
         .zip(0x1_05ec_76f1_u64.to_le_bytes())
         .for_each(|(at, bits)| lock(&file).bytes[at] ^= bits);

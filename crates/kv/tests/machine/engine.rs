@@ -442,7 +442,10 @@ fn a_commit_uses_no_page_that_has_changed_on_the_disk() {
     subject.put("key", b"value");
     subject.machine.log_durable(subject.index);
     let error = subject.machine.take_writer().expect("it has an engine").flush().err();
-    assert!(error.as_ref().is_some_and(|it| it.to_string().contains("has changed")), "{error:?}");
+    assert!(
+        error.as_ref().is_some_and(|error| error.to_string().contains("has changed")),
+        "{error:?}"
+    );
 }
 
 #[test]

@@ -40,10 +40,10 @@ fn malformed_rows_are_rejected() {
         (row_key(4, 0, false), message(b'a', 3, 0), "different revisions"),
         (row_key(3, u64::MAX, false), message(b'a', 3, 0), "key is malformed"),
     ];
-    for (key, message_of_it, what) in cases {
+    for (key, row_message, what) in cases {
         let mut import = begin();
         import.row(&row_key(2, 0, false), &message(b'b', 2, 0)).expect("it is one");
-        let error = import.row(&key, &message_of_it).expect_err("it is none");
+        let error = import.row(&key, &row_message).expect_err("it is none");
         assert!(matches!(error, ImportError::Row { after: 2, .. }), "{error:?}");
         assert!(error.to_string().contains(what), "{what}: {error}");
     }

@@ -70,7 +70,7 @@ fn only_reads_fill_the_cache_and_its_limit_holds_after_a_restart_and_a_snapshot(
         restored
     });
     let [inline, restarted] =
-        [inline, disk].map(|it| Subject::open_with(Some(&it.crashed()), SMALL));
+        [inline, disk].map(|disk| Subject::open_with(Some(&disk.crashed()), SMALL));
     for subject in [subject, restarted, restored, inline] {
         let reader = subject.machine.reader();
         assert_eq!(reader.read().value_cache().bytes, 0);
@@ -208,7 +208,9 @@ fn slow_reads_do_not_bring_back_a_value_that_was_replaced_meanwhile() {
     };
     // The snapshot has another value at the same revision.
     let replacements: [&dyn Fn(&mut Subject); 2] =
-        [&|subject| subject.put(&key(0), &[2; 200]), &|it| it.restore(&with(2).chunks(&[]))];
+        [&|subject| subject.put(&key(0), &[2; 200]), &|subject| {
+            subject.restore(&with(2).chunks(&[]))
+        }];
     for replace in replacements {
         let mut subject = with(1);
         let (reader, mut slow) = (subject.machine.reader(), [all(), all()].map(RangeSlices::new));

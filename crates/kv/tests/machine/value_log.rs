@@ -60,7 +60,7 @@ fn a_start_and_a_compaction_read_no_value() {
     assert_eq!(reader.read().size(), crashed.size());
     restarted.compact(revision);
     restarted.settle();
-    let hash = |store: &WriteHandle| store.reader().hash_kv(revision).map(|it| it.hash);
+    let hash = |store: &WriteHandle| store.reader().hash_kv(revision).map(|response| response.hash);
     let remembered = hash(&restarted.machine);
     assert_eq!(crashed.values.lock().reads, 0);
     assert_eq!(remembered, hash(&subject.machine));
@@ -575,7 +575,9 @@ fn a_lagging_watch_reads_the_previous_values_of_deletions_once() {
 #[test]
 fn writes_are_delayed_before_they_stall() {
     let (_, mut subject) = filled();
-    let state = |it: &Subject| (it.machine.is_write_delayed(), it.machine.is_write_stalled());
+    let state = |subject: &Subject| {
+        (subject.machine.is_write_delayed(), subject.machine.is_write_stalled())
+    };
     let mut states = Vec::new();
     for at in 0..200 {
         subject.put("key", &[at; VALUE_BYTES]);

@@ -423,14 +423,14 @@ fn a_revoked_watcher_gets_no_events_and_the_others_get_all() {
     assert_eq!(events.watcher(), 1);
     stream.put_back(events);
     let mut ranges = Vec::new();
-    let mut look = |from, stream: &mut WatchStream| {
+    let mut revoke = |from, stream: &mut WatchStream| {
         stream.revoke(from, 3, |key, end| {
             ranges.push((key.to_vec(), end.to_vec()));
             key != b"b"
         })
     };
-    assert_eq!(look(i64::MIN, &mut stream), (vec![1], Some(3)));
-    assert_eq!(look(3, &mut stream), (vec![3], None));
+    assert_eq!(revoke(i64::MIN, &mut stream), (vec![1], Some(3)));
+    assert_eq!(revoke(3, &mut stream), (vec![3], None));
     let named = [("a", ""), ("b", ""), ("c", ""), ("b", "c"), ("\0", "\0")];
     assert_eq!(ranges, named.map(|(key, end)| (key.into(), end.into())));
     let seen = sent(&mut stream);
@@ -764,7 +764,9 @@ fn a_stalled_stream_counts_its_list_of_changed_keys_or_ends() {
         while ended.is_none() && Arc::strong_count(&room.claims) == 1 {
             match stream.step() {
                 Ok(WatchStep::Idle) => panic!("the list has never counted"),
-                Ok(WatchStep::Read(read)) => ended = read.run().map(|it| stream.resume(it)).err(),
+                Ok(WatchStep::Read(read)) => {
+                    ended = read.run().map(|result| stream.resume(result)).err()
+                }
                 step => ended = step.err(),
             }
         }

@@ -177,7 +177,7 @@ async fn paused_responses_go_on_once_the_client_reads() {
         true
     });
     let finished = futures_util::future::join_all(reading).await;
-    assert!(finished.into_iter().filter(|it| *it).count() > 5);
+    assert!(finished.into_iter().filter(|is_finished| *is_finished).count() > 5);
 }
 
 /// Sends an empty `SETTINGS` frame and then `frames`, and returns all that the server sends.

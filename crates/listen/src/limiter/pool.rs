@@ -76,7 +76,7 @@ impl Pool {
 
     /// The connections that have some of the resource, with their amounts.
     pub(super) fn holders(&self) -> Vec<(Arc<Account>, usize)> {
-        self.holders.values().map(|it| (Arc::clone(&it.account), it.amount)).collect()
+        self.holders.values().map(|holder| (Arc::clone(&holder.account), holder.amount)).collect()
     }
 
     fn has_room(&self) -> bool {
@@ -232,7 +232,8 @@ impl Pool {
         };
         let own = account.client();
         let hoarding = self.clients.iter();
-        let hoarding = hoarding.filter(|(it, _)| is_unfair(weight(it, &own), weight(&own, it)));
+        let hoarding =
+            hoarding.filter(|(account, _)| is_unfair(weight(account, &own), weight(&own, account)));
         if let Some((client, _)) = hoarding.max_by_key(|(_, amount)| **amount) {
             return self.largest_connection(client);
         }

@@ -43,7 +43,8 @@ fn enqueue(slot: &ConnectionSlot, resource: Resource, amount: usize) -> Waiting 
 fn order_of<L>(mut waiting: Vec<(L, Waiting)>) -> Vec<L> {
     let mut order = Vec::new();
     while !waiting.is_empty() {
-        let granted = waiting.iter_mut().position(|(_, it)| it.as_mut().now_or_never().is_some());
+        let granted =
+            waiting.iter_mut().position(|(_, future)| future.as_mut().now_or_never().is_some());
         order.push(waiting.remove(granted.expect("the queue has stalled")).0);
     }
     order

@@ -273,7 +273,8 @@ impl Links {
         if self.removed.contains(&from) {
             return Some(RefusalCode::Removed);
         }
-        let is_wiped = self.incarnations.get(&from).is_some_and(|met| *met != envelope.incarnation);
+        let is_wiped =
+            self.incarnations.get(&from).is_some_and(|expected| *expected != envelope.incarnation);
         is_wiped.then_some(RefusalCode::Wiped)
     }
 
@@ -286,10 +287,10 @@ impl Links {
         if let Some(link) = self.links.get_mut(&from) {
             link.stats.refusals += 1;
             if link.stats.refusals == 1 && code == RefusalCode::Wiped {
-                let sentence = "rejected a peer that has lost its log; remove it from the cluster \
-                                and add it as a new member";
-                let (peer, sentence) = (Some(from), sentence.to_owned());
-                self.events.push(TransportEvent::Refused { peer, is_outgoing: false, sentence });
+                let description = "rejected a peer that has lost its log; remove it from the \
+                                   cluster and add it as a new member";
+                let (peer, description) = (Some(from), description.to_owned());
+                self.events.push(TransportEvent::Refused { peer, is_outgoing: false, description });
             }
             let _ = self.transport.send(&link.peer, Control, refusal);
             return;

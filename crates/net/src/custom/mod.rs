@@ -231,8 +231,8 @@ impl CustomTransport {
         sink: EventHandler,
     ) -> io::Result<CustomTransport> {
         if ping_interval.is_zero() {
-            let sentence = "the ping interval is zero; choose a longer time";
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, sentence));
+            let description = "the ping interval is zero; choose a longer time";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, description));
         }
         let TransportConfig { cluster, group, member, incarnation, level, .. } = config;
         let own = Own { cluster, group, member, incarnation, level };

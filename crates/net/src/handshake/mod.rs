@@ -30,8 +30,8 @@ pub use known_peer::KnownPeer;
 pub(crate) use proof::Challenge;
 pub use proof::{Offer, PeerKey, PublicKey};
 pub use record::{
-    Advertised, HELLO_ADDRESSES_BYTES_MAX, HELLO_BYTES, Hello, MAGIC, RECORD_BYTES_MAX,
-    REPLY_BYTES, RecordError, Reply, SENTENCE_BYTES_MAX, checksum_of,
+    Advertised, DESCRIPTION_BYTES_MAX, HELLO_ADDRESSES_BYTES_MAX, HELLO_BYTES, Hello, MAGIC,
+    RECORD_BYTES_MAX, REPLY_BYTES, RecordError, Reply, checksum_of,
 };
 pub(crate) use record::{decode_addresses, finish, put_addresses, split_record_of, start_with};
 pub use refusal::{Refusal, RefusalCode};
@@ -139,7 +139,8 @@ pub fn check_hello(
     if hello.to != identity.member {
         return Err(Refusal::wrong_member(hello.from, hello.to, identity));
     }
-    let knows_other_life = hello.to_incarnation.is_some_and(|met| met != identity.incarnation);
+    let knows_other_incarnation =
+        hello.to_incarnation.is_some_and(|expected| expected != identity.incarnation);
     let incarnation = match known(hello) {
         Known::Member(incarnation) => incarnation,
         Known::Guest(incarnation) if !hello.addresses.is_empty() => incarnation,
@@ -151,7 +152,7 @@ pub fn check_hello(
         Known::ClonedDirectory { here, other } => {
             return Err(Refusal::cloned(hello.from, here, other, identity.member));
         }
-        Known::Guest(_) | Known::Stranger if knows_other_life => {
+        Known::Guest(_) | Known::Stranger if knows_other_incarnation => {
             return Err(Refusal::forgotten_member(hello.from, identity));
         }
         Known::Guest(_) | Known::Stranger => {
@@ -161,7 +162,7 @@ pub fn check_hello(
     if incarnation.is_some_and(|incarnation| incarnation != hello.incarnation) {
         return Err(Refusal::wiped(hello.from, identity));
     }
-    if knows_other_life {
+    if knows_other_incarnation {
         return Err(Refusal::incarnation(identity.member, hello.from));
     }
     let version = common_version((hello.oldest, hello.newest), (identity.oldest, identity.newest))
@@ -266,7 +267,7 @@ impl Identity {
     /// The reply that rejects a dialer, or ends its connection.
     #[must_use]
     pub fn refuse(&self, refusal: &Refusal) -> Reply {
-        let reply = self.reply(refusal.code.number(), 0, refusal.sentence.clone());
+        let reply = self.reply(refusal.code.number(), 0, refusal.description.clone());
         match refusal.code {
             RefusalCode::OlderImage { boots } => Reply { boots, ..reply },
             _ => reply,
@@ -280,7 +281,7 @@ impl Identity {
         Identity { incarnation: 0, boot_id: 0, boots: 0, ..self }
     }
 
-    fn reply(&self, code: u8, version: u16, sentence: String) -> Reply {
+    fn reply(&self, code: u8, version: u16, description: String) -> Reply {
         Reply {
             code,
             version,
@@ -292,7 +293,7 @@ impl Identity {
             boot_id: self.boot_id,
             level: self.level,
             boots: self.boots,
-            sentence,
+            description,
         }
     }
 }

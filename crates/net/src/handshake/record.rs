@@ -23,7 +23,7 @@ pub const REPLY_BYTES: usize = 64;
 pub const RECORD_BYTES_MAX: usize = 1024;
 
 /// The longest reason of a rejection in bytes.
-pub const SENTENCE_BYTES_MAX: usize = 512;
+pub const DESCRIPTION_BYTES_MAX: usize = 512;
 
 /// The most bytes of addresses in a hello, including their lengths. Addresses that do not fit into
 /// the record are omitted.
@@ -117,7 +117,7 @@ pub struct Reply {
     pub boots: u32,
     /// The reason for a rejection; empty in a welcome. After decoding, it has no control
     /// characters.
-    pub sentence: String,
+    pub description: String,
 }
 
 /// Why bytes are not a handshake record.
@@ -135,7 +135,7 @@ pub enum RecordError {
     Checksum,
     /// The reason is longer than the record.
     #[error("the handshake's sentence is longer than itself")]
-    Sentence,
+    Description,
     /// The addresses are invalid.
     #[error("the addresses in the handshake are no addresses")]
     Addresses,
@@ -178,12 +178,12 @@ impl Hello {
         };
         let (oldest, newest) = (fields.get_u16_le(), fields.get_u16_le());
         let class_number = fields.get_u8();
-        let met = fields.get_u8() & 1 == 1;
+        let has_incarnation = fields.get_u8() & 1 == 1;
         let cluster = fields.get_u64_le();
         let (from, to) = (NodeId(fields.get_u64_le()), NodeId(fields.get_u64_le()));
         let (incarnation, boot_id) = (fields.get_u64_le(), fields.get_u64_le());
         let wanted = fields.get_u64_le();
-        let to_incarnation = met.then_some(wanted);
+        let to_incarnation = has_incarnation.then_some(wanted);
         let (level, length) = (fields.get_u16_le(), usize::from(fields.get_u16_le()));
         let boots = fields.get_u32_le();
         let addresses = fields.get(..length).and_then(decode_addresses);
@@ -247,8 +247,8 @@ impl Reply {
     /// Encodes the reply. A reason that is too long is truncated.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let sentence = truncate_reason(&self.sentence);
-        let mut out = start(REPLY_BYTES + sentence.len());
+        let description = truncate_reason(&self.description);
+        let mut out = start(REPLY_BYTES + description.len());
         out.put_u8(self.code);
         out.put_u8(0);
         out.put_u16_le(self.version);
@@ -258,10 +258,10 @@ impl Reply {
         out.put_u64_le(self.member.0);
         out.put_u64_le(self.incarnation);
         out.put_u64_le(self.boot_id);
-        out.put_u16_le(u16::try_from(sentence.len()).expect("reasons are truncated"));
+        out.put_u16_le(u16::try_from(description.len()).expect("reasons are truncated"));
         out.put_u16_le(self.level);
         out.put_u16_le(0);
-        out.put_slice(sentence.as_bytes());
+        out.put_slice(description.as_bytes());
         out.put_u32_le(self.boots);
         finish(out)
     }
@@ -285,11 +285,11 @@ impl Reply {
         let level = fields.get_u16_le();
         fields.advance(2);
         if fields.len() < length {
-            return Err(RecordError::Sentence);
+            return Err(RecordError::Description);
         }
-        let sentence = sanitise_reason(&fields[..length]);
+        let description = sanitise_reason(&fields[..length]);
         fields.advance(length);
-        let boots = fields.try_get_u32_le().map_err(|_| RecordError::Sentence)?;
+        let boots = fields.try_get_u32_le().map_err(|_| RecordError::Description)?;
         Ok(Some(Reply {
             code,
             version,
@@ -301,7 +301,7 @@ impl Reply {
             boot_id,
             level,
             boots,
-            sentence,
+            description,
         }))
     }
 }
@@ -363,18 +363,19 @@ pub(crate) fn split_record_of(
     Ok(Some(record))
 }
 
-/// At most [`SENTENCE_BYTES_MAX`] bytes of a text, truncated between characters.
-fn truncate_reason(sentence: &str) -> &str {
-    let end = (0..=sentence.len().min(SENTENCE_BYTES_MAX))
+/// At most [`DESCRIPTION_BYTES_MAX`] bytes of a text, truncated between characters.
+fn truncate_reason(description: &str) -> &str {
+    let end = (0..=description.len().min(DESCRIPTION_BYTES_MAX))
         .rev()
-        .find(|end| sentence.is_char_boundary(*end))
+        .find(|end| description.is_char_boundary(*end))
         .expect("0 is a boundary");
-    &sentence[..end]
+    &description[..end]
 }
 
 /// Truncates the other side's reason and replaces its control characters, so that it cannot forge
 /// a log line.
-fn sanitise_reason(sentence: &[u8]) -> String {
-    let sentence = String::from_utf8_lossy(&sentence[..sentence.len().min(SENTENCE_BYTES_MAX)]);
-    sentence.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+fn sanitise_reason(description: &[u8]) -> String {
+    let description =
+        String::from_utf8_lossy(&description[..description.len().min(DESCRIPTION_BYTES_MAX)]);
+    description.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

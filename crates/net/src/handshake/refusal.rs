@@ -51,12 +51,12 @@ pub enum RefusalCode {
 
 /// A rejection, with a code for programs and a reason for people.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{sentence}")]
+#[error("{description}")]
 pub struct Refusal {
     /// The code.
     pub code: RefusalCode,
     /// The problem and its remedy.
-    pub sentence: String,
+    pub description: String,
 }
 
 impl RefusalCode {
@@ -126,7 +126,7 @@ impl Refusal {
         let (member, own) = (acceptor.member, acceptor.cluster);
         Refusal {
             code: RefusalCode::Cluster,
-            sentence: format!(
+            description: format!(
                 "member {dialer} of cluster {cluster:x} dialled member {member} of cluster \
                  {own:x}; check the peer addresses, and that all members were started with the \
                  same founders and cluster ID or token; after a restore, every member must have \
@@ -140,7 +140,7 @@ impl Refusal {
         let member = acceptor.member;
         Refusal {
             code: RefusalCode::OwnId,
-            sentence: format!(
+            description: format!(
                 "member {member} was dialled by a member with its own id {member}; either a peer \
                  address leads back to the member itself, or two processes run as the same member"
             ),
@@ -151,7 +151,7 @@ impl Refusal {
         let member = acceptor.member;
         Refusal {
             code: RefusalCode::WrongMember,
-            sentence: format!(
+            description: format!(
                 "member {dialer} looked for member {wanted} and met member {member}; unless \
                  member {wanted} has just been replaced, correct its peer address"
             ),
@@ -162,7 +162,7 @@ impl Refusal {
         let member = acceptor.member;
         Refusal {
             code: RefusalCode::UnknownMember,
-            sentence: format!(
+            description: format!(
                 "member {member} does not know member {dialer}, which dialled it; add the member \
                  to the cluster, or stop it if it was removed; if it was added while member \
                  {member} was down, restart member {member} with a current member list (in \
@@ -178,7 +178,7 @@ impl Refusal {
         let member = acceptor.member;
         Refusal {
             code: RefusalCode::UnknownMember,
-            sentence: format!(
+            description: format!(
                 "member {member} does not know member {dialer}, which claims to have met it with \
                  another data directory; if member {member} has lost its disk, it runs a SECOND CLUSTER: stop \
                  it now, remove it, and add it again with an empty data directory"
@@ -190,7 +190,7 @@ impl Refusal {
         let member = acceptor.member;
         Refusal {
             code: RefusalCode::Removed,
-            sentence: format!(
+            description: format!(
                 "member {dialer}, which dialled member {member}, was removed from the cluster; stop \
                  it; if this cluster was forced, that member may hold writes which the cluster \
                  lacks, so keep its data until you have chosen one history; otherwise empty its \
@@ -204,7 +204,7 @@ impl Refusal {
     pub(crate) fn unproven(claimed: NodeId, witness: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Unproven,
-            sentence: format!(
+            description: format!(
                 "what runs as member {claimed} has not proven to member {witness} that it is that \
                  member; if it is, put back the file peer-key of its log's directory; if that is \
                  lost, replace the member (or, in the server, start the others with \
@@ -221,7 +221,7 @@ impl Refusal {
     pub(crate) fn incarnation(changed: NodeId, witness: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Incarnation,
-            sentence: format!(
+            description: format!(
                 "member {witness} met member {changed} with another data directory before; give \
                  member {changed} its data directory back, or remove it from the cluster and add \
                  it as a new member; if several members have lost their data, they may run a \
@@ -233,7 +233,7 @@ impl Refusal {
     pub(super) fn older_image(member: NodeId, boots: u32, witness: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::OlderImage { boots },
-            sentence: format!(
+            description: format!(
                 "member {member} runs on an older copy of its data directory: member {witness} has \
                  met a later state of it; it is accepted once it has begun to recover and no other \
                  process of it is connected"
@@ -250,7 +250,7 @@ impl Refusal {
     ) -> Refusal {
         Refusal {
             code: RefusalCode::ClonedDirectory,
-            sentence: format!(
+            description: format!(
                 "member {member} at {here} runs on a clone of its data directory: member {witness} \
                  has met another process of it at {other}, which runs at the same time; stop the \
                  clone, and keep its data until the cluster is healthy without it"
@@ -261,7 +261,7 @@ impl Refusal {
     pub(super) fn version(hello: &Hello, acceptor: &Identity) -> Refusal {
         Refusal {
             code: RefusalCode::Version,
-            sentence: format!(
+            description: format!(
                 "member {} speaks versions {} to {} of the protocol between members and member {} \
                  speaks {} to {}; upgrade the older one, step by step if need be",
                 hello.from,
@@ -277,7 +277,7 @@ impl Refusal {
     pub(super) fn class(hello: &Hello, acceptor: &Identity) -> Refusal {
         Refusal {
             code: RefusalCode::ConnectionClass,
-            sentence: format!(
+            description: format!(
                 "member {} opened a connection of class {}, which member {} does not know; upgrade member {}",
                 hello.from, hello.class_number, acceptor.member, acceptor.member
             ),
@@ -287,7 +287,7 @@ impl Refusal {
     pub(super) fn welcome(wanted: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Malformed,
-            sentence: format!(
+            description: format!(
                 "the welcome that was to come from member {wanted} names another member, cluster \
                  or version; check what answers at its peer address"
             ),
@@ -296,18 +296,18 @@ impl Refusal {
 
     pub(crate) fn from_reply(reply: &Reply) -> Refusal {
         let code = RefusalCode::of_reply(reply);
-        if reply.sentence.is_empty() {
-            let sentence =
+        if reply.description.is_empty() {
+            let description =
                 format!("member {} gave no reason but code {}", reply.member, reply.code);
-            return Refusal { code, sentence };
+            return Refusal { code, description };
         }
-        Refusal { code, sentence: reply.sentence.clone() }
+        Refusal { code, description: reply.description.clone() }
     }
 
     pub(crate) fn record(error: RecordError) -> Refusal {
         Refusal {
             code: RefusalCode::Malformed,
-            sentence: format!("{error}; check what is connected to the peer address"),
+            description: format!("{error}; check what is connected to the peer address"),
         }
     }
 
@@ -325,7 +325,7 @@ impl Refusal {
         };
         Refusal {
             code: RefusalCode::Malformed,
-            sentence: format!(
+            description: format!(
                 "member {to} closes a connection of member {from}: {error}; {remedy}"
             ),
         }

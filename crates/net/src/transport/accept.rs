@@ -72,9 +72,9 @@ async fn open(
 }
 
 fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
-    let sentence = format!("rejected connection on peer endpoint from {address}: {why}");
-    let refusal = Refusal { code: RefusalCode::Insecure, sentence };
-    shared.report_refusal(None, By::Us, &refusal, || refusal.sentence.clone());
+    let description = format!("rejected connection on peer endpoint from {address}: {why}");
+    let refusal = Refusal { code: RefusalCode::Insecure, description };
+    shared.report_refusal(None, By::Us, &refusal, || refusal.description.clone());
 }
 
 /// Serves one incoming connection, from its hello to its end.

@@ -232,7 +232,7 @@ async fn keep_open(shared: &Shared, connected: Connected) {
         }
         Err(refusal) => {
             shared.report_refusal(Some(peer_identity.member), By::Us, &refusal, || {
-                refusal.sentence.clone()
+                refusal.description.clone()
             });
             if peer_identity.class == ConnectionClass::Control {
                 shared.mark_down(peer_identity.member, DownReason::Refused);
@@ -312,8 +312,8 @@ fn report_failure(
 
 impl Failure {
     fn insecure(address: &str, error: &std::io::Error) -> Failure {
-        let sentence = format!("the connection could not be secured: {error}");
-        let refusal = Refusal { code: RefusalCode::Insecure, sentence };
+        let description = format!("the connection could not be secured: {error}");
+        let refusal = Refusal { code: RefusalCode::Insecure, description };
         Failure::Refused { address: address.to_owned(), refusal }
     }
 

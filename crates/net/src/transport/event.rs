@@ -82,7 +82,7 @@ pub enum TransportEvent {
         /// Whether this member dialled, and the peer rejected the connection or did not respond.
         is_outgoing: bool,
         /// The problem and its remedy.
-        sentence: String,
+        description: String,
     },
 }
 

@@ -145,7 +145,8 @@ impl Transport {
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
         handler: EventHandler,
     ) -> std::io::Result<Transport> {
-        let invalid = |sentence| std::io::Error::new(std::io::ErrorKind::InvalidInput, sentence);
+        let invalid =
+            |description| std::io::Error::new(std::io::ErrorKind::InvalidInput, description);
         config.limits.check().map_err(invalid)?;
         let identity = Identity {
             cluster: config.cluster,
@@ -270,8 +271,8 @@ impl Transport {
 
     /// Closes all connections, and rejects new ones with this reason. Peers redial at once, and
     /// thus learn why this member ends.
-    pub fn end(&self, sentence: String) {
-        self.handle.shared.end(Refusal { code: RefusalCode::Ending, sentence });
+    pub fn end(&self, description: String) {
+        self.handle.shared.end(Refusal { code: RefusalCode::Ending, description });
     }
 
     /// Closes all connections and listeners. No more events are delivered. The sockets are released

@@ -106,7 +106,7 @@ fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<Pub
     if reply.cluster == shared.identity().cluster {
         return shared.record_probe_response(address, reply.member, reply.incarnation, *key);
     }
-    let refusal = Refusal { code: RefusalCode::Cluster, sentence: reply.sentence.clone() };
+    let refusal = Refusal { code: RefusalCode::Cluster, description: reply.description.clone() };
     shared.report_refusal(None, By::Them, &refusal, || {
         format!("the address {address} leads to another cluster: {refusal}")
     });

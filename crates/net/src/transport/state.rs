@@ -147,7 +147,7 @@ struct PeerState {
     reached_at: Option<IpAddr>,
     /// The [`site`] from which the peer last dialled this member.
     dialled_from: Option<IpAddr>,
-    standing: PeerStanding,
+    origin: PeerOrigin,
     /// The peer's incarnation and its known starts.
     known_peer: KnownPeer,
     /// The key that was last proven at one of the peer's addresses.
@@ -176,7 +176,7 @@ struct PeerState {
 
 /// How this member learned of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum PeerStanding {
+enum PeerOrigin {
     /// From the member list or this member's flags.
     Named,
     /// From the peer itself. It is dropped after a period of silence.
@@ -287,7 +287,7 @@ impl Shared {
 
     pub(super) fn add_peer(self: &Rc<Self>, peer: Peer) {
         if peer.id != self.identity.member {
-            self.add(peer, PeerStanding::Named);
+            self.add(peer, PeerOrigin::Named);
         }
     }
 
@@ -300,8 +300,7 @@ impl Shared {
             let State { peers: known, .. } = &mut *state;
             let named: Vec<NodeId> = peers.iter().map(|peer| peer.id).collect();
             let stays = |id: &NodeId, peer: &PeerState| {
-                named.contains(id)
-                    || (peer.standing == PeerStanding::Guest && !removed.contains(id))
+                named.contains(id) || (peer.origin == PeerOrigin::Guest && !removed.contains(id))
             };
             let leaving: Vec<NodeId> =
                 known.iter().filter(|(id, p)| !stays(id, p)).map(|(id, _)| *id).collect();
@@ -314,7 +313,7 @@ impl Shared {
                     added.push(peer);
                     continue;
                 };
-                known.standing = PeerStanding::Named;
+                known.origin = PeerOrigin::Named;
                 if !peer.addresses.is_empty() && *known.addresses != *peer.addresses {
                     known.addresses = peer.addresses.into();
                     known.seen_at = None;
@@ -330,7 +329,7 @@ impl Shared {
             keys.retain(|id, _| !removed.contains(id));
             *have_keys_changed |= keys.len() != known;
         }
-        added.into_iter().for_each(|peer| self.add(peer, PeerStanding::Named));
+        added.into_iter().for_each(|peer| self.add(peer, PeerOrigin::Named));
     }
 
     pub(super) fn set_member_list(&self, member_list: MemberList) {
@@ -354,15 +353,15 @@ impl Shared {
     pub(super) fn add_guest(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
         let addresses = {
             let mut state = self.state.borrow_mut();
-            let standing = state.peers.get(&id).map(|peer| peer.standing);
+            let origin = state.peers.get(&id).map(|peer| peer.origin);
             // A peer may know the guest's true address.
-            state.has_unknown_dialers |= standing != Some(PeerStanding::Named);
-            if standing.is_some() {
+            state.has_unknown_dialers |= origin != Some(PeerOrigin::Named);
+            if origin.is_some() {
                 return;
             }
             self.guest_addresses(&state, &advertised.addresses)
         };
-        self.add(Peer { id, addresses }, PeerStanding::Guest);
+        self.add(Peer { id, addresses }, PeerOrigin::Guest);
     }
 
     /// Records the addresses that an accepted member advertises.
@@ -438,8 +437,8 @@ impl Shared {
 
     /// Whether the dialer is a known peer that lacks only this member's connection for entries.
     pub(super) fn awaits_outgoing_connections(&self, peer_identity: &PeerIdentity) -> bool {
-        let met = |peer: &PeerState| peer.known_peer.incarnation().is_some();
-        self.state.borrow().peers.get(&peer_identity.member).is_some_and(met)
+        let is_known = |peer: &PeerState| peer.known_peer.incarnation().is_some();
+        self.state.borrow().peers.get(&peer_identity.member).is_some_and(is_known)
             && matches!(self.is_deliverable(peer_identity), Ok(false))
     }
 
@@ -486,8 +485,10 @@ impl Shared {
             {
                 let mut state = self.state.borrow_mut();
                 let is_new = match state.peers.get(&id) {
-                    Some(it) => {
-                        it.standing == PeerStanding::Guest && !it.up && *it.addresses != *addresses
+                    Some(known) => {
+                        known.origin == PeerOrigin::Guest
+                            && !known.up
+                            && *known.addresses != *addresses
                     }
                     None => state.guests() < 2 * GUESTS_MAX,
                 };
@@ -498,7 +499,7 @@ impl Shared {
                     state.keys.entry(id).or_insert(*key);
                 }
             }
-            self.add(Peer { id, addresses }, PeerStanding::Guest);
+            self.add(Peer { id, addresses }, PeerOrigin::Guest);
         }
     }
 
@@ -533,7 +534,7 @@ impl Shared {
         let now = Instant::now();
         let mut found: Vec<String> = Vec::new();
         let mut is_down = false;
-        for peer in peers.values_mut().filter(|peer| peer.standing == PeerStanding::Named) {
+        for peer in peers.values_mut().filter(|peer| peer.origin == PeerOrigin::Named) {
             is_down |= !peer.up;
             let is_due = peer.move_probed.is_none_or(|last| now >= last + MOVE_PROBE_INTERVAL);
             if is_due && !peer.move_proven && peer.has_moved() {
@@ -571,7 +572,7 @@ impl Shared {
         let is_spent = state.spent_seeds.iter().any(|seed| is_same(seed, address));
         let is_vouched = !self.is_proof_demanded || !is_spent || state.keys.contains_key(&id);
         let Some(peer) = state.peers.get_mut(&id) else { return };
-        if peer.standing != PeerStanding::Named || !peer.may_be_at(address) {
+        if peer.origin != PeerOrigin::Named || !peer.may_be_at(address) {
             return;
         }
         // Any program at an outdated address could claim to be a member that was never met.
@@ -616,7 +617,7 @@ impl Shared {
         let now = Instant::now();
         let silent = state.peers.get(&id).is_some_and(|peer| {
             let since = peer.absent_since.unwrap_or(now);
-            peer.standing == PeerStanding::Guest
+            peer.origin == PeerOrigin::Guest
                 && peer.incoming.iter().all(Option::is_none)
                 && (peer.is_misdirected || now - since >= self.limits.refusal_interval)
         });
@@ -627,7 +628,7 @@ impl Shared {
     }
 
     /// Adds a peer, or replaces its state, and starts a task for each of its connections.
-    fn add(self: &Rc<Self>, peer: Peer, standing: PeerStanding) {
+    fn add(self: &Rc<Self>, peer: Peer, origin: PeerOrigin) {
         let tasks = ConnectionClass::ALL
             .into_iter()
             .map(|class| dial::keep_connection(Rc::clone(self), peer.id, class))
@@ -647,7 +648,7 @@ impl Shared {
             is_misdirected: false,
             reached_at: None,
             dialled_from: None,
-            standing,
+            origin,
             known_peer,
             last_proven_key: None,
             boot_id: None,
@@ -905,7 +906,7 @@ impl Shared {
         }
         self.emit(TransportEvent::ConnectionLost { peer, class });
         if let Some(refusal) = close_reason {
-            self.report_refusal(Some(peer), By::Them, refusal, || refusal.sentence.clone());
+            self.report_refusal(Some(peer), By::Them, refusal, || refusal.description.clone());
         }
     }
 
@@ -913,7 +914,10 @@ impl Shared {
     pub(super) fn mark_down(&self, peer: NodeId, reason: DownReason) {
         let was_up = {
             let mut state = self.state.borrow_mut();
-            if state.peers.get(&peer).is_some_and(|it| it.up && it.standing == PeerStanding::Named)
+            if state
+                .peers
+                .get(&peer)
+                .is_some_and(|known| known.up && known.origin == PeerOrigin::Named)
             {
                 state.peer_lost_at = Instant::now();
             }
@@ -944,11 +948,11 @@ impl Shared {
         let tried: Vec<String> =
             tried.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
         let tried = if tried.is_empty() { vec!["no address is known".to_owned()] } else { tried };
-        let sentence = format!(
+        let description = format!(
             "cannot connect to member {peer} ({}); check that it runs and that the address leads to it",
             tried.join("; ")
         );
-        self.emit(TransportEvent::Refused { peer: Some(peer), is_outgoing: true, sentence });
+        self.emit(TransportEvent::Refused { peer: Some(peer), is_outgoing: true, description });
     }
 
     pub(super) fn dial_failed(&self, peer: NodeId) {
@@ -966,14 +970,14 @@ impl Shared {
         peer: Option<NodeId>,
         by: By,
         refusal: &Refusal,
-        sentence: impl FnOnce() -> String,
+        description: impl FnOnce() -> String,
     ) {
         let is_new = {
             let mut state = self.state.borrow_mut();
             if let Some(known) = peer.and_then(|id| state.peers.get_mut(&id)) {
                 known.stats.refusals += 1;
                 if refusal.code == RefusalCode::ClonedDirectory && by == By::Us {
-                    known.stats.copy_seen = Some(refusal.sentence.clone());
+                    known.stats.copy_seen = Some(refusal.description.clone());
                 }
             }
             state
@@ -981,8 +985,8 @@ impl Shared {
                 .should_report(RefusalKey { peer, by, code: refusal.code }, Instant::now())
         };
         if is_new {
-            let (is_outgoing, sentence) = (by == By::Them, sentence());
-            self.emit(TransportEvent::Refused { peer, is_outgoing, sentence });
+            let (is_outgoing, description) = (by == By::Them, description());
+            self.emit(TransportEvent::Refused { peer, is_outgoing, description });
         }
     }
 
@@ -1017,7 +1021,7 @@ impl Shared {
     }
 
     fn is_guest(&self, id: NodeId) -> bool {
-        self.state.borrow().peers.get(&id).is_some_and(|peer| peer.standing == PeerStanding::Guest)
+        self.state.borrow().peers.get(&id).is_some_and(|peer| peer.origin == PeerOrigin::Guest)
     }
 
     pub(super) fn is_peer(&self, id: NodeId) -> bool {
@@ -1034,7 +1038,8 @@ impl Shared {
         if let Some(peer) = state.peers.get(&id) {
             // A peer that lost its data directory has a new key, too. The rejection mentions the
             // lost directory.
-            let is_same = peer.known_peer.incarnation().is_none_or(|met| met == hello.incarnation);
+            let is_same =
+                peer.known_peer.incarnation().is_none_or(|expected| expected == hello.incarnation);
             let key = hello.offer.map(|offer| offer.key);
             if is_same && self.is_proof_demanded && !state.is_proven(id, key) {
                 return Known::Unproven;
@@ -1064,7 +1069,9 @@ impl Shared {
             let keyed = state.peers.iter().filter(|(id, _)| state.keys.contains_key(id));
             let taken = keyed.flat_map(|(_, peer)| peer.addresses.iter().chain(&peer.seen_at));
             let taken = taken.chain(&state.spent_seeds);
-            named.retain(|address| is_cut_off && !taken.clone().any(|it| is_same(it, address)));
+            named.retain(|address| {
+                is_cut_off && !taken.clone().any(|other| is_same(other, address))
+            });
         }
         named
     }
@@ -1134,11 +1141,15 @@ impl Shared {
             state.refusals.should_report(key, Instant::now())
         };
         if is_new {
-            let sentence = format!(
+            let description = format!(
                 "dropped an invalid message of member {from} for group {group:016x}: {error}; \
                  check that both run compatible versions, and the peer's memory and network"
             );
-            self.emit(TransportEvent::Refused { peer: Some(from), is_outgoing: false, sentence });
+            self.emit(TransportEvent::Refused {
+                peer: Some(from),
+                is_outgoing: false,
+                description,
+            });
         }
     }
 
@@ -1207,7 +1218,7 @@ impl State {
     }
 
     fn guests(&self) -> usize {
-        self.peers.values().filter(|peer| peer.standing == PeerStanding::Guest).count()
+        self.peers.values().filter(|peer| peer.origin == PeerOrigin::Guest).count()
     }
 
     /// Whether `key` is the member's known key. Any key passes if none is known.

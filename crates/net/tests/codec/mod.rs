@@ -386,8 +386,8 @@ fn malformed_messages_get_specific_errors() {
     ];
     for (bytes, expected) in cases {
         assert_eq!(decode(bytes), Err(expected), "{expected}");
-        let sentence = expected.to_string();
-        assert!(sentence.is_ascii() && sentence.len() > 10, "{sentence}");
+        let description = expected.to_string();
+        assert!(description.is_ascii() && description.len() > 10, "{description}");
     }
 }
 

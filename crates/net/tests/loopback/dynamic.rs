@@ -72,8 +72,8 @@ fn a_removed_member_is_rejected_with_the_reason() {
         one.transport.set_peers(vec![], vec![NodeId(2)]);
         let code = RefusalCode::Removed;
         two.until_told(TransportEvent::Rejected { by: NodeId(1), code }, 1).await;
-        let sentence = two.until_refused("was removed from the cluster").await;
-        assert!(sentence.contains("add it as a new member"), "{sentence}");
+        let description = two.until_refused("was removed from the cluster").await;
+        assert!(description.contains("add it as a new member"), "{description}");
     });
 }
 

@@ -209,8 +209,11 @@ fn a_term_above_the_limit_closes_the_connection() {
         });
         two.send(1, &good).expect("its connections are open");
         two.send(1, &bad).expect("its connections are open");
-        let sentence = one.until_refused("no number of elections explains").await;
-        assert!(sentence.contains("from 127.0.0.1:") && sentence.contains("term 4"), "{sentence}");
+        let description = one.until_refused("no number of elections explains").await;
+        assert!(
+            description.contains("from 127.0.0.1:") && description.contains("term 4"),
+            "{description}"
+        );
         two.until_told(
             TransportEvent::ConnectionLost { peer: NodeId(1), class: ConnectionClass::Control },
             1,

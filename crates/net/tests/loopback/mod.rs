@@ -166,8 +166,8 @@ fn an_unknown_host_name_is_reported() {
     run(async {
         let unknown = Peer { id: NodeId(2), addresses: vec!["etcd-1.invalid:2380".to_owned()] };
         let one = Member::start(config(1, vec![unknown]), listener().0);
-        let sentence = one.until_refused("DNS lookup of the host name failed").await;
-        assert!(sentence.contains("etcd-1.invalid:2380"), "{sentence}");
+        let description = one.until_refused("DNS lookup of the host name failed").await;
+        assert!(description.contains("etcd-1.invalid:2380"), "{description}");
     });
 }
 
@@ -410,8 +410,8 @@ fn a_cloned_member_is_refused_and_the_original_stays() {
                 TransportEvent::Rejected { by: NodeId(1), code: RefusalCode::ClonedDirectory };
             clone.until_told(forked.clone(), 1).await;
             let words = "runs on a clone of its data directory";
-            let sentence = one.until_refused(words).await;
-            assert_eq!(sentence.matches("127.0.0.1:").count(), 3, "{sentence}");
+            let description = one.until_refused(words).await;
+            assert_eq!(description.matches("127.0.0.1:").count(), 3, "{description}");
             clone.until_refused(words).await;
 
             // Its connections are being reopened, so a message may be lost with one of them.
@@ -502,7 +502,7 @@ fn an_invalid_message_closes_the_connection_and_both_sides_report_it() {
                 break refusal;
             }
         };
-        assert!(refusal.sentence.contains("length 4294967295 is impossible"), "{refusal}");
+        assert!(refusal.description.contains("length 4294967295 is impossible"), "{refusal}");
         one.until_refused("length 4294967295 is impossible").await;
         assert_eq!(one.transport.stats()[0].receive_failures, 1);
     });

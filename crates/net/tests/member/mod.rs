@@ -109,8 +109,8 @@ impl Member {
     pub(crate) async fn until_refused(&self, words: &str) -> String {
         let find = |events: &[TransportEvent]| {
             events.iter().find_map(|event| match event {
-                TransportEvent::Refused { sentence, .. } if sentence.contains(words) => {
-                    Some(sentence.clone())
+                TransportEvent::Refused { description, .. } if description.contains(words) => {
+                    Some(description.clone())
                 }
                 _ => None,
             })

@@ -195,7 +195,8 @@ impl AuditLog {
         let mut queue = self.0.queue();
         queue.is_closing = true;
         self.0.changed.notify_all();
-        let waited = self.0.changed.wait_timeout_while(queue, CLOSE_TIMEOUT, |it| !it.is_closed);
+        let waited =
+            self.0.changed.wait_timeout_while(queue, CLOSE_TIMEOUT, |queue| !queue.is_closed);
         let (queue, _) = waited.expect("nothing panics under the lock");
         let (bytes, dropped_lines) = (queue.backlog_bytes(), queue.dropped);
         if bytes > 0 {
@@ -258,7 +259,7 @@ impl Shared {
                 self.write_batch(&batch);
                 unsynced_since.get_or_insert_with(Instant::now);
             }
-            if unsynced_since.take_if(|it| is_last || it.elapsed() >= SYNC_INTERVAL).is_some()
+            if unsynced_since.take_if(|since| is_last || since.elapsed() >= SYNC_INTERVAL).is_some()
                 && let Err(error) = self.settings.output.sync()
             {
                 tracing::error!(%error, "cannot sync the audit log; recent lines may be lost");
@@ -276,7 +277,7 @@ impl Shared {
     fn take(&self, batch: &mut Vec<u8>, deadline: Option<Instant>) -> bool {
         batch.clear();
         batch.shrink_to(BUFFER_BYTES);
-        let timeout = deadline.map_or(Duration::MAX, |it| it - Instant::now());
+        let timeout = deadline.map_or(Duration::MAX, |deadline| deadline - Instant::now());
         let is_idle = |queue: &mut Queue| queue.lines.is_empty() && !queue.is_closing;
         let waited = self.changed.wait_timeout_while(self.queue(), timeout, is_idle);
         let (mut queue, _) = waited.expect("nothing panics under the lock");

@@ -13,7 +13,8 @@ impl Prefixes {
     /// Whether a change of this key is recorded.
     #[must_use]
     pub fn covers_key(&self, key: &[u8]) -> bool {
-        let has_one_of = |prefixes: &[Vec<u8>]| prefixes.iter().any(|it| key.starts_with(it));
+        let has_one_of =
+            |prefixes: &[Vec<u8>]| prefixes.iter().any(|prefix| key.starts_with(prefix));
         (self.included.is_empty() || has_one_of(&self.included)) && !has_one_of(&self.excluded)
     }
 
@@ -26,7 +27,8 @@ impl Prefixes {
             begins_in_time && end.is_none_or(|end| prefix.as_slice() < end)
         };
         let contains = |prefix: &Vec<u8>| {
-            let ends_within = |end: &[u8]| end_of(prefix).is_none_or(|it| end <= it.as_slice());
+            let ends_within =
+                |end: &[u8]| end_of(prefix).is_none_or(|prefix_end| end <= prefix_end.as_slice());
             start.starts_with(prefix) && end.is_some_and(ends_within)
         };
         (self.included.is_empty() || self.included.iter().any(overlaps))

@@ -85,7 +85,10 @@ fn lines_beyond_the_queue_are_dropped_and_a_line_counts_them() {
 fn a_range_is_covered_if_one_of_its_keys_is() {
     let letters = [b'a', b'b', b'c', u8::MAX];
     let extend = |words: &[Vec<u8>]| -> Vec<Vec<u8>> {
-        words.iter().flat_map(|word| letters.map(|it| [word.as_slice(), &[it]].concat())).collect()
+        words
+            .iter()
+            .flat_map(|word| letters.map(|letter| [word.as_slice(), &[letter]].concat()))
+            .collect()
     };
     let short = extend(&[Vec::new()]);
     let keys = [extend(&short), short].concat();
@@ -96,7 +99,8 @@ fn a_range_is_covered_if_one_of_its_keys_is() {
             let prefixes = Prefixes { included, excluded };
             for start in &keys {
                 for end in keys.iter().map(|end| Some(end.as_slice())).chain([None]) {
-                    let is_within = |key: &[u8]| start[..] <= *key && end.is_none_or(|it| key < it);
+                    let is_within =
+                        |key: &[u8]| start[..] <= *key && end.is_none_or(|end| key < end);
                     let has_key = keys.iter().any(|key| is_within(key) && prefixes.covers_key(key));
                     let is_covered = prefixes.covers_range(start, end);
                     assert!(is_covered || !has_key, "{prefixes:?} {start:?} {end:?}");

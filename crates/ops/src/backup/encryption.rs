@@ -72,7 +72,8 @@ mod implementation {
         ) -> Result<Box<dyn Read + 'a>, String> {
             let decrypt = || -> Result<_, DecryptError> {
                 let identities = self.identities()?.into_identities()?;
-                Decryptor::new(encrypted)?.decrypt(identities.iter().map(|it| &**it as _))
+                Decryptor::new(encrypted)?
+                    .decrypt(identities.iter().map(|identity| &**identity as _))
             };
             Ok(Box::new(decrypt().map_err(|error| error.to_string())?))
         }

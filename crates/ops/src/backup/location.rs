@@ -38,7 +38,7 @@ impl Location {
         let invalid = |problem: &str| BackupError::Setting(problem.to_owned());
         let url = match text.contains("://") {
             true => Url::parse(text).ok(),
-            false => std::path::absolute(text).ok().and_then(|it| Url::from_file_path(it).ok()),
+            false => std::path::absolute(text).ok().and_then(|path| Url::from_file_path(path).ok()),
         };
         let url = url.filter(|url| match url.scheme() {
             "file" => url.host().is_none(),
@@ -60,9 +60,10 @@ impl Location {
                 "this build reaches no object store; use a release, or build with --features cloud",
             ));
         }
-        let path = Path::from_url_path(folder.path()).map_err(|it| invalid(&it.to_string()))?;
+        let path =
+            Path::from_url_path(folder.path()).map_err(|error| invalid(&error.to_string()))?;
         let is_directory =
-            folder.scheme() == "file" && folder.to_file_path().is_ok_and(|it| it.is_dir());
+            folder.scheme() == "file" && folder.to_file_path().is_ok_and(|path| path.is_dir());
         let is_folder = text.ends_with('/') || is_directory;
         let object = path.filename().filter(|_| !is_folder).map(str::to_owned);
         if let Ok(mut segments) = folder.path_segments_mut() {

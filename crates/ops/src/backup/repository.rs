@@ -95,7 +95,7 @@ impl Repository {
         }
         let objects = self.wait(self.store.list_with_delimiter(Some(&self.folder)))?.objects;
         let names: BTreeSet<&str> =
-            objects.iter().filter_map(|it| it.location.filename()).collect();
+            objects.iter().filter_map(|object| object.location.filename()).collect();
         let backups = objects.iter().filter_map(|object| {
             let name = BackupName::parse(object.location.filename()?)?;
             let is_verified = names.contains(&*format!("{name}{RECEIPT_ENDING}"));
@@ -165,7 +165,7 @@ impl Repository {
             self.delete(name)?;
             return Err(BackupError::Corrupt(name.to_owned()));
         }
-        let witnesses: String = witnesses.iter().map(|it| format!(" {it:x}")).collect();
+        let witnesses: String = witnesses.iter().map(|witness| format!(" {witness:x}")).collect();
         let receipt = format!("{sent}  {name}\n{WITNESSES_PREFIX}{witnesses}\n");
         self.wait(self.store.put(&self.receipt_path(name), receipt.into()))?;
         Ok(bytes)
@@ -208,14 +208,15 @@ impl Repository {
     /// Deletes the files that killed processes have left of uploads to a directory. In a bucket,
     /// that is the job of a lifecycle rule.
     pub(super) fn delete_unfinished(&self, series: Series) -> io::Result<()> {
-        let is_own =
-            |name: &str| BackupName::parse(name).is_some_and(|it| it.series == Some(series));
+        let is_own = |name: &str| {
+            BackupName::parse(name).is_some_and(|backup| backup.series == Some(series))
+        };
         self.unfinished(is_own).iter().try_for_each(std::fs::remove_file)
     }
 
     /// In a directory, an object is written as `NAME#NUMBER`, and renamed once it is complete.
     fn unfinished(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-        let entries = self.location.directory().and_then(|it| std::fs::read_dir(it).ok());
+        let entries = self.location.directory().and_then(|path| std::fs::read_dir(path).ok());
         let files = entries.into_iter().flatten().flatten().filter(|entry| {
             let name = entry.file_name();
             name.to_string_lossy().rsplit_once('#').is_some_and(|(name, _)| is_wanted(name))

@@ -151,7 +151,8 @@ impl<A: Application, R: Runtime> Schedule<A, R> {
     ) -> Result<u64, BackupError> {
         let (cluster, witnesses) = (self.member.status().cluster_id, self.witnesses());
         let known = witnesses.clone();
-        let (backups, own) = self.blocking(move |it| survey(it, cluster, &known)).await?;
+        let (backups, own) =
+            self.blocking(move |repository| survey(repository, cluster, &known)).await?;
         let mut due_ms = self.note_newest(status, own);
         // Only the very first backup is due at once. A cluster that finds those of others may be
         // empty by mistake. Its backup would become the newest, and so the one that is restored,
@@ -176,7 +177,7 @@ impl<A: Application, R: Runtime> Schedule<A, R> {
         let backup = self.take(taken_ms, series, witnesses, export().await?).await?;
         let due_ms = self.note_newest(status, Some(backup));
         let retention = self.settings.retention;
-        self.blocking(move |it| prune(it, backup.name, retention)).await?;
+        self.blocking(move |repository| prune(repository, backup.name, retention)).await?;
         status.succeeded();
         Ok(due_ms)
     }
@@ -214,7 +215,9 @@ impl<A: Application, R: Runtime> Schedule<A, R> {
         let (series, is_encrypted) = (Some(series), self.repository.encrypts());
         let (name, began) =
             (BackupName { taken_ms, revision, series, is_encrypted }, self.member.now());
-        let bytes = self.blocking(move |it| it.put(&name.to_string(), &witnesses, write)).await?;
+        let bytes = self
+            .blocking(move |repository| repository.put(&name.to_string(), &witnesses, write))
+            .await?;
         let location = self.settings.location.with_object(&name.to_string());
         tracing::info!(%location, bytes, took = ?self.member.now() - began, "took a backup");
         Ok(Backup { name, bytes, is_verified: true })

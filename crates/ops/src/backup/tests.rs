@@ -27,7 +27,7 @@ fn put(repository: &Repository, name: BackupName, witness: u64) {
 }
 
 fn hours(repository: &Repository) -> Vec<u64> {
-    repository.list().expect("it can be listed").iter().map(|it| it.name.revision).collect()
+    repository.list().expect("it can be listed").iter().map(|backup| backup.name.revision).collect()
 }
 
 #[test]
@@ -114,8 +114,8 @@ fn a_cluster_neither_continues_nor_prunes_the_series_of_another_with_its_id() {
         put(&repository, name(hour, series), witness);
     }
     let own = |witness| survey(&repository, 7, &[witness].into()).expect("it can be read").1;
-    assert_eq!((own(10).map(|it| it.name), own(20)), (Some(name(2, old)), None));
-    let unfinished = [old, new].map(|it| folder.path().join(format!("{}#1", name(9, it))));
+    assert_eq!((own(10).map(|backup| backup.name), own(20)), (Some(name(2, old)), None));
+    let unfinished = [old, new].map(|time| folder.path().join(format!("{}#1", name(9, time))));
     unfinished.iter().for_each(|file| std::fs::write(file, "").expect("there is space"));
     for hour in [5, 6] {
         put(&repository, name(hour, new), 20);

@@ -100,11 +100,13 @@ async fn census(
         }
     }
     let ticket = |(Declared { name, .. }, answer): Answer<'_>| match answer {
-        Ok(Occupant::Newcomer(it)) if it.declaration != own.declaration => {
+        Ok(Occupant::Newcomer(newcomer)) if newcomer.declaration != own.declaration => {
             Err(Obstacle::Disagreement(name.clone()))
         }
-        Ok(Occupant::Newcomer(it)) if it.has_old_data => Err(Obstacle::OldData(name.clone())),
-        Ok(Occupant::Newcomer(it)) => Ok(it.ticket),
+        Ok(Occupant::Newcomer(newcomer)) if newcomer.has_old_data => {
+            Err(Obstacle::OldData(name.clone()))
+        }
+        Ok(Occupant::Newcomer(newcomer)) => Ok(newcomer.ticket),
         Ok(Occupant::Member(_)) => unreachable!("a member has ended the census"),
         Err(problem) => Err(Obstacle::Silent { name: name.clone(), problem }),
     };
@@ -118,7 +120,8 @@ fn obstacle_of(member_list: &MemberList, answers: &[Answer<'_>]) -> Obstacle {
         matches!(answer, Ok(Occupant::Newcomer(_)))
             && voters().any(|voter| server.has_one_of(&voter.addresses))
     };
-    let lost: Vec<_> = answers.iter().filter(is_lost).map(|(it, _)| it.name.clone()).collect();
+    let lost: Vec<_> =
+        answers.iter().filter(is_lost).map(|(server, _)| server.name.clone()).collect();
     let (cluster, voters) = (member_list.cluster, voters().count());
     match lost.is_empty() || 2 * lost.len() < voters {
         true => Obstacle::NotAdmitted(cluster),

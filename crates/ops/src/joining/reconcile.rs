@@ -234,31 +234,39 @@ impl std::fmt::Display for Step {
 fn plan(members: &[Member], declarations: &[Declaration]) -> Plan {
     let voters = || members.iter().filter(|member| !member.is_learner);
     let by_majority = |holds: &dyn Fn(&Declaration) -> bool| {
-        2 * declarations.iter().filter(|it| holds(it)).count() > voters().count()
+        2 * declarations.iter().filter(|declaration| holds(declaration)).count() > voters().count()
     };
-    let all: BTreeSet<&Declared> = declarations.iter().flat_map(|it| &it.0).collect();
-    let wanted: Vec<&Declared> =
-        all.into_iter().filter(|server| by_majority(&|it| it.0.contains(server))).collect();
+    let all: BTreeSet<&Declared> =
+        declarations.iter().flat_map(|declaration| &declaration.0).collect();
+    let wanted: Vec<&Declared> = all
+        .into_iter()
+        .filter(|server| by_majority(&|declaration| declaration.0.contains(server)))
+        .collect();
     let is_connected = |member: &Member| member.connection != Connection::None;
     let is_wanted = |member: &Member| wanted.iter().any(|server| server.is(member));
-    let is_unwanted = |member| by_majority(&|it| !it.0.iter().any(|server| server.is(member)));
+    let is_unwanted =
+        |member| by_majority(&|declaration| !declaration.0.iter().any(|server| server.is(member)));
 
-    let is_present = |server: &Declared| members.iter().any(|it| server.is(it) && is_connected(it));
+    let is_present =
+        |server: &Declared| members.iter().any(|member| server.is(member) && is_connected(member));
     let missing = wanted.iter().copied().filter(|server| !is_present(server)).cloned().collect();
     // A member publishes its name once it has caught up.
-    let is_ready = |it: &&Member| it.is_learner && is_connected(it) && !it.name.is_empty();
+    let is_ready =
+        |member: &&Member| member.is_learner && is_connected(member) && !member.name.is_empty();
     let ready = members.iter().filter(is_ready).filter(|member| is_wanted(member));
     let mut steps: Vec<Step> = ready.map(|learner| Step::Promote(learner.id)).collect();
     // A voter that runs helps the quorum, so it stays until those that replace it vote.
     let is_complete = wanted.iter().all(|server| voters().any(|voter| server.is(voter)));
     // A file that was cut short must not leave the data on a single disk.
     let is_drastic = 2 * wanted.len() < voters().count();
-    let may_leave =
-        |it: &&Member| it.is_learner || !is_drastic && (!is_connected(it) || is_complete);
+    let may_leave = |member: &&Member| {
+        member.is_learner || !is_drastic && (!is_connected(member) || is_complete)
+    };
     let leaving = members.iter().filter(may_leave).filter(|member| is_unwanted(member));
     // One at a time, because each removal changes the majority. Absent members go first.
     if let Some(Member { id, .. }) = leaving.min_by_key(|member| is_connected(member)) {
-        let successor = voters().find(|it| is_wanted(it) && is_connected(it)).map(|it| it.id);
+        let successor =
+            voters().find(|voter| is_wanted(voter) && is_connected(voter)).map(|voter| voter.id);
         steps.push(Step::Remove { id: *id, successor });
     }
     let differs = |server: &Declared, member: &Member| {

@@ -80,7 +80,7 @@ mod tests {
             "etcd_network_snapshot_receive_success{From=\"b2\"} 3",
             "etcd_network_snapshot_receive_failures{From=\"b2\"} 1",
         ] {
-            assert!(text.lines().any(|it| it == line), "{line} in:\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line} in:\n{text}");
         }
     }
 }

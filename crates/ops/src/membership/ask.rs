@@ -284,11 +284,11 @@ mod tests {
         let two = Published { id: 2, name: "two".to_owned(), client_urls };
         let lasting = |id| if id == 1 { Connection::Lasting } else { Connection::None };
         let members = members_of(&configuration, &[two], lasting);
-        let shown: Vec<_> = members
+        let actual: Vec<_> = members
             .iter()
             .map(|member| (member.id, member.name.as_str(), member.is_learner))
             .collect();
-        assert_eq!(shown, [(1, "", false), (2, "two", true), (3, "", false)]);
+        assert_eq!(actual, [(1, "", false), (2, "two", true), (3, "", false)]);
         assert_eq!(members[1].client_urls, ["http://c:2"]);
         assert_eq!(members[2].peer_urls, ["http://h3:1"]);
         assert_eq!(members[0].connection, Connection::Lasting);

@@ -54,7 +54,8 @@ impl BackupStatus {
     /// The time since the newest backup was taken. Before the first, it is the time since this
     /// member started, so that an alert on the age also covers a schedule that has never worked.
     fn age_ms(&self) -> u64 {
-        unix_ms().saturating_sub(self.state().newest.map_or(self.began_ms, |it| it.taken_ms))
+        unix_ms()
+            .saturating_sub(self.state().newest.map_or(self.began_ms, |backup| backup.taken_ms))
     }
 
     pub(crate) fn report(&self) -> BackupReport {

@@ -166,7 +166,7 @@ fn majority(voters: &[NodeId]) -> usize {
 }
 
 impl Report {
-    pub(super) fn sentence(&self, name: impl Fn(NodeId) -> String) -> String {
+    pub(super) fn description(&self, name: impl Fn(NodeId) -> String) -> String {
         let names = |ids: &[NodeId]| {
             let mut names: Vec<_> = ids.iter().map(|id| name(*id)).collect();
             names.sort();
@@ -207,22 +207,22 @@ impl Report {
 mod tests {
     use super::*;
 
-    struct Looks {
+    struct Harness {
         watch: QuorumWatch,
         configuration: Configuration,
         now: Duration,
     }
 
-    impl Looks {
-        fn new(voters: u64) -> Looks {
-            Looks {
+    impl Harness {
+        fn new(voters: u64) -> Harness {
+            Harness {
                 watch: QuorumWatch::new(Duration::from_secs(1)),
                 configuration: Configuration::of_voters((1..=voters).map(NodeId)),
                 now: Duration::ZERO,
             }
         }
 
-        fn look(&mut self, seconds: u64, leader: u64, connected: &[u64]) -> Vec<(u64, String)> {
+        fn observe(&mut self, seconds: u64, leader: u64, connected: &[u64]) -> Vec<(u64, String)> {
             let connected = connected.iter().copied().map(NodeId).collect();
             let mut lines = Vec::new();
             for _ in 0..seconds {
@@ -234,96 +234,100 @@ mod tests {
                     connected: &connected,
                 };
                 if let Some(report) = self.watch.step(self.now, &view) {
-                    let sentence = report.sentence(|id| format!("m{}", id.0));
-                    lines.push((self.now.as_secs(), sentence));
+                    let description = report.description(|id| format!("m{}", id.0));
+                    lines.push((self.now.as_secs(), description));
                 }
             }
             lines
         }
     }
 
-    fn line(second: u64, sentence: &str) -> (u64, String) {
-        (second, sentence.to_owned())
+    fn line(second: u64, description: &str) -> (u64, String) {
+        (second, description.to_owned())
     }
 
     #[test]
     fn a_lost_quorum_is_reported_each_minute_until_it_is_back() {
-        let mut looks = Looks::new(5);
+        let mut harness = Harness::new(5);
         let lost = "2 of 5 members reachable (m1, m4), 3 needed: writes are refused";
-        assert_eq!(looks.look(10, 3, &[2, 3, 4, 5]), []);
-        assert_eq!(looks.look(100, 3, &[4]), [line(14, lost), line(74, lost)]);
+        assert_eq!(harness.observe(10, 3, &[2, 3, 4, 5]), []);
+        assert_eq!(harness.observe(100, 3, &[4]), [line(14, lost), line(74, lost)]);
         let back = "3 of 5 members reachable (m1, m2, m4), 3 needed: writes are accepted again";
-        assert_eq!(looks.look(50, 2, &[2, 4]), [line(111, back)]);
+        assert_eq!(harness.observe(50, 2, &[2, 4]), [line(111, back)]);
     }
 
     #[test]
     fn a_leader_without_a_quorum_reports_it_like_any_other_member() {
         let lost = "1 of 3 members reachable (m1), 2 needed: writes are refused";
         for leader in [0, 1, 2] {
-            assert_eq!(Looks::new(3).look(10, leader, &[]), [line(4, lost)], "leader {leader}");
+            assert_eq!(
+                Harness::new(3).observe(10, leader, &[]),
+                [line(4, lost)],
+                "leader {leader}"
+            );
         }
     }
 
     #[test]
     fn a_leader_that_steps_down_reports_quorum_loss_at_once() {
-        let mut looks = Looks::new(3);
+        let mut harness = Harness::new(3);
         let missing = "2 of 3 members reachable (m1, m2), 2 needed: writes are accepted, but not \
                        if one more member fails";
         let lost = "1 of 3 members reachable (m1), 2 needed: writes are refused";
-        assert_eq!(looks.look(10, 1, &[2]), [line(4, missing)]);
-        assert_eq!(looks.look(2, 1, &[]), []);
-        assert_eq!(looks.look(10, 0, &[]), [line(14, lost)]);
+        assert_eq!(harness.observe(10, 1, &[2]), [line(4, missing)]);
+        assert_eq!(harness.observe(2, 1, &[]), []);
+        assert_eq!(harness.observe(10, 0, &[]), [line(14, lost)]);
     }
 
     #[test]
     fn a_follower_that_hears_its_leader_reports_nothing() {
-        assert_eq!(Looks::new(5).look(100, 2, &[2]), []);
+        assert_eq!(Harness::new(5).observe(100, 2, &[2]), []);
     }
 
     #[test]
     fn a_restart_of_a_member_is_not_reported() {
-        let mut looks = Looks::new(3);
-        assert_eq!(looks.look(2, 1, &[2]), []);
-        assert_eq!(looks.look(10, 1, &[2, 3]), []);
-        assert_eq!(looks.look(2, 1, &[2]), []);
+        let mut harness = Harness::new(3);
+        assert_eq!(harness.observe(2, 1, &[2]), []);
+        assert_eq!(harness.observe(10, 1, &[2, 3]), []);
+        assert_eq!(harness.observe(2, 1, &[2]), []);
     }
 
     #[test]
     fn a_leader_reports_unreachable_members() {
-        let mut looks = Looks::new(5);
+        let mut harness = Harness::new(5);
         let one = "4 of 5 members reachable (m1, m2, m3, m4), 3 needed: writes are accepted";
         let two = "3 of 5 members reachable (m1, m2, m3), 3 needed: writes are accepted, but not \
                    if one more member fails";
         let none = "5 of 5 members reachable (m1, m2, m3, m4, m5), 3 needed: all members are back";
-        assert_eq!(looks.look(9, 1, &[2, 3, 4]), [line(4, one)]);
-        assert_eq!(looks.look(9, 1, &[2, 3]), [line(10, two)]);
-        assert_eq!(looks.look(9, 1, &[2, 3, 4, 5]), [line(19, none)]);
-        assert_eq!(looks.look(4, 1, &[2, 3, 4]), [line(31, one)]);
-        assert_eq!(looks.look(100, 2, &[2, 3, 4]), []);
+        assert_eq!(harness.observe(9, 1, &[2, 3, 4]), [line(4, one)]);
+        assert_eq!(harness.observe(9, 1, &[2, 3]), [line(10, two)]);
+        assert_eq!(harness.observe(9, 1, &[2, 3, 4, 5]), [line(19, none)]);
+        assert_eq!(harness.observe(4, 1, &[2, 3, 4]), [line(31, one)]);
+        assert_eq!(harness.observe(100, 2, &[2, 3, 4]), []);
     }
 
     #[test]
     fn an_unreachable_learner_is_reported_but_does_not_affect_the_quorum() {
-        let mut looks = Looks::new(3);
-        looks.configuration.learners = vec![NodeId(4)];
+        let mut harness = Harness::new(3);
+        harness.configuration.learners = vec![NodeId(4)];
         let missed = "3 of 3 members reachable (m1, m2, m3), 2 needed: writes are accepted, but m4 \
                       cannot be reached";
-        assert_eq!(looks.look(9, 1, &[2, 3]), [line(4, missed)]);
+        assert_eq!(harness.observe(9, 1, &[2, 3]), [line(4, missed)]);
     }
 
     #[test]
     fn a_quorum_without_a_leader_is_reported_after_some_elections() {
-        let sentence = "3 of 3 members reachable (m1, m2, m3), 2 needed, but this member knows no \
-                        leader and refuses writes; if the others have one, check the connections \
-                        to it";
-        assert_eq!(Looks::new(3).look(20, 0, &[2, 3]), [line(6, sentence)]);
+        let description = "3 of 3 members reachable (m1, m2, m3), 2 needed, but this member knows \
+                           no leader and refuses writes; if the others have one, check the \
+                           connections to it";
+        assert_eq!(Harness::new(3).observe(20, 0, &[2, 3]), [line(6, description)]);
     }
 
     #[test]
     fn both_sets_of_a_joint_configuration_count() {
-        let mut looks = Looks::new(3);
-        looks.configuration.outgoing = vec![NodeId(1), NodeId(5), NodeId(6)];
+        let mut harness = Harness::new(3);
+        harness.configuration.outgoing = vec![NodeId(1), NodeId(5), NodeId(6)];
         let lost = "1 of 3 members reachable (m1), 2 needed: writes are refused";
-        assert_eq!(looks.look(9, 1, &[2, 3]), [line(4, lost)]);
+        assert_eq!(harness.observe(9, 1, &[2, 3]), [line(4, lost)]);
     }
 }

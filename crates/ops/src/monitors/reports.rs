@@ -131,7 +131,7 @@ impl Reports {
         let observed =
             SlowDiskObservation { own, leader, writing: metrics.log_write_lasts(), slow, slowest };
         if let Some(line) = self.disk.step(now, &observed) {
-            tracing::warn!(took = ?line.took, "{}", line.sentence(names::name_of));
+            tracing::warn!(took = ?line.took, "{}", line.description(names::name_of));
         }
         self.check_stalls(now, api, leader.is_some());
     }
@@ -221,28 +221,30 @@ impl Reports {
         api.set_silent(silent.copied().collect());
         let view = QuorumView { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &view) else { return };
-        let mut sentence = report.sentence(|id| names::name_of(id.0));
+        let mut description = report.description(|id| names::name_of(id.0));
         if api.is_quorum_full() || api.application().is_over_quota() {
-            sentence = sentence.replace("are accepted", "are accepted once there is space");
+            description = description.replace("are accepted", "are accepted once there is space");
         }
         if report.condition == Some(Condition::QuorumLost)
             && **configuration != *applied_state.membership.configuration()
             && !applied_state.membership.configuration().voters.is_empty()
         {
-            sentence.push_str("; these members count since a membership change that has begun");
+            description.push_str("; these members count since a membership change that has begun");
         }
         if leader.is_none() && api.node_status().is_recovering {
-            sentence.push_str("; this member does not vote, since it is recovering");
+            description.push_str("; this member does not vote, since it is recovering");
         }
         let listed =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         let (reachable, unreachable) = (listed(&report.reachable), listed(&report.unreachable));
         match report.condition {
             Some(Condition::QuorumLost | Condition::NoLeader) => {
-                tracing::error!(reachable, unreachable, "{sentence}");
+                tracing::error!(reachable, unreachable, "{description}");
             }
-            Some(Condition::MembersMissing) => tracing::warn!(reachable, unreachable, "{sentence}"),
-            None => tracing::info!(reachable, unreachable, "{sentence}"),
+            Some(Condition::MembersMissing) => {
+                tracing::warn!(reachable, unreachable, "{description}")
+            }
+            None => tracing::info!(reachable, unreachable, "{description}"),
         }
     }
 }

@@ -97,9 +97,9 @@ impl DiskReports {
 }
 
 impl SlowDisk {
-    pub(super) fn sentence(&self, name: impl Fn(u64) -> String) -> String {
+    pub(super) fn description(&self, name: impl Fn(u64) -> String) -> String {
         let took = self.took.as_secs_f64();
-        let mut sentence = match self.syncs {
+        let mut description = match self.syncs {
             0 => format!("slow fdatasync has lasted for {took:.1} s"),
             1 => format!("slow fdatasync took {took:.1} s"),
             syncs => format!("slow fdatasync took {took:.1} s, the slowest of {syncs}"),
@@ -107,11 +107,11 @@ impl SlowDisk {
         match self.leadership {
             Leadership::Unchanged => {}
             Leadership::MovedTo(leader) => {
-                sentence += &format!("; leadership moved to {}", name(leader));
+                description += &format!("; leadership moved to {}", name(leader));
             }
-            Leadership::Lost => sentence += "; this member no longer leads",
+            Leadership::Lost => description += "; this member no longer leads",
         }
-        sentence
+        description
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
                 slowest: Duration::from_secs_f64(*slowest),
             };
             if let Some(line) = reports.step(Duration::from_secs(second), &observed) {
-                lines.push((second, line.sentence(|id| format!("m{id}"))));
+                lines.push((second, line.description(|id| format!("m{id}"))));
             }
         }
         lines
@@ -164,9 +164,9 @@ mod tests {
         let lasting =
             |second: u32| (if second < 3 { 1 } else { 0 }, 0, 0.0, f64::from(second) - 1.0);
         let sights: Vec<_> = (1..=16).map(lasting).collect();
-        let sentence = |time: &str| {
+        let description = |time: &str| {
             format!("slow fdatasync has lasted for {time} s; this member no longer leads")
         };
-        assert_eq!(lines(&sights), [(6, sentence("5.0")), (16, sentence("15.0"))]);
+        assert_eq!(lines(&sights), [(6, description("5.0")), (16, description("15.0"))]);
     }
 }

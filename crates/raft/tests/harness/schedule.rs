@@ -517,11 +517,15 @@ fn configurations_at_work(cluster: &Cluster) -> BTreeSet<Vec<NodeId>> {
     }
     for message in cluster.network.values().flatten() {
         if let Message::AppendRequest(request) = message {
-            all.extend(request.configurations.iter().map(|(_, it)| it.clone()));
+            all.extend(
+                request.configurations.iter().map(|(_, configuration)| configuration.clone()),
+            );
         }
     }
     all.push(cluster.configuration.clone());
-    let halves = all.into_iter().flat_map(|it| [it.voters, it.outgoing, it.pending_voters]);
+    let halves = all.into_iter().flat_map(|configuration| {
+        [configuration.voters, configuration.outgoing, configuration.pending_voters]
+    });
     halves.filter(|half| !half.is_empty()).collect()
 }
 

@@ -7,7 +7,7 @@ use super::settings::Settings;
 
 /// The settings of the audit log; `None` if there is to be none.
 pub(super) fn from_settings(settings: &Settings) -> Result<Option<AuditSettings>, ConfigError> {
-    let list = |name| settings.list(name).iter().map(|it| it.as_bytes().to_vec()).collect();
+    let list = |name| settings.list(name).iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
     let prefixes = Prefixes {
         included: list("audit-log-prefixes"),
         excluded: list("audit-log-exclude-prefixes"),

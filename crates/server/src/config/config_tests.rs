@@ -109,11 +109,11 @@ fn a_file_replaces_flags_and_variables_and_says_so() {
     assert_eq!(by_flag.heartbeat_interval, Duration::from_millis(20));
     assert_eq!(by_flag.election_timeout, Duration::from_secs(1));
     assert_eq!(by_flag.data_dir.to_str(), Some("from-file.etcd"));
-    let shown = warnings(&by_flag);
+    let actual = warnings(&by_flag);
     for ignored in ["--name", "--data-dir", "ETCD_ELECTION_TIMEOUT", "ETCD_WAL_DIR"] {
-        assert!(shown.iter().any(|line| line.starts_with(&format!("{ignored} is ignored"))));
+        assert!(actual.iter().any(|line| line.starts_with(&format!("{ignored} is ignored"))));
     }
-    assert_eq!(shown.len(), 4);
+    assert_eq!(actual.len(), 4);
     let by_variable = config_with("", &[("ETCD_CONFIG_FILE", path)]).expect("good settings");
     assert_eq!(by_variable.name, "from-file");
     assert_eq!(by_variable.warnings, []);
@@ -128,11 +128,11 @@ fn a_missing_config_file_is_reported() {
 fn ignored_settings_get_one_warning_each() {
     let config = config("--enable-v2 --logger=zap --experimental-max-learners 2 --pre-vote=false")
         .expect("a good line");
-    let shown = warnings(&config);
-    assert_eq!(shown.len(), 3);
+    let actual = warnings(&config);
+    assert_eq!(actual.len(), 3);
     assert_eq!(config.limits.learners_max, 2, "the older name of --max-learners counts");
-    assert!(shown.contains(&"--enable-v2 has no effect: etcd no longer has it".to_owned()));
-    assert!(shown.contains(&"--pre-vote has no effect: pre-vote is always on".to_owned()));
+    assert!(actual.contains(&"--enable-v2 has no effect: etcd no longer has it".to_owned()));
+    assert!(actual.contains(&"--pre-vote has no effect: pre-vote is always on".to_owned()));
 }
 
 #[test]
@@ -235,11 +235,11 @@ fn settings_that_check_no_certificate_get_a_warning() {
         (clients.to_owned(), "of --client-cert-auth, --trusted-ca-file;"),
         (peers.to_owned(), "of --peer-trusted-ca-file, --peer-cert-allowed-cn;"),
     ] {
-        let shown = warnings(&config(&line).expect("etcd accepts it"));
-        assert_eq!(shown.len(), 1, "{shown:?}");
+        let actual = warnings(&config(&line).expect("etcd accepts it"));
+        assert_eq!(actual.len(), 1, "{actual:?}");
         assert!(
-            shown[0].starts_with("NO CERTIFICATE CHECK") && shown[0].contains(named),
-            "{shown:?}"
+            actual[0].starts_with("NO CERTIFICATE CHECK") && actual[0].contains(named),
+            "{actual:?}"
         );
     }
     assert_eq!(config(&format!("{https} --auto-tls")).expect("a good line").warnings, []);
@@ -249,11 +249,11 @@ fn settings_that_check_no_certificate_get_a_warning() {
 fn reachable_plain_text_urls_get_one_warning() {
     let line = "--listen-client-urls http://0.0.0.0:1,http://127.0.0.1:2 \
                 --advertise-client-urls http://a:1 --listen-peer-urls http://10.1.1.1:2";
-    let shown = warnings(&config(line).expect("it stays possible"));
-    assert_eq!(shown.len(), 1);
+    let actual = warnings(&config(line).expect("it stays possible"));
+    assert_eq!(actual.len(), 1);
     assert!(
-        shown[0].starts_with("PLAIN TEXT: http://0.0.0.0:1, http://10.1.1.1:2 can"),
-        "{shown:?}"
+        actual[0].starts_with("PLAIN TEXT: http://0.0.0.0:1, http://10.1.1.1:2 can"),
+        "{actual:?}"
     );
 }
 
@@ -316,9 +316,9 @@ fn a_memory_budget_below_the_minimum_is_an_error() {
 #[test]
 fn large_limits_get_a_warning() {
     let line = "--quota-backend-bytes 9000000000 --max-request-bytes 20000000";
-    let shown = warnings(&config(line).expect("a good line"));
-    assert_eq!(shown.len(), 2);
-    assert!(shown.iter().all(|line| line.contains("exceeds the recommended maximum")));
+    let actual = warnings(&config(line).expect("a good line"));
+    assert_eq!(actual.len(), 2);
+    assert!(actual.iter().all(|line| line.contains("exceeds the recommended maximum")));
 }
 
 #[test]

@@ -49,7 +49,8 @@ impl ConsulConfig {
                 network,
             )?,
         };
-        Ok(Some(config).filter(|it| !it.listen_urls.is_empty() || !it.listen_dns.is_empty()))
+        Ok(Some(config)
+            .filter(|config| !config.listen_urls.is_empty() || !config.listen_dns.is_empty()))
     }
 }
 
@@ -101,14 +102,15 @@ mod tests {
 
     #[test]
     fn the_api_is_off_without_an_address() {
-        assert_eq!(config("--consul-datacenter=east").map(|it| it.consul), Ok(None));
+        assert_eq!(config("--consul-datacenter=east").map(|config| config.consul), Ok(None));
         let on = config(&format!("{ON} --consul-domain=Example.Org.")).expect("it is valid");
         assert_eq!(on.consul.expect("it has an address").domain, "example.org");
     }
 
     #[test]
     fn the_api_turns_compaction_on_unless_the_operator_has_chosen() {
-        let compaction = |flags| config(&format!("{ON} {flags}")).map(|it| it.auto_compaction);
+        let compaction =
+            |flags| config(&format!("{ON} {flags}")).map(|config| config.auto_compaction);
         let kept = |seconds| Ok(Some(AutoCompaction::Periodic(Duration::from_secs(seconds))));
         assert_eq!(compaction(""), kept(300));
         assert_eq!(compaction("--auto-compaction-retention=1"), kept(3600));

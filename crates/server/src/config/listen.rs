@@ -204,9 +204,9 @@ mod tests {
             let url = url(&format!("http://{host}:{port}"));
             let error = bind(&url, false).expect_err("the port is taken");
             let name = "listen-client-urls";
-            let sentence = ConfigError::Listen { name, url: url.to_string(), error }.to_string();
-            assert!(sentence.contains("already in use"), "{sentence}");
-            assert!(sentence.contains("--listen-client-urls"), "{sentence}");
+            let description = ConfigError::Listen { name, url: url.to_string(), error }.to_string();
+            assert!(description.contains("already in use"), "{description}");
+            assert!(description.contains("--listen-client-urls"), "{description}");
         }
     }
 

@@ -393,7 +393,8 @@ impl Config {
 
     /// Takes the initial members from `--initial-cluster-file`, if that is set.
     pub(crate) fn read_members_file(&mut self) -> Result<(), ConfigError> {
-        if let Some(path) = self.joining.as_ref().and_then(|it| it.members_file.as_ref()) {
+        if let Some(path) = self.joining.as_ref().and_then(|joining| joining.members_file.as_ref())
+        {
             self.initial = InitialCluster::read(path, &self.cluster_token)?;
         }
         Ok(())
@@ -495,7 +496,7 @@ fn traces(settings: &Settings) -> Result<Option<TraceSettings>, ConfigError> {
         return Err(ConfigError::InvalidValue { name, source, value: address, expected });
     }
     let instance =
-        Some(settings.text("distributed-tracing-instance-id")).filter(|it| !it.is_empty());
+        Some(settings.text("distributed-tracing-instance-id")).filter(|id| !id.is_empty());
     let rate = settings.integer("distributed-tracing-sampling-rate");
     Ok(Some(TraceSettings {
         address,

@@ -850,12 +850,12 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
     let is_secret =
         |flag: &str| find(flag.trim_start_matches('-')).is_some_and(|s| s.kind == Secret);
     let mut follows_secret = false;
-    let shown = words.map(|word| match word.split_once('=') {
+    let redacted = words.map(|word| match word.split_once('=') {
         _ if std::mem::replace(&mut follows_secret, is_secret(&word)) => "***".to_owned(),
         Some((flag, _)) if is_secret(flag) => format!("{flag}=***"),
         _ => word,
     });
-    shown.collect()
+    redacted.collect()
 }
 
 /// Flags that print something and exit.
@@ -879,8 +879,8 @@ mod tests {
     #[test]
     fn secrets_are_hidden_in_both_forms_of_a_flag() {
         let line = "--discovery-token=a --name b -discovery-password c=d --debug";
-        let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
-        assert_eq!(shown, "--discovery-token=*** --name b -discovery-password *** --debug");
+        let redacted = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+        assert_eq!(redacted, "--discovery-token=*** --name b -discovery-password *** --debug");
     }
 
     #[test]

@@ -126,8 +126,8 @@ impl Tls {
     }
 }
 
-fn invalid(sentence: impl Into<String>) -> ConfigError {
-    ConfigError::Tls(TlsError::Setting(sentence.into()))
+fn invalid(description: impl Into<String>) -> ConfigError {
+    ConfigError::Tls(TlsError::Setting(description.into()))
 }
 
 /// Reads and checks the settings of one side, and rejects filters that would never be applied.

@@ -111,7 +111,8 @@ impl ConsulFront {
 fn own_address(config: &Config) -> IpAddr {
     let urls = config.advertise_peer_urls.iter();
     let resolved = urls.filter_map(|url| (url.host(), url.port()).to_socket_addrs().ok()).flatten();
-    let usable = resolved.map(|it| it.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let usable =
+        resolved.map(|address| address.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
     usable.min_by_key(IpAddr::is_ipv6).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 

@@ -118,7 +118,9 @@ pub(super) fn join(
         (Ok(start), _) => start,
         // Members have moved since that start.
         (Err(_), Some(earlier)) => Start::of_log(config, earlier),
-        (Err(error), None) => return Err(unknown.map_or(error, |it| JoinError::Inquiry(it).into())),
+        (Err(error), None) => {
+            return Err(unknown.map_or(error, |inquiry| JoinError::Inquiry(inquiry).into()));
+        }
     };
     if is_founder(start.member) {
         check_voters(&member_list, start.member, |address| {
@@ -255,9 +257,9 @@ mod tests {
 
     #[test]
     fn an_empty_voter_joins_only_if_each_of_its_quorums_has_a_running_member() {
-        let joins = |voters: usize, running: &str, own, met: u64| {
+        let joins = |voters: usize, running: &str, own, known_keys: u64| {
             let members: Vec<_> = (1..).zip(["1", "2", "3", "4", "5"]).collect();
-            let keys = (0..met).map(|id| (NodeId(id), PublicKey([1; 32]))).collect();
+            let keys = (0..known_keys).map(|id| (NodeId(id), PublicKey([1; 32]))).collect();
             let mut member_list = MemberList { keys, ..known(&members) };
             member_list.members[voters..].iter_mut().for_each(|member| member.is_voter = false);
             check_voters(&member_list, own, |address| running.contains(address)).is_ok()

@@ -35,7 +35,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     let inner = files(&default_wal_dir(&config.data_dir)).unwrap_or_default();
     let stray = config.data_dir.join("wal");
     let has_stray_log =
-        FileDisk::read_only(&stray).is_ok_and(|disk| Wal::exists(&disk).is_ok_and(|it| it));
+        FileDisk::read_only(&stray).is_ok_and(|disk| Wal::exists(&disk).is_ok_and(|exists| exists));
     let has_etcds_store = is_database(&config.store_file());
     let problem = if has_etcds_store && config.wal_dir.join(ETCD_GUARD).exists() {
         "its log is this server's, but member/snap/db is a file of etcd's: an etcd was started here, \

@@ -174,7 +174,7 @@ fn run_member(
     raise_open_files_limit();
     let mut listeners = config.listen()?;
     let backups =
-        config.backup.as_ref().map(|it| backups::open(&config, "backup-url", &it.location));
+        config.backup.as_ref().map(|backup| backups::open(&config, "backup-url", &backup.location));
     let backups = backups.transpose()?;
     let root_password = config.root_password_file.as_deref().map(root_user::read_password);
     let root_password = root_password.transpose()?;
@@ -197,12 +197,17 @@ fn run_member(
         rollback::resolve(&config, &directories.log, engine_options)?;
     }
     let with_log = existing.as_ref().filter(|_| has_log);
-    let record = with_log.map(|it| open_record(&config, &it.log, has_log)).transpose()?;
+    let record =
+        with_log.map(|directories| open_record(&config, &directories.log, has_log)).transpose()?;
     let forced = forced::Forced::decide(&mut config, record)?;
     let acceptor = security::of_clients(&config)?;
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
-    let owner = existing.as_ref().map(|it| jangada::wal::owner(&it.log)).transpose()?.flatten();
+    let owner = existing
+        .as_ref()
+        .map(|directories| jangada::wal::owner(&directories.log))
+        .transpose()?
+        .flatten();
     let servers = Servers::of(&config, Arc::clone(&peer_security))?;
     let (mut start, member_list) =
         arranged.map_or_else(|| find_start(&config, owner, has_log, &*peer_security), Ok)?;
@@ -330,7 +335,7 @@ fn engine_options(config: &Config) -> (jangada_kv::Options, Option<IndexLimits>)
         index_limit_bytes,
         "limited the store's memory"
     );
-    if let Some(memory_limit) = memory_limit.filter(|it| *it < memory_budget) {
+    if let Some(memory_limit) = memory_limit.filter(|limit| *limit < memory_budget) {
         tracing::warn!(
             memory_budget,
             memory_limit,

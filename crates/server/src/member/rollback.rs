@@ -93,9 +93,13 @@ fn resolve_overlay(
         return Err(Refusal::Unsure("that copy may be of another member or cluster"));
     }
     let own = jangada::wal::owner(log)?.map(|identity| identity.member);
-    let is_alone = |it: &Configuration| {
-        let mut members = it.voters.iter().chain(&it.outgoing).chain(&it.learners);
-        !it.voters.is_empty() && members.all(|member| Some(member.0) == own)
+    let is_alone = |configuration: &Configuration| {
+        let mut members = configuration
+            .voters
+            .iter()
+            .chain(&configuration.outgoing)
+            .chain(&configuration.learners);
+        !configuration.voters.is_empty() && members.all(|member| Some(member.0) == own)
     };
     let newer = match overlay.newer_log(log) {
         Ok(newer) if !is_alone(&newer.configuration) => {
@@ -117,7 +121,7 @@ fn resolve_overlay(
     };
     jangada_kv::request_verification(&config.store_file())?;
     let store = summarise_store(config, options)?;
-    let last_applied = store.as_ref().map(|it| it.last_applied.clone()).unwrap_or_default();
+    let last_applied = store.as_ref().map(|store| store.last_applied.clone()).unwrap_or_default();
     let older = overlay.older_log(log, &last_applied).map_err(corrupt_log)?;
     if !is_alone(&older.configuration) {
         return Err(Refusal::Unsure("the copy names peers that this member no longer has"));

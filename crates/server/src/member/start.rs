@@ -64,7 +64,8 @@ pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
 
 /// Checks the flags of a member without data, with etcd's errors, before anything is created.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
-    let follows_file = config.joining.as_ref().is_some_and(|it| it.members_file.is_some());
+    let follows_file =
+        config.joining.as_ref().is_some_and(|joining| joining.members_file.is_some());
     match config.own_urls() {
         _ if has_log => Ok(()),
         // The file may be about to name this server.
@@ -167,8 +168,8 @@ impl Start {
     /// The start of a new member, which a leader has admitted; `None` if the list lacks it.
     pub(super) fn admitted(id: NodeId, list: &MemberList) -> Option<Start> {
         let members = list.members.iter();
-        let members =
-            members.map(|it| MemberAddress { id: it.id, addresses: it.addresses.clone() });
+        let members = members
+            .map(|member| MemberAddress { id: member.id, addresses: member.addresses.clone() });
         Some(Start {
             cluster: list.cluster,
             member: id.0,

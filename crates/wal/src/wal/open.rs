@@ -303,7 +303,9 @@ fn read_each<D: Disk>(
     let mut all = Vec::new();
     for log in groups.logs() {
         let Some((after, last)) = range(log) else { continue };
-        if let Some(index) = log.entries.first_faulty_from(after.next()).filter(|it| *it <= last) {
+        if let Some(index) =
+            log.entries.first_faulty_from(after.next()).filter(|index| *index <= last)
+        {
             return Err(WalError::Faulty { log_id: log.entries.log_id_at(index) });
         }
         all.push((log.member.group, read_entries(disk, None, log, after.next()..=last, u64::MAX)?));

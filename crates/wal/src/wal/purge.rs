@@ -86,7 +86,8 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         let root = &self.groups.root;
-        let needed = root.entries.locations.after(root.purgeable).map(|it| it.segment).min();
+        let needed =
+            root.entries.locations.after(root.purgeable).map(|extent| extent.segment).min();
         let kept = needed.unwrap_or(self.active().number);
         self.release_before(kept).map(drop)
     }
@@ -106,7 +107,8 @@ impl<D: Disk> Wal<D> {
                 purged.push((log.member.group, log.entries.base));
             }
         }
-        let released: Vec<u64> = self.segments.drain(..count).map(|it| it.number).collect();
+        let released: Vec<u64> =
+            self.segments.drain(..count).map(|segment| segment.number).collect();
         for number in released {
             if let Err(error) = self.release(segment_name(number)) {
                 return Err(self.poison(error));

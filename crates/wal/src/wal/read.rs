@@ -114,7 +114,8 @@ impl Reading<'_> {
                 buffer.advance(skipped);
                 continue;
             }
-            let Some(entry) = Entry::decode(&mut buffer).ok().filter(|it| self.is_next(it)) else {
+            let Some(entry) = Entry::decode(&mut buffer).ok().filter(|entry| self.is_next(entry))
+            else {
                 return Err(corruption);
             };
             let bytes = entry.bytes().len() as u64;

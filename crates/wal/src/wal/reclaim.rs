@@ -237,7 +237,8 @@ impl<D: Disk> Wal<D> {
         let mut copies = Vec::new();
         for group in self.reclaiming.needs.iter().flat_map(Needs::groups_in_oldest) {
             let log = self.groups.log(group);
-            let extent = log.entries.locations.after(log.purgeable).find(|it| it.segment == oldest);
+            let extent =
+                log.entries.locations.after(log.purgeable).find(|extent| extent.segment == oldest);
             let extent = extent.expect("the group needs the segment");
             let after = extent.after.max(log.purgeable);
             let entries = self.read_log(log, after.next()..=extent.last, bytes_left)?;

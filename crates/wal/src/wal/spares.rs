@@ -168,7 +168,7 @@ impl<D: Disk> Wal<D> {
 
     /// The bytes of batches that fit without a new file: into the active segment and the spares.
     pub(super) fn room(&self) -> u64 {
-        let spares = self.spares.iter().map(|it| it.bytes.saturating_sub(self.opening_bytes));
+        let spares = self.spares.iter().map(|spare| spare.bytes.saturating_sub(self.opening_bytes));
         self.capacity - self.next.lsn.offset + spares.sum::<u64>()
     }
 

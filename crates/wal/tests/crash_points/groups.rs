@@ -74,7 +74,8 @@ impl Member {
 
     fn at(&self, index: Index) -> LastApplied {
         let applied = self.entries[..self.position(index)].last().map(Entry::log_id);
-        let newest = self.configurations.range(..=index).next_back().map(|(_, it)| it);
+        let newest =
+            self.configurations.range(..=index).next_back().map(|(_, configuration)| configuration);
         LastApplied {
             applied: applied.unwrap_or(self.start.applied),
             configuration: newest.unwrap_or(&self.start.configuration).clone(),
@@ -139,7 +140,8 @@ impl Host {
         let mut found = BTreeMap::from([(GROUP, root)]);
         for (group, id) in wal.members().collect::<Vec<_>>() {
             let opened = wal.open_group(group, &machine(group, id).unwrap_or_default());
-            found.insert(group, opened.expect("the disk works").map_err(|it| it.to_string())?);
+            found
+                .insert(group, opened.expect("the disk works").map_err(|error| error.to_string())?);
         }
         Ok((wal, found))
     }
@@ -202,8 +204,8 @@ impl Host {
         }
         next.has_lost |= step == Step::MarkLoss;
         if let Step::Create(group) = step {
-            let removed = next.tombstones.remove(&group).map(|it| it.member);
-            let earlier = removed.or(self.members.get(&group).map(|it| it.id));
+            let removed = next.tombstones.remove(&group).map(|tombstone| tombstone.member);
+            let earlier = removed.or(self.members.get(&group).map(|member| member.id));
             let id = NodeId(earlier.map_or(1, |id| id.0) + (1 << 32));
             let start = LastApplied { applied: LogId::default(), configuration: configuration() };
             let hard_state = HardState { term: Term(1), vote: None };

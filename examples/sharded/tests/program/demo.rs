@@ -14,7 +14,8 @@ fn the_store_stays_linearizable_while_ranges_split_and_hosts_join_and_die() {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_sharded"));
     demo.args(["demo", "--seconds", "1", "--output", "json"]).env("TMPDIR", folder.path());
     let output = demo.output().unwrap();
-    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{stdout}\n{stderr}");
 
     let summary: Value = serde_json::from_str(&stdout).unwrap();

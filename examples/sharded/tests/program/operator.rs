@@ -68,7 +68,7 @@ fn the_last_of_three_hosts_restarts_reports_the_trouble_and_continues_a_range() 
     let last = until("a write", || (1..=3).find(|id| cluster.ok(*id, "put", &put).is_some()));
     let saved = cluster.folder.path().join(format!("{last}/directory.json"));
     until("a saved range", || {
-        std::fs::read_to_string(&saved).ok().filter(|it| it.contains("span"))
+        std::fs::read_to_string(&saved).ok().filter(|text| text.contains("span"))
     });
     let status = until("a healthy cluster", || {
         cluster.ok(last, "status", &nothing).filter(|status| status["problems"] == json!([]))

@@ -274,8 +274,9 @@ fn no_acknowledged_write_is_lost_and_all_databases_are_equal() {
     let before = load.acknowledged();
     let follower = cluster.members().into_iter().find(|id| *id != cluster.leader());
     let address = cluster.http(follower.expect("only one member leads"));
-    let (_, backup) =
-        until("a backup", || request(address, "GET /backup", "").filter(|it| it.0 == 200));
+    let (_, backup) = until("a backup", || {
+        request(address, "GET /backup", "").filter(|response| response.0 == 200)
+    });
     load.wait_for(100);
     let all = load.stop();
     assert!(cluster.compare() == all, "the rows are the acknowledged writes");

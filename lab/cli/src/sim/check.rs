@@ -110,9 +110,9 @@ fn json(searched: &[Searched], elapsed: Duration) -> Value {
             "not_taken": report.progress.pruned,
             "depth": report.progress.depth,
             "liveness_checks": report.progress.liveness_checks,
-            "module_turns": report.met.turns,
-            "member_states": report.met.members,
-            "histories": report.met.histories,
+            "module_turns": report.distinct.turns,
+            "member_states": report.distinct.members,
+            "histories": report.distinct.histories,
             "seconds": elapsed.as_secs_f64(),
         })
     };
@@ -149,8 +149,8 @@ fn print(searched: &[Searched], elapsed: Duration) -> io::Result<()> {
             states.to_string(),
             transitions.to_string(),
             depth.to_string(),
-            report.met.turns.to_string(),
-            report.met.members.to_string(),
+            report.distinct.turns.to_string(),
+            report.distinct.members.to_string(),
             liveness_checks.to_string(),
             format!("{:.1} s", elapsed.as_secs_f64()),
             rate(states, *elapsed).to_string(),

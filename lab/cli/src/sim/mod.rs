@@ -139,14 +139,20 @@ fn progress_bar(flags: &Sweep) -> ProgressBar {
 fn list_faults(client: &Client) -> io::Result<()> {
     let errors = FAULTS.iter().map(|error| {
         let rate = f64::from(error.rate_max()) / f64::from(MILLION);
-        (error.name(), rate, error.sentence())
+        (error.name(), rate, error.description())
     });
     if client.output == Some(Format::Json) {
-        let row = |(name, rate_max, sentence)| json!({ "name": name, "rate_max": rate_max, "description": sentence });
+        let row = |(name, rate_max, description)| {
+            json!({
+                "name": name,
+                "rate_max": rate_max,
+                "description": description,
+            })
+        };
         return print_json(&errors.map(row).collect());
     }
-    let row = |(name, rate, sentence): (&str, f64, &str)| {
-        vec![name.to_owned(), rate.to_string(), sentence.to_owned()]
+    let row = |(name, rate, description): (&str, f64, &str)| {
+        vec![name.to_owned(), rate.to_string(), description.to_owned()]
     };
     let rows: Vec<_> = errors.map(row).collect();
     print_table(&["fault", "highest rate drawn", "what happens"], &rows)

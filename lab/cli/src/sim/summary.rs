@@ -35,7 +35,7 @@ impl Summary<'_> {
         };
         let corruption = progress.corruption;
         let coverage = Coverage::from(&progress.counts);
-        let never_met = coverage.blind_spots();
+        let blind_spots = coverage.blind_spots();
         let coverage = coverage.by_name().map(|(name, outcomes)| {
             let outcomes = outcomes.into_iter().map(|(outcome, count)| (outcome, json!(count)));
             let outcomes = outcomes.map(|(outcome, count)| (outcome.to_owned(), count));
@@ -72,7 +72,7 @@ impl Summary<'_> {
                 "recovered": progress.operator_actions.recovered,
             },
             "coverage": coverage,
-            "never_met": never_met,
+            "never_met": blind_spots,
             "trace_hash": format!("{:016x}", progress.trace_hash),
         });
         for (what, count) in self.happened() {

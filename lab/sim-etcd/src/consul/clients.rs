@@ -52,7 +52,7 @@ pub(super) struct Response {
 
 impl Response {
     pub(super) fn encode(response: &http::Response<Bytes>) -> Bytes {
-        let index = response.headers().get("x-consul-index").and_then(|it| it.to_str().ok());
+        let index = response.headers().get("x-consul-index").and_then(|value| value.to_str().ok());
         let head = format!("{} {} ", response.status().as_u16(), index.unwrap_or("0"));
         [head.as_bytes(), response.body()].concat().into()
     }
@@ -160,7 +160,7 @@ impl Io {
     ) -> Option<Response> {
         let request = http::Request::builder().method(method).uri(format!("/v1/{path}"));
         let request = request.body(body.into()).expect("the request is well formed");
-        self.wish(Wish::Send(Box::new(request), seen)).await.filter(|it| it.status < 429)
+        self.wish(Wish::Send(Box::new(request), seen)).await.filter(|answer| answer.status < 429)
     }
 
     async fn put(&self, path: &str, body: Value) -> Option<Response> {
@@ -255,7 +255,7 @@ async fn use_session(io: &Io) -> Option<()> {
                 let renewed_us = io.session_end_us();
                 io.put(&format!("session/renew/{id}"), Value::Null)
                     .await
-                    .filter(|it| it.status == 200)?;
+                    .filter(|answer| answer.status == 200)?;
                 until_us = renewed_us;
             }
         }
@@ -328,7 +328,7 @@ async fn watch(io: Io, key: String, folder: Option<u64>) {
             continue;
         };
         let entry =
-            |it: &Value| Some((it["Key"].as_str()?.to_owned(), it["ModifyIndex"].as_i64()?));
+            |pair: &Value| Some((pair["Key"].as_str()?.to_owned(), pair["ModifyIndex"].as_i64()?));
         let entries = body.as_array().into_iter().flatten().filter_map(entry).collect();
         seen = Some(Listing { key: key.clone(), is_prefix, index, entries });
         place.inspect(|place| io.shared.borrow_mut().watchers[*place].1 = index);

@@ -158,7 +158,8 @@ impl ConsulClients {
             return;
         }
         let (wish, member) = (io.take_wish(), *self.choices.pick(&world.members()));
-        let front = self.fronts.get(&member).filter(|it| world.process(member) == Some(it.boot_id));
+        let front =
+            self.fronts.get(&member).filter(|front| world.process(member) == Some(front.boot_id));
         let (answering, seen): (BoxFuture<'static, _>, _) = match (wish, front) {
             (Wish::Sleep(us), _) => return world.set_timer(us, client as u64),
             (_, None) => return world.set_timer(self.choices.below(CHECK_US), client as u64),
@@ -197,7 +198,7 @@ impl ConsulClients {
         let has_sessions = |member: &NodeId| {
             keys_of(world, *member, "session/", true).is_some_and(|(_, keys)| !keys.is_empty())
         };
-        self.is_settled = !world.standing_members().iter().any(has_sessions);
+        self.is_settled = !world.expected_members().iter().any(has_sessions);
         for Pending { client, member, seen, late_checks } in self.pending.values_mut() {
             let Some(Listing { key, is_prefix, index, entries }) = seen else { continue };
             let Some((revision, keys)) = keys_of(world, *member, &format!("kv/{key}"), *is_prefix)

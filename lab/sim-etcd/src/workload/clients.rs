@@ -225,7 +225,7 @@ pub struct Workload {
     token_cache: TokenCache,
     logging_in: BTreeSet<&'static str>,
     /// During the calm phase, the expected members.
-    standing: Vec<NodeId>,
+    expected_members: Vec<NodeId>,
 }
 
 impl std::fmt::Debug for Workload {
@@ -264,7 +264,7 @@ impl Workload {
             admin_choices: Choices::of_seed(0),
             token_cache: TokenCache::default(),
             logging_in: BTreeSet::new(),
-            standing: Vec::new(),
+            expected_members: Vec::new(),
         }
     }
 
@@ -486,7 +486,7 @@ impl Workload {
         if (pending.kind, learned.outcome) == (Kind::Put, Outcome::Ok) {
             world.write_succeeded(pending.member);
         }
-        pending.features.join(learned.shown);
+        pending.features.join(learned.response_features);
         if answered.slices {
             pending.features.add(Feature::Sliced);
         }
@@ -568,7 +568,7 @@ impl Workload {
     fn watch(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if let Some((name, credential)) = self.watchers.needs_token(place as usize) {
             self.token_cache.refused(credential);
-            let members = world.standing_members();
+            let members = world.expected_members();
             if self.token_cache.lacks(name)
                 && !self.logging_in.contains(name)
                 && !members.is_empty()
@@ -605,7 +605,7 @@ impl Workload {
     /// Lets every server check the free space on its disk, and raise or clear the alarm.
     fn check_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_PERIOD_US, SPACE_TOKEN);
-        for member in world.standing_members() {
+        for member in world.expected_members() {
             let looked = self.service.alarm_for_space(world, member);
             let Some((request, command)) = looked else { continue };
             let (request, kind, features) =
@@ -687,7 +687,7 @@ impl Clients<StoreApplication> for Workload {
     fn turn(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         self.apply_new_commands(world)?;
         if self.finished {
-            self.standing = world.standing_members();
+            self.expected_members = world.expected_members();
         }
         let mut ended = Vec::new();
         while let Some(happened) = world.happened() {
@@ -759,7 +759,7 @@ impl Clients<StoreApplication> for Workload {
         self.service.is_idle()
             && !self.oracle.model().is_alarmed()
             && self.lease_clients.are_done()
-            && self.watchers.have_all_events(&self.standing, &self.oracle)
+            && self.watchers.have_all_events(&self.expected_members, &self.oracle)
     }
 
     fn wait_for(&self) -> String {
@@ -767,7 +767,7 @@ impl Clients<StoreApplication> for Workload {
             ("answers", !self.service.is_idle()),
             ("the end of an alarm", self.oracle.model().is_alarmed()),
             ("leases to end", !self.lease_clients.are_done()),
-            ("events", !self.watchers.have_all_events(&self.standing, &self.oracle)),
+            ("events", !self.watchers.have_all_events(&self.expected_members, &self.oracle)),
         ];
         let waits = parts.into_iter().filter_map(|(what, waits)| waits.then_some(what));
         waits.collect::<Vec<_>>().join(" and ")

@@ -29,7 +29,7 @@ pub(super) fn compare_members(
     let past = (oldest..=now.revision).step_by(step);
     let past: Vec<i64> = past.chain([now.revision]).collect();
     let mut first_hash = None;
-    for member in world.standing_members() {
+    for member in world.expected_members() {
         let machine = world.machine(member).expect("all have settled, so all live");
         let reader = machine.reader().clone();
         // A member with a corrupted storage engine reports an unreadable row as an error. It must

@@ -207,7 +207,7 @@ features! {
     AuthUser "auth: a user, or a user's role" answered,
     AuthRole "auth: a role, or what it permits" answered,
     AuthPassword "auth: a user gets another password" answered,
-    AuthLook "auth: users or roles listed" answered,
+    AuthRead "auth: users or roles listed" answered,
     AuthLogin "auth: login" answered,
     CompactLogical "compact: logical" answered,
     CompactPhysical "compact: physical" answered,
@@ -263,7 +263,7 @@ impl Features {
                 | Change::RoleGrant(..)
                 | Change::RoleRevoke(..) => Feature::AuthRole,
             }),
-            Request::Look(_) => features.add(Feature::AuthLook),
+            Request::AuthRead(_) => features.add(Feature::AuthRead),
             Request::Login(..) => features.add(Feature::AuthLogin),
             Request::Status => features.add(Feature::Status),
             Request::Unserved(_) => features.add(Feature::Unserved),

@@ -12,7 +12,7 @@ use pb::request_op::Request as Op;
 
 use super::request::Request;
 use super::rules::{LEASE_TTL_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
-use super::users::Look;
+use super::users::AuthRead;
 
 /// Unusual keys: prefixes of one another, the lowest and highest bytes, and invalid UTF-8.
 const ODD_KEYS: [&[u8]; 12] = [
@@ -55,7 +55,7 @@ pub struct Mixture {
     /// Requests that grant, revoke and list leases, if clients use any.
     pub leases: u64,
     /// Reads of users and roles, if authentication is enabled.
-    pub looks: u64,
+    pub auth_reads: u64,
     /// Maintenance requests, unsupported methods and malformed messages.
     pub others: u64,
     /// Requests of several megabytes, in parts per hundred thousand.
@@ -70,7 +70,7 @@ impl Default for Mixture {
             deletes: 80,
             compactions: 15,
             leases: 40,
-            looks: 20,
+            auth_reads: 20,
             others: 25,
             oversized: 40,
         }
@@ -118,7 +118,7 @@ impl Grammar {
             (mixture.deletes, Grammar::any_delete),
             (mixture.compactions, Grammar::any_compaction),
             (if self.uses_leases { mixture.leases } else { 0 }, Grammar::any_lease),
-            (if self.has_users { mixture.looks } else { 0 }, Grammar::any_look),
+            (if self.has_users { mixture.auth_reads } else { 0 }, Grammar::any_auth_read),
             (mixture.others, Grammar::any_other),
         ] {
             if left < parts {
@@ -173,8 +173,8 @@ impl Grammar {
         }
     }
 
-    fn any_look(&mut self, choices: &mut Choices) -> Request {
-        Request::Look(Look::draw(choices))
+    fn any_auth_read(&mut self, choices: &mut Choices) -> Request {
+        Request::AuthRead(AuthRead::draw(choices))
     }
 
     fn any_other(&mut self, choices: &mut Choices) -> Request {

@@ -32,9 +32,10 @@ const ELECTION_TIMEOUT_US: u64 = 1_000_000;
 
 const SECOND_US: u64 = 1_000_000;
 
-/// One lease from its grant to its end. An ID can be granted again, so it may have several lives.
+/// One lease from its grant to its end. An ID can be granted again, so it may have several
+/// lifetimes.
 #[derive(Clone, Debug)]
-struct Life {
+struct Lifetime {
     granted: Index,
     ttl: i64,
     begun_us: u64,
@@ -75,7 +76,7 @@ pub struct Span {
 /// Records the promises for each lease.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
-    lives: BTreeMap<i64, Vec<Life>>,
+    lifetimes: BTreeMap<i64, Vec<Lifetime>>,
 }
 
 /// The simulated time in which the fastest clock counts `seconds`.
@@ -95,7 +96,7 @@ fn violated(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-impl Life {
+impl Lifetime {
     /// Whether it existed at some moment of the span.
     fn meets(&self, span: Span) -> bool {
         self.begun_us <= span.told_us && self.ended.is_none_or(|end| span.asked_us <= end.at_us)
@@ -116,8 +117,8 @@ impl LeaseChecker {
     /// Records a grant.
     pub fn granted(&mut self, id: i64, granted: Index, ttl: i64, now_us: u64) {
         let promised_us = now_us.saturating_add(least_us(ttl));
-        let life = Life { granted, ttl, begun_us: now_us, ended: None, promised_us };
-        self.lives.entry(id).or_default().push(life);
+        let lifetime = Lifetime { granted, ttl, begun_us: now_us, ended: None, promised_us };
+        self.lifetimes.entry(id).or_default().push(lifetime);
     }
 
     /// Records the end of a lease.
@@ -125,11 +126,12 @@ impl LeaseChecker {
     /// # Errors
     /// Invariant 1.
     pub fn ended(&mut self, id: i64, expired: bool, now_us: u64) -> Result<(), Violation> {
-        let life = self.lives.get_mut(&id).and_then(|lives| lives.last_mut());
-        let life = life.expect("the model ends what was granted");
-        life.ended = Some(End { at_us: now_us, expired });
-        if expired && now_us < life.promised_us {
-            let (granted, ttl, early_us) = (life.granted, life.ttl, life.promised_us - now_us);
+        let lifetime = self.lifetimes.get_mut(&id).and_then(|lifetimes| lifetimes.last_mut());
+        let lifetime = lifetime.expect("the model ends what was granted");
+        lifetime.ended = Some(End { at_us: now_us, expired });
+        if expired && now_us < lifetime.promised_us {
+            let (granted, ttl, early_us) =
+                (lifetime.granted, lifetime.ttl, lifetime.promised_us - now_us);
             return Err(violated(
                 EARLY,
                 format!(
@@ -155,8 +157,8 @@ impl LeaseChecker {
     /// Until when the lease was promised to live, for [`LeaseChecker::remains`].
     #[must_use]
     pub fn promised_us(&self, id: i64) -> u64 {
-        let life = self.lives.get(&id).and_then(|lives| lives.last());
-        life.map_or(0, |life| life.promised_us)
+        let lifetime = self.lifetimes.get(&id).and_then(|lifetimes| lifetimes.last());
+        lifetime.map_or(0, |lifetime| lifetime.promised_us)
     }
 
     /// Checks a response with the remaining time. `promised_us` is the promise at the time of the
@@ -177,9 +179,10 @@ impl LeaseChecker {
         if ttl < 0 || granted_ttl < ttl {
             return Err(violated(FENCED, format!("{response:?}")));
         }
-        let lives = self.lives.get(&id).into_iter().flatten();
-        let met: Vec<&Life> = lives.filter(|life| life.meets(span)).collect();
-        if let [only] = met[..]
+        let lifetimes = self.lifetimes.get(&id).into_iter().flatten();
+        let overlapping: Vec<&Lifetime> =
+            lifetimes.filter(|lifetime| lifetime.meets(span)).collect();
+        if let [only] = overlapping[..]
             && only.begun_us < span.asked_us
         {
             // Responses contain whole seconds.
@@ -199,16 +202,20 @@ impl LeaseChecker {
     /// such lease can have existed during the request and kept that promise.
     fn promise(&mut self, id: i64, ttl: i64, seconds: i64, span: Span) -> Result<(), Violation> {
         let until_us = span.asked_us.saturating_add(least_us(seconds));
-        let lives = self.lives.entry(id).or_default();
-        let may = |life: &&mut Life| life.ttl == ttl && life.meets(span) && life.keeps(until_us);
-        let mut meant: Vec<&mut Life> = lives.iter_mut().filter(may).collect();
+        let lifetimes = self.lifetimes.entry(id).or_default();
+        let may = |lifetime: &&mut Lifetime| {
+            lifetime.ttl == ttl && lifetime.meets(span) && lifetime.keeps(until_us)
+        };
+        let mut meant: Vec<&mut Lifetime> = lifetimes.iter_mut().filter(may).collect();
         match &mut meant[..] {
             [] => Err(violated(
                 FENCED,
-                format!("lease {id} of {ttl} s is reported with {seconds} s: {span:?}, {lives:?}"),
+                format!(
+                    "lease {id} of {ttl} s is reported with {seconds} s: {span:?}, {lifetimes:?}"
+                ),
             )),
-            [life] => {
-                life.promised_us = life.promised_us.max(until_us);
+            [lifetime] => {
+                lifetime.promised_us = lifetime.promised_us.max(until_us);
                 Ok(())
             }
             // The response may refer to any of several leases with this ID.
@@ -218,9 +225,10 @@ impl LeaseChecker {
 
     /// Checks a response that reports a lease as missing: none may have existed throughout.
     fn gone(&self, id: i64, span: Span) -> Result<(), Violation> {
-        let life = self.lives.get(&id).into_iter().flatten().find(|life| life.fills(span));
-        let Some(life) = life else { return Ok(()) };
-        Err(violated(FENCED, format!("lease {id} is reported as gone: {span:?}, {life:?}")))
+        let lifetime =
+            self.lifetimes.get(&id).into_iter().flatten().find(|lifetime| lifetime.fills(span));
+        let Some(lifetime) = lifetime else { return Ok(()) };
+        Err(violated(FENCED, format!("lease {id} is reported as gone: {span:?}, {lifetime:?}")))
     }
 
     /// Checks the calm phase. Since `since_us` there have been no faults and no renewals, and a
@@ -229,15 +237,20 @@ impl LeaseChecker {
     /// # Errors
     /// Invariant 4.
     pub fn calm(&self, since_us: u64, now_us: u64) -> Result<(), Violation> {
-        for (id, lives) in &self.lives {
-            let Some(life) = lives.last().filter(|life| life.ended.is_none()) else { continue };
-            let ttl_us = u64::try_from(life.ttl).unwrap_or_default().saturating_mul(SECOND_US);
+        for (id, lifetimes) in &self.lifetimes {
+            let Some(lifetime) = lifetimes.last().filter(|lifetime| lifetime.ended.is_none())
+            else {
+                continue;
+            };
+            let ttl_us = u64::try_from(lifetime.ttl).unwrap_or_default().saturating_mul(SECOND_US);
             let counted_us = most_us(ttl_us.saturating_add(ELECTION_TIMEOUT_US));
-            let last_us = since_us.max(life.begun_us).saturating_add(counted_us);
+            let last_us = since_us.max(lifetime.begun_us).saturating_add(counted_us);
             if last_us.saturating_add(SLACK_US) < now_us {
                 return Err(violated(
                     LATE,
-                    format!("lease {id} is there at {now_us} us, calm since {since_us}: {life:?}"),
+                    format!(
+                        "lease {id} is there at {now_us} us, calm since {since_us}: {lifetime:?}"
+                    ),
                 ));
             }
         }
@@ -247,8 +260,8 @@ impl LeaseChecker {
     /// Whether all leases with at most this TTL are gone.
     #[must_use]
     pub fn are_gone(&self, ttl_max: i64) -> bool {
-        let mut last = self.lives.values().filter_map(|lives| lives.last());
-        last.all(|life| life.ended.is_some() || life.ttl > ttl_max)
+        let mut last = self.lifetimes.values().filter_map(|lifetimes| lifetimes.last());
+        last.all(|lifetime| lifetime.ended.is_some() || lifetime.ttl > ttl_max)
     }
 }
 

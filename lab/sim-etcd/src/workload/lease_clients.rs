@@ -71,7 +71,7 @@ struct SentRequest {
     promised_us: u64,
     acknowledged: Index,
     /// The last entry whose effects the process had shown.
-    shown: Index,
+    visible: Index,
 }
 
 /// All lease clients of a run.
@@ -337,7 +337,7 @@ impl LeaseClients {
         if !service.call_method(world, call, member, request, false, &credential) {
             return;
         }
-        let shown = world.process(member).map(|boot_id| oracle.shown_by(boot_id));
+        let visible = world.process(member).map(|boot_id| oracle.visible_index(boot_id));
         let asked = SentRequest {
             member,
             credential,
@@ -346,7 +346,7 @@ impl LeaseClients {
             asked_us: world.now_us(),
             promised_us: self.checker.promised_us(id),
             acknowledged: oracle.acknowledged(),
-            shown: shown.unwrap_or_default(),
+            visible: visible.unwrap_or_default(),
         };
         self.asked.insert(call, asked);
     }
@@ -430,7 +430,7 @@ impl LeaseClients {
             Err(refusal) if PERMISSION_ERRORS.contains(&ApiError::of_text(&refusal.text)) => {
                 let error =
                     ApiError::of_text(&refusal.text).expect("the text is a permission error");
-                if !asked.could_be(oracle, Err(error), asked.shown, answered.applied.1) {
+                if !asked.could_be(oracle, Err(error), asked.visible, answered.applied.1) {
                     return Err(wrong(ANSWER, format!("{asked:?} is refused: {error}")));
                 }
                 self.count("remainders not shown", 1);
@@ -468,13 +468,13 @@ impl LeaseClients {
         if ttl >= 0
             && let Some(moments) = oracle.model().moments(asked.acknowledged, last)
         {
-            let is_shown = |keys: Option<Vec<bytes::Bytes>>| match (keys, asked.keys) {
+            let matches_response = |keys: Option<Vec<bytes::Bytes>>| match (keys, asked.keys) {
                 (None, _) => false,
                 (Some(_), false) => told.keys.is_empty(),
                 (Some(keys), true) => keys == told.keys,
             };
             let mut moments = moments.filter(|moment| moment.revision == header.revision);
-            if !moments.any(|moment| is_shown(oracle.model().lease_keys(moment, id))) {
+            if !moments.any(|moment| matches_response(oracle.model().lease_keys(moment, id))) {
                 return Err(wrong(ANSWER, format!("{told:?} at {}: {asked:?}", header.revision)));
             }
         }
@@ -527,7 +527,7 @@ impl LeaseClients {
         }
         self.checked_us = now_us;
         let finished_us = *finished_us;
-        let leader = world.standing_members().into_iter().find_map(|member| {
+        let leader = world.expected_members().into_iter().find_map(|member| {
             let status = world.status(member)?;
             let (soft_state, applied) = (status.soft_state, status.applied_state.applied);
             let leads = soft_state.role == RoleKind::Leader

@@ -8,7 +8,7 @@ use jangada_etcd::methods::Method;
 use jangada_etcd::proto::etcdserverpb as pb;
 use prost::Message;
 
-use super::users::{Change, Look, Needs};
+use super::users::{AuthRead, Change, Needs};
 
 /// One request.
 #[derive(Clone, PartialEq, Debug)]
@@ -36,7 +36,7 @@ pub enum Request {
     /// Changes users, roles or permissions.
     Auth(Change),
     /// Reads users or roles.
-    Look(Look),
+    AuthRead(AuthRead),
     /// Requests a token with a name and a password.
     Login(&'static str, &'static str),
     /// Reads the member's status.
@@ -71,7 +71,7 @@ pub enum Kind {
     LeaseRevoke,
     LeaseLeases,
     AuthChange,
-    AuthLook,
+    AuthRead,
     Login,
 }
 
@@ -96,7 +96,7 @@ pub const KINDS: [Kind; 21] = [
     Kind::LeaseRevoke,
     Kind::LeaseLeases,
     Kind::AuthChange,
-    Kind::AuthLook,
+    Kind::AuthRead,
     Kind::Login,
 ];
 
@@ -124,7 +124,7 @@ impl Kind {
             Kind::LeaseRevoke => "lease-revoke",
             Kind::LeaseLeases => "lease-list",
             Kind::AuthChange => "auth-change",
-            Kind::AuthLook => "auth-look",
+            Kind::AuthRead => "auth-look",
             Kind::Login => "login",
         }
     }
@@ -155,7 +155,7 @@ impl Kind {
                 | Kind::LinearizableMemberList
                 | Kind::Alarm
                 | Kind::LeaseLeases
-                | Kind::AuthLook
+                | Kind::AuthRead
                 | Kind::Login
         )
     }
@@ -198,7 +198,7 @@ impl Request {
             Request::LeaseRevoke(_) => Kind::LeaseRevoke,
             Request::LeaseLeases => Kind::LeaseLeases,
             Request::Auth(_) => Kind::AuthChange,
-            Request::Look(_) => Kind::AuthLook,
+            Request::AuthRead(_) => Kind::AuthRead,
             Request::Login(..) => Kind::Login,
             Request::Status => Kind::Status,
             Request::Unserved(_) => Kind::Unserved,
@@ -233,7 +233,7 @@ impl Request {
             Request::LeaseRevoke(_) => Method::LeaseRevoke,
             Request::LeaseLeases => Method::LeaseLeases,
             Request::Auth(change) => change.method(),
-            Request::Look(look) => look.method(),
+            Request::AuthRead(read) => read.method(),
             Request::Login(..) => Method::Authenticate,
             Request::Status => Method::Status,
             Request::Unserved(method) | Request::Garbage(method) => *method,
@@ -267,7 +267,7 @@ impl Request {
             Request::LeaseGrant(message) => message.encode_to_vec(),
             Request::LeaseRevoke(message) => message.encode_to_vec(),
             Request::Auth(change) => change.encode(),
-            Request::Look(look) => look.encode(),
+            Request::AuthRead(read) => read.encode(),
             Request::Login(name, password) => {
                 let (name, password) = ((*name).to_owned(), (*password).to_owned());
                 pb::AuthenticateRequest { name, password }.encode_to_vec()

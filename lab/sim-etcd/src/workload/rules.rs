@@ -38,7 +38,7 @@ pub fn check(request: &Request) -> Result<(), ApiError> {
         | Request::LeaseRevoke(_)
         | Request::LeaseLeases
         | Request::Auth(_)
-        | Request::Look(_)
+        | Request::AuthRead(_)
         | Request::Login(..)
         | Request::Compact(_)
         | Request::MemberList(_)

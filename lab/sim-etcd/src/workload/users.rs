@@ -77,7 +77,7 @@ pub struct Caller {
 
 /// A read of users or roles.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Look {
+pub enum AuthRead {
     /// Whether authentication is enabled, and the auth revision.
     Status,
     /// All users.
@@ -188,14 +188,14 @@ impl Users {
     ///
     /// # Errors
     /// As the API's.
-    pub fn check_look(&self, caller: &Caller, look: &Look) -> Result<(), ApiError> {
+    pub fn check_auth_read(&self, caller: &Caller, read: &AuthRead) -> Result<(), ApiError> {
         let own = self.users.get(&caller.name).filter(|_| !caller.is_anonymous());
-        let may = match look {
-            Look::User(name) => *name == caller.name && !caller.is_anonymous(),
-            Look::Role(role) => own.is_some_and(|own| own.roles.contains(role)),
+        let may = match read {
+            AuthRead::User(name) => *name == caller.name && !caller.is_anonymous(),
+            AuthRead::Role(role) => own.is_some_and(|own| own.roles.contains(role)),
             // Since etcd 3.7, a client may ask whether it has to log in.
-            Look::Status => true,
-            Look::Users | Look::Roles => false,
+            AuthRead::Status => true,
+            AuthRead::Users | AuthRead::Roles => false,
         };
         if may { Ok(()) } else { self.check(caller, Needs::Root) }
     }
@@ -521,16 +521,16 @@ impl Change {
     }
 }
 
-impl Look {
+impl AuthRead {
     /// The API method.
     #[must_use]
     pub fn method(&self) -> Method {
         match self {
-            Look::Status => Method::AuthStatus,
-            Look::Users => Method::UserList,
-            Look::User(_) => Method::UserGet,
-            Look::Roles => Method::RoleList,
-            Look::Role(_) => Method::RoleGet,
+            AuthRead::Status => Method::AuthStatus,
+            AuthRead::Users => Method::UserList,
+            AuthRead::User(_) => Method::UserGet,
+            AuthRead::Roles => Method::RoleList,
+            AuthRead::Role(_) => Method::RoleGet,
         }
     }
 
@@ -538,21 +538,21 @@ impl Look {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self.clone() {
-            Look::Status | Look::Users | Look::Roles => Vec::new(),
-            Look::User(name) => pb::AuthUserGetRequest { name }.encode_to_vec(),
-            Look::Role(role) => pb::AuthRoleGetRequest { role }.encode_to_vec(),
+            AuthRead::Status | AuthRead::Users | AuthRead::Roles => Vec::new(),
+            AuthRead::User(name) => pb::AuthUserGetRequest { name }.encode_to_vec(),
+            AuthRead::Role(role) => pb::AuthRoleGetRequest { role }.encode_to_vec(),
         }
     }
 
     /// A random read.
     #[must_use]
-    pub fn draw(choices: &mut Choices) -> Look {
+    pub fn draw(choices: &mut Choices) -> AuthRead {
         match choices.below(5) {
-            0 => Look::Status,
-            1 => Look::Users,
-            2 => Look::User((*choices.pick(&NAMES)).to_owned()),
-            3 => Look::Roles,
-            _ => Look::Role((*choices.pick(&ROLES)).to_owned()),
+            0 => AuthRead::Status,
+            1 => AuthRead::Users,
+            2 => AuthRead::User((*choices.pick(&NAMES)).to_owned()),
+            3 => AuthRead::Roles,
+            _ => AuthRead::Role((*choices.pick(&ROLES)).to_owned()),
         }
     }
 }

@@ -103,7 +103,7 @@ struct Creating {
     slot: Slot,
     wanted: pb::WatchCreateRequest,
     /// The revision and the last entry that the process had shown at the time of the request.
-    shown: (i64, Index),
+    visible: (i64, Index),
 }
 
 /// The state that a member may have when it sends a message.
@@ -256,10 +256,10 @@ impl Stream {
                 .map(|()| unreachable!("just refused"));
         };
         self.progress_due = false;
-        let Creating { slot, wanted, shown } = creating;
+        let Creating { slot, wanted, visible } = creating;
         let is_used = wanted.watch_id != 0 && self.watchers.contains_key(&wanted.watch_id);
         let rule = rule(&wanted).and(if is_used { Err(WATCH_DUPLICATE_ID) } else { Ok(()) });
-        let judged = self.judged(&wanted, shown.1, view);
+        let judged = self.judged(&wanted, visible.1, view);
         if response.canceled {
             let reason = response.cancel_reason.as_str();
             let refused = judged.iter().filter_map(|judged| judged.err());
@@ -287,8 +287,8 @@ impl Stream {
             id == wanted.watch_id
         };
         require(is_right, || format!("{wanted:?} is given an id that is taken"))?;
-        require(shown.0 <= revision, || {
-            format!("it begins at {revision}, and {} had been shown by its member", shown.0)
+        require(visible.0 <= revision, || {
+            format!("it begins at {revision}, and {} had been shown by its member", visible.0)
         })?;
         let start = if wanted.start_revision == 0 { revision + 1 } else { wanted.start_revision };
         self.watchers.insert(id, Watcher { slot, wanted, at: (start, 0) });
@@ -387,7 +387,8 @@ impl Stream {
         if all {
             self.progress_due = false;
         } else {
-            let asked = self.watchers.get(&id).is_some_and(|it| it.wanted.progress_notify);
+            let asked =
+                self.watchers.get(&id).is_some_and(|watcher| watcher.wanted.progress_notify);
             require(asked, || "progress of a watcher that has not asked".to_owned())?;
         }
         let mut slots = Vec::new();
@@ -435,11 +436,11 @@ fn watcher_events(
 
 impl WatchChecker {
     /// Records a new stream.
-    pub fn opened(&mut self, id: CallId, member: NodeId, credential: Credential, shown: Index) {
+    pub fn opened(&mut self, id: CallId, member: NodeId, credential: Credential, visible: Index) {
         let stream = Stream {
             member,
             credential,
-            opened: shown,
+            opened: visible,
             creating: VecDeque::new(),
             cancelling: Vec::new(),
             ending: BTreeSet::new(),
@@ -465,18 +466,18 @@ impl WatchChecker {
         })
     }
 
-    /// Records a request for a watcher. `shown` contains the revision and the last entry that the
+    /// Records a request for a watcher. `visible` contains the revision and the last entry that the
     /// member's process has shown.
     pub fn create(
         &mut self,
         id: CallId,
         slot: Slot,
         wanted: pb::WatchCreateRequest,
-        shown: (i64, Index),
+        visible: (i64, Index),
     ) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.progress_due = false;
-            stream.creating.push_back(Creating { slot, wanted, shown });
+            stream.creating.push_back(Creating { slot, wanted, visible });
         }
     }
 
@@ -491,10 +492,10 @@ impl WatchChecker {
         }
     }
 
-    /// Records a request for progress. `shown` is the revision that the process has shown.
-    pub fn ask_progress(&mut self, id: CallId, shown: i64) {
+    /// Records a request for progress. `visible` is the revision that the process has shown.
+    pub fn ask_progress(&mut self, id: CallId, visible: i64) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let begun = |watcher: &Watcher| watcher.wanted.start_revision <= shown;
+        let begun = |watcher: &Watcher| watcher.wanted.start_revision <= visible;
         stream.progress_due |= stream.creating.is_empty()
             && stream.cancelling.is_empty()
             && !stream.watchers.is_empty()

@@ -81,7 +81,7 @@ impl StreamClient {
 enum State {
     Lost,
     Requested,
-    Lives(i64),
+    Active(i64),
 }
 
 /// All watching clients of a run.
@@ -205,18 +205,18 @@ impl Watchers {
 
     /// Whether every watcher is active on an expected member and has received all events.
     #[must_use]
-    pub fn have_all_events(&self, standing: &[NodeId], oracle: &Oracle) -> bool {
+    pub fn have_all_events(&self, expected_members: &[NodeId], oracle: &Oracle) -> bool {
         let events = oracle.model().events();
         self.places.iter().all(|place| {
-            let lives = |want: &Want| match want.state {
-                State::Lives(_) => true,
+            let is_active = |want: &Want| match want.state {
+                State::Active(_) => true,
                 State::Lost => !place.may_watch(want, oracle.model()),
                 State::Requested => false,
             };
             place.call.is_some_and(|(id, member)| {
                 !place.stalls
-                    && standing.contains(&member)
-                    && place.slots.iter().all(lives)
+                    && expected_members.contains(&member)
+                    && place.slots.iter().all(is_active)
                     && self.checker.has_all_events(id, events)
             })
         })
@@ -232,14 +232,14 @@ impl Watchers {
 
     /// Lets a client act.
     pub fn act(&mut self, context: &mut WatchContext<'_>, at: usize) {
-        let standing = context.world.standing_members();
+        let expected_members = context.world.expected_members();
         if let Some((id, member)) = self.places[at].call {
             if self.places[at].stalls {
                 self.places[at].stalls = false;
                 context.service.reads(id, true);
             }
             let token = self.needs_token(at).filter(|(name, _)| !context.token_cache.lacks(name));
-            if token.is_some() || self.finished && !standing.contains(&member) {
+            if token.is_some() || self.finished && !expected_members.contains(&member) {
                 context.service.close(id);
                 self.drop_stream(at);
             } else {
@@ -251,7 +251,7 @@ impl Watchers {
 
     fn open(&mut self, context: &mut WatchContext<'_>, at: usize) {
         let members = match self.finished {
-            true => context.world.standing_members(),
+            true => context.world.expected_members(),
             false => context.world.members(),
         };
         let place = &mut self.places[at];
@@ -277,8 +277,8 @@ impl Watchers {
         }
         place.call = Some((id, member));
         (place.credential, place.needs_login) = (credential.clone(), false);
-        let (_, shown) = self.shown(context, id);
-        self.checker.opened(id, member, credential, shown);
+        let (_, visible) = self.visible(context, id);
+        self.checker.opened(id, member, credential, visible);
         self.count("watch streams", 1);
         self.resume_lost(context, at, id);
     }
@@ -310,15 +310,15 @@ impl Watchers {
         slot: Slot,
         request: pb::WatchCreateRequest,
     ) {
-        let shown = self.shown(context, id);
-        self.checker.create(id, slot, request.clone(), shown);
+        let visible = self.visible(context, id);
+        self.checker.create(id, slot, request.clone(), visible);
         send(context.service, id, RequestUnion::CreateRequest(request));
     }
 
     /// The revision and the last entry that the process of a stream has shown.
-    fn shown(&self, context: &WatchContext<'_>, id: CallId) -> (i64, Index) {
+    fn visible(&self, context: &WatchContext<'_>, id: CallId) -> (i64, Index) {
         let Some(boot_id) = context.service.process_of(id) else { return Default::default() };
-        (context.oracle.shown_revision(boot_id), context.oracle.shown_by(boot_id))
+        (context.oracle.visible_revision(boot_id), context.oracle.visible_index(boot_id))
     }
 
     /// Resumes lost watchers, and then draws one action on an open stream.
@@ -329,8 +329,8 @@ impl Watchers {
         }
         match self.choices.below(14) {
             0..3 => {
-                let (shown, _) = self.shown(context, id);
-                self.checker.ask_progress(id, shown);
+                let (visible, _) = self.visible(context, id);
+                self.checker.ask_progress(id, visible);
                 let asks = pb::WatchProgressRequest::default();
                 send(context.service, id, RequestUnion::ProgressRequest(asks));
             }
@@ -355,7 +355,7 @@ impl Watchers {
     fn cancel_one(&mut self, context: &mut WatchContext<'_>, at: usize, id: CallId) {
         let place = &self.places[at];
         let live = place.slots.iter().filter_map(|want| match want.state {
-            State::Lives(id) => Some(id),
+            State::Active(id) => Some(id),
             _ => None,
         });
         // Sometimes cancels an unknown watcher.
@@ -397,7 +397,7 @@ impl Watchers {
         oracle: &mut Oracle,
     ) -> Result<(), Violation> {
         let Some(at) = self.place_of(id) else { return Ok(()) };
-        let (last, time_ms) = (told.shown, told.time_ms);
+        let (last, time_ms) = (told.visible, told.time_ms);
         for message in told.messages {
             let view = MemberView { model: oracle.model(), last, time_ms };
             let news = self.checker.take(id, message, view)?;
@@ -449,7 +449,7 @@ impl Watchers {
         let (name, number, seen) = match news {
             WatchOutcome::Created { slot, id, start } => {
                 if let Some(slot) = slot {
-                    slots[slot].state = State::Lives(id);
+                    slots[slot].state = State::Active(id);
                     slots[slot].request.start_revision = start;
                 }
                 ("watchers", 1, 0)
@@ -559,7 +559,7 @@ fn refused(choices: &mut Choices, grammar: &mut Grammar, slots: &[Want]) -> pb::
         }
         _ => {
             let live = slots.iter().find_map(|want| match want.state {
-                State::Lives(id) => Some(id),
+                State::Active(id) => Some(id),
                 _ => None,
             });
             request.watch_id = live.unwrap_or(request.watch_id);

@@ -21,7 +21,7 @@ const SAME_RESULT: &str = "a command has the same result on every member";
 pub(crate) const SAME_STATE: &str = "the same commands lead to the same state";
 
 /// How many of the commands before a difference are shown.
-const COMMANDS_SHOWN_MAX: usize = 16;
+const REPORTED_COMMANDS_MAX: usize = 16;
 
 /// Advice for two copies that differ although nothing has happened to either.
 pub(crate) const NOT_DETERMINISTIC: &str = "Look for a clock, random numbers or iteration over a \
@@ -114,7 +114,7 @@ impl Comparison {
         let one = |command: &Entry| {
             format!("#{} ({})", command.log_id().index, shortened(&(self.words)(command.payload())))
         };
-        commands.into_iter().take(COMMANDS_SHOWN_MAX).map(one).collect::<Vec<_>>().join(", ")
+        commands.into_iter().take(REPORTED_COMMANDS_MAX).map(one).collect::<Vec<_>>().join(", ")
     }
 
     /// Whether an entry with a reply of the state machine has reached it, or has had a stored one.
@@ -177,7 +177,7 @@ impl Tracker {
             };
             let (copy, reply) = (self.history.clone(), shortened(&reply));
             self.compare_result(command, &SeenResult { copy, reply, digest: result.digest });
-            if self.recent.len() == COMMANDS_SHOWN_MAX {
+            if self.recent.len() == REPORTED_COMMANDS_MAX {
                 self.recent.pop_front();
             }
             self.recent.push_back(command.clone());

@@ -77,7 +77,7 @@ pub use bounds::{Bounds, COUNT_MAX, MEMBERS_MAX, Opening};
 pub use member::Refinement;
 pub use presets::{Preset, Scope, UNCOVERED};
 pub use search::{Next, Progress};
-pub use tables::Met;
+pub use tables::DistinctCounts;
 pub use violation::Violation;
 
 use expand::State;
@@ -126,7 +126,7 @@ pub struct Report {
     /// The final progress.
     pub progress: Progress,
     /// The number of distinct member states, messages and histories.
-    pub met: Met,
+    pub distinct: DistinctCounts,
     /// Whether the search was exhaustive.
     pub coverage: Coverage,
 }
@@ -228,5 +228,5 @@ pub fn check(
             return Err(Box::new(Counterexample { violation, script, events, progress }));
         }
     };
-    Ok(Report { progress, met: tables.met(), coverage })
+    Ok(Report { progress, distinct: tables.distinct(), coverage })
 }

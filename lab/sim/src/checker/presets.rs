@@ -182,7 +182,7 @@ impl Preset {
                 "any of three goes, and another leads",
                 elected(Bounds {
                     changes: [[1, 2], [1, 3], [2, 3]]
-                        .map(|it| change_to(&it, CatchUp::Skip))
+                        .map(|voters| change_to(&voters, CatchUp::Skip))
                         .into(),
                     changes_max: 1,
                     heartbeats_max: 0,

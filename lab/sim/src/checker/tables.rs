@@ -98,7 +98,7 @@ struct Interned<T> {
 
 /// The number of distinct items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Met {
+pub struct DistinctCounts {
     /// Member states, where renamed ones count separately.
     pub members: u64,
     /// Messages on links.
@@ -153,9 +153,9 @@ impl Tables {
         Tables { bounds, setup, permutations, inner: Mutex::new(inner) }
     }
 
-    pub(crate) fn met(&self) -> Met {
+    pub(crate) fn distinct(&self) -> DistinctCounts {
         let inner = self.lock();
-        Met {
+        DistinctCounts {
             members: inner.members.items.len() as u64,
             packets: inner.packets.items.len() as u64,
             histories: inner.pasts.items.len() as u64,

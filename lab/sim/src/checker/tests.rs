@@ -301,7 +301,8 @@ const NEVER_RECOVERS: &[ClusterInvariant] = &[ClusterInvariant {
 #[test]
 fn a_member_that_has_forgotten_its_vote_recovers_within_the_small_bounds() {
     let scopes = Preset::Small.scopes(None);
-    let scope = scopes.into_iter().find(|it| it.name == "an older image").expect("it is there");
+    let scope =
+        scopes.into_iter().find(|scope| scope.name == "an older image").expect("it is there");
     let report = check(&Options::new(scope.bounds.clone()), |_| Next::Go);
     assert_eq!(report.unwrap_or_else(|bad| panic!("{bad}")).coverage, Coverage::Exhausted);
     let options = Options { also: NEVER_RECOVERS, ..Options::new(scope.bounds) };

@@ -128,7 +128,7 @@ impl ExactlyOnceClients {
             }
         };
         // At the end of a run some members stay unreachable.
-        let members = if self.is_finished { world.standing_members() } else { world.members() };
+        let members = if self.is_finished { world.expected_members() } else { world.members() };
         let usual = *world.choices().pick(&members);
         for request in requests {
             // One request in eight is sent twice, and one in sixteen through another member only.
@@ -349,7 +349,7 @@ impl Clients<ExactlyOnce> for ExactlyOnceClients {
     }
 
     fn judge(&mut self, world: &mut World<ExactlyOnce>) -> Result<(), Violation> {
-        for member in world.standing_members() {
+        for member in world.expected_members() {
             if let Some(replica) = world.machine(member) {
                 self.judge_list(member, replica.machine().numbers())?;
             }

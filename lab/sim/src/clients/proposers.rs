@@ -213,8 +213,9 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
             return;
         }
         // A removed member may never learn of it. Each request to it takes seconds to fail.
-        let standing = self.is_finished.then(|| world.standing_members());
-        let members = standing.filter(|it| !it.is_empty()).unwrap_or_else(|| world.members());
+        let expected = self.is_finished.then(|| world.expected_members());
+        let members =
+            expected.filter(|members| !members.is_empty()).unwrap_or_else(|| world.members());
         let member = *world.choices().pick(&members);
         self.clients[client].is_waiting = true;
         if is_free && self.run.workload.reads.is_some() && world.choices().below(4) == 0 {
@@ -416,7 +417,7 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Clients<Run<'a, S>> for Pr
         let acknowledged = self.acknowledged.len();
         self.acknowledged.append(&mut self.in_doubt);
         let mut first = None;
-        for member in world.standing_members() {
+        for member in world.expected_members() {
             let Some(subject) = world.machine(member) else { continue };
             let state = subject.state();
             let (other, expected) = *first.get_or_insert((member, state));

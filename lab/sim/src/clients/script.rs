@@ -72,7 +72,7 @@ impl Script {
                 Script::Installing { follower }
             }
             Script::Installing { follower }
-                if world.status(follower).is_some_and(|it| it.snapshots_installed > 0) =>
+                if world.status(follower).is_some_and(|status| status.snapshots_installed > 0) =>
             {
                 Script::Running { acknowledged: later }
             }

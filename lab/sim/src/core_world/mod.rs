@@ -117,11 +117,11 @@ pub struct CoreReport {
 #[derive(Clone, Debug)]
 enum CoreEvent {
     Arrive { from: NodeId, to: NodeId, message: Message },
-    Timer { member: NodeId, timer: Timer, life: u32 },
-    Synced { member: NodeId, life: u32 },
+    Timer { member: NodeId, timer: Timer, boot: u32 },
+    Synced { member: NodeId, boot: u32 },
     Hint { member: NodeId, peer: NodeId, hint: Hint },
     Snapshot(Transfer),
-    SnapshotEnds { member: NodeId, peer: NodeId, life: u32, last: Option<Index> },
+    SnapshotEnds { member: NodeId, peer: NodeId, boot: u32, last: Option<Index> },
     Start(NodeId),
     Propose,
     Read,
@@ -375,7 +375,10 @@ impl CoreWorld {
             let nodes = || self.nodes.iter();
             Observation::Conditions(Conditions {
                 down: nodes().filter(|node| node.raft.is_none()).map(|node| node.id).collect(),
-                paused: nodes().filter(|it| now_us < it.paused_until_us).map(|it| it.id).collect(),
+                paused: nodes()
+                    .filter(|node| now_us < node.paused_until_us)
+                    .map(|node| node.id)
+                    .collect(),
                 slow: Vec::new(),
                 cut: cut_links(&members, |from, to| self.network.is_cut(from, to)),
             })
@@ -395,12 +398,12 @@ impl CoreWorld {
                 }
                 self.handle_input(to, Input::Receive { from, message })
             }
-            CoreEvent::Timer { member, timer, life } => self.handle_timer(member, timer, life),
-            CoreEvent::Synced { member, life } => self.complete_sync(member, life),
+            CoreEvent::Timer { member, timer, boot } => self.handle_timer(member, timer, boot),
+            CoreEvent::Synced { member, boot } => self.complete_sync(member, boot),
             CoreEvent::Hint { member, peer, hint } => self.deliver_hint(member, peer, hint),
             CoreEvent::Snapshot(transfer) => self.deliver_snapshot(transfer),
-            CoreEvent::SnapshotEnds { member, peer, life, last } => {
-                if self.node(member).life != life {
+            CoreEvent::SnapshotEnds { member, peer, boot, last } => {
+                if self.node(member).boot != boot {
                     return Ok(());
                 }
                 self.handle_input(
@@ -442,16 +445,16 @@ impl CoreWorld {
         }
     }
 
-    fn handle_timer(&mut self, member: NodeId, timer: Timer, life: u32) -> Result<(), Violation> {
+    fn handle_timer(&mut self, member: NodeId, timer: Timer, boot: u32) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.node(member);
-        if node.life != life {
+        if node.boot != boot {
             return Ok(());
         }
         match node.check_timer(timer, now_us) {
             TimerCheck::Stale => Ok(()),
             TimerCheck::Again(at_us) => {
-                self.queue.push(at_us, CoreEvent::Timer { member, timer, life });
+                self.queue.push(at_us, CoreEvent::Timer { member, timer, boot });
                 Ok(())
             }
             TimerCheck::Fires if now_us < node.paused_until_us => {
@@ -463,15 +466,15 @@ impl CoreWorld {
         }
     }
 
-    fn complete_sync(&mut self, member: NodeId, life: u32) -> Result<(), Violation> {
+    fn complete_sync(&mut self, member: NodeId, boot: u32) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.node(member);
-        if node.life != life {
+        if node.boot != boot {
             return Ok(());
         }
         if now_us < node.paused_until_us {
             let at_us = node.paused_until_us;
-            self.queue.push(at_us, CoreEvent::Synced { member, life });
+            self.queue.push(at_us, CoreEvent::Synced { member, boot });
             return Ok(());
         }
         let (write, last) = node.end_sync();
@@ -542,8 +545,8 @@ impl CoreWorld {
             }
             let range = if is_slow { SYNC_SLOW_US } else { SYNC_US };
             let at_us = now_us + self.choices.between(range.0, range.1);
-            let life = self.node(id).life;
-            self.queue.push(at_us, CoreEvent::Synced { member: id, life });
+            let boot = self.node(id).boot;
+            self.queue.push(at_us, CoreEvent::Synced { member: id, boot });
         }
         if self.trace.events().is_multiple_of(CLUSTER_CHECK_EVENTS) {
             self.check_cluster();
@@ -653,9 +656,9 @@ impl CoreWorld {
 
     fn set_timer(&mut self, member: NodeId, timer: Timer, at_us: u64) {
         let node = self.node(member);
-        let life = node.life;
+        let boot = node.boot;
         if let Some(at_us) = node.set(timer, at_us) {
-            self.queue.push(at_us, CoreEvent::Timer { member, timer, life });
+            self.queue.push(at_us, CoreEvent::Timer { member, timer, boot });
         }
     }
 

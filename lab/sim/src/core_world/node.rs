@@ -80,7 +80,7 @@ pub(super) struct CoreNode {
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
     /// Counts the runs of the process, so that events for an earlier run are dropped.
-    pub(super) life: u32,
+    pub(super) boot: u32,
     pub(super) paused_until_us: u64,
     /// How many microseconds its clock takes to count a million of them.
     pub(super) tick_parts: u64,
@@ -179,7 +179,7 @@ impl CoreNode {
             id,
             raft: None,
             disk: Disk::default(),
-            life: 0,
+            boot: 0,
             paused_until_us: 0,
             tick_parts: u64::from(MILLION),
             pending: VecDeque::new(),
@@ -196,7 +196,7 @@ impl CoreNode {
         (configuration, configurations): (Configuration, Vec<(Index, Configuration)>),
         limits: Limits,
     ) -> InitialState {
-        self.life += 1;
+        self.boot += 1;
         let recovering = self.disk.is_recovering;
         let start = InitialState {
             id: self.id,
@@ -206,7 +206,7 @@ impl CoreNode {
             commit: self.disk.applied,
             limits,
             configurations,
-            recovering: recovering.then_some(RecoveryNonce(u64::from(self.life))),
+            recovering: recovering.then_some(RecoveryNonce(u64::from(self.boot))),
         };
         self.raft = Some(Raft::new(start.clone()));
         start
@@ -225,7 +225,7 @@ impl CoreNode {
         for pending in self.pending.drain(..).take(survive) {
             self.disk.write(&pending);
         }
-        self.life += 1;
+        self.boot += 1;
         self.syncing = 0;
         self.held.clear();
         self.alarms = [Alarm { deadline_us: NEVER, check_at_us: NEVER }; TIMERS.len()];

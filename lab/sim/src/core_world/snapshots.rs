@@ -21,7 +21,7 @@ pub(super) struct Transfer {
     from: NodeId,
     to: NodeId,
     /// The sender's process run. A later run does not learn the result.
-    life: u32,
+    boot: u32,
     term: Term,
     snapshot: Snapshot,
 }
@@ -30,8 +30,8 @@ impl CoreWorld {
     pub(super) fn send_snapshot(&mut self, from: NodeId, to: NodeId) {
         let term = self.raft(from).expect("the member runs").term();
         let node = self.node(from);
-        let (life, snapshot) = (node.life, node.snapshot());
-        let transfer = Transfer { from, to, life, term, snapshot };
+        let (boot, snapshot) = (node.boot, node.snapshot());
+        let transfer = Transfer { from, to, boot, term, snapshot };
         let at_us = self.queue.now_us() + self.choices.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
         self.queue.push(at_us, CoreEvent::Snapshot(transfer));
     }
@@ -54,7 +54,7 @@ impl CoreWorld {
         let told = is_installed.then_some(last.index);
         self.queue.push(
             at_us,
-            CoreEvent::SnapshotEnds { member: from, peer: to, life: transfer.life, last: told },
+            CoreEvent::SnapshotEnds { member: from, peer: to, boot: transfer.boot, last: told },
         );
         if !is_installed {
             return Ok(());

@@ -101,7 +101,7 @@ fn membership_changes_pass_and_settle() {
             .unwrap_or_else(|failure| panic!("seed {number}: {failure}"));
         marks.extend(report.marks);
     }
-    let missing: Vec<_> = CHANGES_DEMANDED.iter().filter(|it| !marks.contains(**it)).collect();
+    let missing: Vec<_> = CHANGES_DEMANDED.iter().filter(|mark| !marks.contains(**mark)).collect();
     assert!(
         !jangada_raft::marks::ARE_RECORDED || missing.is_empty(),
         "no seed reaches {missing:?}"

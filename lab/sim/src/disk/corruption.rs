@@ -132,9 +132,9 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
 
 /// Zeroes every batch of the log that may lose whole sectors (corruption invariant 1).
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
-    earlier_batches(disk, Index(0))
-        .iter()
-        .try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
+    earlier_batches(disk, Index(0)).iter().try_for_each(|batch| {
+        disk.overwrite(&batch.file, batch.offset, &vec![0; batch.bytes as usize])
+    })
 }
 
 /// Zeroes a place in the log and writes its bytes elsewhere, in the log or in the storage engine's

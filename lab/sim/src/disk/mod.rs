@@ -104,7 +104,7 @@ struct State {
     pending: Vec<NameChange>,
     counts: DiskCounts,
     /// Counts the ended processes. Handles of an earlier process fail.
-    life: u64,
+    boot: u64,
     /// The fault that ended the process during an operation.
     dead: Option<Fault>,
     /// The number of the operation in which the process crashes, and the fault to count for it.
@@ -155,7 +155,7 @@ pub struct SimDisk {
 #[derive(Clone, Debug)]
 pub struct DiskHandle {
     state: Arc<Mutex<State>>,
-    life: u64,
+    boot: u64,
     /// Whether this is the simulator's handle, whose reads never fail and consume no fault.
     observes: bool,
 }
@@ -164,7 +164,7 @@ pub struct DiskHandle {
 #[derive(Clone, Debug)]
 pub struct SimFile {
     state: Arc<Mutex<State>>,
-    life: u64,
+    boot: u64,
     contents: Shared,
     name: Arc<str>,
     observes: bool,
@@ -197,16 +197,16 @@ fn missing(name: &str) -> io::Error {
 }
 
 impl State {
-    fn check_alive(&self, life: u64) -> io::Result<()> {
-        if self.dead.is_some() || self.life != life {
+    fn check_alive(&self, boot: u64) -> io::Result<()> {
+        if self.dead.is_some() || self.boot != boot {
             return Err(dead());
         }
         Ok(())
     }
 
     /// Counts an operation that changes the disk, and decides whether the process crashes in it.
-    fn begin(&mut self, life: u64) -> io::Result<OperationOutcome> {
-        self.check_alive(life)?;
+    fn begin(&mut self, boot: u64) -> io::Result<OperationOutcome> {
+        self.check_alive(boot)?;
         self.counts.operations += 1;
         let Some((at, fault)) = self.die_at else { return Ok(OperationOutcome::Done) };
         if self.counts.operations < at {
@@ -251,8 +251,8 @@ impl State {
     }
 
     /// As [`State::begin`], for an operation that happens completely or not at all.
-    fn begin_whole(&mut self, life: u64) -> io::Result<()> {
-        match self.begin(life)? {
+    fn begin_whole(&mut self, boot: u64) -> io::Result<()> {
+        match self.begin(boot)? {
             OperationOutcome::Done => Ok(()),
             OperationOutcome::DiesAt(_) => Err(dead()),
         }
@@ -305,7 +305,7 @@ impl SimDisk {
     /// The disk for the current process.
     #[must_use]
     pub fn handle(&self) -> DiskHandle {
-        DiskHandle { state: Arc::clone(&self.state), life: lock(&self.state).life, observes: false }
+        DiskHandle { state: Arc::clone(&self.state), boot: lock(&self.state).boot, observes: false }
     }
 
     /// A handle that faults do not affect.
@@ -414,7 +414,7 @@ impl SimDisk {
     /// process uses a new one from [`SimDisk::handle`].
     pub fn kill_process(&self) {
         let mut state = lock(&self.state);
-        state.life += 1;
+        state.boot += 1;
         state.dead = None;
         (state.failed, state.forgiven) = (None, None);
         state.disarm();
@@ -574,7 +574,7 @@ impl DiskHandle {
     /// Stores the image from which the next process starts. Does nothing if this one has ended.
     pub(crate) fn keep_directory_image(&self, image: DirectoryImage) {
         let mut state = lock(&self.state);
-        if state.check_alive(self.life).is_ok() {
+        if state.check_alive(self.boot).is_ok() {
             state.directory_image = Some(image);
         }
     }
@@ -582,7 +582,7 @@ impl DiskHandle {
     fn file(&self, contents: Shared, name: &str) -> SimFile {
         SimFile {
             state: Arc::clone(&self.state),
-            life: self.life,
+            boot: self.boot,
             contents,
             name: name.into(),
             observes: self.observes,
@@ -596,7 +596,7 @@ impl Disk for DiskHandle {
     fn create(&self, name: &str) -> io::Result<SimFile> {
         let mut state = lock(&self.state);
         state.reach_moment(Moment::Resized);
-        state.begin_whole(self.life)?;
+        state.begin_whole(self.boot)?;
         if state.names.contains_key(name) {
             let text = format!("there is a file {name} already");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
@@ -608,7 +608,7 @@ impl Disk for DiskHandle {
 
     fn open(&self, name: &str) -> io::Result<SimFile> {
         let state = lock(&self.state);
-        state.check_alive(self.life)?;
+        state.check_alive(self.boot)?;
         let contents = state.names.get(name).ok_or_else(|| missing(name))?;
         Ok(self.file(Arc::clone(contents), name))
     }
@@ -616,7 +616,7 @@ impl Disk for DiskHandle {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.reach_moment(Moment::Renamed);
-        state.begin_whole(self.life)?;
+        state.begin_whole(self.boot)?;
         if !state.names.contains_key(from) {
             return Err(missing(from));
         }
@@ -627,7 +627,7 @@ impl Disk for DiskHandle {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.reach_moment(Moment::Resized);
-        state.begin_whole(self.life)?;
+        state.begin_whole(self.boot)?;
         if !state.names.contains_key(name) {
             return Err(missing(name));
         }
@@ -637,13 +637,13 @@ impl Disk for DiskHandle {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let state = lock(&self.state);
-        state.check_alive(self.life)?;
+        state.check_alive(self.boot)?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.begin_sync(self.life, Moment::FolderSynced)?;
+        state.begin_sync(self.boot, Moment::FolderSynced)?;
         state.durable_names = state.names.clone();
         state.pending.clear();
         Ok(())
@@ -665,8 +665,8 @@ pub(crate) fn is_of_engine(name: &str) -> bool {
 }
 
 impl State {
-    fn begin_read(&mut self, life: u64) -> io::Result<()> {
-        self.check_alive(life)?;
+    fn begin_read(&mut self, boot: u64) -> io::Result<()> {
+        self.check_alive(boot)?;
         self.counts.reads += 1;
         if self.read_fails_at.take_if(|at| *at <= self.counts.reads).is_some() {
             self.record_failure(Fault::ReadFailed);
@@ -675,9 +675,9 @@ impl State {
         Ok(())
     }
 
-    fn begin_sync(&mut self, life: u64, moment: Moment) -> io::Result<()> {
+    fn begin_sync(&mut self, boot: u64, moment: Moment) -> io::Result<()> {
         self.reach_moment(moment);
-        self.begin_whole(life)?;
+        self.begin_whole(boot)?;
         self.counts.syncs += 1;
         if self.sync_fails_at.take_if(|at| *at <= self.counts.syncs).is_some() {
             self.record_failure(Fault::SyncFailed);
@@ -691,7 +691,7 @@ impl SimFile {
     /// Writes the part of `bytes` that a planned crash, a planned failure and the free space allow.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = lock(&self.state);
-        let fate = state.begin(self.life)?;
+        let fate = state.begin(self.boot)?;
         let offset = offset as usize;
         let mut done = bytes.len();
         let mut result = Ok(());
@@ -741,7 +741,7 @@ impl SimFile {
     pub fn set_length(&self, length: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.reach_moment(Moment::Resized);
-        state.begin_whole(self.life)?;
+        state.begin_whole(self.boot)?;
         let present = lock(&self.contents).length();
         if state.room_for(present, &self.contents) < (length as usize).saturating_sub(present) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
@@ -806,13 +806,13 @@ impl State {
 
 impl File for SimFile {
     fn length(&self) -> io::Result<u64> {
-        lock(&self.state).check_alive(self.life)?;
+        lock(&self.state).check_alive(self.boot)?;
         Ok(lock(&self.contents).length() as u64)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         if !self.observes {
-            lock(&self.state).begin_read(self.life)?;
+            lock(&self.state).begin_read(self.boot)?;
         }
         lock(&self.contents).read(offset as usize, buffer).map_err(read_error)
     }
@@ -832,7 +832,7 @@ impl File for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         let moment = if is_of_log(&self.name) { Moment::LogSynced } else { Moment::EngineSynced };
-        lock(&self.state).begin_sync(self.life, moment)?;
+        lock(&self.state).begin_sync(self.boot, moment)?;
         lock(&self.contents).sync();
         Ok(())
     }

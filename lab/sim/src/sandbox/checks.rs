@@ -55,7 +55,8 @@ impl Sandbox {
     }
 
     pub(super) fn check(&mut self, id: NodeId, facts: &[Fact]) {
-        let judgement = self.specification.as_mut().map(|it| it.accept_all(id, facts));
+        let judgement =
+            self.specification.as_mut().map(|specification| specification.accept_all(id, facts));
         if let Some(Err(violation)) = judgement {
             self.specification = None;
             let text = format!("The specification rejects this step: {violation}.");
@@ -72,7 +73,7 @@ impl Sandbox {
                 host.node
                     .running
                     .as_ref()
-                    .map(|it| it.driver.member().raft())
+                    .map(|running| running.driver.member().raft())
                     .or(host.last.as_ref())
             })
             .collect();

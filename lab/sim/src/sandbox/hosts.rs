@@ -187,7 +187,7 @@ impl Sandbox {
         };
         let host = self.host(id);
         host.node.running = None;
-        host.node.life += 1;
+        host.node.boot += 1;
         host.is_paused = false;
         host.callers.clear();
         host.held.clear();

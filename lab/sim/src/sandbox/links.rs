@@ -63,7 +63,9 @@ impl Sandbox {
                 dial @ NetworkEvent::Reconnect { .. } => self.dials.push(at_us, dial),
             }
         }
-        while let Some(at) = self.flights.iter().position(|it| !self.network.carries(&it.packet)) {
+        while let Some(at) =
+            self.flights.iter().position(|flight| !self.network.carries(&flight.packet))
+        {
             self.land(at, true);
         }
         result
@@ -73,7 +75,8 @@ impl Sandbox {
         let (way, payload) = ((from, to, message.class()), Payload::from(&message));
         let due_us = self.with_network(|network, context| {
             network.send(context, way, message, Repeat::Forbidden);
-            let sent = network.later.last().filter(|(_, it)| matches!(it, NetworkEvent::Arrive(_)));
+            let sent =
+                network.later.last().filter(|(_, event)| matches!(event, NetworkEvent::Arrive(_)));
             sent.map(|(due_us, _)| *due_us)
         });
         let is_blocked = due_us.is_none();
@@ -84,7 +87,7 @@ impl Sandbox {
     /// The time and the place of the next flight to arrive. Messages wait for a paused member.
     pub(super) fn next_arrival(&self) -> Option<(u64, usize)> {
         let flights = self.flights.iter().enumerate();
-        let awaited = flights.filter(|(_, it)| !self.hosts[&it.packet.to].is_paused);
+        let awaited = flights.filter(|(_, flight)| !self.hosts[&flight.packet.to].is_paused);
         awaited.map(|(at, flight)| (flight.due_us, at)).min()
     }
 
@@ -102,17 +105,20 @@ impl Sandbox {
 
     fn land(&mut self, at: usize, is_lost: bool) -> Packet<PeerMessage> {
         let (from, to) = self.flights[at].link();
-        let position = self.flights[..at].iter().filter(|it| it.link() == (from, to)).count();
+        let position =
+            self.flights[..at].iter().filter(|flight| flight.link() == (from, to)).count();
         self.observe(Observation::Landed { from, to, position, is_lost });
         self.flights.remove(at).packet
     }
 
     pub(super) fn lose(&mut self, from: NodeId, to: NodeId, position: usize) {
-        let named = self.flights.iter().filter(|it| it.link() == (from, to)).nth(position);
+        let named = self.flights.iter().filter(|flight| flight.link() == (from, to)).nth(position);
         let Some(Flight { packet, .. }) = named else { return };
         let (class, message) = (packet.class, Payload::from(&packet.message));
-        let is_on_it = |it: &Flight| it.link() == (from, to) && it.packet.class == class;
-        let others = match self.flights.iter().filter(|it| is_on_it(it)).count() - 1 {
+        let is_on_connection =
+            |flight: &Flight| flight.link() == (from, to) && flight.packet.class == class;
+        let others = match self.flights.iter().filter(|flight| is_on_connection(flight)).count() - 1
+        {
             0 => String::new(),
             1 => ", which loses one more message".to_owned(),
             others => format!(", which loses {others} more messages"),
@@ -120,7 +126,7 @@ impl Sandbox {
         let text = format!("A message from {from} to {to} is lost: {message}.");
         self.note(from, format!("{text} That breaks its connection{others}."));
         // If the sender has ended, there is no connection to break.
-        while let Some(at) = self.flights.iter().position(is_on_it) {
+        while let Some(at) = self.flights.iter().position(is_on_connection) {
             self.land(at, true);
         }
         self.with_network(|network, context| network.hang_up(context, (from, to, class)));
@@ -130,7 +136,7 @@ impl Sandbox {
         if from != to {
             self.network.cut(from, to);
         }
-        while let Some(at) = self.flights.iter().position(|it| it.link() == (from, to)) {
+        while let Some(at) = self.flights.iter().position(|flight| flight.link() == (from, to)) {
             let packet = self.land(at, true);
             self.with_network(|network, context| network.arrives(context, &packet));
         }

@@ -205,13 +205,15 @@ impl Sandbox {
             }
             Action::Heal => self.repair(SimNetwork::heal),
             Action::Lose(from, to, position) => self.lose(from, to, position),
-            Action::Propose(id) => self.request(id, |it| {
+            Action::Propose(id) => self.request(id, |proposal_id| {
                 let empty = EntryBuilder::buffer(0);
-                Event::Propose(EntryBuilder::new(empty, EntryType::Command, 1, 0, it))
+                Event::Propose(EntryBuilder::new(empty, EntryType::Command, 1, 0, proposal_id))
             }),
-            Action::Read(id) => self.request(id, |it| Event::Read(ReadBatch(it.sequence))),
-            Action::Transfer(to) => self.request(None, |it| Event::TransferLeadership {
-                request_id: RequestId(it.sequence),
+            Action::Read(id) => {
+                self.request(id, |proposal_id| Event::Read(ReadBatch(proposal_id.sequence)))
+            }
+            Action::Transfer(to) => self.request(None, |proposal_id| Event::TransferLeadership {
+                request_id: RequestId(proposal_id.sequence),
                 to: Some(to),
             }),
             Action::Voters(ref voters) => self.change_voters(voters)?,
@@ -263,8 +265,8 @@ impl Sandbox {
         }
         let addresses = voters.iter().map(|id| (*id, vec![first_address(*id)])).collect();
         let change = MemberChange { voters: voters.to_vec(), addresses, ..MemberChange::default() };
-        self.request(None, |it| Event::ChangeMembers {
-            request_id: RequestId(it.sequence),
+        self.request(None, |proposal_id| Event::ChangeMembers {
+            request_id: RequestId(proposal_id.sequence),
             change,
             tag: ConfigurationTag::ANY,
         });

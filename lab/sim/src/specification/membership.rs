@@ -134,7 +134,8 @@ impl Specification {
     /// Checks a TimeoutNow request of a leader.
     pub(super) fn send_timeout_now(&self, id: NodeId, term: Term, to: NodeId) -> Judgement {
         let leadership = self.leadership(term).filter(|leadership| leadership.leader == id);
-        let Some((leadership, reign)) = leadership.and_then(|it| Some((it, it.reign.as_ref()?)))
+        let Some((leadership, reign)) =
+            leadership.and_then(|leadership| Some((leadership, leadership.reign.as_ref()?)))
         else {
             return require(false, "only a leader hands over (thesis §3.10)", || {
                 format!("member {id} asks {to} to stand in term {term}")

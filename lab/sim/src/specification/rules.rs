@@ -185,9 +185,9 @@ impl Specification {
             format!("member {id} leads term {term}")
         })?;
         let history = self.terms.get(&term).cloned().unwrap_or_default();
-        let for_it = |voter| history.votes.get(&voter) == Some(&id);
+        let voted_for_leader = |voter| history.votes.get(&voter) == Some(&id);
         require(
-            self.voters_of(id).agree(for_it),
+            self.voters_of(id).agree(voted_for_leader),
             "a leader has a quorum of durable votes (§5.2)",
             || format!("member {id} leads term {term} by {:?}", history.votes),
         )?;
@@ -466,7 +466,8 @@ impl Specification {
     pub(super) fn serve_reads(&mut self, id: NodeId, round: ReadRound, index: Index) -> Judgement {
         let (term, commit) = (self.members[&id].now.term, self.members[&id].commit);
         let leadership = self.leadership(term).filter(|leadership| leadership.leader == id);
-        let Some((leadership, reign)) = leadership.and_then(|it| Some((it, it.reign.as_ref()?)))
+        let Some((leadership, reign)) =
+            leadership.and_then(|leadership| Some((leadership, leadership.reign.as_ref()?)))
         else {
             return require(false, "a leader serves reads (§8)", || {
                 format!("member {id} serves round {} in term {term}", round.0)

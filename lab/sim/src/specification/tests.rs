@@ -280,9 +280,11 @@ fn the_properties_of_figure_3_are_checked_in_every_state() {
     // Member 2 leads term 2 without entry 3, which member 1 commits late.
     let mut story = quiet();
     story.appends(ONE, 1).persists(ONE).elects(TWO, THREE, 2);
-    let leadership = story.cluster.terms.get_mut(&Term(1)).and_then(|it| it.leadership.as_mut());
-    let reign =
-        leadership.and_then(|it| it.reign.as_mut()).expect("a leader has its volatile state");
+    let leadership =
+        story.cluster.terms.get_mut(&Term(1)).and_then(|term| term.leadership.as_mut());
+    let reign = leadership
+        .and_then(|leadership| leadership.reign.as_mut())
+        .expect("a leader has its volatile state");
     reign.acknowledged.insert(TWO, Index(3));
     story.illegal(ONE, Fact::Commits(Index(3)), "leader completeness");
     story.cluster.terms.get_mut(&Term(2)).expect("begun").leadership = None;
@@ -482,9 +484,9 @@ fn symmetric_clusters_are_equal_after_relabel() {
 #[test]
 fn violation_names_the_rule_and_its_section() {
     let violation = quiet().cluster.accept(TWO, &Fact::Leads(Term(1))).expect_err("illegal");
-    let sentence = "only a candidate of the term becomes its leader (figure 4) is violated: \
-                    member 2 leads term 1";
-    assert_eq!(violation.to_string(), sentence);
+    let description = "only a candidate of the term becomes its leader (figure 4) is violated: \
+                       member 2 leads term 1";
+    assert_eq!(violation.to_string(), description);
 }
 
 #[test]

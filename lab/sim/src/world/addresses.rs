@@ -22,7 +22,7 @@ use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::World;
-use crate::world::handshakes::MetStart;
+use crate::world::handshakes::PeerStart;
 use crate::world::node::SimNode;
 
 /// What a process knows about its peers, as its transport would.
@@ -37,9 +37,9 @@ pub(crate) struct KnownPeers {
     /// Removed members, which are rejected.
     pub(crate) removed: BTreeSet<NodeId>,
     /// What their handshakes have shown.
-    pub(crate) met: BTreeMap<NodeId, KnownPeer>,
+    pub(crate) known: BTreeMap<NodeId, KnownPeer>,
     /// The process of each peer that dialled last.
-    pub(crate) starts: BTreeMap<NodeId, MetStart>,
+    pub(crate) starts: BTreeMap<NodeId, PeerStart>,
 }
 
 impl KnownPeers {
@@ -48,7 +48,7 @@ impl KnownPeers {
         for (peer, boot) in &metadata.peer_boots {
             let mut known = KnownPeer::expected(metadata.peer_incarnations.of(*peer));
             known.remember(*boot);
-            self.met.insert(*peer, known);
+            self.known.insert(*peer, known);
         }
     }
 
@@ -179,7 +179,7 @@ impl<A: Application> World<A> {
             return true;
         }
         let Some(listed) = self.invariants.configuration() else { return true };
-        self.standing_members().into_iter().all(|member| {
+        self.expected_members().into_iter().all(|member| {
             let addresses = listed.addresses.get(&member);
             addresses.is_none_or(|at| at.contains(&self.nodes[&member].address))
         })

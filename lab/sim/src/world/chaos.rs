@@ -262,9 +262,9 @@ impl<A: Application> World<A> {
             let now_us = self.now_us();
             let lasts_us = self.choices.between(HUNG_US.0, HUNG_US.1);
             self.stall(member, Fault::SyncHung, lasts_us);
-            let life = self.nodes[&member].life;
+            let boot = self.nodes[&member].boot;
             let at = now_us + self.choices.between(SUPERVISOR_US.0, SUPERVISOR_US.1);
-            self.queue.push(at, ScheduledEvent::Supervisor { member, life });
+            self.queue.push(at, ScheduledEvent::Supervisor { member, boot });
         }
     }
 

@@ -43,13 +43,13 @@ impl<A: Application> World<A> {
                 self.bounds.check(bound)?;
             }
         }
-        let look = now_us / CHECK_PERIOD_US;
-        if look.is_multiple_of(PERIODS_PER_CORRECTION) {
+        let period = now_us / CHECK_PERIOD_US;
+        if period.is_multiple_of(PERIODS_PER_CORRECTION) {
             self.correct_lists();
         }
-        if look.is_multiple_of(PERIODS_PER_DISK) {
+        if period.is_multiple_of(PERIODS_PER_DISK) {
             let members = self.members();
-            let turn = (look / PERIODS_PER_DISK) as usize % members.len();
+            let turn = (period / PERIODS_PER_DISK) as usize % members.len();
             self.check_disk(members[turn])?;
         }
         Ok(())
@@ -157,7 +157,9 @@ const COMMITS_ARE_DURABLE: u32 = 105;
 
 /// Checks the cluster invariants that `asked` selects, and describes all members if one fails.
 fn judge(rafts: &[&Raft], asked: impl Fn(&ClusterInvariant) -> bool) -> Result<(), Violation> {
-    for ClusterInvariant { number, name, holds } in CLUSTER.iter().filter(|it| asked(it)) {
+    for ClusterInvariant { number, name, holds } in
+        CLUSTER.iter().filter(|invariant| asked(invariant))
+    {
         if !holds(rafts) {
             let seen = rafts.iter().map(|raft| {
                 let (id, soft_state, commit) = (raft.id(), raft.soft_state(), raft.commit_index());

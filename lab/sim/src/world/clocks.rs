@@ -15,7 +15,7 @@ const MILLION: u64 = 1_000_000;
 pub struct Clocks {
     /// The simulated time of the last adjustment, and what the monotonic clock showed then.
     base_us: u64,
-    shown_us: u64,
+    base_monotonic_us: u64,
     /// Microseconds of the monotonic clock in a simulated second.
     pace: u64,
     wall_offset_ms: i64,
@@ -23,7 +23,7 @@ pub struct Clocks {
 
 impl Default for Clocks {
     fn default() -> Clocks {
-        Clocks { base_us: 0, shown_us: 0, pace: MILLION, wall_offset_ms: 0 }
+        Clocks { base_us: 0, base_monotonic_us: 0, pace: MILLION, wall_offset_ms: 0 }
     }
 }
 
@@ -38,15 +38,15 @@ impl Clocks {
     /// The simulated time at which the monotonic clock shows this, at least `now_us`.
     #[must_use]
     pub fn when(&self, monotonic_us: u64, now_us: u64) -> u64 {
-        let ahead = monotonic_us.saturating_sub(self.shown_us);
+        let ahead = monotonic_us.saturating_sub(self.base_monotonic_us);
         let elapsed = u128::from(ahead) * u128::from(MILLION);
         let elapsed = elapsed.div_ceil(u128::from(self.pace));
         self.base_us.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)).max(now_us)
     }
 
     /// Starts the host. Its monotonic clock begins at any value.
-    pub fn start(&mut self, now_us: u64, shown_us: u64) {
-        (self.base_us, self.shown_us) = (now_us, shown_us);
+    pub fn start(&mut self, now_us: u64, base_monotonic_us: u64) {
+        (self.base_us, self.base_monotonic_us) = (now_us, base_monotonic_us);
     }
 
     /// Sets the rate of the monotonic clock. `pace` is in microseconds per simulated second.
@@ -63,10 +63,11 @@ impl Clocks {
     fn monotonic_us(&self, now_us: u64) -> u64 {
         let elapsed = now_us - self.base_us;
         if self.pace == MILLION {
-            return self.shown_us + elapsed;
+            return self.base_monotonic_us + elapsed;
         }
-        let shown = u128::from(elapsed) * u128::from(self.pace) / u128::from(MILLION);
-        self.shown_us + u64::try_from(shown).expect("a run is shorter than 500,000 years")
+        let advanced_us = u128::from(elapsed) * u128::from(self.pace) / u128::from(MILLION);
+        self.base_monotonic_us
+            + u64::try_from(advanced_us).expect("a run is shorter than 500,000 years")
     }
 }
 
@@ -83,11 +84,11 @@ mod tests {
         for (turn, pace) in [950_000, 1_050_000, 1_000_000, 970_001].into_iter().enumerate() {
             let now_us = 10_000_003 * (turn as u64 + 1);
             clocks.drift(now_us, pace);
-            let shown = clocks.now(now_us).monotonic_us;
-            assert!(last <= shown, "clocks invariant 1");
+            let monotonic_us = clocks.now(now_us).monotonic_us;
+            assert!(last <= monotonic_us, "clocks invariant 1");
             for after in [0, 1, 999_999, 3_000_000] {
-                let due = clocks.when(shown + after, now_us);
-                assert!(now_us <= due && shown + after <= clocks.now(due).monotonic_us);
+                let due = clocks.when(monotonic_us + after, now_us);
+                assert!(now_us <= due && monotonic_us + after <= clocks.now(due).monotonic_us);
                 assert!(due <= now_us + after * 1_000_000 / pace + 1, "not later than needed");
             }
             last = clocks.now(now_us + 5).monotonic_us;

@@ -93,7 +93,8 @@ impl<A: Application> World<A> {
             RecoveryReport::RolledBack { witness } => {
                 // A member's count of starts survives one corruption, but two may set it back.
                 let corruptions = self.ledger.corruptions(machine).iter();
-                let is_miscounted = corruptions.filter(|it| is_of_own_state(&it.file)).count() > 1;
+                let is_miscounted =
+                    corruptions.filter(|corruption| is_of_own_state(&corruption.file)).count() > 1;
                 let is_copy = node.was_copied || is_miscounted;
                 require(is_copy, "only a copy is taken for one", || {
                     format!("member {witness} makes member {machine} recover")

@@ -199,7 +199,9 @@ pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) 
         Effect::Quarantined(quarantine) => quarantine.hash(into),
         Effect::HashesDiffer { index, hashes } => (index, hashes).hash(into),
         Effect::SoftStateChanged(soft_state) => soft_state.hash(into),
-        Effect::IncarnationMismatch { peer, met, shown } => (peer, met, shown).hash(into),
+        Effect::IncarnationMismatch { peer, expected, actual } => {
+            (peer, expected, actual).hash(into)
+        }
         Effect::ChangeAnswered { request_id, outcome } => (request_id, outcome).hash(into),
         Effect::TransferAnswered { request_id, outcome } => (request_id, outcome).hash(into),
         Effect::Peers(peers) => (&peers.addresses, &peers.removed).hash(into),

@@ -41,7 +41,7 @@ impl<A: Application> World<A> {
         voters.retain(|voter| self.nodes.contains_key(voter) && !self.nodes[voter].gone);
         if voters.len() < 2
             || !members.iter().all(is_whole)
-            || self.nodes.values().any(|it| it.forces_new_cluster)
+            || self.nodes.values().any(|node| node.forces_new_cluster)
         {
             return;
         }

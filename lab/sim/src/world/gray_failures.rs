@@ -61,7 +61,7 @@ pub(crate) struct PendingWrite {
     /// When the write began, in simulated time.
     pub(crate) since_us: u64,
     /// The same according to the member's clock.
-    pub(crate) shown_us: u64,
+    pub(crate) monotonic_us: u64,
     /// Whether the member led when the write began, and has not stepped down since.
     pub(crate) led: bool,
 }
@@ -97,11 +97,11 @@ impl<A: Application> World<A> {
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let standings = self.members().into_iter().filter_map(|member| {
+        let leaders = self.members().into_iter().filter_map(|member| {
             let soft_state = self.status(member)?.soft_state;
             (soft_state.role == RoleKind::Leader).then_some((soft_state.term, member))
         });
-        standings.max().map(|(_, member)| member)
+        leaders.max().map(|(_, member)| member)
     }
 
     fn inject_machine_error(&mut self, member: NodeId) {
@@ -142,7 +142,7 @@ impl<A: Application> World<A> {
         let since_us = write.since_us.max(node.paused_until_us);
         if status.log_full {
             write.since_us = now_us;
-            write.shown_us = node.clocks.now(now_us).monotonic_us;
+            write.monotonic_us = node.clocks.now(now_us).monotonic_us;
         }
         let lasts_us = now_us.saturating_sub(since_us.max(write.since_us));
         let leads = status.soft_state.role == RoleKind::Leader;
@@ -173,7 +173,7 @@ impl<A: Application> World<A> {
     pub(crate) fn check_abort(&mut self, member: NodeId, stalled_us: u64) -> Result<(), Violation> {
         let now_us = self.now_us();
         let node = &self.nodes[&member];
-        let shown_us = node.clocks.now(now_us).monotonic_us;
+        let monotonic_us = node.clocks.now(now_us).monotonic_us;
         let stalls = node.stall.filter(|stall| {
             // A paused process notices the end of a stall only when it continues.
             let unseen = node.paused_since_us <= stall.until_us;
@@ -184,7 +184,8 @@ impl<A: Application> World<A> {
             // A pause or a slow sync may precede the stall.
             let before_us = write.since_us.max(node.paused_until_us) + SYNC_SLOW_US.1;
             let most_is_of_the_stall = stall.since_us <= before_us;
-            most_is_of_the_stall && stalled_us <= shown_us - write.shown_us + STALL_TOLERANCE_US
+            most_is_of_the_stall
+                && stalled_us <= monotonic_us - write.monotonic_us + STALL_TOLERANCE_US
         });
         let long_enough = stalled_us >= self.options.member.stall_abort_us;
         if excused && long_enough {
@@ -269,8 +270,8 @@ impl<A: Application> World<A> {
         let machine = node.running.as_ref().map(|running| running.machine().snapshots());
         if machine == Some(SnapshotSupport::None) {
             let after_us = self.choices.between(RESTART_US.0, RESTART_US.1);
-            let life = self.nodes[&member].life;
-            self.queue.push(self.now_us() + after_us, ScheduledEvent::Restart { member, life });
+            let boot = self.nodes[&member].boot;
+            self.queue.push(self.now_us() + after_us, ScheduledEvent::Restart { member, boot });
         }
         Ok(())
     }

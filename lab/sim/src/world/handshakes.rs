@@ -27,7 +27,7 @@ const COPIES_TIMEOUTS_MAX: u64 = 10;
 
 /// The last process of a peer that has dialled.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MetStart {
+pub(crate) struct PeerStart {
     at_us: u64,
     /// Whether the process has sent the number of its start.
     counted: bool,
@@ -91,7 +91,7 @@ impl<A: Application> World<A> {
         let is_connected = self.has_connection_from(from, acceptor.member);
         let answered = check_welcome(&dialer, &hello, &reply).and_then(|peer_identity| {
             let peers = &mut self.nodes.get_mut(&from).expect("the node exists").peers;
-            let peer = peers.met.entry(peer_identity.member).or_default();
+            let peer = peers.known.entry(peer_identity.member).or_default();
             peer.answered(&peer_identity, dialer.member, Some(socket_of(to)), is_connected)
         });
         match answered {
@@ -117,7 +117,7 @@ impl<A: Application> World<A> {
 
     fn hello(&self, from: NodeId, dialer: &Identity, to: NodeId, class: ConnectionClass) -> Hello {
         let peers = &self.nodes[&from].peers;
-        let incarnation = peers.met.get(&to).and_then(|peer| peer.incarnation());
+        let incarnation = peers.known.get(&to).and_then(|peer| peer.incarnation());
         let Advertised { addresses, replaces } = self.advertised(from);
         Hello { addresses, replaces, ..dialer.hello(to, incarnation, class) }
     }
@@ -137,7 +137,7 @@ impl<A: Application> World<A> {
         if peers.removed.contains(&hello.from) {
             return Known::Removed;
         }
-        let Some(peer) = peers.met.get_mut(&hello.from) else { return Known::Guest(None) };
+        let Some(peer) = peers.known.get_mut(&hello.from) else { return Known::Guest(None) };
         let known = peer.known(hello, socket_of(from), is_connected);
         if matches!(known, Known::OlderImage(_)) && is_connected && peer.record_rival(hello) {
             for machine in self.hosts_of(hello.from).collect::<Vec<_>>() {
@@ -167,11 +167,11 @@ impl<A: Application> World<A> {
         let at_us = self.started_us(from);
         let peers = &mut self.nodes.get_mut(&to).expect("the node exists").peers;
         let last = peers.starts.get(&peer_identity.member);
-        let former_us =
-            last.and_then(|it| if it.at_us == at_us { it.former_us } else { Some(it.at_us) });
-        let start = MetStart { at_us, counted: peer_identity.boots != 0, former_us };
+        let former_us = last
+            .and_then(|last| if last.at_us == at_us { last.former_us } else { Some(last.at_us) });
+        let start = PeerStart { at_us, counted: peer_identity.boots != 0, former_us };
         peers.starts.insert(peer_identity.member, start);
-        let peer = peers.met.entry(peer_identity.member).or_default();
+        let peer = peers.known.entry(peer_identity.member).or_default();
         let boot_before = peer.boot();
         let clone = peer.dialled(peer_identity, own, socket_of(from), is_connected).ok().flatten();
         if let Some(boot) = peer.boot().filter(|boot| Some(*boot) != boot_before) {
@@ -219,11 +219,11 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&member];
         let Some(forgotten) = &node.forgotten else { return Ok(()) };
         let is_counted = node.running.as_ref().is_some_and(|running| running.boots.is_some());
-        let met = self.nodes[&by].peers.starts.get(&node.id);
-        let met = met.filter(|met| met.former_us != Some(self.started_us(member)));
-        let is_later = met.is_some_and(|met| met.counted && forgotten.contains(&met.at_us));
+        let start = self.nodes[&by].peers.starts.get(&node.id);
+        let start = start.filter(|start| start.former_us != Some(self.started_us(member)));
+        let is_later = start.is_some_and(|start| start.counted && forgotten.contains(&start.at_us));
         require(!is_counted || !is_later, "an older image is refused", || {
-            format!("{by} welcomes {member}, of which it has met a later start: {met:?}")
+            format!("{by} welcomes {member}, of which it has met a later start: {start:?}")
         })
     }
 

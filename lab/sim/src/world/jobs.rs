@@ -45,9 +45,9 @@ impl<A: Application> World<A> {
         let mut range = READ_US;
         if let Job::Write(batch) = job {
             let since_us = self.queue.now_us();
-            let shown_us = node.clocks.now(since_us).monotonic_us;
+            let monotonic_us = node.clocks.now(since_us).monotonic_us;
             let led = running.driver.member().status().soft_state.role == RoleKind::Leader;
-            node.write = Some(PendingWrite { since_us, shown_us, led });
+            node.write = Some(PendingWrite { since_us, monotonic_us, led });
             self.invariants.begin_write(member, batch.into());
             range = SYNC_US;
             if self.injector.should_inject(Fault::SyncSlow, &mut self.choices) {
@@ -56,30 +56,30 @@ impl<A: Application> World<A> {
             }
         }
         running.working = true;
-        let life = node.life;
+        let boot = node.boot;
         let after = self.choices.between(range.0, range.1);
         let at_us = self.queue.now_us() + after;
-        self.queue.push(at_us, ScheduledEvent::LogDone { member, life });
+        self.queue.push(at_us, ScheduledEvent::LogDone { member, boot });
     }
 
     /// Completes the log's first job and delivers its result. A pause, a stall or a full disk
     /// postpones that.
-    pub(super) fn log_done(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
+    pub(super) fn log_done(&mut self, member: NodeId, boot: u64) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        if node.life != life {
+        if node.boot != boot {
             return Ok(());
         }
         if now_us < node.paused_until_us {
             // Checks repeatedly, because the calm phase may end a pause early.
             let until_us = node.paused_until_us.min(now_us + PAUSE_POLL_US);
-            self.queue.push(until_us, ScheduledEvent::LogDone { member, life });
+            self.queue.push(until_us, ScheduledEvent::LogDone { member, boot });
             return Ok(());
         }
         if let Some(until) = node.stalled_until(now_us).filter(|_| node.writes()) {
             self.count_stall(member);
             self.check_stalled_disk(member)?;
-            self.queue.push(until, ScheduledEvent::LogDone { member, life });
+            self.queue.push(until, ScheduledEvent::LogDone { member, boot });
             return Ok(());
         }
         match node.do_job() {
@@ -106,7 +106,7 @@ impl<A: Application> World<A> {
                 self.note(format_args!("{member} has no space for its log"));
                 self.record(Who::Member(member), format_args!("has no space for its log"));
                 self.log_space(member);
-                self.queue.push(now_us + FULL_RETRY_US, ScheduledEvent::LogDone { member, life });
+                self.queue.push(now_us + FULL_RETRY_US, ScheduledEvent::LogDone { member, boot });
                 self.start_preparation(member);
                 return Ok(());
             }
@@ -127,22 +127,22 @@ impl<A: Application> World<A> {
 
     pub(super) fn start_preparation(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        let life = node.life;
+        let boot = node.boot;
         let Some(running) = node.running.as_mut() else { return };
         if running.wants_preparation() {
             let after = self.choices.between(PREPARE_US.0, PREPARE_US.1);
-            self.queue.push(self.queue.now_us() + after, ScheduledEvent::Prepared { member, life });
+            self.queue.push(self.queue.now_us() + after, ScheduledEvent::Prepared { member, boot });
         }
     }
 
     /// Completes the preallocation of a segment.
-    pub(super) fn prepared(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
+    pub(super) fn prepared(&mut self, member: NodeId, boot: u64) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        if node.life != life {
+        if node.boot != boot {
             return Ok(());
         }
         if let Some(until) = node.stalled_until(self.queue.now_us()) {
-            self.queue.push(until, ScheduledEvent::Prepared { member, life });
+            self.queue.push(until, ScheduledEvent::Prepared { member, boot });
             return Ok(());
         }
         if let Err(exit_reason) = node.prepare() {
@@ -156,7 +156,7 @@ impl<A: Application> World<A> {
         if node.retries_space() {
             self.queue.push(
                 self.queue.now_us() + FULL_RETRY_US,
-                ScheduledEvent::Prepared { member, life },
+                ScheduledEvent::Prepared { member, boot },
             );
         }
         Ok(())
@@ -169,14 +169,14 @@ impl<A: Application> World<A> {
             return;
         }
         node.work_at_us = Some(at_us);
-        let life = node.life;
-        self.queue.push(at_us, ScheduledEvent::Work { member, life, at_us });
+        let boot = node.boot;
+        self.queue.push(at_us, ScheduledEvent::Work { member, boot, at_us });
     }
 
     /// Does one piece of the state machine's background work.
-    pub(super) fn work(&mut self, member: NodeId, life: u64, at_us: u64) -> Result<(), Violation> {
+    pub(super) fn work(&mut self, member: NodeId, boot: u64, at_us: u64) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        if node.life != life || node.work_at_us != Some(at_us) {
+        if node.boot != boot || node.work_at_us != Some(at_us) {
             return Ok(());
         }
         node.work_at_us = None;

@@ -85,7 +85,7 @@ impl<A: Application> World<A> {
         self.leave_out_some();
     }
 
-    /// Whether all [standing](World::standing_members) members run, follow one leader, and have
+    /// Whether all [expected](World::expected_members) members run, follow one leader, and have
     /// applied and written everything.
     #[must_use]
     pub fn has_settled(&self) -> bool {
@@ -195,7 +195,7 @@ impl<A: Application> World<A> {
         };
         let now_us = self.now_us();
         let (mut leaders, mut followed) = (0, true);
-        for member in self.standing_members() {
+        for member in self.expected_members() {
             let Some(running) = &self.nodes[&member].running else {
                 self.calm.since_us = Some(now_us);
                 return Ok(());

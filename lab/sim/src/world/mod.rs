@@ -120,31 +120,31 @@ impl Default for WorldOptions {
     }
 }
 
-/// An event in the queue. One with a `life` is dropped if that process has ended meanwhile.
+/// An event in the queue. One with a `boot` is dropped if that process has ended meanwhile.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
     Network(NetworkEvent<PeerMessage>),
     Step {
         member: NodeId,
-        life: u64,
+        boot: u64,
         at_us: u64,
     },
     LogDone {
         member: NodeId,
-        life: u64,
+        boot: u64,
     },
     Prepared {
         member: NodeId,
-        life: u64,
+        boot: u64,
     },
     Work {
         member: NodeId,
-        life: u64,
+        boot: u64,
         at_us: u64,
     },
     MachineWorked {
         member: NodeId,
-        life: u64,
+        boot: u64,
     },
     Start(NodeId),
     /// Draws the faults of the next period.
@@ -154,11 +154,11 @@ pub(crate) enum ScheduledEvent {
     Heal,
     Supervisor {
         member: NodeId,
-        life: u64,
+        boot: u64,
     },
     Restart {
         member: NodeId,
-        life: u64,
+        boot: u64,
     },
     /// A full disk has space again.
     Freed(NodeId),
@@ -349,7 +349,7 @@ impl<A: Application> World<A> {
     /// The members that must be up to date at the end. Excludes those that rejected a corrupted log
     /// and those that the calm phase leaves out.
     #[must_use]
-    pub fn standing_members(&self) -> Vec<NodeId> {
+    pub fn expected_members(&self) -> Vec<NodeId> {
         self.nodes.values().filter(|node| self.must_settle(node)).map(|node| node.id).collect()
     }
 
@@ -382,9 +382,9 @@ impl<A: Application> World<A> {
     /// Whether two members run and can reach each other.
     #[must_use]
     pub fn are_connected(&self, one: NodeId, other: NodeId) -> bool {
-        let lives = |member: NodeId| self.process(member).is_some();
+        let is_running = |member: NodeId| self.process(member).is_some();
         let reaches = self.network.reaches(one, other) && self.network.reaches(other, one);
-        lives(one) && lives(other) && reaches
+        is_running(one) && is_running(other) && reaches
     }
 
     /// The members whose disk is full, or was within the last `within_us` microseconds.
@@ -425,20 +425,20 @@ impl<A: Application> World<A> {
         let Some(later) = self.queue.pop_until(end_us) else { return Ok(false) };
         match later {
             ScheduledEvent::Network(event) => self.network_event(event)?,
-            ScheduledEvent::Step { member, life, at_us } => {
-                self.in_its_cluster(member, |world| world.step(member, life, at_us))?;
+            ScheduledEvent::Step { member, boot, at_us } => {
+                self.in_its_cluster(member, |world| world.step(member, boot, at_us))?;
             }
-            ScheduledEvent::LogDone { member, life } => {
-                self.in_its_cluster(member, |world| world.log_done(member, life))?;
+            ScheduledEvent::LogDone { member, boot } => {
+                self.in_its_cluster(member, |world| world.log_done(member, boot))?;
             }
-            ScheduledEvent::Prepared { member, life } => {
-                self.in_its_cluster(member, |world| world.prepared(member, life))?;
+            ScheduledEvent::Prepared { member, boot } => {
+                self.in_its_cluster(member, |world| world.prepared(member, boot))?;
             }
-            ScheduledEvent::Work { member, life, at_us } => {
-                self.in_its_cluster(member, |world| world.work(member, life, at_us))?;
+            ScheduledEvent::Work { member, boot, at_us } => {
+                self.in_its_cluster(member, |world| world.work(member, boot, at_us))?;
             }
-            ScheduledEvent::MachineWorked { member, life } => {
-                self.in_its_cluster(member, |world| world.machine_worked(member, life))?;
+            ScheduledEvent::MachineWorked { member, boot } => {
+                self.in_its_cluster(member, |world| world.machine_worked(member, boot))?;
             }
             ScheduledEvent::Start(member) => {
                 self.in_its_cluster(member, |world| world.start(member))?
@@ -446,9 +446,9 @@ impl<A: Application> World<A> {
             ScheduledEvent::Chaos => self.run_fault_period(),
             ScheduledEvent::Check => self.run_periodic_checks()?,
             ScheduledEvent::Heal => self.heal(),
-            ScheduledEvent::Supervisor { member, life } => self.kill_if_hung(member, life),
-            ScheduledEvent::Restart { member, life } => {
-                if self.nodes[&member].life == life {
+            ScheduledEvent::Supervisor { member, boot } => self.kill_if_hung(member, boot),
+            ScheduledEvent::Restart { member, boot } => {
+                if self.nodes[&member].boot == boot {
                     self.end(member, Death::Killed);
                 }
             }

@@ -103,7 +103,7 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) meets_since_us: Option<u64>,
     pub(crate) incarnation: u64,
     /// Counts the ended processes, so that events for an earlier one are dropped.
-    pub(crate) life: u64,
+    pub(crate) boot: u64,
     /// The current process; `None` while the member is down.
     pub(crate) running: Option<Running<A>>,
     /// The sequence number of the last proposal of the previous process.
@@ -248,7 +248,7 @@ impl<A: Application> SimNode<A> {
             forgotten: None,
             meets_since_us: None,
             incarnation: 0x1000 + id.0,
-            life: 0,
+            boot: 0,
             running: None,
             sequence: 0,
             step_at_us: None,
@@ -282,7 +282,7 @@ impl<A: Application> SimNode<A> {
 
     /// The ID of the next process, which is unique.
     pub(crate) fn next_process(&self) -> u64 {
-        (self.machine.0 << 32) + self.life + 1
+        (self.machine.0 << 32) + self.boot + 1
     }
 
     /// Starts a process as the runtime does: opens the state machine, recovers the log, counts the

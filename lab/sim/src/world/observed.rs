@@ -15,8 +15,9 @@ impl<A: Application> World<A> {
         }
         let now_us = self.now_us();
         let running = self.nodes.get_mut(&member).and_then(|node| node.running.as_mut());
-        for (before, input) in
-            running.map(|it| it.driver.member_mut().take_raft_inputs()).unwrap_or_default()
+        for (before, input) in running
+            .map(|running| running.driver.member_mut().take_raft_inputs())
+            .unwrap_or_default()
         {
             emit(now_us, || Observation::step(member, before, input));
         }

@@ -172,7 +172,7 @@ impl<A: Application> World<A> {
         } else {
             node.disk.kill_process();
         }
-        self.nodes.get_mut(&member).expect("there is such a member").life += 1;
+        self.nodes.get_mut(&member).expect("there is such a member").boot += 1;
         self.count_disk_faults(member);
         self.queue.push(now_us + FULL_RETRY_US, ScheduledEvent::Start(member));
         Ok(())
@@ -222,7 +222,7 @@ impl<A: Application> World<A> {
             }
         };
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        node.life += 1;
+        node.boot += 1;
         node.step_at_us = None;
         node.work_at_us = None;
         node.is_stopping = false;
@@ -316,9 +316,9 @@ impl<A: Application> World<A> {
         self.ledger.record(member, corruption);
     }
 
-    pub(super) fn kill_if_hung(&mut self, member: NodeId, life: u64) {
+    pub(super) fn kill_if_hung(&mut self, member: NodeId, boot: u64) {
         let node = &self.nodes[&member];
-        if node.life == life && node.stalled_until(self.now_us()).is_some() {
+        if node.boot == boot && node.stalled_until(self.now_us()).is_some() {
             self.end(member, Death::Killed);
         }
     }

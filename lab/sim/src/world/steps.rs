@@ -65,14 +65,14 @@ impl<A: Application> World<A> {
             return;
         }
         node.step_at_us = Some(at_us);
-        let life = node.life;
-        self.queue.push(at_us, ScheduledEvent::Step { member, life, at_us });
+        let boot = node.boot;
+        self.queue.push(at_us, ScheduledEvent::Step { member, boot, at_us });
     }
 
     /// Steps a member, carries out its effects, checks the result and schedules its next step.
-    pub(super) fn step(&mut self, member: NodeId, life: u64, at_us: u64) -> Result<(), Violation> {
+    pub(super) fn step(&mut self, member: NodeId, boot: u64, at_us: u64) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        if node.life != life || node.step_at_us != Some(at_us) {
+        if node.boot != boot || node.step_at_us != Some(at_us) {
             return Ok(());
         }
         node.step_at_us = None;
@@ -348,10 +348,10 @@ impl<A: Application> Io for SimProcess<'_, A> {
         self.checked(|world, member| world.check_abort(member, stalled_us));
     }
 
-    fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64) {
+    fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64) {
         self.violation = Some(Violation {
             invariant: "a peer keeps its incarnation",
-            seen: format!("{} met {peer} as {met:x} and is shown {shown:x}", self.member),
+            seen: format!("{} met {peer} as {expected:x} and is shown {actual:x}", self.member),
         });
     }
 

@@ -19,7 +19,7 @@ const LINES_MAX: usize = 2_000;
 const CLIENT_LINES_MAX: usize = 40;
 
 /// The most characters shown of a command or a reply.
-const SHOWN_MAX: usize = 72;
+const TEXT_CHARS_MAX: usize = 72;
 
 /// The subject of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,7 +76,7 @@ impl fmt::Display for Line {
 /// Shortens a text for display.
 #[must_use]
 pub fn shortened(text: &str) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
+    match text.char_indices().nth(TEXT_CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }
@@ -181,8 +181,8 @@ impl Timeline {
         }
     }
 
-    /// Records the faults so far. Faults without a line of their own get their sentence. Those of
-    /// single messages and syncs share a line before the next one.
+    /// Records the faults so far. Faults without a line of their own get their description. Those
+    /// of single messages and syncs share a line before the next one.
     pub(crate) fn record_faults(&mut self, at_us: u64, counts: &FaultCounts) {
         if !self.is_kept || self.counted == *counts {
             return;
@@ -193,8 +193,8 @@ impl Timeline {
                 _ if fresh == 0 => {}
                 Kind::OwnLine => {}
                 Kind::Grouped => (0..fresh).for_each(|_| self.grouped.count(fault)),
-                Kind::Sentence => {
-                    self.record(at_us, Who::World, format_args!("{}", fault.sentence()))
+                Kind::Description => {
+                    self.record(at_us, Who::World, format_args!("{}", fault.description()))
                 }
             }
         }
@@ -237,8 +237,8 @@ enum Kind {
     OwnLine,
     /// In one line with others of its type.
     Grouped,
-    /// With its sentence.
-    Sentence,
+    /// With its description.
+    Description,
 }
 
 fn kind(fault: Fault) -> Kind {
@@ -261,7 +261,7 @@ fn kind(fault: Fault) -> Kind {
         | Fault::ConnectionReset
         | Fault::LinkSlow
         | Fault::SyncSlow => Kind::Grouped,
-        _ => Kind::Sentence,
+        _ => Kind::Description,
     }
 }
 

@@ -79,7 +79,7 @@ impl<A: Application> World<A> {
             self.injector.should_inject_times(Fault::MachineSlow, times, &mut self.choices);
         let range = if is_slow { SLOW_US } else { TASK_US };
         let until_us = self.queue.now_us() + self.choices.between(range.0, range.1);
-        self.queue.push(until_us, ScheduledEvent::MachineWorked { member, life: node.life });
+        self.queue.push(until_us, ScheduledEvent::MachineWorked { member, boot: node.boot });
         if is_slow {
             worker.slow_until_us = until_us;
             self.counts.count(Fault::MachineSlow);
@@ -92,15 +92,15 @@ impl<A: Application> World<A> {
     }
 
     /// Runs the job's queries, or else runs its task and returns the state machine to the member.
-    pub(super) fn machine_worked(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
+    pub(super) fn machine_worked(&mut self, member: NodeId, boot: u64) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        if node.life != life {
+        if node.boot != boot {
             return Ok(());
         }
         if now_us < node.paused_until_us {
             let until_us = node.paused_until_us.min(now_us + PAUSE_POLL_US);
-            self.queue.push(until_us, ScheduledEvent::MachineWorked { member, life });
+            self.queue.push(until_us, ScheduledEvent::MachineWorked { member, boot });
             return Ok(());
         }
         let running = node.running.as_mut().expect("its life has not ended");

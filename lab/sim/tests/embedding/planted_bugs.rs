@@ -213,7 +213,8 @@ impl DurableStateMachine for Journal {
             Ok(reply)
         })?;
         // After this copy, the simulator has no control until `apply` returns.
-        let mut rows: Rows = records.map(|it| (it.key(), it.value().map(Vec::from))).collect();
+        let mut rows: Rows =
+            records.map(|record| (record.key(), record.value().map(Vec::from))).collect();
         match self.desks.bug {
             Bug::MarkNotStored => rows.clear(),
             Bug::MarkInSecondTransaction => self.commit(Rows::new())?,

@@ -59,8 +59,8 @@ pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), 
         let source = &Side::connect(Role::Source, from).await?;
         let target = &Side::connect(Role::Target, options.clone()).await?;
         if target::state(source).await?.is_some_and(|state| state.epoch != 0) {
-            let sentence = "the source is a standby; --from names the cluster that clients use";
-            return Err(Failure::Usage(sentence.to_owned()));
+            let description = "the source is a standby; --from names the cluster that clients use";
+            return Err(Failure::Usage(description.to_owned()));
         }
         let is_etcd = target::state(target).await?.is_none();
         let holds_lock = &Cell::new(false);
@@ -318,9 +318,9 @@ impl Migration<'_> {
             if to_etcd {
                 self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
             }
-            let sentence = "the target accepts writes, which --undo would lose; to go back, \
-                            restore a new cluster from its snapshot, and migrate to that";
-            return Err(Failure::Failed(sentence.to_owned()));
+            let description = "the target accepts writes, which --undo would lose; to go back, \
+                               restore a new cluster from its snapshot, and migrate to that";
+            return Err(Failure::Failed(description.to_owned()));
         }
         // etcd has no epochs. A later freeze belongs to a --finish that may have succeeded.
         if is_frozen || !to_etcd {
@@ -337,8 +337,9 @@ impl Migration<'_> {
             if epoch < current || self.target.etcd.is_some() {
                 self.source.set_freeze(AlarmAction::Deactivate, self.freeze_id | epoch).await?;
             } else {
-                let sentence = "another --finish has frozen the source; if none runs, run --undo";
-                return Err(Failure::Failed(sentence.to_owned()));
+                let description =
+                    "another --finish has frozen the source; if none runs, run --undo";
+                return Err(Failure::Failed(description.to_owned()));
             }
         }
         Ok(())
@@ -446,9 +447,10 @@ impl Migration<'_> {
     fn report_open(&self) -> Result<(), Failure> {
         // No mark tells a finished move from a write that came before the last comparison.
         if self.target.etcd.is_some() {
-            let sentence = "the source is frozen and the target has later writes; unless --finish \
-                            has reported success, stop the target and disarm the source's alarm";
-            return Err(Failure::Failed(sentence.to_owned()));
+            let description = "the source is frozen and the target has later writes; unless \
+                               --finish has reported success, stop the target and disarm the \
+                               source's alarm";
+            return Err(Failure::Failed(description.to_owned()));
         }
         let text =
             "The migration is finished: the source is frozen, and the target accepts writes.";

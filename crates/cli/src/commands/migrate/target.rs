@@ -151,7 +151,7 @@ impl Target<'_> {
 }
 
 pub(super) fn not_a_standby() -> Failure {
-    let sentence = "the target accepts writes and is no standby; make one with 'jangada snapshot \
-                    restore --standby'";
-    Failure::Failed(sentence.to_owned())
+    let description = "the target accepts writes and is no standby; make one with 'jangada \
+                       snapshot restore --standby'";
+    Failure::Failed(description.to_owned())
 }

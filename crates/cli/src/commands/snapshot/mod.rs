@@ -161,7 +161,8 @@ async fn receive_from_any<T>(
     mut receive: impl AsyncFnMut(&str, Streaming<SnapshotResponse>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let client = Client::new(options);
-    let mut left: VecDeque<_> = sources(options).await?.into_iter().map(|it| (it, true)).collect();
+    let mut left: VecDeque<_> =
+        sources(options).await?.into_iter().map(|source| (source, true)).collect();
     let mut problems = Vec::new();
     while let Some((endpoint, needs_leader)) = left.pop_front() {
         let begun = client.ask(&endpoint, async |channel| {
@@ -212,7 +213,8 @@ async fn receive(
         let (mut version, mut bytes) = (String::new(), 0);
         loop {
             let message = tokio::time::timeout(silence, stream.message()).await;
-            let message = message.map_err(|_| silent())?.map_err(|it| failed(it.message()))?;
+            let message =
+                message.map_err(|_| silent())?.map_err(|status| failed(status.message()))?;
             let Some(message) = message else { break };
             file.write_all(&message.blob).map_err(|error| unwritable(path, &error))?;
             if bytes % SYNC_BYTES + message.blob.len() as u64 >= SYNC_BYTES {

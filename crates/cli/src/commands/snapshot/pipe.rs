@@ -36,9 +36,9 @@ pub(super) fn open(path: &Path) -> Result<Option<Arc<File>>, Failure> {
     };
     let pipe = opened.map_err(|error| unwritable(path, &error))?;
     if pipe.is_terminal() {
-        let sentence = "a snapshot is binary, and the output is a terminal; name a file, or \
-                        redirect the output";
-        return Err(Failure::Usage(sentence.to_owned()));
+        let description = "a snapshot is binary, and the output is a terminal; name a file, or \
+                           redirect the output";
+        return Err(Failure::Usage(description.to_owned()));
     }
     Ok(Some(Arc::new(pipe)))
 }

@@ -21,7 +21,7 @@ pub(super) fn flags<'a>(mut words: impl Iterator<Item = &'a str>) -> Value {
             (None, Kind::Bool) => "true",
             (None, _) => words.next().unwrap_or_default(),
         };
-        found.insert(name.to_owned(), shown(setting, value).into());
+        found.insert(name.to_owned(), redacted(setting, value).into());
     }
     found.into()
 }
@@ -31,7 +31,7 @@ pub(super) fn variables(text: &str) -> Value {
     let known = text.lines().filter_map(|line| {
         let (name, value) = line.trim().split_once('=')?;
         let setting = table::all().find(|setting| variable_of(setting.name) == name)?;
-        Some((name, shown(setting, value)))
+        Some((name, redacted(setting, value)))
     });
     known.collect()
 }
@@ -52,7 +52,7 @@ pub(super) fn log_line(line: &[u8]) -> Option<Value> {
     fields.contains_key("msg").then(|| fields.into())
 }
 
-fn shown<'a>(setting: &Setting, value: &'a str) -> &'a str {
+fn redacted<'a>(setting: &Setting, value: &'a str) -> &'a str {
     // A discovery URL ends in a token, and any URL can have a password before an `@`.
     let is_token = ["initial-cluster-token", "discovery"].contains(&setting.name);
     if setting.kind == Kind::Secret || is_token || value.contains('@') { HIDDEN } else { value }

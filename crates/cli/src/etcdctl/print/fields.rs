@@ -105,7 +105,7 @@ impl Fields<'_> {
             Report::Roles(response) => {
                 self.header(response.header)?;
                 let roles =
-                    response.roles.iter().map(|it| format!(" {}", go::quote(it.as_bytes())));
+                    response.roles.iter().map(|role| format!(" {}", go::quote(role.as_bytes())));
                 writeln!(self.out, "\"Roles\" :{}", roles.collect::<String>())?;
             }
             Report::Done { header, .. } => self.header(header)?,

@@ -74,10 +74,10 @@ pub(super) enum Report<'a> {
         name: &'a str,
     },
     Users(&'a pb::AuthUserListResponse),
-    /// A change whose response is only a header. The sentence may contain a key.
+    /// A change whose response is only a header. The description may contain a key.
     Done {
         header: Header,
-        sentence: &'a [u8],
+        description: &'a [u8],
     },
     SnapshotStatus {
         status: &'a SnapshotStatus,

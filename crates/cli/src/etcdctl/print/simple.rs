@@ -66,7 +66,9 @@ impl Simple<'_> {
             }
             Report::Downgrade { response, action } => self
                 .line(format!("Downgrade {action} success, cluster version {}", response.version)),
-            Report::Alarms(response) => response.alarms.iter().try_for_each(|it| self.alarm(it)),
+            Report::Alarms(response) => {
+                response.alarms.iter().try_for_each(|alarm| self.alarm(alarm))
+            }
             Report::EndpointHealth(all) => all.iter().try_for_each(|health| self.health(health)),
             Report::AuthStatus(response) => {
                 self.line(format!("Authentication Status: {}", response.enabled))?;
@@ -79,7 +81,7 @@ impl Simple<'_> {
                 self.line(format!("User: {name}\nRoles:{roles}"))
             }
             Report::Users(response) => response.users.iter().try_for_each(|user| self.line(user)),
-            Report::Done { sentence, .. } => self.line(sentence),
+            Report::Done { description, .. } => self.line(description),
             Report::MemberList(_)
             | Report::EndpointStatus(_)
             | Report::EndpointHashKv(_)
@@ -149,7 +151,9 @@ impl Simple<'_> {
             if name == "root" && permissions.is_empty() {
                 self.line("\t[, <open ended>")?;
             }
-            for permission in permissions.iter().filter(|it| it.perm_type() != excluded) {
+            for permission in
+                permissions.iter().filter(|permission| permission.perm_type() != excluded)
+            {
                 self.out.write_all(b"\t")?;
                 self.line(permitted_keys(permission))?;
             }

@@ -39,15 +39,19 @@ pub(super) fn cells(report: &Report<'_>) -> Option<(&'static [&'static str], Vec
         }
         Report::EndpointStatus(all) => (STATUS_HEADING, all.iter().map(status_row).collect()),
         Report::EndpointHealth(all) => {
-            let rows = all.iter().map(|it| {
-                let is_healthy = it.error.is_empty().to_string();
-                vec![it.endpoint.clone(), is_healthy, it.took_text(), it.error.clone()]
+            let rows = all.iter().map(|health| {
+                let is_healthy = health.error.is_empty().to_string();
+                vec![health.endpoint.clone(), is_healthy, health.took_text(), health.error.clone()]
             });
             (&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], rows.collect())
         }
         Report::EndpointHashKv(all) => {
-            let rows = all.iter().map(|(endpoint, it)| {
-                vec![endpoint.clone(), it.hash.to_string(), it.hash_revision.to_string()]
+            let rows = all.iter().map(|(endpoint, response)| {
+                vec![
+                    endpoint.clone(),
+                    response.hash.to_string(),
+                    response.hash_revision.to_string(),
+                ]
             });
             (&["ENDPOINT", "HASH", "HASH REVISION"], rows.collect())
         }

@@ -346,7 +346,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 self.stream.interval_passed();
             }
         }
-        if self.reserving.as_mut().is_some_and(|it| it.as_mut().poll(task).is_pending()) {
+        if self.reserving.as_mut().is_some_and(|future| future.as_mut().poll(task).is_pending()) {
             return Ok(false);
         }
         self.reserving = None;

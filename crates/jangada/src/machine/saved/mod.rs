@@ -160,8 +160,8 @@ impl SavedState {
         let loaded = load(&mut BufReader::with_capacity(capacity, &mut reader));
         let Some(error) = reader.error else { return loaded };
         if loaded.is_ok() {
-            let sentence = format!("the saved state cannot be read; check the disk: {error}");
-            return Err(SnapshotError::Broken(sentence));
+            let description = format!("the saved state cannot be read; check the disk: {error}");
+            return Err(SnapshotError::Broken(description));
         }
         tracing::error!(%error, "cannot read the saved state; check the disk");
         Err(SnapshotError::Unavailable)
@@ -306,7 +306,9 @@ impl Drop for OpenFile {
     /// large file is closed by a thread of its own, or here if the host refuses one.
     fn drop(&mut self) {
         let file = self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(file) = file.filter(|file| file.length().is_ok_and(|it| it > SYNC_BYTES)) {
+        if let Some(file) =
+            file.filter(|file| file.length().is_ok_and(|length| length > SYNC_BYTES))
+        {
             let _ = std::thread::Builder::new().name("jangada-close".into()).spawn(|| drop(file));
         }
     }

@@ -121,8 +121,8 @@ impl SnapshotStage for StateStage {
                 let state =
                     SavedState::open(self.file.file.clone(), *applied).map_err(rejection)?;
                 if state.record != *record {
-                    let sentence = "the received file is not the snapshot that was announced";
-                    return Err(SnapshotError::Invalid(sentence.to_owned()));
+                    let description = "the received file is not the snapshot that was announced";
+                    return Err(SnapshotError::Invalid(description.to_owned()));
                 }
                 self.next = Step::Verify(Scan::new(state));
                 Ok(StepResult::More)

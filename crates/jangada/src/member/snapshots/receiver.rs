@@ -132,7 +132,7 @@ impl super::SnapshotTransfers {
     }
 
     pub(super) fn receiving_next_us(&self) -> Option<u64> {
-        let responds_us = self.responded.as_ref().and_then(|it| it.repeat_us);
+        let responds_us = self.responded.as_ref().and_then(|responded| responded.repeat_us);
         self.transfer_next_us().into_iter().chain(responds_us).min()
     }
 
@@ -210,9 +210,9 @@ impl<M: StateMachine> Member<M> {
 
     /// Accepts or refuses an offered transfer. A repeated offer is the sender's keepalive.
     fn offered(&mut self, from: NodeId, transfer: u64, term: Term) {
-        let is_it =
+        let is_same =
             |t: &&mut SnapshotReceiver| (t.from, t.transfer, t.term) == (from, transfer, term);
-        if let Some(receiver) = self.snapshots.receiver.as_mut().filter(is_it) {
+        if let Some(receiver) = self.snapshots.receiver.as_mut().filter(is_same) {
             let now_us = self.now.monotonic_us;
             (receiver.heard_us, receiver.keepalive_us) = (now_us, now_us);
             let number = receiver.staged;
@@ -383,15 +383,16 @@ impl<M: StateMachine> Member<M> {
     /// Continues the transfer for which the runtime has created a file. No other transfer is
     /// accepted meanwhile, even if that one is given up.
     pub(super) fn file_stage_opened(&mut self, stage: Result<Stage, SnapshotError>) {
-        let receiving = self.snapshots.receiver.as_ref().map(|it| (it.from, it.transfer));
+        let receiving =
+            self.snapshots.receiver.as_ref().map(|receiver| (receiver.from, receiver.transfer));
         let (from, transfer) =
             self.snapshots.returning.or(receiving).expect("a stage is opened for a transfer");
         self.stage_opened(from, transfer, stage);
     }
 
     fn stage_opened(&mut self, from: NodeId, transfer: u64, stage: Result<Stage, SnapshotError>) {
-        if let Err(SnapshotError::Broken(sentence)) = &stage {
-            panic!("{sentence}");
+        if let Err(SnapshotError::Broken(description)) = &stage {
+            panic!("{description}");
         }
         if self.snapshots.returning.take_if(|returning| *returning == (from, transfer)).is_some() {
             return;

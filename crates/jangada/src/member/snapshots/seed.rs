@@ -70,7 +70,8 @@ impl<M: StateMachine> Member<M> {
     /// When the seed is offered next, if it can be.
     pub(in crate::member) fn seed_offer_us(&self) -> Option<u64> {
         let seed = self.snapshots.seed.as_ref().filter(|seed| !seed.is_delivered)?;
-        let is_accepted = self.snapshots.sender.get(&self.id).is_some_and(|it| it.is_accepted);
+        let is_accepted =
+            self.snapshots.sender.get(&self.id).is_some_and(|sender| sender.is_accepted);
         let has_state = self.awaited_split().is_some() && !self.is_paused();
         (has_state && !is_accepted && !self.is_quarantined()).then_some(seed.offer_us)
     }

@@ -380,9 +380,10 @@ impl<M: StateMachine> Member<M> {
         view: Result<Box<dyn SnapshotReader>, SnapshotError>,
     ) {
         self.snapshots.reading.remove(&(peer, transfer));
-        let is_given_up = self.snapshots.sender.get(&peer).is_none_or(|it| it.transfer != transfer);
+        let is_given_up =
+            self.snapshots.sender.get(&peer).is_none_or(|sender| sender.transfer != transfer);
         let reader = match view {
-            Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+            Err(SnapshotError::Broken(description)) => panic!("{description}"),
             _ if is_given_up => return,
             Ok(reader) => reader,
             Err(_) => return self.sending_failed(peer),

@@ -48,7 +48,7 @@ impl<M: StateMachine> Member<M> {
                 _ => applier.view(None).map(BackupSource::Streamed),
             },
             move |member, view| match view {
-                Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+                Err(SnapshotError::Broken(description)) => panic!("{description}"),
                 _ if member.is_quarantined() => respond(Err(SnapshotError::Unavailable)),
                 view => respond(view),
             },

@@ -130,7 +130,7 @@ impl<M: StateMachine> Member<M> {
             move |applier| applier.load(&state).map(|()| state),
             |member, loaded| match loaded {
                 Ok(state) => member.effects.push(Effect::StateJob(StateJob::Install(state))),
-                Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+                Err(SnapshotError::Broken(description)) => panic!("{description}"),
                 Err(error) => member.not_installed(&error),
             },
         );

@@ -43,14 +43,14 @@ impl SnapshotWork {
     pub fn step(&mut self) -> Result<StepResult, String> {
         match &mut self.task {
             Task::Read { reader, bytes_max, outcome } => match reader.next(*bytes_max) {
-                Err(SnapshotError::Broken(sentence)) => Err(sentence),
+                Err(SnapshotError::Broken(description)) => Err(description),
                 read => {
                     *outcome = Some(read);
                     Ok(StepResult::Done)
                 }
             },
             Task::Stage { stage, outcome, .. } => match stage.inner().step() {
-                Err(SnapshotError::Broken(sentence)) => Err(sentence),
+                Err(SnapshotError::Broken(description)) => Err(description),
                 Err(error) => {
                     *outcome = Some(Err(error));
                     Ok(StepResult::Done)

@@ -51,7 +51,9 @@ pub(super) fn restore(
     let Some(location) = &settings.restore_from else { return Ok(false) };
     let repository = backups::open(config, "restore-from", location)?;
     let Some(name) = repository.chosen()? else {
-        if settings.is_standby || config.backup.as_ref().is_none_or(|it| it.location != *location) {
+        if settings.is_standby
+            || config.backup.as_ref().is_none_or(|backup| backup.location != *location)
+        {
             let advice = "correct it, or remove the flag to start an empty cluster";
             return Err(format!("{location} has no backup; {advice}").into());
         }

@@ -80,7 +80,8 @@ impl Servers {
     fn declare(&self, declaration: Declaration) {
         let mut known = self.declaration.lock().expect("nothing panics under the lock");
         if *known != declaration {
-            let names: Vec<&str> = declaration.0.iter().map(|it| it.name.as_str()).collect();
+            let names: Vec<&str> =
+                declaration.0.iter().map(|server| server.name.as_str()).collect();
             tracing::info!(members = names.join(","), "the declared members have changed");
             *known = declaration;
         }
@@ -89,8 +90,8 @@ impl Servers {
 
 fn declaration_of(initial: &InitialCluster) -> Declaration {
     let members = initial.members.iter();
-    let declared =
-        members.map(|it| Declared { name: it.name.clone(), peer_urls: texts(&it.peer_urls) });
+    let declared = members
+        .map(|member| Declared { name: member.name.clone(), peer_urls: texts(&member.peer_urls) });
     Declaration(declared.collect())
 }
 

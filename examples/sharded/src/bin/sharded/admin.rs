@@ -96,7 +96,9 @@ impl Api {
             let failed = |group| format!("the replica of range {group} on host {id} has failed");
             problems.extend(host.failed.iter().map(failed));
         }
-        for entry in directory.ranges.values().filter(|it| !directory.is_recent(it.reported_in)) {
+        for entry in
+            directory.ranges.values().filter(|entry| !directory.is_recent(entry.reported_in))
+        {
             problems.push(format!("no leader reports range {}", entry.range.group));
         }
         problems

@@ -304,9 +304,9 @@ impl Model {
                 let (header, leases) = (header(moment.revision), leases.collect());
                 Ok(ApiResponse::LeaseLeases(pb::LeaseLeasesResponse { header, leases }))
             }
-            Request::Look(look) => {
-                users.check_look(&caller, look)?;
-                auth_read_response(users, look, header(moment.revision))
+            Request::AuthRead(read) => {
+                users.check_auth_read(&caller, read)?;
+                auth_read_response(users, read, header(moment.revision))
             }
             other => panic!("{other:?} is no read of the store"),
         }

@@ -9,7 +9,7 @@ use pb::request_op::Request as Op;
 use super::view::View;
 use super::{ApiResponse, Expected};
 use crate::workload::request::Request;
-use crate::workload::users::{Caller, Look, Needs, Users};
+use crate::workload::users::{AuthRead, Caller, Needs, Users};
 
 /// Checks permissions against the users and keys of one moment.
 #[derive(Clone, Copy)]
@@ -94,28 +94,28 @@ impl PermissionChecker<'_> {
 /// The response to a read of users or roles.
 pub(super) fn auth_read_response(
     users: &Users,
-    look: &Look,
+    read: &AuthRead,
     header: Option<pb::ResponseHeader>,
 ) -> Expected {
-    Ok(match look {
-        Look::Status => {
+    Ok(match read {
+        AuthRead::Status => {
             let (enabled, auth_revision) = (users.enabled, users.revision);
             ApiResponse::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
         }
-        Look::Users => {
+        AuthRead::Users => {
             let users = users.users.keys().cloned().collect();
             ApiResponse::Users(pb::AuthUserListResponse { header, users })
         }
-        Look::User(name) => {
+        AuthRead::User(name) => {
             let user = users.users.get(name).ok_or(ApiError::UserNotFound)?;
             let roles = user.roles.iter().cloned().collect();
             ApiResponse::User(pb::AuthUserGetResponse { header, roles })
         }
-        Look::Roles => {
+        AuthRead::Roles => {
             let roles = users.roles.keys().cloned().collect();
             ApiResponse::Roles(pb::AuthRoleListResponse { header, roles })
         }
-        Look::Role(role) => {
+        AuthRead::Role(role) => {
             let grants = users.roles.get(role).ok_or(ApiError::RoleNotFound)?.iter().cloned();
             let perm = grants.map(|grant| authpb::Permission {
                 perm_type: grant.kind,

@@ -216,7 +216,9 @@ impl Servers {
             listed_at(listed, other).all(|id| self.all[other].state == State::Member(id))
         };
         !listed.is_joint()
-            && others().filter(|other| *other < SIZES[0]).all(|it| self.all[it].votes_in(listed))
+            && others()
+                .filter(|other| *other < SIZES[0])
+                .all(|other| self.all[other].votes_in(listed))
             && (position >= SIZES[0] || others().all(has_data))
     }
 
@@ -270,7 +272,9 @@ impl Servers {
                 let id = admission.member;
                 let lists = |other: &NodeId| {
                     let status = world.status(*other);
-                    status.is_some_and(|it| it.configuration.members().any(|it| it == id))
+                    status.is_some_and(|status| {
+                        status.configuration.members().any(|member| member == id)
+                    })
                 };
                 if !world.members().iter().any(lists) {
                     self.empty(to);

@@ -64,7 +64,7 @@ impl Operations {
     /// Disarms the alarm when that is due. The run does not end while a member has it (rule 2).
     pub(super) fn thaw(&mut self, world: &World<StoreApplication>) {
         self.is_frozen = false;
-        for asked in world.standing_members() {
+        for asked in world.expected_members() {
             let Some(member) = alarmed(world, asked) else { continue };
             self.is_frozen = true;
             if self.finished || world.now_us() >= self.frozen_until_us {

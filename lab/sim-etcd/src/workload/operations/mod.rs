@@ -142,7 +142,7 @@ pub struct Operations {
     backup: Option<Backup>,
     restored: u64,
     /// The highest revision that each member has shown (rule 1).
-    shown: BTreeMap<NodeId, i64>,
+    highest_revisions: BTreeMap<NodeId, i64>,
     /// The boot IDs of the processes whose names the cluster knows.
     published: BTreeSet<u64>,
     servers: u64,
@@ -180,7 +180,7 @@ impl Default for Operations {
             moves: Vec::new(),
             backup: None,
             restored: 0,
-            shown: BTreeMap::new(),
+            highest_revisions: BTreeMap::new(),
             published: BTreeSet::new(),
             servers: 0,
             answered: 0,
@@ -244,13 +244,13 @@ impl Operations {
         let id = CallId(self.calls);
         let called = self.service.call_method(world, id, member, message, false, credential);
         if called {
-            self.pending.insert(id, (member, sent_request, self.shown_by(member)));
+            self.pending.insert(id, (member, sent_request, self.highest_revision(member)));
         }
         called
     }
 
-    fn shown_by(&self, member: NodeId) -> i64 {
-        self.shown.get(&member).copied().unwrap_or_default()
+    fn highest_revision(&self, member: NodeId) -> i64 {
+        self.highest_revisions.get(&member).copied().unwrap_or_default()
     }
 
     fn propose(
@@ -263,7 +263,7 @@ impl Operations {
         self.calls += 1;
         let id = CallId(self.calls);
         if self.service.propose(world, id, member, command) {
-            self.pending.insert(id, (member, sent_request, self.shown_by(member)));
+            self.pending.insert(id, (member, sent_request, self.highest_revision(member)));
         }
     }
 
@@ -325,11 +325,13 @@ impl Operations {
 
     /// Publishes a server's name after a start, until the cluster knows it.
     fn publish(&mut self, world: &mut World<StoreApplication>, member: NodeId) {
-        let Some(boot_id) = world.process(member).filter(|it| !self.published.contains(it)) else {
+        let Some(boot_id) =
+            world.process(member).filter(|boot_id| !self.published.contains(boot_id))
+        else {
             return;
         };
         // A disconnected member cannot succeed.
-        if self.finished && !world.standing_members().contains(&member) {
+        if self.finished && !world.expected_members().contains(&member) {
             return;
         }
         let (id, name) = (member.0, format!("member-{member}"));
@@ -349,7 +351,7 @@ impl Operations {
             world.start_listed_servers();
         }
         self.thaw(world);
-        for member in world.standing_members() {
+        for member in world.expected_members() {
             if let Some((_, command)) = self.service.alarm_for_space(world, member) {
                 self.propose(world, member, command, SentRequest::Alarm);
             }
@@ -362,7 +364,7 @@ impl Operations {
         for numbers in self.acknowledged.values_mut() {
             numbers.retain(|index, _| *index <= remains.last);
         }
-        self.shown.clear();
+        self.highest_revisions.clear();
         self.pending.values_mut().for_each(|(_, _, before)| *before = 0);
     }
 
@@ -564,8 +566,8 @@ impl Operations {
                 seen: format!("member {member} shows revision {revision} after {before}"),
             });
         }
-        let shown = self.shown.entry(member).or_default();
-        *shown = revision.max(*shown);
+        let highest = self.highest_revisions.entry(member).or_default();
+        *highest = revision.max(*highest);
         Ok(())
     }
 
@@ -674,7 +676,7 @@ impl Clients<StoreApplication> for Operations {
 
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         let mut first = None;
-        for member in world.standing_members() {
+        for member in world.expected_members() {
             let Some(machine) = world.machine(member) else { continue };
             let reader = machine.reader().clone();
             let hash = reader.hash_kv(0);

@@ -11,7 +11,7 @@ use crate::workload::coverage::{Feature, Features};
 use crate::workload::model::ApiResponse;
 use crate::workload::request::Request;
 use crate::workload::service::GONE;
-use crate::workload::users::Look;
+use crate::workload::users::AuthRead;
 
 /// Decodes the response to a request; `None` if the model does not cover the request.
 pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiResponse>, Violation> {
@@ -39,11 +39,11 @@ pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiRespo
         }
         // All these responses contain only a header.
         Request::Auth(_) => ApiResponse::Auth(message(bytes)?),
-        Request::Look(Look::Status) => ApiResponse::AuthStatus(message(bytes)?),
-        Request::Look(Look::Users) => ApiResponse::Users(message(bytes)?),
-        Request::Look(Look::User(_)) => ApiResponse::User(message(bytes)?),
-        Request::Look(Look::Roles) => ApiResponse::Roles(message(bytes)?),
-        Request::Look(Look::Role(_)) => ApiResponse::Role(message(bytes)?),
+        Request::AuthRead(AuthRead::Status) => ApiResponse::AuthStatus(message(bytes)?),
+        Request::AuthRead(AuthRead::Users) => ApiResponse::Users(message(bytes)?),
+        Request::AuthRead(AuthRead::User(_)) => ApiResponse::User(message(bytes)?),
+        Request::AuthRead(AuthRead::Roles) => ApiResponse::Roles(message(bytes)?),
+        Request::AuthRead(AuthRead::Role(_)) => ApiResponse::Role(message(bytes)?),
         Request::Login(..) => ApiResponse::Login(message(bytes)?),
         Request::Status => {
             let answer: pb::StatusResponse = message(bytes)?;
@@ -71,16 +71,18 @@ pub(super) fn without_full_disks(
 }
 
 /// The features that only the response reveals.
-pub(super) fn shown(answer: &ApiResponse) -> Features {
-    let mut shown = Features::default();
+pub(super) fn response_features(answer: &ApiResponse) -> Features {
+    let mut features = Features::default();
     match answer {
-        ApiResponse::Range(range) if range.more => shown.add(Feature::More),
-        ApiResponse::DeleteRange(delete) if delete.deleted == 0 => shown.add(Feature::DeletedNone),
-        ApiResponse::Txn(txn) if txn.succeeded => shown.add(Feature::Succeeded),
-        ApiResponse::Txn(_) => shown.add(Feature::Failed),
+        ApiResponse::Range(range) if range.more => features.add(Feature::More),
+        ApiResponse::DeleteRange(delete) if delete.deleted == 0 => {
+            features.add(Feature::DeletedNone)
+        }
+        ApiResponse::Txn(txn) if txn.succeeded => features.add(Feature::Succeeded),
+        ApiResponse::Txn(_) => features.add(Feature::Failed),
         _ => {}
     }
-    shown
+    features
 }
 
 pub(super) fn names_no_member(answer: &ApiResponse) -> bool {

@@ -33,7 +33,7 @@ use super::request::{Kind, Request};
 use super::rules;
 use super::service::{Answered, CLUSTER_ID, CallId, LessorProposal, Refusal};
 use super::users::Caller;
-use answers::{decode, members_are_right, names_no_member, shown, without_full_disks};
+use answers::{decode, members_are_right, names_no_member, response_features, without_full_disks};
 
 /// The largest transaction that a member decodes for a client without credentials. A larger one is
 /// rejected for the lack of them, even if it is invalid (`docs/reference/limits.md`).
@@ -56,7 +56,7 @@ struct Open {
     /// `None` for a member's own proposals.
     credential: Option<Credential>,
     /// The last entry that the process had shown.
-    shown: Index,
+    visible: Index,
     /// The entry of its command and the expected result, once it is applied.
     applied: Option<(Index, Expected)>,
     proposal_id: Option<ProposalId>,
@@ -68,7 +68,7 @@ struct Proposal {
     request: Arc<Request>,
     acknowledged: Index,
     credential: Option<Credential>,
-    shown: Index,
+    visible: Index,
     caller: Option<Caller>,
 }
 
@@ -78,7 +78,7 @@ pub struct Learned {
     /// The outcome of the call.
     pub outcome: Outcome,
     /// The features that the response shows and the request does not.
-    pub shown: Features,
+    pub response_features: Features,
     /// The store's revision, if the response contains it.
     pub revision: Option<i64>,
     /// The issued token.
@@ -87,7 +87,7 @@ pub struct Learned {
 
 impl Learned {
     fn of(outcome: Outcome) -> Learned {
-        Learned { outcome, shown: Features::default(), revision: None, token: None }
+        Learned { outcome, response_features: Features::default(), revision: None, token: None }
     }
 }
 
@@ -123,9 +123,9 @@ pub struct Oracle {
     passed: Index,
     /// The highest entry whose effects each member has shown or acknowledged, in any of its
     /// processes.
-    shown: BTreeMap<u64, Index>,
+    visible: BTreeMap<u64, Index>,
     /// The same for each process. A new process checks users against its own state.
-    shown_by_process: BTreeMap<u64, Index>,
+    visible_by_process: BTreeMap<u64, Index>,
     applied_without_response: u64,
 }
 
@@ -188,7 +188,7 @@ impl Oracle {
             acknowledged,
             passed: self.passed,
             credential: None,
-            shown: Index(0),
+            visible: Index(0),
             applied: None,
             proposal_id: None,
         };
@@ -197,17 +197,17 @@ impl Oracle {
 
     /// Records the client's credential, and the process that receives the call.
     pub fn set_credential(&mut self, id: CallId, credential: Credential, boot_id: Option<u64>) {
-        let shown = boot_id.and_then(|boot_id| self.shown_by_process.get(&boot_id));
-        let shown = shown.copied().unwrap_or_default();
+        let visible = boot_id.and_then(|boot_id| self.visible_by_process.get(&boot_id));
+        let visible = visible.copied().unwrap_or_default();
         if let Some(open) = self.open.get_mut(&id) {
-            (open.credential, open.shown) = (Some(credential), shown);
+            (open.credential, open.visible) = (Some(credential), visible);
         }
     }
 
     /// The last entry that the member of a process has shown or acknowledged.
     #[must_use]
-    pub fn shown_by(&self, boot_id: u64) -> Index {
-        self.shown.get(&member_of(boot_id)).copied().unwrap_or_default()
+    pub fn visible_index(&self, boot_id: u64) -> Index {
+        self.visible.get(&member_of(boot_id)).copied().unwrap_or_default()
     }
 
     /// Checks the user in a proposal.
@@ -223,7 +223,7 @@ impl Oracle {
         let Some(proposal) = proposal else { return Ok(()) };
         let credential = proposal.credential.clone().unwrap_or_default();
         let now = self.model.now();
-        let right = match self.model.moments(proposal.shown, now.index) {
+        let right = match self.model.moments(proposal.visible, now.index) {
             Some(mut moments) => moments.any(|moment| {
                 let users = self.model.users_at(moment);
                 // While authentication is disabled, every request is anonymous.
@@ -236,7 +236,7 @@ impl Oracle {
         require(right, || {
             format!(
                 "{caller:?} for {credential:?}, since entry {} and up to {}",
-                proposal.shown, now.index
+                proposal.visible, now.index
             )
         })?;
         proposal.caller = Some(caller);
@@ -254,8 +254,8 @@ impl Oracle {
         require(may, || format!("a proposal of {:?}", open.request))?;
         open.proposal_id = Some(proposal_id);
         let (request, acknowledged) = (Arc::clone(&open.request), open.acknowledged);
-        let (credential, shown, caller) = (open.credential.clone(), open.shown, None);
-        let proposal = Proposal { call: id, request, acknowledged, credential, shown, caller };
+        let (credential, visible, caller) = (open.credential.clone(), open.visible, None);
+        let proposal = Proposal { call: id, request, acknowledged, credential, visible, caller };
         self.proposals.insert((proposal_id.boot_id, proposal_id.sequence), proposal);
         Ok(())
     }
@@ -353,8 +353,8 @@ impl Oracle {
 
     /// The revision that a process has shown or acknowledged; 0 if it is unknown.
     #[must_use]
-    pub fn shown_revision(&self, boot_id: u64) -> i64 {
-        self.model.revision_at(self.shown_by(boot_id)).unwrap_or_default()
+    pub fn visible_revision(&self, boot_id: u64) -> i64 {
+        self.model.revision_at(self.visible_index(boot_id)).unwrap_or_default()
     }
 
     /// Checks the response to a call.
@@ -627,7 +627,7 @@ impl Oracle {
         require((header.cluster_id, header.member_id, header.raft_term) == wanted, || {
             format!("its header is not {wanted:?}")
         })?;
-        let shown = shown(&answer);
+        let response_features = response_features(&answer);
         let revision = header.revision;
         if request.kind() == Kind::MemberList || request.kind() == Kind::LinearizableMemberList {
             // A server that has just joined does not know the members yet. It may return an empty
@@ -638,7 +638,7 @@ impl Oracle {
             if request.kind() == Kind::LinearizableMemberList {
                 self.is_not_stale(open, answered, answered.applied.0)?;
             }
-            return Ok(Learned { shown, ..Learned::of(Outcome::Ok) });
+            return Ok(Learned { response_features, ..Learned::of(Outcome::Ok) });
         }
         if let ApiResponse::Alarm(answer) = &mut answer {
             without_full_disks(answer, &answered.full)?;
@@ -656,7 +656,12 @@ impl Oracle {
         } else {
             self.read(open, answered, &Ok(answer))?;
         }
-        Ok(Learned { shown, revision: Some(revision), token, ..Learned::of(Outcome::Ok) })
+        Ok(Learned {
+            response_features,
+            revision: Some(revision),
+            token,
+            ..Learned::of(Outcome::Ok)
+        })
     }
 
     /// The token in the response to a login. It is valid for the member's applied state.
@@ -687,7 +692,7 @@ impl Oracle {
         let (Some(needs), Some(credential)) = (open.request.needs(), &open.credential) else {
             return true;
         };
-        self.held_at_some_moment(open.shown, answered, |moment| {
+        self.held_at_some_moment(open.visible, answered, |moment| {
             let users = self.model.users_at(moment);
             users.identify(credential).and_then(|caller| users.admit(&caller, needs)) == judged
         })
@@ -711,10 +716,10 @@ impl Oracle {
     }
 
     fn show(&mut self, boot_id: u64, index: Index) {
-        let by_member = self.shown.entry(member_of(boot_id)).or_default();
-        let by_process = self.shown_by_process.entry(boot_id).or_default();
-        for shown in [by_member, by_process] {
-            *shown = index.max(*shown);
+        let by_member = self.visible.entry(member_of(boot_id)).or_default();
+        let by_process = self.visible_by_process.entry(boot_id).or_default();
+        for visible in [by_member, by_process] {
+            *visible = index.max(*visible);
         }
     }
 
@@ -733,7 +738,7 @@ impl Oracle {
             })?;
             self.acknowledged = self.acknowledged.max(first);
         }
-        let bound = self.shown_by(answered.boot_id);
+        let bound = self.visible_index(answered.boot_id);
         require(bound <= last, || format!("this member has shown {bound}, and then {last}"))?;
         self.show(answered.boot_id, first);
         Ok(())
@@ -741,7 +746,7 @@ impl Oracle {
 
     /// Checks the result of a read against the model at the entry that it must show (invariant 2).
     fn read(&mut self, open: &Open, answered: &Answered, seen: &Expected) -> Result<(), Violation> {
-        let (first, last) = (self.entry_shown(open, answered, seen), answered.applied.1);
+        let (first, last) = (self.entry_read(open, answered, seen), answered.applied.1);
         self.is_not_stale(open, answered, first)?;
         let Some(moments) = self.model.moments(first, last) else {
             // A server that has just joined may return, to a serializable read, a state that the
@@ -766,7 +771,7 @@ impl Oracle {
 
     /// The entry that a read must show. After a wait for the disk, it is the oldest permitted entry
     /// that explains the response.
-    fn entry_shown(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
+    fn entry_read(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
         let (resumed, last) = answered.applied;
         let mut oldest = earliest(open, answered);
         if open.request.kind().is_linearizable_read() {

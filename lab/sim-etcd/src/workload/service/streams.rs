@@ -38,7 +38,7 @@ pub struct StreamUpdate {
     /// The member's last applied entry. Its effects are certain to be visible.
     pub applied: Index,
     /// The last entry whose effects may already be visible.
-    pub shown: Index,
+    pub visible: Index,
     /// The cluster time of the last applied entry, in milliseconds.
     pub time_ms: u64,
     /// Whether the member is quarantined or its disk is corrupted.
@@ -315,7 +315,7 @@ impl Service {
             return;
         }
         let (applied, time_ms) = (status.applied_state.applied.index, status.applied_state.time_ms);
-        let shown = applied.max(status.machine_durable);
+        let visible = applied.max(status.machine_durable);
         let is_faulty = status.quarantine.is_some() || world.ledger().is_marked(member);
         let is_removed = status.applied_state.membership.removed().contains(&member);
         updates.push((
@@ -326,7 +326,7 @@ impl Service {
                 is_idle,
                 boot_id,
                 applied,
-                shown,
+                visible,
                 time_ms,
                 is_faulty,
                 is_removed,
@@ -344,7 +344,7 @@ impl StreamUpdate {
             is_idle: false,
             boot_id: 0,
             applied: Index(0),
-            shown: Index(0),
+            visible: Index(0),
             time_ms: 0,
             is_faulty: false,
             is_removed: false,

@@ -19,7 +19,8 @@ pub(crate) fn violations(mut history: History, scanned: Vec<(String, String)>) -
     if !scanned.is_sorted_by(|(one, _), (next, _)| one < next) {
         violations.push("the scan has returned a key twice or out of order".to_owned());
     }
-    history.contents.keys = scanned.into_iter().map(|(key, it)| (key.into(), found(it))).collect();
+    history.contents.keys =
+        scanned.into_iter().map(|(key, value)| (key.into(), found(value))).collect();
     for (operations, verdict) in search::check(&history, SEARCH_STEPS_MAX) {
         let problem = match verdict {
             Verdict::Linearizable => continue,

@@ -43,7 +43,8 @@ struct Addresses {
 impl Hosts {
     pub(super) fn new() -> Result<Hosts, Failure> {
         let first = fastrand::Rng::with_seed(std::process::id().into()).u16(PORTS);
-        let all = (first..PORTS.end).chain(PORTS.start..first).map(|it| format!("127.0.0.1:{it}"));
+        let all =
+            (first..PORTS.end).chain(PORTS.start..first).map(|port| format!("127.0.0.1:{port}"));
         let mut free = all.filter(|address| TcpListener::bind(address).is_ok());
         let mut addresses = BTreeMap::new();
         for id in FOUNDERS.into_iter().chain(LATER) {

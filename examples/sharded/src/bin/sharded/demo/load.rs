@@ -134,7 +134,8 @@ async fn run_client(number: u32, record: Arc<Mutex<Record>>) {
         };
         let result = send(&mut client, &mut address, &call).await;
         if let Ok(Outcome::Read { found, .. }) = &result {
-            let seen = found[0].as_ref().map(|it| String::from_utf8_lossy(&it.value).into_owned());
+            let seen =
+                found[0].as_ref().map(|found| String::from_utf8_lossy(&found.value).into_owned());
             last_read = Some((key, seen));
         }
         unserved = result.is_err().then_some((key, since));

@@ -27,8 +27,8 @@ use load::Load;
 /// The number of phases, which share the time equally.
 const PHASES: u32 = 4;
 
-/// The time between two looks at the cluster, and between two lines of the table.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two samples of the cluster, and between two lines of the table.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// After this time, a cluster that has not responded to a change counts as stuck.
@@ -77,21 +77,21 @@ struct Phase {
     busiest_cpu_percent: f64,
 }
 
-/// One look at the cluster.
+/// The state of the cluster at one moment.
 #[derive(Clone)]
-struct Look {
+struct Sample {
     at: Instant,
     status: Status,
     cpu_seconds: BTreeMap<HostId, f64>,
     succeeded: u64,
 }
 
-impl Look {
-    fn requests_per_second(&self, earlier: &Look) -> f64 {
+impl Sample {
+    fn requests_per_second(&self, earlier: &Sample) -> f64 {
         (self.succeeded - earlier.succeeded) as f64 / (self.at - earlier.at).as_secs_f64()
     }
 
-    fn cpu_percent(&self, earlier: &Look) -> BTreeMap<HostId, f64> {
+    fn cpu_percent(&self, earlier: &Sample) -> BTreeMap<HostId, f64> {
         let since = |id| earlier.cpu_seconds.get(id).unwrap_or(&0.0);
         percentages(self.cpu_seconds.iter().map(|(id, total)| (*id, total - since(id))).collect())
     }
@@ -115,8 +115,8 @@ struct Demo {
     output: Output,
     phase_time: Duration,
     began: Instant,
-    /// The look that the last line of the table has shown.
-    shown: Option<Look>,
+    /// The sample that the last line of the table shows.
+    printed: Option<Sample>,
     phases: Vec<Phase>,
 }
 
@@ -128,7 +128,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
         output: arguments.output,
         phase_time: Duration::from_secs(arguments.seconds) / PHASES,
         began: Instant::now(),
-        shown: None,
+        printed: None,
         phases: Vec::new(),
     };
     let result = tokio::select! {
@@ -155,7 +155,7 @@ impl Demo {
         self.wait_for("a first range", |status| !status.ranges.is_empty()).await?;
         self.spread_clients()?;
         self.load.start();
-        (self.began, self.shown) = (Instant::now(), None);
+        (self.began, self.printed) = (Instant::now(), None);
         self.say("For each host: replicas/leaders, per cent of all load, per cent of all CPU.\n");
         let hosts = FOUNDERS.iter().chain(&LATER).map(|id| format!("       host {id}"));
         self.say(&format!("  s req/s ranges{}", &hosts.collect::<String>()[2..]));
@@ -170,7 +170,8 @@ impl Demo {
             self.call::<Value>(&call).await?;
             self.hosts.start(id)?;
         }
-        let is_used = |status: &Status, id| status.ranges.iter().any(|it| it.hosts.contains(&id));
+        let is_used =
+            |status: &Status, id| status.ranges.iter().any(|range| range.hosts.contains(&id));
         self.phase("five hosts", |status| LATER.iter().all(|id| is_used(status, *id))).await?;
         self.spread_clients()?;
 
@@ -186,7 +187,8 @@ impl Demo {
         self.hosts.kill(victim);
         self.spread_clients()?;
         let is_whole = |hosts: &[HostId]| hosts.len() == 3 && !hosts.contains(&victim);
-        let is_repaired = |status: &Status| status.ranges.iter().all(|it| is_whole(&it.hosts));
+        let is_repaired =
+            |status: &Status| status.ranges.iter().all(|range| is_whole(&range.hosts));
         self.phase("one host killed", is_repaired).await?;
 
         self.load.stop().await?;
@@ -241,7 +243,7 @@ impl Demo {
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let status = self.look().await?.status;
+            let status = self.sample().await?.status;
             if goal(&status) {
                 return Ok(());
             }
@@ -252,18 +254,18 @@ impl Demo {
         }
     }
 
-    async fn watch_until(&mut self, end: Instant) -> Result<Look, Failure> {
+    async fn watch_until(&mut self, end: Instant) -> Result<Sample, Failure> {
         loop {
-            let look = self.look().await?;
-            if look.at >= end {
-                return Ok(look);
+            let sample = self.sample().await?;
+            if sample.at >= end {
+                return Ok(sample);
             }
         }
     }
 
     /// Waits a moment, asks every host for its status, and adds a line to the table if one is due.
-    async fn look(&mut self) -> Result<Look, Failure> {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+    async fn sample(&mut self) -> Result<Sample, Failure> {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let (mut cpu_seconds, mut first) = (BTreeMap::new(), None);
         for id in self.hosts.running()? {
             let status: Status = self.call_host(id, &Call::Status {}).await?;
@@ -271,14 +273,16 @@ impl Demo {
             first.get_or_insert(status);
         }
         let (status, succeeded) = (first.ok_or("no host runs")?, self.load.record().succeeded);
-        let look = Look { at: Instant::now(), status, cpu_seconds, succeeded };
-        match &self.shown {
-            Some(shown) if look.at - shown.at < LINE_INTERVAL => return Ok(look),
-            Some(shown) if succeeded > 0 => self.say(&line(&look, shown, look.at - self.began)),
+        let sample = Sample { at: Instant::now(), status, cpu_seconds, succeeded };
+        match &self.printed {
+            Some(printed) if sample.at - printed.at < LINE_INTERVAL => return Ok(sample),
+            Some(printed) if succeeded > 0 => {
+                self.say(&line(&sample, printed, sample.at - self.began))
+            }
             _ => {}
         }
-        self.shown = Some(look.clone());
-        Ok(look)
+        self.printed = Some(sample.clone());
+        Ok(sample)
     }
 
     /// Reads all keys, page by page.
@@ -310,7 +314,7 @@ impl Demo {
                 Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => self.hosts.running()?,
             };
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
@@ -326,11 +330,11 @@ fn is_spread(status: &Status, hot: &Span) -> bool {
 }
 
 /// A line of the table, for the time since `earlier`.
-fn line(look: &Look, earlier: &Look, elapsed: Duration) -> String {
-    let (loads, cpu) = (look.load_percent(), look.cpu_percent(earlier));
-    let (rate, ranges) = (look.requests_per_second(earlier), look.status.ranges.len());
+fn line(sample: &Sample, earlier: &Sample, elapsed: Duration) -> String {
+    let (loads, cpu) = (sample.load_percent(), sample.cpu_percent(earlier));
+    let (rate, ranges) = (sample.requests_per_second(earlier), sample.status.ranges.len());
     let mut line = format!("{:>3}{rate:>6.0}{ranges:>5}", elapsed.as_secs());
-    for host in &look.status.hosts {
+    for host in &sample.status.hosts {
         let share = |shares: &BTreeMap<HostId, f64>| {
             shares.get(&host.id).map_or("-".to_owned(), |share| format!("{share:.0}"))
         };
