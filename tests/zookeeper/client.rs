@@ -61,10 +61,10 @@ impl Client {
         });
         client.stream.write_all(&frame).await?;
         let frame = client.frame().await?;
-        let it = &mut Reader(&frame[4..]);
+        let reader = &mut Reader(&frame[4..]);
         let (timeout_ms, id, password) =
-            (it.i32()?, it.i64()?, it.buffer()?.unwrap_or_default().to_vec());
-        client.session = Session { id, password, timeout_ms, is_read_only: it.bool()? };
+            (reader.i32()?, reader.i64()?, reader.buffer()?.unwrap_or_default().to_vec());
+        client.session = Session { id, password, timeout_ms, is_read_only: reader.bool()? };
         Ok(client)
     }
 
@@ -111,8 +111,9 @@ impl Client {
             out.put_u8(0);
         });
         let body = body.await?;
-        let it = &mut Reader(&body);
-        Ok((it.string().expect("it has data").into_owned(), it.stat().expect("it has a Stat")))
+        let reader = &mut Reader(&body);
+        let data = reader.string().expect("it has data").into_owned();
+        Ok((data, reader.stat().expect("it has a Stat")))
     }
 
     pub(super) async fn log_in(&mut self, credentials: &str) {

@@ -118,14 +118,14 @@ impl Server {
     pub(super) async fn mode(&self) -> String {
         until(async || {
             assert!(
-                self.process.as_ref().is_some_and(|it| it.status().is_none()),
+                self.process.as_ref().is_some_and(|process| process.status().is_none()),
                 "{} has ended",
                 self.line
             );
             word(self.port, "srvr")
                 .await
                 .lines()
-                .find_map(|it| Some(it.strip_prefix("Mode: ")?.to_owned()))
+                .find_map(|line| Some(line.strip_prefix("Mode: ")?.to_owned()))
         })
         .await
     }

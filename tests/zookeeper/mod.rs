@@ -57,7 +57,7 @@ fn a_pipeline_and_its_connection_outlast_the_leader() {
         }
         for version in 1..=WRITES {
             let stat = client.reply().await.map(|body| Reader(&body).stat());
-            assert_eq!(stat.map(|it| it.map(|it| it.version)), Ok(Ok(version)));
+            assert_eq!(stat.map(|decoded| decoded.map(|stat| stat.version)), Ok(Ok(version)));
         }
     });
 }
@@ -66,7 +66,7 @@ fn a_pipeline_and_its_connection_outlast_the_leader() {
 fn a_session_moves_between_members_and_its_nodes_go_when_it_expires() {
     run(LIMIT, async {
         let ensemble = Ensemble::start(3, "jangada.linearizableReads=true").await;
-        let ports: Vec<u16> = ensemble.servers.iter().map(|it| it.port).collect();
+        let ports: Vec<u16> = ensemble.servers.iter().map(|server| server.port).collect();
         let (mut first, mut observer) =
             (Client::connect(ports[0]).await, Client::connect(ports[2]).await);
         first.create("/lock", "", EPHEMERAL).await.expect("it is new");
@@ -134,7 +134,8 @@ fn reconfig_adds_demotes_removes_and_adds_again() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(4, 3, "reconfigEnabled=true");
         ensemble.start_all(0..3).await;
-        let lines: Vec<String> = ensemble.servers.iter().map(|it| it.line.clone()).collect();
+        let lines: Vec<String> =
+            ensemble.servers.iter().map(|server| server.line.clone()).collect();
         let mut client = Client::connect(ensemble.servers[0].port).await;
         assert_eq!(client.reconfig("", "3").await, Err(Code::NoAuth as i32));
         client.log_in("super:test").await;
@@ -171,7 +172,9 @@ fn reconfig_adds_demotes_removes_and_adds_again() {
             .await
             .expect("it runs");
         assert!(
-            data_on(new, "/zookeeper/config").await.is_ok_and(|it| it.contains(&format!(":{new}")))
+            data_on(new, "/zookeeper/config")
+                .await
+                .is_ok_and(|config| config.contains(&format!(":{new}")))
         );
     });
 }
@@ -253,7 +256,7 @@ fn the_data_and_the_session_of_zookeeper_are_taken_over_from_the_server_that_has
             Session { id: words[1].parse().expect("a number"), password, ..Session::default() };
         let mut client = Client::resume(ensemble.servers[1].port, &session).await;
         assert_eq!(
-            client.get("/after/live").await.map(|(_, it)| (it.czxid, it.ephemeral_owner)),
+            client.get("/after/live").await.map(|(_, stat)| (stat.czxid, stat.ephemeral_owner)),
             Ok((30, session.id))
         );
 
@@ -395,8 +398,8 @@ fn the_script_starts_and_stops_a_server_with_the_flags_of_its_environment_file()
                 .output();
             output
                 .ok()
-                .filter(|it| it.status.success())
-                .map(|it| String::from_utf8_lossy(&it.stdout).into_owned())
+                .filter(|output| output.status.success())
+                .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         };
         /// Stops the server however the test ends.
         struct Started<F: Fn(&str) -> Option<String>>(F);
@@ -412,7 +415,8 @@ fn the_script_starts_and_stops_a_server_with_the_flags_of_its_environment_file()
         assert_eq!(until(async || script("status")).await, "Mode: standalone\n");
         assert_eq!(data_on(server.port, "/").await, Err(Code::AuthenticationRequired as i32));
         assert!(
-            script("stop").is_some_and(|it| it.contains("STOPPED")) && script("status").is_none()
+            script("stop").is_some_and(|printed| printed.contains("STOPPED"))
+                && script("status").is_none()
         );
     });
 }

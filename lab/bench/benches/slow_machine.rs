@@ -134,7 +134,8 @@ fn make_slow_call(leader: &Handle<Counter>, call: SlowCall) {
     match call {
         SlowCall::Query => leader.read(|_| sleep(SLOW)).wait().expect("it leads"),
         SlowCall::QueryOnReader => {
-            let readers = leader.readers(ReaderKind::PointInTime, NonZeroUsize::MIN, |it| it.count);
+            let readers =
+                leader.readers(ReaderKind::PointInTime, NonZeroUsize::MIN, |counter| counter.count);
             let readers = readers.expect("a thread");
             readers.read_at(ReadLevel::Linearizable, |_, _| sleep(SLOW)).wait().expect("it leads");
         }

@@ -404,7 +404,7 @@ impl Cluster {
         for member in &self.members {
             while let Err(reason) = status::serves(&member.client_url, &self.setup.access).await {
                 if begin.elapsed() >= patience {
-                    let line = |it: &Member| format!("{}: {}", it.name, it.last_log_line());
+                    let line = |peer: &Member| format!("{}: {}", peer.name, peer.last_log_line());
                     return Err(BenchError::Failed(format!(
                         "{name} does not serve on {} after {patience:?}: {reason}; other \
                          --base-port may be free; the members' logs end with:\n{}",

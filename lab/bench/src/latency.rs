@@ -34,7 +34,8 @@ impl Recorder {
     /// Returns each recorded latency in microseconds with its count, and forgets them.
     pub(crate) fn take_counts(&mut self) -> Vec<(u64, u64)> {
         let recorded = self.histogram.iter_recorded();
-        let counts = recorded.map(|it| (it.value_iterated_to(), it.count_at_value())).collect();
+        let counts =
+            recorded.map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value())).collect();
         self.histogram.reset();
         counts
     }

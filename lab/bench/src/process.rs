@@ -70,8 +70,8 @@ pub fn written_bytes(folder: &Path) -> Option<u64> {
 fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     diskstats.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        let is_it = fields.next()? == major.to_string() && fields.next()? == minor.to_string();
-        let sectors: u64 = fields.nth(7).filter(|_| is_it)?.parse().ok()?;
+        let is_wanted = fields.next()? == major.to_string() && fields.next()? == minor.to_string();
+        let sectors: u64 = fields.nth(7).filter(|_| is_wanted)?.parse().ok()?;
         Some(sectors * 512)
     })
 }

@@ -68,7 +68,9 @@ fn main() {
         ];
         if let Some(wanted) = &subject {
             let is_whole = subjects.iter().any(|subject| subject.name() == wanted);
-            subjects.retain(|it| it.name() == wanted || !is_whole && it.name().contains(wanted));
+            subjects.retain(|subject| {
+                subject.name() == wanted || !is_whole && subject.name().contains(wanted)
+            });
         }
         suite.scenario(&format!("{proposers} proposers"), subjects);
     }

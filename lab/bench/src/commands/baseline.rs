@@ -80,7 +80,12 @@ fn print(rounds: &[Round]) -> io::Result<()> {
                 time_text(p50s().min().unwrap_or(0)),
                 time_text(p50s().max().unwrap_or(0))
             );
-            vec![what.to_owned(), at(|it| it.p50_us), spread, at(|it| it.p99_us)]
+            vec![
+                what.to_owned(),
+                at(|latency| latency.p50_us),
+                spread,
+                at(|latency| latency.p99_us),
+            ]
         })
     };
     let rows: Vec<_> = [

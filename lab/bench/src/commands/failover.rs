@@ -30,7 +30,7 @@ pub(super) fn run(line: &dyn CommandLine, bench: &Failover) -> Result<(), BenchE
         }
     };
     let options = options(bench, target, pid);
-    let report = failover::run(&options, |sentence| tell!("{sentence}"))?;
+    let report = failover::run(&options, |description| tell!("{description}"))?;
     match line.output() {
         Output::Json => output::print_json(&json!({"report": report}))?,
         Output::Table => print(&report)?,

@@ -37,6 +37,6 @@ pub(super) fn run(line: &dyn CommandLine, options: &Restart) -> Result<(), Bench
     }
     let what = format!("{} keys: start to a linearizable read", options.keys);
     let spreads: Vec<_> =
-        measured.iter().map(|it| (it.server.as_str(), it.seconds.clone())).collect();
+        measured.iter().map(|runs| (runs.server.as_str(), runs.seconds.clone())).collect();
     Ok(side_by_side::print_spreads(&what, " s", &spreads)?)
 }

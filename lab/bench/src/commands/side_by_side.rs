@@ -84,7 +84,8 @@ pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::
         if let [theirs, ours] = &servers[..] {
             heading.push(format!("{} / {}", ours.server, theirs.server));
         }
-        let rows = METRICS.iter().filter_map(|it| row(it.name, it.of, it.text, servers));
+        let rows =
+            METRICS.iter().filter_map(|metric| row(metric.name, metric.of, metric.text, servers));
         let rows: Vec<_> = rows.chain(rows_by_file(servers)).collect();
         output::print_table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), &rows)?;
     }

@@ -48,7 +48,8 @@ impl Clusters {
         let mut servers = Server::all(Some(&self.etcd), self.base_port)?;
         for server in &mut servers {
             // etcd takes sizes only in bytes.
-            let quota = self.quota_backend_bytes.map(|it| format!("--quota-backend-bytes={it}"));
+            let quota =
+                self.quota_backend_bytes.map(|bytes| format!("--quota-backend-bytes={bytes}"));
             let budget = self.memory_budget.filter(|_| server.is_jangada);
             server.flags.extend(quota);
             server.flags.extend(budget.map(|bytes| format!("--memory-budget={bytes}")));

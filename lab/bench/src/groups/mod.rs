@@ -141,8 +141,8 @@ pub(crate) fn log_size(
         if least > appended {
             (appended, appended_at) = (least, Instant::now());
         } else if appended_at.elapsed() > settings.patience {
-            let sentence = "the log does not grow any more; check the free space in --dir";
-            return Err(BenchError::Failed(sentence.to_owned()));
+            let description = "the log does not grow any more; check the free space in --dir";
+            return Err(BenchError::Failed(description.to_owned()));
         }
     };
     let appended = sum(&replies, |reply| reply.appended_bytes);
@@ -177,8 +177,8 @@ pub(crate) fn slow_apply(
     let began = Instant::now();
     hosts.ask(Request::Stall { milliseconds: stall_ms })?;
     if began.elapsed() < Duration::from_millis(stall_ms) {
-        let sentence = "the slow group had no leader; run the benchmark on a less busy machine";
-        return Err(BenchError::Failed(sentence.to_owned()));
+        let description = "the slow group had no leader; run the benchmark on a less busy machine";
+        return Err(BenchError::Failed(description.to_owned()));
     }
     let p99_during = p99_ms(&hosts.ask(Request::Latencies)?)?;
     // A write that the slow group has held up ends only now, so it is missing in that percentile.
@@ -259,7 +259,8 @@ fn settle(hosts: &mut Hosts, settings: &Settings) -> Result<Vec<u64>, BenchError
     let began = Instant::now();
     let (mut leaders, mut since) = (Vec::new(), began);
     while since.elapsed() < SETTLED_AFTER.min(settings.window) && began.elapsed() < SETTLE_TIMEOUT {
-        let now: Vec<u64> = hosts.ask(Request::Leaders)?.iter().map(|it| it.leaders).collect();
+        let now: Vec<u64> =
+            hosts.ask(Request::Leaders)?.iter().map(|reply| reply.leaders).collect();
         if now != leaders || now.iter().sum::<u64>() != settings.groups as u64 {
             (leaders, since) = (now, Instant::now());
         }
@@ -275,8 +276,8 @@ fn start_clients(hosts: &mut Hosts, settings: &Settings, load: Load) -> Result<(
     while sum(&hosts.ask(Request::Start(load))?, |reply| reply.clients) != load.clients as f64 {
         hosts.ask(Request::Stop)?;
         if began.elapsed() > settings.patience {
-            let sentence = "some groups keep losing their leaders; use fewer --groups";
-            return Err(BenchError::Failed(sentence.to_owned()));
+            let description = "some groups keep losing their leaders; use fewer --groups";
+            return Err(BenchError::Failed(description.to_owned()));
         }
         sleep(SAMPLE_INTERVAL);
     }
@@ -314,9 +315,9 @@ fn p99_ms(replies: &[Reply]) -> Result<f64, BenchError> {
 }
 
 fn no_writes() -> BenchError {
-    let sentence = "no write was acknowledged during the measurement; use a longer --window or \
-                    --stall, or fewer --groups";
-    BenchError::Failed(sentence.to_owned())
+    let description = "no write was acknowledged during the measurement; use a longer --window or \
+                       --stall, or fewer --groups";
+    BenchError::Failed(description.to_owned())
 }
 
 fn sum(replies: &[Reply], of: fn(&Reply) -> u64) -> f64 {
@@ -325,8 +326,8 @@ fn sum(replies: &[Reply], of: fn(&Reply) -> u64) -> f64 {
 
 fn mean(hosts: &Hosts, of: impl Fn(&HostProcess) -> Option<u64>) -> Result<f64, BenchError> {
     let total: Option<u64> = hosts.processes.iter().map(of).sum();
-    let sentence = "a host is not in /proc; it has ended, or this system is not Linux";
-    let total = total.ok_or_else(|| BenchError::Failed(sentence.to_owned()))?;
+    let description = "a host is not in /proc; it has ended, or this system is not Linux";
+    let total = total.ok_or_else(|| BenchError::Failed(description.to_owned()))?;
     Ok(total as f64 / hosts.processes.len() as f64)
 }
 
