@@ -92,27 +92,14 @@ impl Plan {
 
     pub(crate) fn prepare(self) -> Cluster {
         let home = TempDir::new().expect("a temporary folder can be made");
-        let members = self
-            .folders
-            .iter()
-            .enumerate()
-            .map(|(position, folder)| {
-                let name = format!("m{}", position + 1);
-                let data =
-                    folder.clone().unwrap_or_else(|| home.path().join(format!("{name}.data")));
-                Member {
-                    log: home.path().join(format!("{name}.log")),
-                    data,
-                    client_url: format!("http://127.0.0.1:{}", free_port()),
-                    peer_url: format!("http://127.0.0.1:{}", free_port()),
-                    name,
-                    joins: None,
-                    process: None,
-                }
-            })
-            .collect();
         let Plan { program, flags, token, folders } = self;
-        let cluster = Cluster { program, flags, token, members, home };
+        let mut cluster = Cluster { program, flags, token, members: Vec::new(), home };
+        for folder in &folders {
+            let member = cluster.lay_out();
+            if let Some(folder) = folder {
+                cluster.members[member].data.clone_from(folder);
+            }
+        }
         if cluster.is_joining() {
             let secret = cluster.home().join(SECRET_FILE);
             std::fs::write(secret, "the secret of this cluster").expect("a file can be written");

@@ -2,10 +2,9 @@
 //!
 //! Both programs take the same flags, so one piece of code starts either, and neither is favoured.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use jangada_etcd_proto::etcdserverpb::MemberAddRequest;
@@ -13,6 +12,7 @@ use jangada_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
 use tonic::Status;
 
 use crate::channel::Channel;
+use crate::child::{Process, unstartable};
 use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::load::{self, Busy, KeyOrder, Stop};
@@ -173,18 +173,7 @@ pub(crate) struct Cluster {
     folder: PathBuf,
     members: Vec<Member>,
     /// In the order of `members`.
-    processes: Vec<Child>,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for process in &mut self.processes {
-            // The data is deleted, so no graceful shutdown is needed. Errors mean that the process
-            // has exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
+    processes: Vec<Process>,
 }
 
 impl Cluster {
@@ -220,7 +209,7 @@ impl Cluster {
 
     /// The process IDs of the initial members.
     pub(crate) fn pids(&self) -> Vec<u32> {
-        self.processes.iter().take(self.setup.members).map(Child::id).collect()
+        self.processes.iter().take(self.setup.members).map(|process| process.child.id()).collect()
     }
 
     /// A new connection to the first leader.
@@ -233,7 +222,7 @@ impl Cluster {
         let leader = block_on(status::leader(&self.endpoints, &self.setup.access))?;
         let place = self.members.iter().position(|member| member.client_url == leader);
         let place = place.expect("the leader was found among these endpoints");
-        Ok((place, self.processes[place].id()))
+        Ok((place, self.processes[place].child.id()))
     }
 
     /// Options for one client's puts to random keys, which callers adapt to their load.
@@ -276,16 +265,16 @@ impl Cluster {
         let leader = &self.endpoints[0];
         let follower = self.members.iter().position(|member| member.client_url != *leader);
         let follower = follower.unwrap_or(0);
-        self.processes[follower].kill().map_err(unkillable)?;
+        self.processes[follower].child.kill().map_err(unkillable)?;
         self.restart_killed(follower)
     }
 
     /// Stops a member with SIGTERM, as an upgrade does, and restarts it. Returns once all members
     /// are ready.
     pub(crate) fn restart_gracefully(&mut self, place: usize) -> Result<(), BenchError> {
-        process::terminate(self.processes[place].id()).map_err(BenchError::Failed)?;
+        process::terminate(self.processes[place].child.id()).map_err(BenchError::Failed)?;
         let begin = Instant::now();
-        while self.processes[place].try_wait().map_err(unkillable)?.is_none() {
+        while self.processes[place].child.try_wait().map_err(unkillable)?.is_none() {
             if begin.elapsed() >= self.patience {
                 return Err(BenchError::Failed(format!(
                     "a member has not stopped within {:?}; its log ends with: {}",
@@ -301,7 +290,7 @@ impl Cluster {
     /// Restarts a killed member. Returns how long it takes until all members serve a linearizable
     /// read.
     pub(crate) fn restart_killed(&mut self, place: usize) -> Result<Duration, BenchError> {
-        self.processes[place].wait().map_err(unkillable)?;
+        self.processes[place].child.wait().map_err(unkillable)?;
         let begin = Instant::now();
         self.processes[place] = self.spawn(place, "new")?;
         block_on(self.ready(POLL_CLOSELY))?;
@@ -366,14 +355,10 @@ impl Cluster {
     }
 
     /// Starts a member's process. `state` is `new` or `existing`.
-    fn spawn(&self, place: usize, state: &str) -> Result<Child, BenchError> {
+    fn spawn(&self, place: usize, state: &str) -> Result<Process, BenchError> {
         let program = &self.server.program;
-        let failed = |error: io::Error| {
-            BenchError::Failed(format!("{} cannot be started: {error}", program.display()))
-        };
         let Member { name, client_url, peer_url, data, log } = &self.members[place];
         let peers = self.members.iter().map(|peer| format!("{}={}", peer.name, peer.peer_url));
-        let log = File::create(log).map_err(failed)?;
         let mut command = Command::new(program);
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("ETCD_") {
@@ -389,12 +374,8 @@ impl Cluster {
             .args(["--initial-cluster", &peers.collect::<Vec<_>>().join(",")])
             .args(["--initial-cluster-state", state])
             .args(&self.setup.flags)
-            .args(&self.server.flags)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
-            .spawn()
-            .map_err(failed)
+            .args(&self.server.flags);
+        Process::start(&mut command, log).map_err(|error| unstartable(program, error))
     }
 
     /// Waits until every member serves a linearizable read, with a check every `poll`.

@@ -15,6 +15,7 @@
 mod output;
 pub mod baseline;
 mod channel;
+mod child;
 mod cluster;
 mod commands;
 mod compaction;

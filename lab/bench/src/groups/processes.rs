@@ -2,12 +2,13 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use super::protocol::{HOSTS, Reply, Request};
 use super::{Program, Settings};
+use crate::child::{Process, unstartable};
 use crate::cluster::own_program;
 use crate::error::BenchError;
 
@@ -15,18 +16,10 @@ use crate::error::BenchError;
 pub(super) struct HostProcess {
     pub(super) id: u16,
     pub(super) directory: PathBuf,
-    child: Child,
+    process: Process,
     input: ChildStdin,
     /// The lines of its output. A thread reads them, so that waiting for one can time out.
     lines: Receiver<String>,
-}
-
-impl Drop for HostProcess {
-    fn drop(&mut self) {
-        // These fail only if the process has ended and was waited for.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl HostProcess {
@@ -48,21 +41,20 @@ impl HostProcess {
         let directory = folder.join(id.to_string());
         command.args([id.to_string(), settings.groups.to_string(), settings.base_port.to_string()]);
         command.arg(&directory).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| {
-            let program = command.get_program().to_string_lossy();
-            BenchError::Failed(format!("{program} cannot be started: {error}"))
-        })?;
+        let mut child = command
+            .spawn()
+            .map_err(|error| unstartable(Path::new(command.get_program()), error))?;
         let input = child.stdin.take().expect("the input is a pipe");
         let output = BufReader::new(child.stdout.take().expect("the output is a pipe"));
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(HostProcess { id, directory, child, input, lines })
+        Ok(HostProcess { id, directory, process: Process { child }, input, lines })
     }
 
     pub(super) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.child.id()
     }
 
     fn reply(&self, request: Request, patience: Duration) -> Result<Reply, BenchError> {
@@ -116,7 +108,7 @@ impl Hosts {
     pub(super) fn kill(&mut self, position: usize) -> HostProcess {
         let mut host = self.processes.remove(position);
         // This fails only if the process has ended already.
-        let _ = host.child.kill();
+        let _ = host.process.child.kill();
         host
     }
 }

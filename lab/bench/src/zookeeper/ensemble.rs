@@ -1,15 +1,16 @@
 //! The three member processes of one run, and their `zoo.cfg` files.
 
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::client::{self, Connection};
 use super::{Program, Settings};
+use crate::child::{Process, unstartable};
 use crate::cluster::{last_line, own_program};
 use crate::error::BenchError;
 use crate::process::{self, Usage};
@@ -35,17 +36,7 @@ pub(super) struct Ensemble<'a> {
     folder: PathBuf,
     base_port: u16,
     /// In the order of the members' IDs. A member is named by its position here.
-    processes: Vec<Child>,
-}
-
-impl Drop for Ensemble<'_> {
-    fn drop(&mut self) {
-        for process in &mut self.processes {
-            // These fail only if the process has ended and was waited for.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
+    processes: Vec<Process>,
 }
 
 impl<'a> Ensemble<'a> {
@@ -110,27 +101,28 @@ impl<'a> Ensemble<'a> {
     /// Sends SIGKILL, and does not wait for the process to end.
     pub(super) fn kill(&mut self, member: usize) {
         // This fails only if the process has ended already.
-        let _ = self.processes[member].kill();
+        let _ = self.processes[member].child.kill();
     }
 
     /// Kills a member if it runs, and starts it again. Returns the time of that start.
     pub(super) fn restart(&mut self, member: usize) -> Result<Instant, BenchError> {
         self.kill(member);
-        self.processes[member].wait().map_err(|error| self.failed(error))?;
+        self.processes[member].child.wait().map_err(|error| self.failed(error))?;
         let started_at = Instant::now();
         self.processes[member] = self.spawn(member)?;
         Ok(started_at)
     }
 
     pub(super) fn check_running(&self) -> Result<(), BenchError> {
-        if self.processes.iter().all(|process| process::runs(process.id())) {
+        if self.processes.iter().all(|process| process::runs(process.child.id())) {
             return Ok(());
         }
         Err(self.failed("a member has ended; if its port is in use, choose another --base-port"))
     }
 
     pub(super) fn usage(&self, member: usize) -> Result<Usage, BenchError> {
-        process::usage(self.processes[member].id()).ok_or_else(|| self.failed("a member has ended"))
+        let pid = self.processes[member].child.id();
+        process::usage(pid).ok_or_else(|| self.failed("a member has ended"))
     }
 
     /// The user and system time of all members together.
@@ -168,25 +160,17 @@ impl<'a> Ensemble<'a> {
         fs::write(self.directory(member).join("zoo.cfg"), text)
     }
 
-    fn spawn(&self, member: usize) -> Result<Child, BenchError> {
+    fn spawn(&self, member: usize) -> Result<Process, BenchError> {
         let (program, subcommand) = match self.program {
             Program::Jangada => (own_program()?, "zookeeper"),
             Program::ZooKeeper(script) => (script.to_path_buf(), "start-foreground"),
         };
-        let failed = |error: io::Error| {
-            BenchError::Failed(format!("{} cannot be started: {error}", program.display()))
-        };
-        let log = File::create(self.log(member)).map_err(failed)?;
+        let failed = |error: io::Error| unstartable(&program, error);
         // Without a folder, the name of a script would be looked up in `PATH`.
-        Command::new(std::path::absolute(&program).map_err(failed)?)
-            .arg(subcommand)
-            .arg(self.directory(member).join("zoo.cfg"))
-            .env(JVM_VARIABLE, std::env::var_os(JVM_VARIABLE).unwrap_or(JVM_OPTIONS.into()))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
-            .spawn()
-            .map_err(failed)
+        let mut command = Command::new(std::path::absolute(&program).map_err(failed)?);
+        command.arg(subcommand).arg(self.directory(member).join("zoo.cfg"));
+        command.env(JVM_VARIABLE, std::env::var_os(JVM_VARIABLE).unwrap_or(JVM_OPTIONS.into()));
+        Process::start(&mut command, &self.log(member)).map_err(failed)
     }
 
     fn directory(&self, member: usize) -> PathBuf {
